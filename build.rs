@@ -1,14 +1,15 @@
-//! Generates the code for `proto/`, and writes the descriptor sets for reflection and tests. protox replaces `protoc`.
+//! Generates Rust code from `proto/`, and writes the descriptor sets used by gRPC reflection and by tests. Uses protox,
+//! so `protoc` doesn't have to be installed.
 //!
-//! `roster-api` contains the messages of the API. This script generates:
-//! 1. the server of the API, which sends encoded records (`wire::raw`) in its most frequent responses;
-//! 2. the log, the snapshots and the messages between nodes.
+//! The public API's message types are in the `roster-api` crate. This script generates:
+//! 1. the server stubs for the public API, whose most frequent responses carry pre-encoded records (`wire::raw`);
+//! 2. the internal message types for log entries, snapshots and peer communication.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-/// The responses that have a type in `wire::raw`, which the server uses.
+/// The response types that the server replaces with their pre-encoded counterparts from `wire::raw`.
 const RAW_RESPONSES: [&str; 5] = [
     "RegisterResponse",
     "UpdateResponse",
@@ -21,23 +22,23 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     println!("cargo:rerun-if-changed=build.rs");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let (served, written) = (out.join("served"), out.join("written"));
-    fs::create_dir_all(&served)?;
-    fs::create_dir_all(&written)?;
+    let (server_dir, internal_dir) = (out.join("server"), out.join("internal"));
+    fs::create_dir_all(&server_dir)?;
+    fs::create_dir_all(&internal_dir)?;
 
     let public = protox::compile(["roster/v1/roster.proto"], ["proto"])?;
-    let mut described = public.clone();
-    for file in &mut described.file {
+    let mut reflection_set = public.clone();
+    for file in &mut reflection_set.file {
         file.source_code_info = None;
     }
-    fs::write(out.join("roster_v1.bin"), described.encode_to_vec())?;
+    fs::write(out.join("roster_v1.bin"), reflection_set.encode_to_vec())?;
 
     let mut server = tonic_prost_build::configure()
         .build_client(false)
         .codec_path("crate::wire::codec::ServerCodec")
-        .out_dir(served)
+        .out_dir(server_dir)
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
-        // This type lets watchers share encoded changes.
+        // `SharedWatchResponse` lets many watchers share one encoded copy of the changes.
         .extern_path(".roster.v1.WatchResponse", "crate::wire::raw::SharedWatchResponse");
     for name in RAW_RESPONSES {
         server = server.extern_path(format!(".roster.v1.{name}"), format!("crate::wire::raw::{name}"));
@@ -54,10 +55,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         ],
         ["proto"],
     )?;
-    // For tests that send invalid messages.
+    // Tests use this descriptor set to check the internal schema and to build invalid peer messages.
     fs::write(out.join("roster_internal_v1.bin"), internal.encode_to_vec())?;
     tonic_prost_build::configure()
-        .out_dir(written)
+        .out_dir(internal_dir)
         .bytes(".roster.internal.v1.SnapshotChunk.data")
         .bytes(".roster.internal.v1.AppendRequest.records")
         .bytes(".roster.internal.v1.ForwardCommand.command")
@@ -66,7 +67,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".roster.internal.v1.RequestItem.request_id")
         .bytes(".roster.internal.v1.Registered.instance")
         .bytes(".roster.internal.v1.Updated.instance")
-        // Otherwise, every snapshot item would be as large as a record, and slow to move.
+        // Box the instance fields. Otherwise, every snapshot item would be as large as an instance and expensive to
+        // move.
         .boxed(".roster.internal.v1.InstanceItem.instance")
         .boxed(".roster.internal.v1.UpdatedItem.instance")
         .btree_map(".roster")

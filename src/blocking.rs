@@ -5,8 +5,8 @@ use tokio::{
     task::JoinError,
 };
 
-/// Starts `work` on the blocking thread pool immediately, and returns a future of its result. The future fails if
-/// `work` panicked, or if the runtime is shutting down and hasn't started it.
+/// Starts `work` on the blocking thread pool immediately, and returns a future for its result. The future fails if
+/// `work` panics, or if the runtime shuts down before `work` starts.
 ///
 /// A single-threaded runtime runs `work` inline on the first poll instead, which keeps simulations deterministic.
 pub(crate) fn run<T: Send + 'static>(

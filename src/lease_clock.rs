@@ -8,8 +8,8 @@
 //! most [`LeaseClock::MAX_STEP`]. The clock stops `MAX_STEP` after the last quorum acknowledgement. This module never
 //! reads a clock: the caller passes `now`.
 //!
-//! The clock never makes up for skipped time, so leases live that much longer. If it did, the jump would cause early
-//! expiry of any lease that was renewed while the clock was stopped.
+//! The clock never makes up for time during which it was stopped; leases simply live longer. Catching up would make
+//! lease time jump forward, and leases renewed during the stop would expire early.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ pub struct LeaseClock {
 }
 
 impl LeaseClock {
-    /// The most that one step can advance the clock. The clock also stops this long after the last quorum
-    /// acknowledgement.
+    /// The maximum amount by which one step advances the clock. The clock also stops if no quorum has acknowledged the
+    /// leader for this long.
     pub const MAX_STEP: Duration = Duration::from_millis(500);
     /// The interval at which the leader must call [`LeaseClock::step`].
     pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,7 +36,7 @@ impl LeaseClock {
 
     /// Starts the lease clock for a new term. `base` is the lease time after applying the leader's initial no-op
     /// entry.
-    pub fn begin(base: LeaseTime, now: MonotonicTime) -> Self {
+    pub fn new(base: LeaseTime, now: MonotonicTime) -> Self {
         Self {
             reading: base,
             last_step: now,
@@ -45,12 +45,13 @@ impl LeaseClock {
 
     /// Advances the clock and returns its reading, to be used as the lease timestamp of the next entry.
     ///
-    /// Call this after collecting the entry's last renewal and command. An earlier timestamp would expire leases early.
+    /// Call this only after all renewals and commands for the entry have been collected. Otherwise a renewal could get
+    /// a timestamp from before it arrived, and its lease would expire early.
     pub fn step(&mut self, now: MonotonicTime, last_quorum_ack: MonotonicTime) -> LeaseTime {
         let cutoff = now.min(last_quorum_ack.saturating_add(Self::MAX_STEP));
         let advance = cutoff.saturating_sub(self.last_step).min(Self::MAX_STEP);
         self.reading = self.reading.after(advance);
-        // Two racing callers can pass a `now` from before the last step. The time in between must not count twice.
+        // Concurrent callers can pass `now` out of order. Moving `last_step` back would count an interval twice.
         self.last_step = self.last_step.max(now);
         self.reading
     }
@@ -78,13 +79,12 @@ impl TickSchedule {
         self.last_proposal = Some((now, stamp));
     }
 
-    /// Returns true if a tick entry should be proposed now. `next_deadline` is the earliest deadline in the state
-    /// machine, `reading` is the lease clock's reading, and `in_flight` means that a proposed entry hasn't been applied
-    /// yet.
+    /// Returns true if a tick entry should be proposed now. `next_deadline` is the earliest lease deadline, `reading`
+    /// is the current lease time, and `in_flight` is true if a proposed entry hasn't been applied yet.
     ///
-    /// Once a deadline has passed, an entry that expires the lease must be in flight. If the in-flight entry's
-    /// timestamp is too early to do that, a tick is due immediately. Otherwise, a tick every
-    /// [`LeaseClock::TICK_INTERVAL`] lets a new leader continue from nearly the same lease time.
+    /// If a lease is past its deadline, a tick is due immediately, unless an in-flight entry will already expire that
+    /// lease. Otherwise, ticks are due every [`LeaseClock::TICK_INTERVAL`]. They keep the replicated lease time
+    /// current, so that little of it is lost when the leader changes.
     pub fn is_due(
         &self,
         now: MonotonicTime,
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn clock_continues_from_applied_lease_time() {
-        let mut clock = LeaseClock::begin(at_ms(70), ms(1_000));
+        let mut clock = LeaseClock::new(at_ms(70), ms(1_000));
         assert_eq!(clock.reading(), at_ms(70));
         assert_eq!(clock.step(ms(1_100), ms(1_090)), at_ms(170));
         assert_eq!(clock.step(ms(1_100), ms(1_090)), at_ms(170));
@@ -129,14 +129,14 @@ mod tests {
 
     #[test]
     fn pause_advances_clock_by_at_most_max_step() {
-        let mut clock = LeaseClock::begin(at_ms(0), ms(0));
+        let mut clock = LeaseClock::new(at_ms(0), ms(0));
         assert_eq!(clock.step(ms(60_000), ms(60_000)), at_ms(500));
         assert_eq!(clock.step(ms(60_100), ms(60_100)), at_ms(600));
     }
 
     #[test]
     fn clock_stops_without_quorum() {
-        let mut clock = LeaseClock::begin(at_ms(0), ms(0));
+        let mut clock = LeaseClock::new(at_ms(0), ms(0));
         for now in 1..=10_000 {
             clock.step(ms(now), ms(0));
         }
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn skipped_time_is_not_added_later() {
-        let mut clock = LeaseClock::begin(at_ms(0), ms(0));
+        let mut clock = LeaseClock::new(at_ms(0), ms(0));
         let renewal = clock.step(ms(2_000), ms(0));
         assert_eq!(renewal, at_ms(500));
         let next = clock.step(ms(2_001), ms(2_001));
@@ -156,20 +156,20 @@ mod tests {
 
     #[test]
     fn out_of_order_steps_do_not_double_count() {
-        let mut clock = LeaseClock::begin(at_ms(0), ms(0));
+        let mut clock = LeaseClock::new(at_ms(0), ms(0));
         clock.step(ms(300), ms(300));
         clock.step(ms(100), ms(300));
         assert_eq!(clock.step(ms(310), ms(300)), at_ms(310));
     }
 
     proptest! {
-        /// Uses random step intervals and gaps in the quorum's acknowledgements.
+        /// Lease time never goes backwards or outruns real time, for any step intervals and acknowledgement delays.
         #[test]
         fn clock_is_monotonic_and_never_too_fast(
             steps in prop::collection::vec((0_u64..3_000, 0_u64..4_000), 1..200),
         ) {
             let begin = ms(5_000);
-            let mut clock = LeaseClock::begin(at_ms(9), begin);
+            let mut clock = LeaseClock::new(at_ms(9), begin);
             let (mut now, mut ack) = (begin, begin);
             let mut samples = vec![(now, clock.reading())];
             for (elapsed_ms, ack_lag_ms) in steps {
@@ -190,12 +190,13 @@ mod tests {
             }
         }
 
-        /// The clock loses no time while a quorum acknowledges and `step` is called often enough.
+        /// The clock keeps pace with real time as long as quorum acknowledgements arrive and `step` is called often
+        /// enough.
         #[test]
         fn clock_keeps_up_while_quorum_acknowledges(
             steps in prop::collection::vec((1_u64..400, 0_u64..100), 1..200),
         ) {
-            let mut clock = LeaseClock::begin(at_ms(0), ms(0));
+            let mut clock = LeaseClock::new(at_ms(0), ms(0));
             let mut now = Duration::ZERO;
             for (elapsed_ms, ack_lag_ms) in steps {
                 now += ms(elapsed_ms);

@@ -1,6 +1,6 @@
 //! Roster: a service registry that replicates lease-based instance records through Raft.
 //!
-//! `ARCHITECTURE.md` describes the modules and how data flows through them. Imports point down only.
+//! `ARCHITECTURE.md` describes the modules and their data flow. Each module imports only from lower layers.
 
 #[cfg(feature = "server")]
 mod blocking;

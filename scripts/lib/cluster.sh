@@ -1,13 +1,13 @@
-# Runs a cluster on this machine, for the demo, scripts/up, scripts/bench-compare and the README's tests.
+# Functions for running a local cluster. Used by scripts/demo, scripts/up, scripts/bench-compare and
+# scripts/test-readme.
 #
-# cluster_plan DIR [BASE]  assigns ports (starting at BASE, or any free ones) and directories to the nodes. Sets
-# CLUSTER_DIR,
-#                          CLUSTER_ENDPOINTS, CLUSTER_CLIENT_ADDRESS[N] and CLUSTER_PEER_ADDRESS[N]
-# cluster_start N          starts node N; its process id is in CLUSTER_PID[N] and in DIR/nN.pid
-# cluster_wait NODES...    waits until each of these nodes serves linearizable reads
-# cluster_kill N           kills node N with kill -9
-# cluster_surprises [TEXT…] prints logged panics, warnings and errors, except lines that contain any TEXT
-# cluster_stop             sends SIGTERM to all nodes and waits for them to exit
+# cluster_configure DIR [BASE]     assigns directories and ports (starting at BASE, or any free ones) to the nodes; sets
+#                                  CLUSTER_DIR, CLUSTER_ENDPOINTS, CLUSTER_CLIENT_ADDRESS[N] and CLUSTER_PEER_ADDRESS[N]
+# cluster_start N                  starts node N and stores its process id in CLUSTER_PID[N] and DIR/nN.pid
+# cluster_wait NODES...            waits until each of the given nodes serves linearizable reads
+# cluster_kill N                   kills node N with SIGKILL
+# cluster_unexpected_logs [TEXT…]  prints logged panics, warnings and errors, except lines that contain any TEXT
+# cluster_stop                     sends SIGTERM to all nodes and waits for them to exit
 #
 # Source env.sh and say.sh before this file.
 
@@ -15,9 +15,10 @@ CLUSTER_START_TIMEOUT_S=30
 # A node exits within 10 s after SIGTERM.
 CLUSTER_STOP_TIMEOUT_S=15
 CLUSTER_PID=()
-# Callers may change these three settings. With setsid, Ctrl-C only reaches the script, which then stops the nodes.
+# Callers may override CLUSTER_NODES, CLUSTER_FLAGS and CLUSTER_WRAPPER.
 CLUSTER_NODES=3
 CLUSTER_FLAGS=()
+# setsid keeps Ctrl-C from reaching the nodes, so that the calling script can stop them itself.
 CLUSTER_WRAPPER=(setsid)
 
 free_ports() {
@@ -32,7 +33,7 @@ print(*(s.getsockname()[1] for s in sockets))
 PYTHON
 }
 
-cluster_plan() {
+cluster_configure() {
   CLUSTER_DIR=$1
   local base=${2:-} ports node
   if [ -n "$base" ]; then
@@ -64,12 +65,12 @@ cluster_wait() {
   for node in "$@"; do
     until "$ROSTER_BIN" health --ready --endpoints "${CLUSTER_CLIENT_ADDRESS[node]}" --timeout 2s >/dev/null 2>&1; do
       if ! kill -0 "${CLUSTER_PID[node]}" 2>/dev/null; then
-        complain "node n$node has exited; last lines of its log:"
+        say_error "node n$node has exited; last lines of its log:"
         tail -n 5 "$CLUSTER_DIR/n$node.log" >&2
         return 1
       fi
       if [ $SECONDS -ge $deadline ]; then
-        complain "node n$node wasn't ready within $CLUSTER_START_TIMEOUT_S s; last lines of its log:"
+        say_error "node n$node wasn't ready within $CLUSTER_START_TIMEOUT_S s; last lines of its log:"
         tail -n 5 "$CLUSTER_DIR/n$node.log" >&2
         return 1
       fi
@@ -87,10 +88,10 @@ cluster_kill() {
   unset "CLUSTER_PID[$1]"
 }
 
-cluster_surprises() {
+cluster_unexpected_logs() {
   local expected=() text
   for text; do expected+=(-e "$text"); done
-  # Both greps exit with 1 if they find nothing.
+  # grep exits with 1 if nothing matches, which isn't an error here.
   { grep -E '^[^ ]+ +(WARN|ERROR) |panicked at' "$CLUSTER_DIR"/n*.log || true; } |
     if [ $# -eq 0 ]; then cat; else grep -vF "${expected[@]}" || true; fi
 }
@@ -105,7 +106,7 @@ cluster_stop() {
     pid=${CLUSTER_PID[node]}
     while kill -0 "$pid" 2>/dev/null; do
       if [ $SECONDS -ge $deadline ]; then
-        complain "node n$node didn't exit within $CLUSTER_STOP_TIMEOUT_S s after SIGTERM, and was killed"
+        say_error "node n$node didn't exit within $CLUSTER_STOP_TIMEOUT_S s of SIGTERM; killing it"
         kill -9 "$pid" 2>/dev/null || true
         break
       fi

@@ -1,7 +1,7 @@
 # Defines the paths that all scripts use, so that they build, run and test the same binary.
 #
-# Sets ROSTER_ROOT (the checkout), ROSTER_CACHE (files that several checkouts share), CARGO_TARGET_DIR, ROSTER_BIN (the
-# link to the built binary), ROSTER_VENV and ROSTER_PYTHON (the Python environment of the tests).
+# Sets ROSTER_ROOT (the checkout), ROSTER_CACHE (a cache shared by all checkouts), CARGO_TARGET_DIR, ROSTER_BIN (a
+# symlink to the built binary), and ROSTER_VENV and ROSTER_PYTHON (the virtualenv for the tests and its interpreter).
 
 ROSTER_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 ROSTER_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/roster
@@ -12,8 +12,8 @@ locked_version() { sed -n '/^name = "'"$1"'"$/{n;s/^version = "\(.*\)"$/\1/p}' "
 # Build outside the checkout, so that a fresh clone doesn't have to rebuild all dependencies.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${ROSTER_TARGET_DIR:-$ROSTER_CACHE/target}}
 
-# scripts/rocksdb compiles RocksDB once for all profiles, and again if that script or the compiler changes. The compiler
-# may not be installed yet.
+# All build profiles share one RocksDB library. Its directory name includes a checksum of scripts/rocksdb and of the C++
+# compiler's version, so changing either triggers a rebuild. `|| true` allows for a compiler that isn't installed yet.
 ROCKSDB_SYS_VERSION=$(locked_version librocksdb-sys)
 ROCKSDB_BUILD=$({ cat "$ROSTER_ROOT/scripts/rocksdb"; "${CXX:-g++}" --version 2>/dev/null || true; } | cksum | cut -d' ' -f1)
 export ROCKSDB_LIB_DIR=$ROSTER_CACHE/rocksdb-$ROCKSDB_SYS_VERSION-$ROCKSDB_BUILD ROCKSDB_STATIC=1

@@ -1,10 +1,10 @@
-"""Runs the examples of README.md: readme.py CHECKOUT DIR ENDPOINTS
+"""Runs the examples in README.md. Usage: readme.py CHECKOUT DIR ENDPOINTS
 
 An example is a fenced block after a comment `<!-- example: NAME -->`:
 
-  tour      shell commands, which must all succeed
-  stubs     shell commands that generate the stubs of the API
-  client    a Python program that uses the stubs
+  tour            shell commands, which must all succeed
+  stubs           shell commands that generate the gRPC stubs
+  client          a Python program that uses the stubs
   client-output   the expected output of the program
 
 The README uses the ports of scripts/up. To avoid conflicts with other programs, these are replaced with the test
@@ -21,7 +21,7 @@ EXAMPLE_TIMEOUT_S = 60
 README_ENDPOINTS = ("127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402")
 
 
-def examples(text):
+def parse_examples(text):
     """Returns the named code blocks."""
     found = dict(re.findall(r"<!-- example: ([a-z-]+) -->\n+```[a-z]*\n(.*?)```\n", text, re.DOTALL))
     named = re.findall(r"<!-- example: ([a-z-]+) -->", text)
@@ -48,12 +48,12 @@ def main():
     text = (checkout / "README.md").read_text()
     for documented, actual in zip(README_ENDPOINTS, endpoints):
         text = text.replace(documented, actual)
-    blocks = examples(text)
+    blocks = parse_examples(text)
     for required in ("tour", "stubs", "client", "client-output"):
         if required not in blocks:
             sys.exit(f"FAIL readme: the README has no example `{required}`")
 
-    # The commands are written for the checkout, but must not create files there.
+    # The examples refer to proto/ by a relative path. Link it into the work directory to keep the checkout clean.
     (work_dir / "proto").symlink_to(checkout / "proto")
 
     run("tour", ["bash", "-euo", "pipefail", "-c", blocks["tour"]], work_dir)

@@ -1,6 +1,6 @@
 # Functions for printing messages and running timed stages.
 
-# Colours are for terminals only.
+# Only use colours if stdout is a terminal.
 if [ -t 1 ]; then
   SAY_BOLD=$'\e[1m' SAY_DIM=$'\e[2m' SAY_RED=$'\e[31m' SAY_END=$'\e[0m'
 else
@@ -12,9 +12,9 @@ SAY_PROGRESS_INTERVAL_S=60
 
 say() { printf '%s\n' "$*"; }
 say_note() { printf '%s%s%s\n' "$SAY_DIM" "$*" "$SAY_END"; }
-complain() { printf '%s%s%s\n' "$SAY_RED" "$*" "$SAY_END" >&2; }
+say_error() { printf '%s%s%s\n' "$SAY_RED" "$*" "$SAY_END" >&2; }
 die() {
-  complain "$*"
+  say_error "$*"
   exit 1
 }
 
@@ -26,8 +26,8 @@ usage() { sed -n '1d; /^#/!q; s/^# \{0,1\}//p' "$SAY_SCRIPT"; }
 # The exit code of a stage that can't run on this machine. The stage must print the reason first.
 STAGE_SKIPPED=77
 
-# span SECONDS: prints a duration, such as "2 min 5 s"
-span() {
+# format_duration SECONDS: prints a duration, such as "2 min 5 s"
+format_duration() {
   if [ "$1" -ge 60 ]; then
     printf '%d min %d s' $(($1 / 60)) $(($1 % 60))
   else
@@ -35,8 +35,8 @@ span() {
   fi
 }
 
-# stage NAME EXPECTED COMMAND...: runs a stage, and prints its expected and its actual duration. Returns the exit code
-# of the command.
+# stage NAME EXPECTED COMMAND...: runs COMMAND as a named stage and prints its expected and actual duration. Returns
+# the command's exit code.
 stage() {
   local name=$1 expected=$2 start_s=$SECONDS progress_pid result=0
   shift 2
@@ -50,7 +50,7 @@ stage() {
       wait "$sleep_pid"
       # Ctrl-C doesn't reach background processes, so check whether the parent script is still running.
       kill -0 $$ 2>/dev/null || exit 0
-      say_note "... $name: $(span $((SECONDS - start_s))) so far (expected: $expected)"
+      say_note "... $name: $(format_duration $((SECONDS - start_s))) so far (expected: $expected)"
     done
   ) 2>/dev/null &
   progress_pid=$!
@@ -58,11 +58,11 @@ stage() {
   kill "$progress_pid" 2>/dev/null || true
   wait "$progress_pid" 2>/dev/null || true
   if [ "$result" -eq 0 ]; then
-    printf '%s<== %s: done in %s%s\n' "$SAY_BOLD" "$name" "$(span $((SECONDS - start_s)))" "$SAY_END"
+    printf '%s<== %s: done in %s%s\n' "$SAY_BOLD" "$name" "$(format_duration $((SECONDS - start_s)))" "$SAY_END"
   elif [ "$result" -eq "$STAGE_SKIPPED" ]; then
-    complain "<== $name: SKIPPED"
+    say_error "<== $name: SKIPPED"
   else
-    complain "<== $name: FAILED (exit code $result) after $(span $((SECONDS - start_s)))"
+    say_error "<== $name: FAILED (exit code $result) after $(format_duration $((SECONDS - start_s)))"
   fi
   return "$result"
 }

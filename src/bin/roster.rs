@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// Replaces the system allocator, which is slow when threads free each other's allocations, as the server's often do.
+/// The server often frees memory on a different thread than the one that allocated it. The system allocator is slow at
+/// this, so use mimalloc instead.
 #[cfg(feature = "server")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

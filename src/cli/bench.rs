@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use futures_util::{StreamExt as _, stream};
 use roster_bench::{Console, Roster, Workload, measure::Report};
 
-use super::{failure::Failure, output::Output, session::Session, signals::Signals, table::Columns};
+use super::{failure::Failure, output::Output, session::Session, signals::Signals, table::ColumnAligner};
 
 pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(), Failure> {
     let backend = Roster {
@@ -16,7 +16,7 @@ pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(),
         interrupts.next().await;
         Some(((), interrupts))
     });
-    let mut console = Printer {
+    let mut console = BenchConsole {
         output: &mut session.output,
         stderr_is_terminal: io::stderr().is_terminal(),
         has_progress_line: false,
@@ -34,11 +34,11 @@ pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(),
         roster_bench::Failure::Usage(text) => Failure::Usage(text),
         roster_bench::Failure::Call(error) => Failure::Call(error),
         roster_bench::Failure::Unavailable(text) => Failure::Unavailable(text),
-        roster_bench::Failure::Failed(text) => Failure::Failed(text),
+        roster_bench::Failure::Failed(text) => Failure::Other(text),
     })
 }
 
-struct Printer<'a> {
+struct BenchConsole<'a> {
     output: &'a mut Output,
     stderr_is_terminal: bool,
     has_progress_line: bool,
@@ -46,9 +46,9 @@ struct Printer<'a> {
     print_result: Result<(), Failure>,
 }
 
-impl Console for Printer<'_> {
-    fn note(&mut self, text: &str) {
-        self.output.note(text);
+impl Console for BenchConsole<'_> {
+    fn warn(&mut self, text: &str) {
+        self.output.print_note(text);
     }
 
     fn progress(&mut self, text: &str, force: bool) {
@@ -67,19 +67,19 @@ impl Console for Printer<'_> {
     }
 
     fn report(&mut self, report: &Report) {
-        self.print_result = print(report, self.output);
+        self.print_result = print_report(report, self.output);
     }
 }
 
-fn print(report: &Report, output: &mut Output) -> Result<(), Failure> {
+fn print_report(report: &Report, output: &mut Output) -> Result<(), Failure> {
     if output.is_json() {
-        output.line(&report.object().to_string())?;
+        output.print_line(&report.to_json().to_string())?;
     } else {
         let mut rows = vec![Report::HEADINGS.map(String::from)];
-        rows.extend(report.rows());
-        output.lines(Columns::default().lines(&rows))?;
-        output.lines(report.lines())?;
-        report.notes().iter().for_each(|note| output.note(note));
+        rows.extend(report.table_rows());
+        output.print_lines(ColumnAligner::default().lines(&rows))?;
+        output.print_lines(report.summary_lines())?;
+        report.warnings().iter().for_each(|note| output.print_note(note));
     }
     output.flush()
 }
@@ -92,10 +92,10 @@ mod tests {
     };
 
     #[test]
-    fn progress_without_terminal_must_be_requested() {
-        let err = SharedBuffer::default();
-        let mut output = Output::new(Format::Json, io::sink(), err.clone());
-        let mut printer = Printer {
+    fn only_forced_progress_is_printed_without_terminal() {
+        let stderr = SharedBuffer::default();
+        let mut output = Output::new(Format::Json, io::sink(), stderr.clone());
+        let mut printer = BenchConsole {
             output: &mut output,
             stderr_is_terminal: false,
             has_progress_line: false,
@@ -104,6 +104,6 @@ mod tests {
         printer.progress("halfway", false);
         printer.progress("there", true);
         printer.end_progress();
-        assert_eq!(err.text(), "roster: there\n");
+        assert_eq!(stderr.text(), "roster: there\n");
     }
 }

@@ -16,7 +16,7 @@ use super::{
 };
 
 /// The default timeout of a status request.
-const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+const NODE_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand, Debug)]
 pub(super) enum ClusterCommand {
@@ -38,14 +38,14 @@ Examples:
 impl ClusterCommand {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         match self {
-            Self::Status => status(session).await,
-            Self::Members => members(session).await,
+            Self::Status => print_status(session).await,
+            Self::Members => print_members(session).await,
             Self::Settings(args) => args.run(session).await,
         }
     }
 }
 
-async fn members(session: &mut Session) -> Result<(), Failure> {
+async fn print_members(session: &mut Session) -> Result<(), Failure> {
     let response = session.client.members().await?;
     let table = Table::new(&response.members)
         .column("NODE", |member| &member.name)
@@ -53,34 +53,36 @@ async fn members(session: &mut Session) -> Result<(), Failure> {
         .column("ROLE", |member| member.role().as_str_name().to_ascii_lowercase())
         .column("CLIENT", |member| &member.client_address)
         .column("PEER", |member| &member.peer_address);
-    session.output.response(&response, || table.lines())
+    session.output.print_response(&response, || table.lines())
 }
 
 /// The status of one node, or the error if it can't be reached.
 #[derive(Debug)]
-struct NodeResult {
+struct NodeStatusResult {
     /// The member's name, or an empty string if only the endpoint is known.
     name: String,
     address: String,
     result: Result<v1::GetNodeStatusResponse, Error>,
 }
 
-async fn status(session: &mut Session) -> Result<(), Failure> {
-    let client = session.client.with_timeout(session.timeout.unwrap_or(NODE_TIMEOUT));
-    let nodes = query_all(&client).await;
+async fn print_status(session: &mut Session) -> Result<(), Failure> {
+    let client = session
+        .client
+        .with_timeout(session.timeout.unwrap_or(NODE_STATUS_TIMEOUT));
+    let nodes = query_all_nodes(&client).await;
     if session.output.is_json() {
         for node in &nodes {
-            session.output.line(&to_json(node)?)?;
+            session.output.print_line(&to_json(node)?)?;
         }
     } else {
         let wide = session.output.is_wide();
-        session.output.lines(table(&nodes, wide).lines())?;
+        session.output.print_lines(table(&nodes, wide).lines())?;
     }
     if lacks_quorum(&nodes) {
         let warning =
             "no node that responded has a quorum: writes and linearizable reads fail until a majority is connected";
         session.output.flush()?;
-        session.output.note(warning);
+        session.output.print_note(warning);
     }
     // Succeed if any node responded. Errors from the other nodes have already been printed.
     match nodes.into_iter().map(|node| node.result).reduce(Result::or) {
@@ -89,45 +91,48 @@ async fn status(session: &mut Session) -> Result<(), Failure> {
     }
 }
 
-/// Returns true if some nodes responded, but none of them is in contact with a quorum.
-fn lacks_quorum(nodes: &[NodeResult]) -> bool {
+/// Returns true if at least one node responded and no responding node is in contact with a quorum.
+fn lacks_quorum(nodes: &[NodeStatusResult]) -> bool {
     let statuses: Vec<_> = nodes.iter().filter_map(|node| node.result.as_ref().ok()).collect();
     !statuses.is_empty() && statuses.iter().all(|status| !status.lease_clock_running)
 }
 
-/// Requests the status from all endpoints, and then from the remaining members.
-async fn query_all(client: &Client) -> Vec<NodeResult> {
+/// Queries the status of all configured endpoints, and then of any members that aren't among them.
+async fn query_all_nodes(client: &Client) -> Vec<NodeStatusResult> {
     let (endpoints, options) = (client.endpoints().as_slice(), client.options());
     let addresses = endpoints.iter().map(Endpoint::to_string);
-    let mut nodes = join_all(addresses.map(|address| query(options, address, None))).await;
+    let mut nodes = join_all(addresses.map(|address| query_node(options, address, None))).await;
     let members = list_members(client, &nodes).await;
     for node in nodes.iter_mut().filter(|node| node.result.is_err()) {
         if let Some(member) = members.iter().find(|member| member.client_address == node.address) {
             node.name.clone_from(&member.name);
         }
     }
-    // Deduplicate by name, since two endpoints can point to the same node. An unreachable endpoint with no known name
-    // can't be matched to a member, so it keeps its own row.
+    // Deduplicate by name, since two endpoints can point to the same node. Keep results without a name: they come from
+    // unreachable endpoints that couldn't be matched to a member.
     let mut names = BTreeSet::new();
     nodes.retain(|node| node.name.is_empty() || names.insert(node.name.clone()));
     let other_members = members.into_iter().filter(|member| !names.contains(&member.name));
-    nodes.extend(join_all(other_members.map(|member| query(options, member.client_address, Some(member.name)))).await);
+    nodes.extend(
+        join_all(other_members.map(|member| query_node(options, member.client_address, Some(member.name)))).await,
+    );
     nodes.sort_by_key(|node| (node.name.is_empty(), node.name.clone()));
     nodes
 }
 
 /// Requests the status of one node. `name` defaults to the name in the response.
-async fn query(options: &Options, address: String, name: Option<String>) -> NodeResult {
+async fn query_node(options: &Options, address: String, name: Option<String>) -> NodeStatusResult {
     let result = match address.parse::<Endpoint>() {
         Ok(endpoint) => Client::for_node(endpoint, options.clone()).node_status().await,
         Err(error) => Err(Error::new(&address, ErrorKind::Unreachable(error.to_string()))),
     };
     let name = name.unwrap_or_else(|| result.as_ref().map(header).unwrap_or_default().node);
-    NodeResult { name, address, result }
+    NodeStatusResult { name, address, result }
 }
 
-/// Returns the member list of the first reachable endpoint that has one. `nodes` must be in endpoint order.
-async fn list_members(client: &Client, nodes: &[NodeResult]) -> Vec<v1::Member> {
+/// Asks each reachable endpoint for the cluster's members, and returns the first non-empty list. `nodes` must be in the
+/// same order as the client's endpoints.
+async fn list_members(client: &Client, nodes: &[NodeStatusResult]) -> Vec<v1::Member> {
     for (endpoint, node) in client.endpoints().as_slice().iter().zip(nodes) {
         let client = Client::for_node(endpoint.clone(), client.options().clone());
         if node.result.is_ok()
@@ -144,7 +149,7 @@ fn header(status: &v1::GetNodeStatusResponse) -> v1::Header {
     status.header.clone().unwrap_or_default()
 }
 
-fn table(nodes: &[NodeResult], wide: bool) -> Table<'_, NodeResult> {
+fn table(nodes: &[NodeStatusResult], wide: bool) -> Table<'_, NodeStatusResult> {
     let age = |duration: Option<_>| duration.and_then(duration_from_proto).map(format_age);
     let ago = |duration| age(duration).map_or("never".into(), |age| format!("{age} ago"));
     let clock_state = |is_running| if is_running { "running" } else { "stopped" };
@@ -154,29 +159,36 @@ fn table(nodes: &[NodeResult], wide: bool) -> Table<'_, NodeResult> {
         .column("ROLE", |node| {
             or_dash(node.result.as_ref().map_or("unreachable", |status| &status.role))
         })
-        .column("LEADER", cell(|status| status.leader.clone()))
-        .column("TERM", cell(|status| header(status).term))
-        .column("QUORUM", cell(|status| ago(status.since_quorum)))
-        .column("LEASE CLOCK", cell(|status| clock_state(status.lease_clock_running)))
-        .column("REVISION", cell(|status| header(status).revision))
-        .column_if(wide, "LOG", cell(|status| status.log_index))
-        .column_if(wide, "APPLIED", cell(|status| status.applied_index))
-        .column_if(wide, "VERSION", cell(|status| status.version.clone()))
-        .column_if(wide, "UPTIME", cell(|status| age(status.uptime).unwrap_or_default()))
-        .column_if(wide, "CLUSTER", cell(|status| header(status).cluster_id))
+        .column("LEADER", status_cell(|status| status.leader.clone()))
+        .column("TERM", status_cell(|status| header(status).term))
+        .column("QUORUM", status_cell(|status| ago(status.since_quorum)))
+        .column(
+            "LEASE CLOCK",
+            status_cell(|status| clock_state(status.lease_clock_running)),
+        )
+        .column("REVISION", status_cell(|status| header(status).revision))
+        .column_if(wide, "LOG", status_cell(|status| status.log_index))
+        .column_if(wide, "APPLIED", status_cell(|status| status.applied_index))
+        .column_if(wide, "VERSION", status_cell(|status| status.version.clone()))
+        .column_if(
+            wide,
+            "UPTIME",
+            status_cell(|status| age(status.uptime).unwrap_or_default()),
+        )
+        .column_if(wide, "CLUSTER", status_cell(|status| header(status).cluster_id))
         .column_if(nodes.iter().any(|node| node.result.is_err()), "ERROR", error_cell)
 }
 
 /// Returns a formatter that shows a field of the status, or `-` for an unreachable node.
-fn cell<T: ToString>(field: impl Fn(&v1::GetNodeStatusResponse) -> T) -> impl Fn(&NodeResult) -> String {
+fn status_cell<T: ToString>(field: impl Fn(&v1::GetNodeStatusResponse) -> T) -> impl Fn(&NodeStatusResult) -> String {
     move |node| match &node.result {
         Ok(status) => or_dash(&field(status).to_string()),
         Err(_) => "-".into(),
     }
 }
 
-/// Formats a node's error without the address, which has its own column.
-fn error_cell(node: &NodeResult) -> String {
+/// Formats a node's error for the ERROR column. Omits the address, which the ADDRESS column already shows.
+fn error_cell(node: &NodeStatusResult) -> String {
     let Err(error) = &node.result else { return String::new() };
     match &error.kind {
         ErrorKind::Unreachable(cause) | ErrorKind::ConnectionLost(cause) => cause.clone(),
@@ -186,14 +198,14 @@ fn error_cell(node: &NodeResult) -> String {
 }
 
 /// Formats a node's status as JSON, with the additional fields `address` and `error`.
-fn to_json(node: &NodeResult) -> Result<String, Failure> {
+fn to_json(node: &NodeStatusResult) -> Result<String, Failure> {
     let mut status = node.result.clone().unwrap_or_default();
     if node.result.is_err() {
         status.header.get_or_insert_default().node.clone_from(&node.name);
     }
     let mut json = serde_json::to_value(Json::new(&status))?;
     json["address"] = node.address.clone().into();
-    json["error"] = serde_json::to_value(node.result.as_ref().err().map(ErrorObject::from_call))?;
+    json["error"] = serde_json::to_value(node.result.as_ref().err().map(ErrorObject::from_rpc_error))?;
     Ok(json.to_string())
 }
 
@@ -201,8 +213,8 @@ fn to_json(node: &NodeResult) -> Result<String, Failure> {
 mod tests {
     use super::*;
 
-    fn reachable_node() -> NodeResult {
-        NodeResult {
+    fn reachable_node() -> NodeStatusResult {
+        NodeStatusResult {
             name: "n1".into(),
             address: "10.0.0.1:7400".into(),
             result: Ok(v1::GetNodeStatusResponse {
@@ -224,8 +236,8 @@ mod tests {
         }
     }
 
-    fn unreachable_node() -> NodeResult {
-        NodeResult {
+    fn unreachable_node() -> NodeStatusResult {
+        NodeStatusResult {
             name: "n2".into(),
             address: "10.0.0.2:7400".into(),
             result: Err(Error::new(
@@ -262,7 +274,7 @@ mod tests {
 
     #[test]
     fn json_has_same_keys_for_unreachable_nodes() {
-        let keys = |node: &NodeResult| -> Vec<String> {
+        let keys = |node: &NodeStatusResult| -> Vec<String> {
             let text = to_json(node).unwrap();
             let value: serde_json::Value = serde_json::from_str(&text).unwrap();
             let object = value.as_object().expect("an object");

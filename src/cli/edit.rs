@@ -1,4 +1,4 @@
-//! `roster deregister`, `roster update` and `roster get`, which work on one existing instance.
+//! `roster deregister`, `roster update` and `roster get`: commands that operate on one existing instance.
 
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -10,10 +10,10 @@ use super::{
     instance,
     select::ReadArgs,
     session::Session,
-    values::{EntryChange, TagChange, instance_key, parse_lease_id, parse_status},
+    values::{MetadataChange, TagChange, parse_instance_key, parse_lease_id, parse_status},
 };
 
-/// The instance that a command works on.
+/// The arguments that identify the target instance of a command.
 #[derive(Args, Clone, Debug)]
 struct TargetArgs {
     /// Service of the instance, or SERVICE/ID
@@ -24,10 +24,10 @@ struct TargetArgs {
 }
 
 impl TargetArgs {
-    /// Returns the key, which must have an id. `command` is the name of the command, for the error message.
+    /// Returns the instance key, or a usage error if the id is missing. `command` names the subcommand in that error.
     fn key(&self, namespace: Option<&str>, command: &str) -> Result<v1::InstanceKey, Failure> {
         let service = &self.service;
-        let key = instance_key(namespace, service, self.id.as_deref())?;
+        let key = parse_instance_key(namespace, service, self.id.as_deref())?;
         if key.id.is_empty() {
             return Err(Failure::Usage(format!(
                 "missing instance id: use `roster {command} {service} ID`; `roster list {service}` shows the ids"
@@ -51,10 +51,10 @@ pub(super) struct DeregisterArgs {
     /// Fail if the record's incarnation is greater than this; 0 disables the check
     #[arg(long, value_name = "N", default_value_t)]
     incarnation: i64,
-    /// Deregister the instance only if it has this lease
+    /// Deregister the instance only if it is attached to this lease
     #[arg(long, value_name = "LEASE", value_parser = parse_lease_id)]
     lease: Option<i64>,
-    /// Fail unless the record's last change was at this revision
+    /// Fail unless the instance was last modified at this revision
     #[arg(long, value_name = "REVISION")]
     expect: Option<i64>,
 }
@@ -78,11 +78,11 @@ impl DeregisterArgs {
         } else {
             format!("{key} was not registered")
         };
-        session.output.response(&response, || [line])
+        session.output.print_response(&response, || [line])
     }
 }
 
-/// Changes some fields of an instance
+/// Updates selected fields of an instance
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -106,11 +106,11 @@ pub(super) struct UpdateArgs {
     tags: Vec<TagChange>,
     /// Metadata entry to set (KEY=VALUE) or remove (KEY-); may be repeated
     #[arg(long = "meta", value_name = "KEY=VALUE|KEY-")]
-    metadata: Vec<EntryChange>,
+    metadata: Vec<MetadataChange>,
     /// Fail if the record's incarnation is greater than this; 0 disables the check
     #[arg(long, value_name = "N", default_value_t)]
     incarnation: i64,
-    /// Fail unless the record's last change was at this revision
+    /// Fail unless the instance was last modified at this revision
     #[arg(long, value_name = "REVISION")]
     expect: Option<i64>,
 }
@@ -127,7 +127,7 @@ impl UpdateArgs {
         } else {
             format!("{key} is unchanged (revision {revision})")
         };
-        session.output.response(&response, || [line])
+        session.output.print_response(&response, || [line])
     }
 
     fn request(self, key: v1::InstanceKey) -> Result<v1::UpdateRequest, Failure> {
@@ -162,10 +162,10 @@ impl UpdateArgs {
         }
         for change in self.metadata {
             match change {
-                EntryChange::Set(key, value) => {
+                MetadataChange::Set(key, value) => {
                     request.set_metadata.insert(key, value);
                 }
-                EntryChange::Remove(key) => request.remove_metadata.push(key),
+                MetadataChange::Remove(key) => request.remove_metadata.push(key),
             }
         }
         Ok(request)
@@ -195,7 +195,9 @@ impl GetArgs {
         let response = session.client.get(request).await?;
         let wide = session.output.is_wide();
         let render = || instance::table(response.instance.as_slice(), true, wide, SystemTime::now()).lines();
-        session.output.read_result(&response, response.header.as_ref(), render)
+        session
+            .output
+            .print_read_response(&response, response.header.as_ref(), render)
     }
 }
 

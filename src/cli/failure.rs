@@ -21,18 +21,18 @@ pub(super) enum Failure {
     Call(#[from] Error),
     /// Any other failure, such as a failed health check.
     #[error("{0}")]
-    Failed(String),
+    Other(String),
     #[error("{0}")]
     Unavailable(String),
     #[error("{0}")]
     OutcomeUnknown(String),
-    /// A program couldn't be started. Holds the exit code that a shell would return.
+    /// The child process couldn't be started. Holds the message and the exit code that a shell would use (126 or 127).
     #[error("{0}")]
     CannotStart(String, u8),
     /// The output pipe is closed. The command exits silently with code 0.
     #[error("output pipe closed")]
     ClosedPipe,
-    #[error("cannot write the output: {0}")]
+    #[error("cannot write output: {0}")]
     Output(io::Error),
     #[error("cannot encode JSON: {0}")]
     Json(#[from] serde_json::Error),
@@ -48,33 +48,33 @@ impl Failure {
             Self::Call(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => 3,
             Self::Unavailable(_) => 3,
             Self::Usage(_) => 2,
-            Self::Call(_) | Self::Failed(_) | Self::Output(_) | Self::Json(_) => 1,
+            Self::Call(_) | Self::Other(_) | Self::Output(_) | Self::Json(_) => 1,
             Self::ClosedPipe => 0,
             Self::CannotStart(_, code) => *code,
         }
     }
 
     /// Returns the message as one line. Control characters are replaced, because the text may come from a server.
-    pub(super) fn line(&self) -> String {
+    pub(super) fn message(&self) -> String {
         let line = self.to_string().replace(['\n', '\r', '\t'], " ");
         line.replace(char::is_control, "?")
     }
 
-    pub(super) fn object(&self) -> ErrorObject {
+    pub(super) fn to_error_object(&self) -> ErrorObject {
         let code = match self {
-            Self::Call(error) => return ErrorObject::from_call(error),
+            Self::Call(error) => return ErrorObject::from_rpc_error(error),
             Self::Usage(_) => Code::InvalidArgument,
             Self::Unavailable(_) => Code::Unavailable,
             Self::OutcomeUnknown(_) => Code::DeadlineExceeded,
-            Self::Failed(_) | Self::CannotStart(..) => Code::FailedPrecondition,
+            Self::Other(_) | Self::CannotStart(..) => Code::FailedPrecondition,
             Self::Output(_) | Self::Json(_) | Self::ClosedPipe => Code::Internal,
         };
         ErrorObject {
             code: code_name(code),
             reason: None,
-            message: self.line(),
+            message: self.message(),
             outcome: matches!(self, Self::OutcomeUnknown(_)).then_some(WriteOutcome::Unknown.name()),
-            details: details(None),
+            details: details_json(None),
         }
     }
 }
@@ -83,7 +83,7 @@ impl Failure {
 fn format_call_error(error: &Error) -> String {
     let mut line = error.to_string();
     for (field, description) in error.detail().into_iter().flat_map(|detail| &detail.violations) {
-        // Skip violations that the message already mentions; it usually includes the first one.
+        // The message usually includes the first violation already, so avoid repeating it.
         if !line.contains(field.as_str()) || !line.contains(description.as_str()) {
             line.push_str(&format!("; {field} {description}"));
         }
@@ -127,7 +127,7 @@ fn advice(error: &Error) -> Option<&'static str> {
                 Some("remove unused instances or leases, or increase the limit with `roster cluster settings`")
             }
             Reason::DiskFull => Some("free up disk space on the nodes, or deregister instances"),
-            Reason::TokenInvalid | Reason::NotAllowed => Some("ask the administrator of the cluster"),
+            Reason::TokenInvalid | Reason::NotAllowed => Some("contact the cluster administrator"),
             Reason::MemberNotFound => Some("`roster cluster members` shows the members"),
             Reason::FormatNotActive => {
                 Some("upgrade all nodes, then wait a minute; `roster cluster status -o wide` shows their versions")
@@ -143,7 +143,7 @@ fn advice(error: &Error) -> Option<&'static str> {
     }
 }
 
-/// An error in JSON output. Every field is present, and `null` if it has no value.
+/// The JSON representation of an error. Unset fields are serialized as `null` rather than omitted.
 #[derive(Debug, Serialize)]
 pub(super) struct ErrorObject {
     code: &'static str,
@@ -154,19 +154,19 @@ pub(super) struct ErrorObject {
 }
 
 impl ErrorObject {
-    pub(super) fn from_call(error: &Error) -> Self {
+    pub(super) fn from_rpc_error(error: &Error) -> Self {
         let message = error.detail().map(|detail| detail.message.clone());
         Self {
             code: code_name(error.code()),
             reason: error.reason().map(Reason::name),
             message: message.unwrap_or_else(|| error.to_string()),
             outcome: error.outcome().map(WriteOutcome::name),
-            details: details(Some(error)),
+            details: details_json(Some(error)),
         }
     }
 }
 
-fn details(error: Option<&Error>) -> Value {
+fn details_json(error: Option<&Error>) -> Value {
     let api = error.and_then(Error::detail);
     let violation = |(field, description): &(String, String)| json!({ "field": field, "description": description });
     let quota = |(subject, description)| json!({ "subject": subject, "description": description });
@@ -174,7 +174,7 @@ fn details(error: Option<&Error>) -> Value {
     json!({
         "endpoint": error.map(|error| &error.endpoint),
         "leader": api.and_then(|api| api.leader.as_ref()),
-        // A string, like all 64-bit numbers in the API's JSON.
+        // Proto3 JSON encodes 64-bit integers as strings, so do the same here.
         "revision": api.and_then(|api| api.revision).map(|revision| revision.to_string()),
         "metadata": api.map(|api| api.metadata.clone()).unwrap_or_default(),
         "fieldViolations": api.iter().flat_map(|api| &api.violations).map(violation).collect::<Value>(),
@@ -208,7 +208,7 @@ mod tests {
             (api_failure(Reason::InvalidField, Some(NotApplied)), 1),
             (api_failure(Reason::InstanceNotFound, None), 1),
             (api_failure(Reason::Fenced, Some(NotApplied)), 1),
-            (Failure::Failed("no".into()), 1),
+            (Failure::Other("no".into()), 1),
             (Failure::Usage("what?".into()), 2),
             (api_failure(Reason::NoLeader, None), 3),
             (api_failure(Reason::NoQuorum, Some(NotApplied)), 3),
@@ -226,7 +226,7 @@ mod tests {
     fn error_is_one_line_without_control_characters() {
         let kind = ErrorKind::Grpc(Code::Internal, "two\nlines\x1b[31m".into());
         let failure = Failure::Call(Error::new("n1:7400", kind));
-        let line = failure.line();
+        let line = failure.message();
         assert!(!line.contains(char::is_control), "{line:?}");
         assert!(line.contains("n1:7400 returned INTERNAL: two lines"), "{line}");
     }
@@ -240,7 +240,7 @@ mod tests {
             ..ApiError::new(Reason::InvalidField, "1 field is invalid")
         };
         let failure = Failure::Call(Error::new("n1:7400", ErrorKind::Api(Box::new(detail))));
-        let json = serde_json::to_value(failure.object()).unwrap();
+        let json = serde_json::to_value(failure.to_error_object()).unwrap();
         assert_eq!(json["code"], "INVALID_ARGUMENT");
         assert_eq!(json["reason"], "INVALID_FIELD");
         assert_eq!(json["message"], "1 field is invalid");
@@ -257,12 +257,12 @@ mod tests {
         };
         let failure = Failure::Call(Error::new("n1:7400", ErrorKind::Api(Box::new(detail))));
         assert_eq!(
-            failure.line(),
+            failure.message(),
             "INVALID_FIELD: 1 field is invalid; instance.address must not be empty"
         );
         assert!(
             api_failure(Reason::NoQuorum, None)
-                .line()
+                .message()
                 .contains("roster cluster status")
         );
     }

@@ -1,4 +1,4 @@
-//! `roster health`, for health probes.
+//! `roster health`: checks one node, for use in liveness and readiness probes.
 
 use std::time::Duration;
 
@@ -8,19 +8,19 @@ use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::{failure::Failure, session::Session};
 
-/// The default timeout. A probe must not hang.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// The name under which the gRPC health service reports whether the node can serve linearizable reads.
+/// The default timeout of a health check. It is short so that probes fail fast.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The gRPC health service name for readiness. A node is ready if it can serve linearizable reads.
 const READINESS_SERVICE: &str = "roster.v1.Registry";
 
 /// Checks the health of a node
 ///
-/// Calls only the first endpoint, and only once. Exits with 0 if the node is healthy, with 1 if it isn't, and with 3 if
-/// it doesn't respond within 2s (or --timeout).
+/// Makes a single call to the first endpoint. Exits with 0 if the node is healthy, 1 if it is unhealthy, and 3 if it
+/// doesn't respond within the timeout (2s by default).
 ///
-/// Without --ready, the node is healthy if its process and disk work, with or without a quorum. Use this for liveness
-/// probes, which restart the node. With --ready, it must also be able to serve linearizable reads. Use that for
-/// readiness probes, which direct traffic. Never use it to decide whether to restart a node.
+/// By default, a node is healthy if its process and disk work, even without a quorum; use this for liveness probes.
+/// With --ready, the node must also be able to serve linearizable reads; use this for readiness probes. Never restart a
+/// node because --ready fails.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -34,7 +34,7 @@ pub(super) struct HealthArgs {
 
 impl HealthArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let timeout = session.timeout.unwrap_or(TIMEOUT);
+        let timeout = session.timeout.unwrap_or(DEFAULT_TIMEOUT);
         let options = Options {
             timeout,
             connect_timeout: timeout,
@@ -46,13 +46,13 @@ impl HealthArgs {
         let status = client.health(service).await?.status();
         if session.output.is_json() {
             let object = serde_json::json!({ "status": status.as_str_name() });
-            session.output.line(&object.to_string())?;
+            session.output.print_line(&object.to_string())?;
         } else {
-            session.output.line(status.as_str_name())?;
+            session.output.print_line(status.as_str_name())?;
         }
         if status != ServingStatus::Serving {
             let condition = if self.ready { "ready" } else { "healthy" };
-            return Err(Failure::Failed(format!("{endpoint} is not {condition}")));
+            return Err(Failure::Other(format!("{endpoint} is not {condition}")));
         }
         Ok(())
     }

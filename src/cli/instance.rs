@@ -1,4 +1,4 @@
-//! The options that describe an instance, and the tables that show instances.
+//! Builds instance records from command-line options, and formats them for display.
 
 use std::{
     io,
@@ -15,7 +15,7 @@ use super::{
     failure::Failure,
     session::Session,
     table::{Table, age_or_dash, duration_or_dash, or_dash},
-    values::{instance_key, parse_duration, parse_entry, parse_port, parse_status},
+    values::{parse_duration, parse_instance_key, parse_metadata_entry, parse_port, parse_status},
 };
 
 /// The options that describe an instance, for `register` and `run`.
@@ -27,7 +27,7 @@ pub(super) struct InstanceArgs {
     /// Id of the instance within the service [default: ADDRESS:PORT, or a generated id if there is no port]
     #[arg(long)]
     id: Option<String>,
-    /// IP address or host name of the instance [default: the local address that reaches the cluster]
+    /// IP address or host name of the instance [default: the local address used to reach the cluster]
     #[arg(long)]
     pub(super) address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
@@ -49,7 +49,7 @@ pub(super) struct InstanceArgs {
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// Metadata for clients; may be repeated
-    #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse_entry)]
+    #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse_metadata_entry)]
     metadata: Vec<(String, String)>,
     /// Status: STARTING, UP, DRAINING or DOWN [default: UP]
     #[arg(long, value_parser = parse_status)]
@@ -65,11 +65,12 @@ pub(super) struct InstanceArgs {
 
 impl InstanceArgs {
     pub(super) fn key(&self, session: &Session) -> Result<v1::InstanceKey, Failure> {
-        instance_key(session.namespace.as_deref(), &self.service, self.id.as_deref())
+        parse_instance_key(session.namespace.as_deref(), &self.service, self.id.as_deref())
     }
 
-    /// Builds the record. Fails if `--address` is missing and there is no route to the cluster.
-    pub(super) async fn record(&self, session: &Session) -> Result<v1::Instance, Failure> {
+    /// Builds the instance record from the options. Fails if `--address` is missing and there is no route to the
+    /// cluster.
+    pub(super) async fn build_record(&self, session: &Session) -> Result<v1::Instance, Failure> {
         let mut key = self.key(session)?;
         let no_route = |error| Failure::Unavailable(format!("{error}; set the address of the instance with --address"));
         let endpoints = session.client.endpoints();
@@ -107,12 +108,13 @@ impl InstanceArgs {
     /// Returns an id that is stable across restarts, so that a restarted process replaces its own record.
     fn default_id(&self, address: &str) -> Option<String> {
         let id = format!("{address}:{}", self.ports.first()?.number);
-        // Some addresses aren't valid in an id, such as `::1`.
+        // Some addresses, such as `::1`, don't form a valid id.
         crate::model::InstanceId::parse(&id).is_ok().then_some(id)
     }
 }
 
-/// Returns the source address of the route to the cluster. If no endpoint has a route, returns the last error.
+/// Returns the local IP address used to reach the first routable endpoint. If no endpoint is routable, returns the last
+/// error.
 async fn local_address(endpoints: &Endpoints) -> Result<IpAddr, String> {
     let mut last_error = String::new();
     for endpoint in endpoints.as_slice() {
@@ -133,7 +135,7 @@ async fn local_address_for(endpoint: &Endpoint) -> io::Result<IpAddr> {
             Ipv6Addr::UNSPECIFIED.into()
         };
         let socket = UdpSocket::bind((wildcard, 0)).await?;
-        // Connecting a UDP socket only looks up the route.
+        // Connecting a UDP socket sends no packets, but makes the kernel choose a source address.
         match socket.connect(remote).await {
             Ok(()) => return socket.local_addr().map(|local| local.ip()),
             Err(error) => last_error = error,
@@ -142,7 +144,7 @@ async fn local_address_for(endpoint: &Endpoint) -> io::Result<IpAddr> {
     Err(last_error)
 }
 
-/// Returns the host of a port, which defaults to the instance's address.
+/// Returns the port's own address if it has one, or else the instance's address.
 pub(super) fn port_host<'a>(instance: &'a v1::Instance, port: &'a v1::Port) -> &'a str {
     if port.address.is_empty() {
         &instance.address
@@ -160,7 +162,7 @@ pub(super) fn weight(instance: &v1::Instance) -> u32 {
 }
 
 /// Formats the address of an instance's first port, followed by `+N` if it has N more ports.
-pub(super) fn endpoint(instance: &v1::Instance) -> String {
+pub(super) fn format_endpoint(instance: &v1::Instance) -> String {
     match instance.ports.as_slice() {
         [] => instance.address.clone(),
         [port] => port_address(instance, port),
@@ -168,7 +170,7 @@ pub(super) fn endpoint(instance: &v1::Instance) -> String {
     }
 }
 
-/// Returns the status for a table. An unknown status from a newer release is shown as DOWN.
+/// Returns the display name of the instance's status. A status that this client doesn't recognize is shown as DOWN.
 pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
     match instance.status() {
         v1::instance::Status::Unspecified => v1::instance::Status::Down.as_str_name(),
@@ -201,11 +203,11 @@ fn format_port(port: &v1::Port) -> String {
     format!("{}{equals}{}{slash}{}", port.name, port.number, port.protocol)
 }
 
-fn join(items: impl Iterator<Item = String>) -> String {
+fn join_or_dash(items: impl Iterator<Item = String>) -> String {
     or_dash(&items.collect::<Vec<_>>().join(","))
 }
 
-/// Returns a table of instances, with ages relative to `now`.
+/// Builds a table of instances. The AGE and UPDATED columns are relative to `now`.
 pub(super) fn table(
     instances: &[v1::Instance],
     with_namespace: bool,
@@ -213,18 +215,21 @@ pub(super) fn table(
     now: SystemTime,
 ) -> Table<'_, v1::Instance> {
     let key = |record: &v1::Instance| record.key.clone().unwrap_or_default();
-    let metadata = |record: &v1::Instance| join(record.metadata.iter().map(|(key, value)| format!("{key}={value}")));
+    let metadata =
+        |record: &v1::Instance| join_or_dash(record.metadata.iter().map(|(key, value)| format!("{key}={value}")));
     Table::new(instances)
         .column_if(with_namespace, "NAMESPACE", |record| key(record).namespace)
         .column("SERVICE", |record| key(record).service)
         .column("ID", |record| key(record).id)
-        .column("ENDPOINT", endpoint)
+        .column("ENDPOINT", format_endpoint)
         .column("STATUS", status_name)
         .column("WEIGHT", weight)
         .column("ZONE", |record| or_dash(&record.zone))
         .column("TTL", ttl_or_permanent)
         .column("AGE", |record| age_or_dash(record.registered_at, now))
-        .column_if(wide, "PORTS", |record| join(record.ports.iter().map(format_port)))
+        .column_if(wide, "PORTS", |record| {
+            join_or_dash(record.ports.iter().map(format_port))
+        })
         .column_if(wide, "REGION", |record| or_dash(&record.region))
         .column_if(wide, "VERSION", |record| or_dash(&record.version))
         .column_if(wide, "TAGS", |record| or_dash(&record.tags.join(",")))
@@ -309,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn local_cluster_gives_loopback_address() {
+    async fn local_address_is_loopback_for_local_cluster() {
         let endpoints = "127.0.0.1:7400".parse().expect("valid endpoints");
         assert_eq!(local_address(&endpoints).await, Ok(Ipv4Addr::LOCALHOST.into()));
     }

@@ -1,4 +1,4 @@
-//! Converts API messages to proto3 JSON in which every field is present.
+//! Converts API messages to proto3 JSON, including unset fields.
 //!
 //! Names are in lowerCamelCase, 64-bit numbers are strings, enum values are names, and durations and timestamps have
 //! their standard form. An optional field that isn't set is `null`, so that scripts can rely on every key existing.
@@ -50,7 +50,7 @@ impl Serialize for Json<'_> {
                     .map(|(key, value)| (key.as_str().unwrap_or_default(), element(value)));
                 entries.collect::<BTreeMap<_, _>>().serialize(serializer)
             }
-            // Durations and timestamps have a special form.
+            // Delegate well-known types (`Duration`, `Timestamp`) to prost-reflect, which formats them as strings.
             Value::Message(message) if message.descriptor().package_name() == "google.protobuf" => {
                 message.serialize(serializer)
             }

@@ -12,7 +12,7 @@ use roster_client::{DEFAULT_TTL, KeepAlive, KeepAliveEvent};
 use super::{
     failure::Failure,
     instance::format_key,
-    output::pipe_closed,
+    output::wait_for_closed_pipe,
     select::ReadArgs,
     session::Session,
     signals::Signals,
@@ -35,14 +35,14 @@ Examples:
         #[arg(long, value_name = "LEASE", value_parser = parse_lease_id)]
         id: Option<i64>,
     },
-    /// Renews leases once
+    /// Renews each of the given leases once
     #[command(after_help = "Examples:\n  roster lease renew 17 18")]
     Renew {
         /// Ids of the leases
         #[arg(value_name = "LEASE", value_parser = parse_lease_id, required = true)]
         ids: Vec<i64>,
     },
-    /// Keeps a lease alive until Ctrl-C; it then expires after its TTL
+    /// Renews a lease until Ctrl-C, then lets it expire
     #[command(after_help = "Examples:\n  roster lease keep-alive 17")]
     KeepAlive {
         /// Id of the lease
@@ -93,8 +93,8 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
     let lease = response.lease.unwrap_or_default();
     let (id, ttl) = (lease.lease_id, duration_or_dash(lease.ttl));
     let line = format!("granted lease {id} (ttl {ttl})");
-    session.output.response(&response, || [line])?;
-    session.output.note(&format!(
+    session.output.print_response(&response, || [line])?;
+    session.output.print_note(&format!(
         "the lease expires in {ttl} unless it is renewed, for example with `roster lease keep-alive {id}`"
     ));
     Ok(())
@@ -103,8 +103,8 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
 async fn renew(session: &mut Session, ids: Vec<i64>) -> Result<(), Failure> {
     let response = session.client.renew(ids).await?;
     let table = renewal_table(&response);
-    session.output.response(&response, || table.lines())?;
-    check_renewed(&response)
+    session.output.print_response(&response, || table.lines())?;
+    check_all_renewed(&response)
 }
 
 fn renewal_table(response: &v1::RenewResponse) -> Table<'_, v1::RenewResult> {
@@ -115,7 +115,7 @@ fn renewal_table(response: &v1::RenewResponse) -> Table<'_, v1::RenewResult> {
         .column("INSTANCES", |result| result.instances)
 }
 
-fn check_renewed(response: &v1::RenewResponse) -> Result<(), Failure> {
+fn check_all_renewed(response: &v1::RenewResponse) -> Result<(), Failure> {
     let ids_with = |outcome| {
         let results = response.results.iter().filter(|result| result.outcome() == outcome);
         let ids: Vec<String> = results.map(|result| result.lease_id.to_string()).collect();
@@ -123,7 +123,7 @@ fn check_renewed(response: &v1::RenewResponse) -> Result<(), Failure> {
     };
     if let Some(ids) = ids_with(Outcome::NotFound) {
         let message = format!("lease {ids} not found: it may have expired or been revoked; register again");
-        return Err(Failure::Failed(message));
+        return Err(Failure::Other(message));
     }
     if let Some(ids) = ids_with(Outcome::Unconfirmed) {
         let message = format!("renewal of lease {ids} not confirmed: the lease may have been renewed; try again");
@@ -137,36 +137,38 @@ async fn keep_alive(session: &mut Session, id: i64) -> Result<(), Failure> {
     let mut interrupts = Signals::interrupts()?;
     // Renew once first, so that a missing lease or an unavailable cluster is reported immediately.
     let response = client.renew(vec![id]).await?;
-    check_renewed(&response)?;
+    check_all_renewed(&response)?;
     let ttl = response.results.first().and_then(|result| result.ttl);
     let Some(ttl) = ttl.and_then(duration_from_proto) else {
-        return Err(Failure::Failed("incomplete response: the lease has no TTL".into()));
+        return Err(Failure::Other("incomplete response: the lease has no TTL".into()));
     };
     let mut events = KeepAlive::start(client.clone(), id, ttl);
     let ttl = format_duration(ttl);
-    output.note(&format!("keeping lease {id} alive (ttl {ttl}); press Ctrl-C to stop"));
+    output.print_note(&format!("keeping lease {id} alive (ttl {ttl}); press Ctrl-C to stop"));
     let mut is_failing_over = false;
     loop {
         let event = tokio::select! {
             _ = interrupts.next() => return Ok(()),
-            failure = pipe_closed() => return Err(failure),
+            failure = wait_for_closed_pipe() => return Err(failure),
             event = events.next() => event.unwrap_or(KeepAliveEvent::Gone),
         };
         match event {
             KeepAliveEvent::Renewed { response, .. } => {
                 is_failing_over = false;
                 let instances = response.results.first().map_or(0, |result| result.instances);
-                output.response(&response, || [format!("renewed lease {id} (instances: {instances})")])?;
+                output.print_response(&response, || [format!("renewed lease {id} (instances: {instances})")])?;
                 output.flush()?;
             }
             KeepAliveEvent::NodeFailed(error) => {
                 if !std::mem::replace(&mut is_failing_over, true) {
-                    output.recoverable_error("trying another node", &error);
+                    output.print_recoverable_error("trying another node", &error);
                 }
             }
-            KeepAliveEvent::Overdue => output.note("the lease was not renewed in time and may have expired; retrying"),
+            KeepAliveEvent::Overdue => {
+                output.print_note("the lease was not renewed in time and may have expired; retrying");
+            }
             KeepAliveEvent::Rejected(error) => return Err(error.into()),
-            KeepAliveEvent::Gone => return Err(Failure::Failed(format!("lease {id} expired or was revoked"))),
+            KeepAliveEvent::Gone => return Err(Failure::Other(format!("lease {id} expired or was revoked"))),
         }
     }
 }
@@ -178,7 +180,7 @@ async fn revoke(session: &mut Session, id: i64) -> Result<(), Failure> {
     } else {
         format!("lease {id} did not exist")
     };
-    session.output.response(&response, || [line])
+    session.output.print_response(&response, || [line])
 }
 
 async fn list(session: &mut Session, read: &ReadArgs) -> Result<(), Failure> {
@@ -188,7 +190,9 @@ async fn list(session: &mut Session, read: &ReadArgs) -> Result<(), Failure> {
     };
     let response = session.client.list_all_leases(request).await?;
     let render = || lease_table(&response.leases).lines();
-    session.output.read_result(&response, response.header.as_ref(), render)
+    session
+        .output
+        .print_read_response(&response, response.header.as_ref(), render)
 }
 
 async fn show(session: &mut Session, lease_id: i64, read: &ReadArgs) -> Result<(), Failure> {
@@ -198,11 +202,13 @@ async fn show(session: &mut Session, lease_id: i64, read: &ReadArgs) -> Result<(
         ..Default::default()
     };
     let response = session.client.lease_with_all_keys(request).await?;
-    session.output.read_result(&response, response.header.as_ref(), || {
-        let mut lines = lease_table(response.lease.as_slice()).lines();
-        lines.extend(response.instances.iter().map(|key| format!("  {}", format_key(key))));
-        lines
-    })
+    session
+        .output
+        .print_read_response(&response, response.header.as_ref(), || {
+            let mut lines = lease_table(response.lease.as_slice()).lines();
+            lines.extend(response.instances.iter().map(|key| format!("  {}", format_key(key))));
+            lines
+        })
 }
 
 fn lease_table(leases: &[v1::Lease]) -> Table<'_, v1::Lease> {
@@ -237,7 +243,7 @@ mod tests {
     #[test]
     fn exit_code_reflects_worst_renewal() {
         use Outcome::{NotFound, Renewed, Unconfirmed};
-        let code = |outcomes: &[Outcome]| check_renewed(&response(outcomes)).map_err(|failure| failure.exit_code());
+        let code = |outcomes: &[Outcome]| check_all_renewed(&response(outcomes)).map_err(|failure| failure.exit_code());
         assert_eq!(code(&[Renewed, Renewed]), Ok(()));
         assert_eq!(code(&[Renewed, NotFound]), Err(1));
         assert_eq!(code(&[Renewed, Unconfirmed]), Err(4));

@@ -15,7 +15,8 @@ use super::{
 
 /// Lists instances
 ///
-/// All pages are read at one revision. A service without instances yields an empty list, not an error.
+/// The result is a consistent snapshot at a single revision. A service without instances yields an empty list, not an
+/// error.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -45,18 +46,20 @@ impl ListArgs {
             && let Some(header) = &response.header
             && !header.cluster_id.eq_ignore_ascii_case(&cluster_id)
         {
-            return Err(Failure::Failed(format!(
+            return Err(Failure::Other(format!(
                 "invalid position: --after refers to cluster {cluster_id}, but this is cluster {}",
                 header.cluster_id
             )));
         }
         let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
         let render = || instance::table(&response.instances, with_namespace, wide, SystemTime::now()).lines();
-        session.output.read_result(&response, response.header.as_ref(), render)
+        session
+            .output
+            .print_read_response(&response, response.header.as_ref(), render)
     }
 }
 
-/// Lists services, with the number of their instances in each status
+/// Lists services and their instance counts by status
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -81,17 +84,19 @@ impl ServicesArgs {
         };
         let response = session.client.list_all_services(request).await?;
         let wide = session.output.is_wide();
-        session.output.read_result(&response, response.header.as_ref(), || {
-            Table::new(&response.services)
-                .column_if(self.all_namespaces, "NAMESPACE", |summary| &summary.namespace)
-                .column("SERVICE", |summary| &summary.service)
-                .column("UP", |summary| summary.up)
-                .column("STARTING", |summary| summary.starting)
-                .column("DRAINING", |summary| summary.draining)
-                .column("DOWN", |summary| summary.down)
-                .column_if(wide, "REVISION", |summary| summary.mod_revision)
-                .lines()
-        })
+        session
+            .output
+            .print_read_response(&response, response.header.as_ref(), || {
+                Table::new(&response.services)
+                    .column_if(self.all_namespaces, "NAMESPACE", |summary| &summary.namespace)
+                    .column("SERVICE", |summary| &summary.service)
+                    .column("UP", |summary| summary.up)
+                    .column("STARTING", |summary| summary.starting)
+                    .column("DRAINING", |summary| summary.draining)
+                    .column("DOWN", |summary| summary.down)
+                    .column_if(wide, "REVISION", |summary| summary.mod_revision)
+                    .lines()
+            })
     }
 }
 
@@ -112,12 +117,14 @@ impl NamespacesArgs {
             ..Default::default()
         };
         let response = session.client.list_all_namespaces(request).await?;
-        session.output.read_result(&response, response.header.as_ref(), || {
-            Table::new(&response.namespaces)
-                .column("NAMESPACE", |summary| &summary.namespace)
-                .column("SERVICES", |summary| summary.services)
-                .column("INSTANCES", |summary| summary.instances)
-                .lines()
-        })
+        session
+            .output
+            .print_read_response(&response, response.header.as_ref(), || {
+                Table::new(&response.namespaces)
+                    .column("NAMESPACE", |summary| &summary.namespace)
+                    .column("SERVICES", |summary| summary.services)
+                    .column("INSTANCES", |summary| summary.instances)
+                    .lines()
+            })
     }
 }

@@ -1,9 +1,9 @@
-//! The command line, with one file for each command or family of commands.
+//! The command-line interface, with one module per command or group of commands.
 //!
-//! All output goes through `output`, which handles closed pipes. Commands never retry a call: the client library
-//! decides what is safe to retry.
+//! Commands print through the `output` module, which handles closed pipes. They never retry a call themselves: the
+//! client library decides what is safe to retry.
 //!
-//! `failure` defines the exit codes, and `roster --help` documents them.
+//! The `failure` module defines the exit codes, and `roster --help` documents them.
 
 mod bench;
 mod cluster;
@@ -52,7 +52,7 @@ use self::{
     watch::WatchArgs,
 };
 
-/// The command line of `roster`.
+/// The top-level command-line arguments.
 #[derive(Parser, Debug)]
 #[command(
     name = "roster",
@@ -99,14 +99,14 @@ enum Command {
     /// Manages leases
     #[command(subcommand)]
     Lease(LeaseCommand),
-    /// Shows the nodes of the cluster, and manages its settings
+    /// Inspects the cluster and manages its settings
     #[command(subcommand)]
     Cluster(ClusterCommand),
     Health(HealthArgs),
     /// Measures the performance of a cluster
     #[command(subcommand)]
     Bench(Box<roster_bench::Workload>),
-    /// Prints a script that completes commands and options in a shell
+    /// Generates a shell completion script
     #[command(after_help = "\
 Examples:
   source <(roster completion bash)
@@ -135,7 +135,7 @@ pub fn main() -> ExitCode {
     match result.and_then(|code| session.output.flush().map(|()| code)) {
         Ok(code) => code,
         Err(failure) => {
-            session.output.fatal_error(&failure);
+            session.output.print_fatal_error(&failure);
             failure.exit_code().into()
         }
     }
@@ -151,7 +151,7 @@ impl Command {
             Self::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Arguments::command(), "roster", &mut script);
-                session.output.bytes(&script)
+                session.output.print_bytes(&script)
             }
             Self::Run(args) => return block_on(args.run(session)),
             Self::Register(args) => block_on(args.run(session)),
@@ -168,24 +168,27 @@ impl Command {
             Self::Cluster(args) => block_on(args.run(session)),
             Self::Health(args) => block_on(args.run(session)),
             // Benchmarks use one thread per CPU.
-            Self::Bench(workload) => build(&mut Builder::new_multi_thread())?.block_on(bench::run(*workload, session)),
+            Self::Bench(workload) => {
+                build_runtime(&mut Builder::new_multi_thread())?.block_on(bench::run(*workload, session))
+            }
         }?;
         Ok(ExitCode::SUCCESS)
     }
 }
 
-/// Runs a command on a runtime with worker threads, so that a blocked terminal can't delay lease renewals.
+/// Runs a command to completion. Uses worker threads, so that lease renewals continue while the main thread is blocked
+/// writing to the terminal.
 fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = build(Builder::new_multi_thread().worker_threads(2))?;
+    let runtime = build_runtime(Builder::new_multi_thread().worker_threads(2))?;
     let result = runtime.block_on(command);
-    // Don't wait for DNS lookups that have timed out.
+    // A DNS lookup that timed out may still be running on a blocking thread. Don't wait for it.
     runtime.shutdown_background();
     result
 }
 
-fn build(builder: &mut Builder) -> Result<Runtime, Failure> {
+fn build_runtime(builder: &mut Builder) -> Result<Runtime, Failure> {
     let result = builder.enable_all().build();
-    result.map_err(|error| Failure::Failed(format!("cannot start the tokio runtime: {error}")))
+    result.map_err(|error| Failure::Other(format!("cannot start the tokio runtime: {error}")))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use super::{
     table::duration_or_dash,
 };
 
-/// The interval at which [`pipe_closed`] polls standard output.
+/// The interval at which [`wait_for_closed_pipe`] polls standard output.
 const PIPE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The output format.
@@ -62,78 +62,78 @@ impl Output {
         self.format == Format::Wide
     }
 
-    pub(super) fn line(&mut self, line: &str) -> Result<(), Failure> {
-        writeln!(self.stdout, "{line}").map_err(write_failure)
+    pub(super) fn print_line(&mut self, line: &str) -> Result<(), Failure> {
+        writeln!(self.stdout, "{line}").map_err(failure_from_write_error)
     }
 
-    pub(super) fn lines(&mut self, lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
-        lines.into_iter().try_for_each(|line| self.line(&line))
+    pub(super) fn print_lines(&mut self, lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
+        lines.into_iter().try_for_each(|line| self.print_line(&line))
     }
 
-    /// Writes an API message as one line of JSON.
-    pub(super) fn message(&mut self, message: &impl Name) -> Result<(), Failure> {
-        self.line(&serde_json::to_string(&Json::new(message))?)
+    /// Prints an API message as one line of JSON.
+    pub(super) fn print_json(&mut self, message: &impl Name) -> Result<(), Failure> {
+        self.print_line(&serde_json::to_string(&Json::new(message))?)
     }
 
-    /// Writes a response in the requested format: as JSON, or as the lines that `render` returns.
-    pub(super) fn response<L>(&mut self, response: &impl Name, render: impl FnOnce() -> L) -> Result<(), Failure>
+    /// Prints a response in the requested format: as JSON, or as the lines that `render` returns.
+    pub(super) fn print_response<L>(&mut self, response: &impl Name, render: impl FnOnce() -> L) -> Result<(), Failure>
     where
         L: IntoIterator<Item = String>,
     {
         if self.is_json() {
-            return self.message(response);
+            return self.print_json(response);
         }
-        self.lines(render())
+        self.print_lines(render())
     }
 
-    /// Like [`Output::response`], but adds a note with the age of a stale read.
-    pub(super) fn read_result(
+    /// Like [`Output::print_response`], but adds a note with the age of a stale read.
+    pub(super) fn print_read_response(
         &mut self,
         response: &impl Name,
         header: Option<&v1::Header>,
         render: impl FnOnce() -> Vec<String>,
     ) -> Result<(), Failure> {
-        self.response(response, render)?;
+        self.print_response(response, render)?;
         if let Some(header) = header.filter(|header| header.stale) {
             let age = match header.age {
                 Some(_) => format!("at most {} old", duration_or_dash(header.age)),
                 None => "of unknown age".into(),
             };
             let (node, revision) = (&header.node, header.revision);
-            self.note(&format!("stale read from {node} at revision {revision}, {age}"));
+            self.print_note(&format!("stale read from {node} at revision {revision}, {age}"));
         }
         Ok(())
     }
 
-    pub(super) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.stdout.write_all(bytes).map_err(write_failure)
+    pub(super) fn print_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        self.stdout.write_all(bytes).map_err(failure_from_write_error)
     }
 
     pub(super) fn flush(&mut self) -> Result<(), Failure> {
-        self.stdout.flush().map_err(write_failure)
+        self.stdout.flush().map_err(failure_from_write_error)
     }
 
-    /// Writes an informational message to standard error, unless the format is JSON.
-    pub(super) fn note(&mut self, text: &str) {
+    /// Prints an informational message to standard error, unless the format is JSON.
+    pub(super) fn print_note(&mut self, text: &str) {
         if !self.is_json() {
             self.write_stderr(&format!("roster: {text}\n"));
         }
     }
 
-    /// Writes a non-fatal error, followed by its consequence, such as "trying again".
-    pub(super) fn recoverable_error(&mut self, consequence: &str, error: &Error) {
+    /// Prints a non-fatal error. `consequence` tells the user what happens next, for example "trying again".
+    pub(super) fn print_recoverable_error(&mut self, consequence: &str, error: &Error) {
         if self.is_json() {
-            self.write_error_object(&ErrorObject::from_call(error));
+            self.write_error_object(&ErrorObject::from_rpc_error(error));
         } else {
-            self.note(&format!("{error}; {consequence}"));
+            self.print_note(&format!("{error}; {consequence}"));
         }
     }
 
-    pub(super) fn fatal_error(&mut self, failure: &Failure) {
+    pub(super) fn print_fatal_error(&mut self, failure: &Failure) {
         match failure {
             Failure::ClosedPipe => {}
-            failure if self.is_json() => self.write_error_object(&failure.object()),
-            failure => self.write_stderr(&format!("error: {}\n", failure.line())),
+            failure if self.is_json() => self.write_error_object(&failure.to_error_object()),
+            failure => self.write_stderr(&format!("error: {}\n", failure.message())),
         }
         self.stderr.flush().ok();
     }
@@ -149,9 +149,9 @@ impl Output {
     }
 }
 
-/// Waits until the reader of standard output closes the pipe. An idle command never writes, so it would otherwise never
-/// see `EPIPE`.
-pub(super) async fn pipe_closed() -> Failure {
+/// Waits until the reader of standard output closes the pipe. This has to poll, because only a write returns `EPIPE`,
+/// and an idle command doesn't write.
+pub(super) async fn wait_for_closed_pipe() -> Failure {
     let stdout = io::stdout();
     loop {
         let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
@@ -163,7 +163,7 @@ pub(super) async fn pipe_closed() -> Failure {
     }
 }
 
-fn write_failure(error: io::Error) -> Failure {
+fn failure_from_write_error(error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::ClosedPipe,
         _ => Failure::Output(error),
@@ -176,7 +176,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A writer whose content tests can read.
+    /// An in-memory writer that lets tests inspect the output.
     #[derive(Clone, Default)]
     pub(in super::super) struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
@@ -211,33 +211,33 @@ pub(super) mod tests {
 
     #[test]
     fn closed_pipe_is_not_an_error() {
-        let err = SharedBuffer::default();
-        let mut output = Output::new(Format::Table, ClosedWriter, err.clone());
-        let failure = output.line("anything").expect_err("the pipe is closed");
+        let stderr = SharedBuffer::default();
+        let mut output = Output::new(Format::Table, ClosedWriter, stderr.clone());
+        let failure = output.print_line("anything").expect_err("the pipe is closed");
         assert_eq!(failure.exit_code(), 0);
-        output.fatal_error(&failure);
-        assert_eq!(err.text(), "");
+        output.print_fatal_error(&failure);
+        assert_eq!(stderr.text(), "");
     }
 
     #[test]
     fn json_output_omits_notes() {
-        let err = SharedBuffer::default();
-        Output::new(Format::Table, io::sink(), err.clone()).note("a note");
-        assert_eq!(err.text(), "roster: a note\n");
-        let err = SharedBuffer::default();
-        Output::new(Format::Json, io::sink(), err.clone()).note("a note");
-        assert_eq!(err.text(), "");
+        let stderr = SharedBuffer::default();
+        Output::new(Format::Table, io::sink(), stderr.clone()).print_note("a note");
+        assert_eq!(stderr.text(), "roster: a note\n");
+        let stderr = SharedBuffer::default();
+        Output::new(Format::Json, io::sink(), stderr.clone()).print_note("a note");
+        assert_eq!(stderr.text(), "");
     }
 
     #[test]
     fn errors_follow_output_format() {
-        let failure = Failure::Failed("no".into());
-        let err = SharedBuffer::default();
-        Output::new(Format::Table, io::sink(), err.clone()).fatal_error(&failure);
-        assert_eq!(err.text(), "error: no\n");
-        let err = SharedBuffer::default();
-        Output::new(Format::Json, io::sink(), err.clone()).fatal_error(&failure);
-        let object: serde_json::Value = serde_json::from_str(&err.text()).unwrap();
+        let failure = Failure::Other("no".into());
+        let stderr = SharedBuffer::default();
+        Output::new(Format::Table, io::sink(), stderr.clone()).print_fatal_error(&failure);
+        assert_eq!(stderr.text(), "error: no\n");
+        let stderr = SharedBuffer::default();
+        Output::new(Format::Json, io::sink(), stderr.clone()).print_fatal_error(&failure);
+        let object: serde_json::Value = serde_json::from_str(&stderr.text()).unwrap();
         assert_eq!(object["message"], "no");
     }
 }

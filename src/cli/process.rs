@@ -1,7 +1,8 @@
 //! The child process of `roster run`: starts it, forwards signals to it, and waits for its exit.
 //!
-//! The child stays in our process group, so that it keeps the terminal. Signals from the terminal (Ctrl-C, Ctrl-\)
-//! therefore reach it directly. They aren't forwarded, because many programs skip their cleanup after a second Ctrl-C.
+//! The child stays in our process group, so that it can still use the terminal. It therefore receives terminal signals
+//! (Ctrl-C, Ctrl-\) directly. We don't forward those as well, because many programs skip their cleanup after a second
+//! Ctrl-C.
 //!
 //! If this process is killed with SIGKILL, the child continues to run, but its lease is no longer renewed. Its instance
 //! then expires within one TTL.
@@ -30,7 +31,7 @@ pub(super) const FORWARDED_SIGNALS: &[Signal] = &[
     Signal::USR2,
 ];
 
-/// Starts the command. The first element is the program.
+/// Spawns the child process. `argv[0]` is the program, and the rest are its arguments.
 pub(super) fn spawn(argv: &[OsString]) -> Result<Child, Failure> {
     let (program, arguments) = argv.split_first().expect("clap requires a command");
     Command::new(program).args(arguments).spawn().map_err(|error| {
@@ -46,18 +47,18 @@ pub(super) async fn supervise(child: &mut Child, signals: &mut Signals) -> Resul
     loop {
         let signal = tokio::select! {
             result = child.wait() => {
-                return result.map_err(|error| Failure::Failed(format!("cannot wait for the command: {error}")));
+                return result.map_err(|error| Failure::Other(format!("cannot wait for the command: {error}")));
             }
             signal = signals.next() => signal,
         };
-        let is_from_terminal = [Signal::INT, Signal::QUIT].contains(&signal) && in_foreground();
+        let is_from_terminal = [Signal::INT, Signal::QUIT].contains(&signal) && is_in_foreground();
         if !is_from_terminal {
-            forward(child, signal);
+            forward_signal(child, signal);
         }
     }
 }
 
-fn forward(child: &Child, signal: Signal) {
+fn forward_signal(child: &Child, signal: Signal) {
     // If there is no id, the child has already exited.
     let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(id) = id
@@ -67,14 +68,14 @@ fn forward(child: &Child, signal: Signal) {
     }
 }
 
-/// Returns true if the terminal sends its signals to our process group.
-fn in_foreground() -> bool {
-    std::fs::read_to_string("/proc/self/stat").is_ok_and(|stat| is_foreground(&stat))
+/// Returns true if this process is in the terminal's foreground process group.
+fn is_in_foreground() -> bool {
+    std::fs::read_to_string("/proc/self/stat").is_ok_and(|stat| stat_shows_foreground(&stat))
 }
 
-/// Parses `/proc/self/stat`: `pid (name) state ppid pgrp session tty tpgid …`. The name may contain any characters,
-/// even parentheses.
-fn is_foreground(stat: &str) -> bool {
+/// Returns true if `pgrp` equals `tpgid` in the contents of `/proc/self/stat`. The format is `pid (name) state ppid
+/// pgrp session tty tpgid …`, where the name may contain spaces and parentheses.
+fn stat_shows_foreground(stat: &str) -> bool {
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let fields: Vec<&str> = fields.split(' ').collect();
     matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
@@ -123,10 +124,10 @@ mod tests {
     }
 
     #[test]
-    fn foreground_is_parsed_despite_special_process_names() {
-        assert!(is_foreground("1 (a) b (c) S 0 7 7 34816 7 4194304"));
-        assert!(!is_foreground("1 (roster) S 0 7 7 34816 9 4194304"));
-        assert!(!is_foreground("1 (roster) S 0 7 7 0 -1 4194304"));
-        assert!(!is_foreground(""));
+    fn foreground_check_handles_parentheses_in_process_name() {
+        assert!(stat_shows_foreground("1 (a) b (c) S 0 7 7 34816 7 4194304"));
+        assert!(!stat_shows_foreground("1 (roster) S 0 7 7 34816 9 4194304"));
+        assert!(!stat_shows_foreground("1 (roster) S 0 7 7 0 -1 4194304"));
+        assert!(!stat_shows_foreground(""));
     }
 }

@@ -1,4 +1,4 @@
-//! `roster register`: registers an instance, and with `--hold` keeps it registered.
+//! `roster register`: registers an instance. With `--hold`, it also keeps renewing the lease.
 
 use std::{
     sync::Arc,
@@ -15,7 +15,7 @@ use roster_client::{Registration, RegistrationState};
 use super::{
     failure::Failure,
     instance::{self, InstanceArgs},
-    output::{Output, pipe_closed},
+    output::{Output, wait_for_closed_pipe},
     session::Session,
     signals::Signals,
     table::duration_or_dash,
@@ -24,8 +24,8 @@ use super::{
 
 /// Registers an instance
 ///
-/// The instance expires with its lease, after 15s by default. To keep it registered, use --hold or `roster run`,
-/// register it again in time, or renew its lease with `roster lease renew`.
+/// The instance is removed when its lease expires, after 15s by default. To keep it registered, use --hold or `roster
+/// run`, re-register it before the lease expires, or renew the lease with `roster lease renew`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -36,10 +36,10 @@ Examples:
 pub(super) struct RegisterArgs {
     #[command(flatten)]
     instance: InstanceArgs,
-    /// Use this existing lease instead of a new one; several instances can share it
+    /// Attach the instance to this existing lease, which other instances may share
     #[arg(long, value_name = "LEASE", value_parser = parse_lease_id, conflicts_with_all = ["ttl", "permanent", "hold"])]
     lease: Option<i64>,
-    /// Keep the instance until it is deregistered, without a lease
+    /// Register without a lease, so that the instance remains until it is deregistered
     #[arg(long, conflicts_with_all = ["ttl", "hold"])]
     permanent: bool,
     /// Renew the lease until Ctrl-C, then deregister the instance
@@ -49,10 +49,10 @@ pub(super) struct RegisterArgs {
 
 impl RegisterArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let mut instance = self.instance.record(session).await?;
+        let mut instance = self.instance.build_record(session).await?;
         if self.hold {
             ensure_id(&mut instance);
-            return hold(session, instance, self.instance.ttl).await;
+            return register_and_keep_alive(session, instance, self.instance.ttl).await;
         }
         let ttl = self.instance.ttl.map(duration_to_proto);
         let request = v1::RegisterRequest {
@@ -66,15 +66,16 @@ impl RegisterArgs {
         };
         let started_at = Instant::now();
         let response = session.client.register(request).await?;
-        print_response(session, &response)?;
+        print_registration(session, &response)?;
         if let Some(note) = expiry_note(&response, started_at.elapsed()) {
-            session.output.note(&note);
+            session.output.print_note(&note);
         }
         Ok(())
     }
 }
 
-/// Gives the instance a random id if it has none. The id must stay the same across re-registrations.
+/// Assigns a random id if the instance has none. The id is chosen on the client so that it stays the same when the
+/// instance is re-registered.
 pub(super) fn ensure_id(instance: &mut v1::Instance) {
     let key = instance.key.get_or_insert_default();
     if key.id.is_empty() {
@@ -82,13 +83,13 @@ pub(super) fn ensure_id(instance: &mut v1::Instance) {
     }
 }
 
-fn print_response(session: &mut Session, response: &v1::RegisterResponse) -> Result<(), Failure> {
+fn print_registration(session: &mut Session, response: &v1::RegisterResponse) -> Result<(), Failure> {
     if session.output.is_json() {
-        return session.output.message(response);
+        return session.output.print_json(response);
     }
     if session.output.is_wide() {
         let table = instance::table(response.instance.as_slice(), true, true, SystemTime::now());
-        return session.output.lines(table.lines());
+        return session.output.print_lines(table.lines());
     }
     let instance = response.instance.clone().unwrap_or_default();
     let key = instance.key.clone().unwrap_or_default();
@@ -104,10 +105,10 @@ fn print_response(session: &mut Session, response: &v1::RegisterResponse) -> Res
         0 => "permanent".to_owned(),
         id => format!("lease {id}, ttl {}", duration_or_dash(instance.ttl)),
     };
-    session.output.line(&format!(
+    session.output.print_line(&format!(
         "registered {} at {} ({outcome}; {lease}; revision {})",
         instance::format_key(&key),
-        instance::endpoint(&instance),
+        instance::format_endpoint(&instance),
         instance.mod_revision
     ))
 }
@@ -130,7 +131,11 @@ fn expiry_note(response: &v1::RegisterResponse, elapsed: Duration) -> Option<Str
 }
 
 /// Keeps the instance registered until a signal arrives, then deregisters it.
-async fn hold(session: &mut Session, instance: v1::Instance, ttl: Option<Duration>) -> Result<(), Failure> {
+async fn register_and_keep_alive(
+    session: &mut Session,
+    instance: v1::Instance,
+    ttl: Option<Duration>,
+) -> Result<(), Failure> {
     let mut interrupts = Signals::interrupts()?;
     let key = instance::format_key(&instance.key.clone().unwrap_or_default());
     let interrupt_error = |action| {
@@ -142,16 +147,18 @@ async fn hold(session: &mut Session, instance: v1::Instance, ttl: Option<Duratio
         result = Registration::start(session.client.clone(), instance, ttl) => result?,
         _ = interrupts.next() => return Err(interrupt_error("registering")),
     };
-    print_response(session, &response)?;
+    print_registration(session, &response)?;
     session.output.flush()?;
-    session.output.note("renewing the lease; press Ctrl-C to deregister");
+    session
+        .output
+        .print_note("renewing the lease; press Ctrl-C to deregister");
     let mut reporter = RegistrationReporter::new(response);
     let result = loop {
         tokio::select! {
             _ = interrupts.next() => break Ok(()),
-            failure = pipe_closed() => break Err(failure),
+            failure = wait_for_closed_pipe() => break Err(failure),
             state = registration.changed() => match state {
-                RegistrationState::Ended(error) => break Err(Arc::unwrap_or_clone(error).into()),
+                RegistrationState::Failed(error) => break Err(Arc::unwrap_or_clone(error).into()),
                 state => reporter.report(&mut session.output, &state),
             },
         }
@@ -162,7 +169,7 @@ async fn hold(session: &mut Session, instance: v1::Instance, ttl: Option<Duratio
     };
     result?;
     close_result?;
-    session.output.note(&format!("deregistered {key}"));
+    session.output.print_note(&format!("deregistered {key}"));
     Ok(())
 }
 
@@ -171,7 +178,7 @@ async fn hold(session: &mut Session, instance: v1::Instance, ttl: Option<Duratio
 pub(super) struct RegistrationReporter {
     is_lost: bool,
     is_retrying: bool,
-    /// The response to the last registration that was reported.
+    /// The most recently reported Register response.
     last_response: Option<Arc<v1::RegisterResponse>>,
 }
 
@@ -186,37 +193,39 @@ impl RegistrationReporter {
 
     pub(super) fn report(&mut self, output: &mut Output, state: &RegistrationState) {
         match state {
-            RegistrationState::Held { response, .. } => {
+            RegistrationState::Registered { response, .. } => {
                 // If the lease was lost and quickly replaced, we may have missed the intermediate states.
                 let is_new = matches!(&self.last_response, Some(previous) if !Arc::ptr_eq(previous, response));
                 if is_new && !self.is_lost && !self.is_retrying {
-                    output.note("the lease may have expired; registering again");
+                    output.print_note("the lease may have expired; registering again");
                 }
                 if is_new || self.is_lost || self.is_retrying {
                     let key = response.instance.as_ref().and_then(|instance| instance.key.clone());
                     let key = instance::format_key(&key.unwrap_or_default());
-                    output.note(&format!("{key} is registered"));
+                    output.print_note(&format!("{key} is registered"));
                 }
                 *self = Self::new(Arc::clone(response));
             }
             RegistrationState::Lost => {
                 if !std::mem::replace(&mut self.is_lost, true) {
-                    output.note("the lease was not renewed in time and may have expired; registering again");
+                    output.print_note("the lease was not renewed in time and may have expired; registering again");
                 }
             }
             RegistrationState::Registering { last_error: None } => {
                 if !std::mem::replace(&mut self.is_lost, true) {
-                    output.note("the lease expired or was revoked; registering again");
+                    output.print_note("the lease expired or was revoked; registering again");
                 }
             }
             RegistrationState::Registering {
                 last_error: Some(error),
             } => {
                 if !std::mem::replace(&mut self.is_retrying, true) {
-                    output.recoverable_error("trying again", error);
+                    output.print_recoverable_error("trying again", error);
                 }
             }
-            RegistrationState::Ended(error) => output.recoverable_error("the instance is no longer registered", error),
+            RegistrationState::Failed(error) => {
+                output.print_recoverable_error("the instance is no longer registered", error);
+            }
         }
     }
 }
@@ -234,24 +243,24 @@ mod tests {
     #[test]
     fn missed_lease_loss_is_still_reported() {
         let (first, second) = (Arc::default(), Arc::default());
-        let held_state = |response: &Arc<v1::RegisterResponse>| RegistrationState::Held {
+        let registered_state = |response: &Arc<v1::RegisterResponse>| RegistrationState::Registered {
             response: Arc::clone(response),
-            held_until: Clock::default().now(),
+            valid_until: Clock::default().now(),
         };
         let notes = |states: &[RegistrationState]| {
-            let err = SharedBuffer::default();
-            let mut output = Output::new(Format::Table, io::sink(), err.clone());
+            let stderr = SharedBuffer::default();
+            let mut output = Output::new(Format::Table, io::sink(), stderr.clone());
             let mut reporter = RegistrationReporter::new(Arc::clone(&first));
             for state in states {
                 reporter.report(&mut output, state);
             }
-            err.text()
+            stderr.text()
         };
-        assert_eq!(notes(&[held_state(&first)]), "");
-        let text = notes(&[held_state(&second), held_state(&second)]);
+        assert_eq!(notes(&[registered_state(&first)]), "");
+        let text = notes(&[registered_state(&second), registered_state(&second)]);
         assert_eq!(text.matches("may have expired; registering again").count(), 1, "{text}");
         assert_eq!(text.matches("is registered").count(), 1, "{text}");
-        let text = notes(&[RegistrationState::Lost, held_state(&second)]);
+        let text = notes(&[RegistrationState::Lost, registered_state(&second)]);
         assert_eq!(text.lines().count(), 2, "{text}");
     }
 }

@@ -13,8 +13,8 @@ use super::{
 
 /// Prints the addresses of a service, one host:port per line
 ///
-/// Only instances that accept traffic are included. If there are none, the exit code is 1. Without --port, the address
-/// is that of each instance's first port.
+/// Includes only instances that accept traffic, and exits with 1 if there are none. Uses the first port of each
+/// instance unless --port is given.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -47,7 +47,7 @@ impl ResolveArgs {
         if response.instances.is_empty() {
             let port = self.port.as_ref().map(|port| format!(" has a port named {port:?}"));
             let (service, port) = (&self.service, port.unwrap_or_default());
-            return Err(Failure::Failed(format!(
+            return Err(Failure::Other(format!(
                 "no serving instance of {service}{port}; `roster list {service}` shows all instances"
             )));
         }
@@ -55,7 +55,9 @@ impl ResolveArgs {
             response.instances = vec![choose_by_weight(&response.instances, &mut rand::rng()).clone()];
         }
         let render = || response.instances.iter().filter_map(address_of).collect();
-        session.output.read_result(&response, response.header.as_ref(), render)
+        session
+            .output
+            .print_read_response(&response, response.header.as_ref(), render)
     }
 
     /// Returns the address of the requested port, or `None` if the instance doesn't have it.
@@ -132,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn instance_without_ports_resolves_to_address() {
+    fn instance_without_ports_resolves_to_bare_address() {
         let portless = v1::Instance {
             ports: Vec::new(),
             ..instance("db.example.com", 1)

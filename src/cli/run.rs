@@ -1,4 +1,4 @@
-//! `roster run`: runs a command and keeps it registered until it exits.
+//! `roster run`: runs a command as a child process and keeps its instance registered until it exits.
 //!
 //! The child process and its registration run concurrently, so an unavailable cluster never delays the child.
 
@@ -22,16 +22,16 @@ use super::{
     signals::Signals,
 };
 
-/// The retry interval for detecting the local address, which fails until an endpoint's host name resolves.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between attempts to connect to the command's port, and the timeout of each attempt.
-const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// The retry interval for detecting the local address. Detection fails as long as no endpoint's host name resolves.
+const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between attempts to connect to the child process's port.
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for deregistering after the command has exited. It is short because waiting here delays a supervisor's
-/// restart of the command.
+/// The timeout for deregistering the instance after the child process has exited. It is short because a supervisor such
+/// as systemd can't restart the command until this process exits.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a command and keeps it registered while it runs
+/// Runs a command and registers it as an instance while it runs
 ///
 /// The instance is STARTING until its first port accepts connections, then UP, and is deregistered when the command
 /// exits. The signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The exit code is that of the
@@ -63,7 +63,7 @@ pub(super) struct RunArgs {
 impl RunArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
-        // Report an invalid key before the command starts.
+        // Validate the instance key now, so that a usage error is reported before the child process starts.
         self.instance.key(session)?;
         let mut registrar = Registrar {
             args: &self,
@@ -74,11 +74,11 @@ impl RunArgs {
         if self.require {
             tokio::select! {
                 result = registrar.register() => result?,
-                signal = signals.next_terminating() => return Ok(process::signal_exit_code(signal)),
+                signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
             }
         } else if self.instance.address.is_some() {
-            // Set `pending_port` for the warning below. This is skipped without `--address`, because detecting the
-            // local address may need a DNS lookup, which would delay the command.
+            // `prepare_record` sets `pending_port`, which `warn_if_port_is_open` needs. Without `--address`, it could
+            // block on a DNS lookup and delay the child process, so it is only called if an address was given.
             registrar.prepare_record().await?;
         }
         registrar.warn_if_port_is_open().await;
@@ -91,8 +91,8 @@ impl RunArgs {
         };
         tokio::select! {
             () = registrar.deregister() => {}
-            // On a further signal, exit immediately and let the lease expire.
-            _ = signals.next_terminating() => {}
+            // If a signal arrives while deregistering, exit immediately and let the lease expire.
+            _ = signals.next_termination_signal() => {}
         }
         result.map(process::exit_code)
     }
@@ -110,7 +110,7 @@ struct Registrar<'a> {
 impl Registrar<'_> {
     /// Returns the initial record, and sets `pending_port`.
     async fn prepare_record(&mut self) -> Result<v1::Instance, Failure> {
-        let mut instance = self.args.instance.record(self.session).await?;
+        let mut instance = self.args.instance.build_record(self.session).await?;
         ensure_id(&mut instance);
         self.pending_port = tcp_port(&instance).filter(|_| !self.args.no_wait);
         if self.pending_port.is_some() {
@@ -128,19 +128,20 @@ impl Registrar<'_> {
         Ok(())
     }
 
-    /// Starts registering once the local address is known. DNS names might not resolve until the command has started.
+    /// Starts the background registration as soon as the local address can be detected. Detection is retried, because
+    /// the endpoints' DNS names might not resolve until after the child process has started.
     async fn register_in_background(&mut self) -> Registration {
         let mut is_first_error = true;
         loop {
             match self.prepare_record().await {
-                Ok(record) => return Registration::begin(self.session.client.clone(), record, self.args.instance.ttl),
+                Ok(record) => return Registration::spawn(self.session.client.clone(), record, self.args.instance.ttl),
                 Err(error) if std::mem::take(&mut is_first_error) => {
                     let note = format!("not registered yet, trying again: {error}");
-                    self.session.output.note(&note);
+                    self.session.output.print_note(&note);
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(RESOLVE_INTERVAL).await;
+            tokio::time::sleep(ADDRESS_RETRY_INTERVAL).await;
         }
     }
 
@@ -148,13 +149,14 @@ impl Registrar<'_> {
         if let Some(address @ (host, port)) = &self.pending_port
             && accepts_connections(address).await
         {
-            self.session.output.note(&format!(
+            self.session.output.print_note(&format!(
                 "{host}:{port} is already in use; the instance may be marked UP before the command is ready"
             ));
         }
     }
 
-    /// Registers the instance if necessary, reports its state, and changes its status from STARTING to UP.
+    /// Registers the instance if necessary, prints its state changes, and moves it out of STARTING once its port
+    /// accepts connections.
     async fn keep_registered(&mut self) -> Infallible {
         let registration = match self.registration.take() {
             Some(registration) => registration,
@@ -171,9 +173,9 @@ impl Registrar<'_> {
                     registration.update(|instance| instance.set_status(status));
                 }
                 state = registration.changed() => match state {
-                    RegistrationState::Held { response, .. } => {
+                    RegistrationState::Registered { response, .. } => {
                         let status = response.instance.as_ref().map_or(Status::Unspecified, v1::Instance::status);
-                        self.session.output.note(&format!("{key} is registered, {}", status.as_str_name()));
+                        self.session.output.print_note(&format!("{key} is registered, {}", status.as_str_name()));
                         reporter = RegistrationReporter::default();
                     }
                     state => reporter.report(&mut self.session.output, &state),
@@ -192,7 +194,7 @@ impl Registrar<'_> {
         };
         let ttl = format_duration(self.args.instance.ttl.unwrap_or(DEFAULT_TTL));
         let note = format!("could not deregister {key}: {error}; its lease expires within {ttl}");
-        self.session.output.note(&note);
+        self.session.output.print_note(&note);
     }
 }
 
@@ -212,7 +214,7 @@ async fn accepts_connections((host, port): &(String, u16)) -> bool {
 
 async fn wait_until_open(tcp_port: &(String, u16)) {
     while !accepts_connections(tcp_port).await {
-        tokio::time::sleep(CONNECT_INTERVAL).await;
+        tokio::time::sleep(PORT_POLL_INTERVAL).await;
     }
 }
 

@@ -11,10 +11,10 @@ use roster_api::{
 use super::{
     failure::Failure,
     session::Session,
-    values::{PositionArg, one_of, parse_duration, parse_metadata_match, parse_status},
+    values::{PositionArg, match_any_of, parse_duration, parse_metadata_match, parse_status},
 };
 
-/// The options that all reads share.
+/// The consistency options shared by all read commands.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct ReadArgs {
     /// Read the node's local state, which may be stale; works without a quorum
@@ -91,7 +91,7 @@ pub(super) struct SelectArgs {
     metadata: Vec<v1::Match>,
     #[command(flatten)]
     pub(super) read: ReadArgs,
-    /// Position from an earlier response: `list` returns a state at least this new, `watch` resumes after it
+    /// Position from an earlier response; `list` reads at this revision or later, and `watch` resumes after it
     #[arg(long, value_name = "CLUSTER:REVISION")]
     pub(super) after: Option<PositionArg>,
 }
@@ -129,10 +129,10 @@ impl SelectArgs {
         let mut matches = Vec::new();
         for (field, values) in [("status", &statuses), ("zone", &self.zones), ("region", &self.regions)] {
             if !values.is_empty() {
-                matches.push(one_of(field, values.clone()));
+                matches.push(match_any_of(field, values.clone()));
             }
         }
-        matches.extend(self.tags.iter().map(|tag| one_of("tag", vec![tag.clone()])));
+        matches.extend(self.tags.iter().map(|tag| match_any_of("tag", vec![tag.clone()])));
         matches.extend(self.metadata.clone());
         matches
     }
@@ -161,18 +161,18 @@ mod tests {
             .collect()
     }
 
-    fn texts(values: &[&str]) -> Vec<String> {
+    fn strings(values: &[&str]) -> Vec<String> {
         values.iter().map(|&value| value.to_owned()).collect()
     }
 
     #[test]
-    fn any_zone_but_all_tags_must_match() {
+    fn zones_are_alternatives_and_tags_are_all_required() {
         assert_eq!(
             matches(&["--zone", "a", "--zone", "b", "--tag", "x", "--tag", "y"]),
             [
-                ("zone".into(), Op::In, texts(&["a", "b"])),
-                ("tag".into(), Op::In, texts(&["x"])),
-                ("tag".into(), Op::In, texts(&["y"])),
+                ("zone".into(), Op::In, strings(&["a", "b"])),
+                ("tag".into(), Op::In, strings(&["x"])),
+                ("tag".into(), Op::In, strings(&["y"])),
             ]
         );
     }
@@ -182,9 +182,9 @@ mod tests {
         assert_eq!(
             matches(&["--meta", "build=42", "--meta", "owner", "--status", "up"]),
             [
-                ("status".into(), Op::In, texts(&["UP"])),
-                ("metadata.build".into(), Op::In, texts(&["42"])),
-                ("metadata.owner".into(), Op::Exists, texts(&[])),
+                ("status".into(), Op::In, strings(&["UP"])),
+                ("metadata.build".into(), Op::In, strings(&["42"])),
+                ("metadata.owner".into(), Op::Exists, strings(&[])),
             ]
         );
     }

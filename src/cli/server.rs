@@ -9,7 +9,7 @@ impl From<ServerError> for Failure {
     fn from(error: ServerError) -> Self {
         match error {
             ServerError::Config(error) => Self::Usage(error.to_string()),
-            error => Self::Failed(error.to_string()),
+            error => Self::Other(error.to_string()),
         }
     }
 }
@@ -18,7 +18,7 @@ pub(super) fn run(options: ServerOptions, output: &mut Output) -> Result<(), Fai
     let check = options.check;
     server::run(options)?;
     if check {
-        output.line("the configuration is valid")?;
+        output.print_line("the configuration is valid")?;
     }
     Ok(())
 }
@@ -31,10 +31,10 @@ pub(super) fn run_dev(options: &DevOptions, output: &mut Output) -> Result<(), F
 
 fn print_endpoints(output: &mut Output, endpoints: &[String]) -> Result<(), Failure> {
     if output.is_json() {
-        output.line(&json!({ "endpoints": endpoints }).to_string())?;
+        output.print_line(&json!({ "endpoints": endpoints }).to_string())?;
     } else {
-        output.line(&format!("export ROSTER_ENDPOINTS={}", endpoints.join(",")))?;
-        output.note("the cluster is ready; press Ctrl-C to stop it");
+        output.print_line(&format!("export ROSTER_ENDPOINTS={}", endpoints.join(",")))?;
+        output.print_note("the cluster is ready; press Ctrl-C to stop it");
     }
     output.flush()
 }

@@ -14,7 +14,7 @@ use super::{
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
 pub(super) struct GlobalArgs {
-    /// Client addresses of the nodes, tried in turn; a bare port reuses the preceding host
+    /// Client addresses of the nodes, tried in order; a port without a host uses the previous host
     #[arg(
         long,
         global = true,
@@ -49,7 +49,7 @@ impl Session {
         let options = Options {
             timeout: global.timeout.unwrap_or(defaults.timeout),
             // Users expect the first endpoint to be tried first.
-            spread: false,
+            random_start: false,
             ..defaults
         };
         Self {
@@ -60,7 +60,7 @@ impl Session {
         }
     }
 
-    /// Returns the namespace for requests, where an empty string means `default`.
+    /// Returns the namespace to send in requests. The server treats an empty string as `default`.
     pub(super) fn namespace(&self) -> String {
         self.namespace.clone().unwrap_or_default()
     }

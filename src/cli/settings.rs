@@ -1,14 +1,14 @@
-//! `roster cluster settings`: the settings that all nodes share.
+//! `roster cluster settings`: shows and changes the cluster-wide settings.
 
 use std::ops::RangeInclusive;
 
 use clap::Args;
 use roster_api::{limits, v1};
 
-use super::{failure::Failure, session::Session, table::Columns};
+use super::{failure::Failure, session::Session, table::ColumnAligner};
 
-/// The name of the setting that caps the log format.
-const FORMAT_MAX: &str = "format-max";
+/// The name of the setting that limits which log format version the cluster may use.
+const FORMAT_MAX_SETTING: &str = "format-max";
 
 /// Shows or changes the cluster-wide settings
 ///
@@ -18,10 +18,10 @@ const FORMAT_MAX: &str = "format-max";
 Settings:
   instances             maximum number of instances in the cluster ({})
   leases                maximum number of leases in the cluster ({})
-  instances-per-lease   maximum number of instances of one lease ({})
-  fences                maximum number of fences of removed instances ({}); the oldest are dropped
-  remembered-requests   maximum number of remembered request ids ({}); the oldest are dropped
-  format-max            newest format of the log that may be used; auto = what all nodes support
+  instances-per-lease   maximum number of instances per lease ({})
+  fences                maximum number of tombstones for removed instances ({}); the oldest are dropped
+  remembered-requests   maximum number of request ids kept for deduplication ({}); the oldest are dropped
+  format-max            highest log format version to use; auto = the highest that all nodes support
 
 Examples:
   roster cluster settings
@@ -36,7 +36,7 @@ Examples:
 ))]
 pub(super) struct SettingsArgs {
     /// Settings to change
-    #[arg(value_name = "NAME=VALUE", value_parser = validate)]
+    #[arg(value_name = "NAME=VALUE", value_parser = validate_change)]
     changes: Vec<String>,
 }
 
@@ -46,15 +46,19 @@ impl SettingsArgs {
             let response = session.client.settings().await?;
             let mut rows = rows(response.settings.unwrap_or_default());
             rows.push(["format in use".to_owned(), response.format.to_string()]);
-            return session.output.response(&response, || Columns::default().lines(&rows));
+            return session
+                .output
+                .print_response(&response, || ColumnAligner::default().lines(&rows));
         }
         let mut settings = v1::Settings::default();
         for change in &self.changes {
-            set(&mut settings, change).map_err(Failure::Usage)?;
+            apply_change(&mut settings, change).map_err(Failure::Usage)?;
         }
         let response = session.client.change_settings(settings).await?;
         let rows = rows(response.settings.unwrap_or_default());
-        session.output.response(&response, || Columns::default().lines(&rows))
+        session
+            .output
+            .print_response(&response, || ColumnAligner::default().lines(&rows))
     }
 }
 
@@ -62,7 +66,7 @@ fn format_range(range: &RangeInclusive<i64>) -> String {
     format!("{} to {}", range.start(), range.end())
 }
 
-fn named_limits(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] {
+fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] {
     let v1::Settings {
         max_instances,
         max_leases,
@@ -82,26 +86,26 @@ fn named_limits(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>
 
 fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
     let mut rows = vec![["SETTING", "VALUE"].map(String::from)];
-    for (name, limit) in named_limits(&mut settings) {
+    for (name, limit) in limits_by_name(&mut settings) {
         rows.push([name.to_owned(), limit.unwrap_or_default().to_string()]);
     }
     let format_max = match settings.format_max.unwrap_or_default() {
         0 => "auto".to_owned(),
         format => format.to_string(),
     };
-    rows.push([FORMAT_MAX.to_owned(), format_max]);
+    rows.push([FORMAT_MAX_SETTING.to_owned(), format_max]);
     rows
 }
 
-fn validate(text: &str) -> Result<String, String> {
-    set(&mut v1::Settings::default(), text).map(|()| text.to_owned())
+fn validate_change(text: &str) -> Result<String, String> {
+    apply_change(&mut v1::Settings::default(), text).map(|()| text.to_owned())
 }
 
-/// Applies one `NAME=VALUE` to the settings.
-fn set(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
+/// Parses a `NAME=VALUE` argument and applies it to `settings`.
+fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
     let invalid = || "expected NAME=VALUE, such as instances=500000".to_owned();
     let (name, value) = text.split_once('=').ok_or_else(invalid)?;
-    if name == FORMAT_MAX {
+    if name == FORMAT_MAX_SETTING {
         let format = match value {
             "auto" => Some(0),
             number => number.parse().ok().filter(|&format| format > 0),
@@ -110,7 +114,7 @@ fn set(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
         return set_once(&mut settings.format_max, format, name);
     }
     let mut names = Vec::new();
-    for (limit_name, limit) in named_limits(settings) {
+    for (limit_name, limit) in limits_by_name(settings) {
         if limit_name == name {
             let number = value.parse().ok().filter(|&number| number > 0);
             let number = number.ok_or_else(|| format!("invalid number {value:?}: expected a number above 0"))?;
@@ -118,14 +122,14 @@ fn set(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
         }
         names.push(limit_name);
     }
-    names.push(FORMAT_MAX);
+    names.push(FORMAT_MAX_SETTING);
     Err(format!("unknown setting {name:?}: expected {}", names.join(", ")))
 }
 
 fn set_once<T>(field: &mut Option<T>, value: T, name: &str) -> Result<(), String> {
     match field.replace(value) {
         None => Ok(()),
-        Some(_) => Err(format!("{name} is given twice")),
+        Some(_) => Err(format!("{name} is specified more than once")),
     }
 }
 
@@ -136,7 +140,7 @@ mod tests {
     fn parse(changes: &[&str]) -> Result<v1::Settings, String> {
         let mut settings = v1::Settings::default();
         for change in changes {
-            set(&mut settings, change)?;
+            apply_change(&mut settings, change)?;
         }
         Ok(settings)
     }
@@ -153,23 +157,23 @@ mod tests {
 
     #[test]
     fn invalid_changes_report_expected_syntax() {
-        for (changes, problem) in [
+        for (changes, expected) in [
             (&["instances"][..], "expected NAME=VALUE"),
             (&["instances=many"], "expected a number above 0"),
             (&["leases=0"], "expected a number above 0"),
             (&["format-max=0"], "expected auto"),
             (&["format=2"], "expected instances, leases, "),
-            (&["fences=1", "fences=2"], "fences is given twice"),
+            (&["fences=1", "fences=2"], "fences is specified more than once"),
         ] {
             let error = parse(changes).expect_err("the change is invalid");
-            assert!(error.contains(problem), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
     fn output_uses_same_setting_names_as_input() {
         let settings = parse(&["instances=500", "format-max=3"]).unwrap();
-        let lines = Columns::default().lines(&rows(settings));
+        let lines = ColumnAligner::default().lines(&rows(settings));
         assert!(lines.contains(&"instances            500".to_owned()), "{lines:#?}");
         assert!(lines.contains(&"format-max           3".to_owned()), "{lines:#?}");
     }

@@ -6,11 +6,11 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::failure::Failure;
 
-/// Receives a set of signals, which then no longer terminate this process.
+/// Listeners for a set of signals. Listening for a signal disables its default action of terminating the process.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Listens for the signals that stop a command.
+    /// Listens for SIGINT, SIGTERM and SIGHUP.
     pub(super) fn interrupts() -> Result<Self, Failure> {
         Self::listen(&[Signal::INT, Signal::TERM, Signal::HUP])
     }
@@ -18,7 +18,7 @@ impl Signals {
     pub(super) fn listen(signals: &[Signal]) -> Result<Self, Failure> {
         let listen = |&signal: &Signal| match unix::signal(SignalKind::from_raw(signal.as_raw())) {
             Ok(listener) => Ok((signal, listener)),
-            Err(error) => Err(Failure::Failed(format!("cannot listen for signals: {error}"))),
+            Err(error) => Err(Failure::Other(format!("cannot listen for signals: {error}"))),
         };
         signals.iter().map(listen).collect::<Result<_, _>>().map(Self)
     }
@@ -30,8 +30,8 @@ impl Signals {
         self.0[index].0
     }
 
-    /// Waits for the next signal that asks the process to exit.
-    pub(super) async fn next_terminating(&mut self) -> Signal {
+    /// Waits for the next termination signal, ignoring SIGUSR1 and SIGUSR2.
+    pub(super) async fn next_termination_signal(&mut self) -> Signal {
         loop {
             let signal = self.next().await;
             if ![Signal::USR1, Signal::USR2].contains(&signal) {

@@ -1,4 +1,4 @@
-//! Tables with aligned columns, without borders or trailing spaces, and the formats of their cells.
+//! Renders plain-text tables with aligned columns, and formats cell values.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,12 +6,12 @@ use comfy_table::{ColumnConstraint, ContentArrangement, Width, presets};
 use roster_api::time::{duration_from_proto, format_duration};
 
 /// The number of spaces between two columns.
-const GAP: u16 = 2;
+const COLUMN_GAP: u16 = 2;
 
 /// A table with one row per item, built column by column.
 pub(super) struct Table<'a, T> {
     items: &'a [T],
-    /// The headings, followed by the cells of each item.
+    /// The header row, followed by one row per item.
     rows: Vec<Vec<String>>,
 }
 
@@ -36,30 +36,33 @@ impl<'a, T> Table<'a, T> {
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
-        Columns::default().lines(&self.rows)
+        ColumnAligner::default().lines(&self.rows)
     }
 }
 
-/// The column widths of streamed output. They only grow, so that later lines align with earlier ones where possible.
+/// Aligns the columns of streamed output. Column widths never shrink, so that later lines align with earlier ones where
+/// possible.
 #[derive(Debug, Default)]
-pub(super) struct Columns {
+pub(super) struct ColumnAligner {
     widths: Vec<u16>,
 }
 
-impl Columns {
+impl ColumnAligner {
     pub(super) fn lines(&mut self, rows: &[impl AsRef<[String]>]) -> Vec<String> {
         let mut table = comfy_table::Table::new();
         table.load_style(presets::NOTHING);
         table.set_content_arrangement(ContentArrangement::Disabled);
         for row in rows {
-            table.add_row(row.as_ref().iter().map(|cell| escape_control(cell)));
+            table.add_row(row.as_ref().iter().map(|cell| escape_control_chars(cell)));
         }
         let content_widths = table.column_max_content_widths();
         self.widths.resize(self.widths.len().max(content_widths.len()), 0);
         for ((column, width), content_width) in table.column_iter_mut().zip(&mut self.widths).zip(content_widths) {
             *width = content_width.max(*width);
-            column.set_padding((0, GAP));
-            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(width.saturating_add(GAP))));
+            column.set_padding((0, COLUMN_GAP));
+            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(
+                width.saturating_add(COLUMN_GAP),
+            )));
         }
         table.lines().map(|line| line.trim_end().to_owned()).collect()
     }
@@ -93,8 +96,8 @@ pub(super) fn age_or_dash(timestamp: Option<prost_types::Timestamp>, now: System
     }
 }
 
-/// Escapes control characters, so that a cell can't break the line or control the terminal.
-fn escape_control(text: &str) -> String {
+/// Escapes control characters, so that a cell can't inject newlines or terminal escape sequences.
+fn escape_control_chars(text: &str) -> String {
     let mut output = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() {
@@ -154,13 +157,13 @@ mod tests {
 
     #[test]
     fn later_lines_align_with_earlier_ones() {
-        let mut columns = Columns::default();
+        let mut columns = ColumnAligner::default();
         assert_eq!(columns.lines(&[row(&["+", "long-name", "UP"])]), ["+  long-name  UP"]);
         assert_eq!(columns.lines(&[row(&["-", "x", "UP"])]), ["-  x          UP"]);
     }
 
     #[test]
-    fn durations_are_formatted_briefly() {
+    fn durations_use_compact_format() {
         for (ms, text) in [
             (0, "0ms"),
             (250, "250ms"),

@@ -45,7 +45,7 @@ pub(super) fn parse_port(text: &str) -> Result<v1::Port, String> {
 }
 
 /// Parses a metadata entry, `KEY=VALUE`. The value may be empty and may contain `=`.
-pub(super) fn parse_entry(text: &str) -> Result<(String, String), String> {
+pub(super) fn parse_metadata_entry(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
         _ => Err(format!("invalid metadata {text:?}: expected KEY=VALUE")),
@@ -55,7 +55,7 @@ pub(super) fn parse_entry(text: &str) -> Result<(String, String), String> {
 /// Parses a metadata filter: `KEY=VALUE`, or `KEY` for any value.
 pub(super) fn parse_metadata_match(text: &str) -> Result<v1::Match, String> {
     match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok(one_of(&format!("metadata.{key}"), vec![value.into()])),
+        Some((key, value)) if !key.is_empty() => Ok(match_any_of(&format!("metadata.{key}"), vec![value.into()])),
         None if !text.is_empty() => Ok(v1::Match {
             field: format!("metadata.{text}"),
             op: Op::Exists.into(),
@@ -66,7 +66,7 @@ pub(super) fn parse_metadata_match(text: &str) -> Result<v1::Match, String> {
 }
 
 /// Returns a filter that requires `field` to have one of the values.
-pub(super) fn one_of(field: &str, values: Vec<String>) -> v1::Match {
+pub(super) fn match_any_of(field: &str, values: Vec<String>) -> v1::Match {
     v1::Match {
         field: field.into(),
         op: Op::In.into(),
@@ -76,17 +76,17 @@ pub(super) fn one_of(field: &str, values: Vec<String>) -> v1::Match {
 
 /// A metadata edit: `KEY=VALUE` sets an entry, `KEY-` removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum EntryChange {
+pub(super) enum MetadataChange {
     Set(String, String),
     Remove(String),
 }
 
-impl FromStr for EntryChange {
+impl FromStr for MetadataChange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains('=') {
-            return parse_entry(text).map(|(key, value)| Self::Set(key, value));
+            return parse_metadata_entry(text).map(|(key, value)| Self::Set(key, value));
         }
         match text.strip_suffix('-') {
             Some(key) if !key.is_empty() => Ok(Self::Remove(key.into())),
@@ -133,7 +133,7 @@ pub(super) fn parse_lease_id(text: &str) -> Result<i64, String> {
 /// A resume position: `CLUSTER:REVISION`, as `roster watch` prints it, or only a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PositionArg {
-    /// The id of the position's cluster. `None` means the cluster at `--endpoints`.
+    /// The cluster id. If `None`, the position refers to the cluster that the client connects to.
     pub(super) cluster_id: Option<String>,
     pub(super) revision: i64,
 }
@@ -157,14 +157,14 @@ impl FromStr for PositionArg {
     }
 }
 
-/// Formats a position so that [`PositionArg`] can parse it.
+/// Formats a position as `CLUSTER:REVISION`, the syntax that [`PositionArg`] parses.
 pub(super) fn format_position(position: &v1::Position) -> String {
     format!("{}:{}", position.cluster_id, position.revision)
 }
 
 /// Parses the key of an instance from `SERVICE ID`, `SERVICE/ID` or `NAMESPACE/SERVICE/ID`. A missing id is left
 /// empty. The server validates the names.
-pub(super) fn instance_key(
+pub(super) fn parse_instance_key(
     namespace: Option<&str>,
     service: &str,
     id: Option<&str>,
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_parsed_in_all_forms() {
+    fn all_port_syntaxes_are_accepted() {
         let port = |name: &str, number, protocol: &str| v1::Port {
             address: String::new(),
             name: name.into(),
@@ -228,11 +228,11 @@ mod tests {
     #[test]
     fn metadata_value_may_contain_equals_signs() {
         assert_eq!(
-            parse_entry("url=http://x/?a=b"),
+            parse_metadata_entry("url=http://x/?a=b"),
             Ok(("url".into(), "http://x/?a=b".into()))
         );
-        assert_eq!(parse_entry("k="), Ok(("k".into(), String::new())));
-        assert!(parse_entry("k").is_err() && parse_entry("=v").is_err());
+        assert_eq!(parse_metadata_entry("k="), Ok(("k".into(), String::new())));
+        assert!(parse_metadata_entry("k").is_err() && parse_metadata_entry("=v").is_err());
         assert_eq!(parse_metadata_match("k").unwrap().op(), Op::Exists);
     }
 
@@ -242,19 +242,20 @@ mod tests {
         assert_eq!("x".parse(), Ok(TagChange::Add("x".into())));
         assert_eq!("-y".parse(), Ok(TagChange::Remove("y".into())));
         assert!("+".parse::<TagChange>().is_err() && "-".parse::<TagChange>().is_err());
-        assert_eq!("k-".parse(), Ok(EntryChange::Remove("k".into())));
-        assert_eq!("k-=v".parse(), Ok(EntryChange::Set("k-".into(), "v".into())));
-        assert!("k".parse::<EntryChange>().is_err() && "-".parse::<EntryChange>().is_err());
+        assert_eq!("k-".parse(), Ok(MetadataChange::Remove("k".into())));
+        assert_eq!("k-=v".parse(), Ok(MetadataChange::Set("k-".into(), "v".into())));
+        assert!("k".parse::<MetadataChange>().is_err() && "-".parse::<MetadataChange>().is_err());
     }
 
     #[test]
-    fn instance_key_is_parsed_in_three_forms() {
+    fn instance_key_accepts_path_or_separate_arguments() {
         let key = |namespace: &str, id: &str| v1::InstanceKey {
             namespace: namespace.into(),
             service: "web".into(),
             id: id.into(),
         };
-        let parse = |namespace, service, id| instance_key(namespace, service, id).map_err(|failure| failure.line());
+        let parse =
+            |namespace, service, id| parse_instance_key(namespace, service, id).map_err(|failure| failure.message());
         assert_eq!(parse(None, "web", Some("1")), Ok(key("", "1")));
         assert_eq!(parse(None, "web/1", None), Ok(key("", "1")));
         assert_eq!(parse(Some("prod"), "web/1", None), Ok(key("prod", "1")));
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn status_is_parsed_in_any_case() {
+    fn status_parsing_is_case_insensitive() {
         assert_eq!(parse_status("up"), Ok(v1::instance::Status::Up));
         assert_eq!(parse_status("Draining"), Ok(v1::instance::Status::Draining));
         assert!(parse_status("status_unspecified").is_err() && parse_status("gone").is_err());

@@ -14,8 +14,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Waits until a service has enough instances that accept traffic
 ///
-/// Waits for at most --timeout [default: 10s]. Exits with 1 if there are too few instances by then, and with 3 if the
-/// cluster is unavailable.
+/// Exits with 1 if there are still too few instances after --timeout (10s by default), or 3 if the cluster is
+/// unavailable.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -58,10 +58,10 @@ impl WaitArgs {
                 position: view.position().cloned(),
                 ..Default::default()
             };
-            return session.output.message(&response);
+            return session.output.print_json(&response);
         }
         let line = format!("{} serving instances of {}", view.len(), self.service);
-        session.output.line(&line)
+        session.output.print_line(&line)
     }
 
     fn timeout_failure(&self, watcher: &Watcher, timeout: Duration) -> Failure {
@@ -70,7 +70,7 @@ impl WaitArgs {
         if watcher.position().is_none() {
             return Failure::Unavailable(format!("cannot watch {service}: no response within {timeout}"));
         }
-        Failure::Failed(format!(
+        Failure::Other(format!(
             "too few serving instances of {service} after {timeout}: found {}, expected {count}; increase --timeout \
              to wait longer",
             watcher.view().len()

@@ -13,17 +13,17 @@ use tokio::time::Instant;
 use super::{
     failure::Failure,
     instance,
-    output::{Output, pipe_closed},
+    output::{Output, wait_for_closed_pipe},
     select::SelectArgs,
     session::Session,
     signals::Signals,
-    table::Columns,
+    table::ColumnAligner,
     values::format_position,
 };
 
-/// The default timeout for starting the watch. Once it has started, it retries indefinitely.
+/// The default timeout for establishing the watch. An established watch reconnects indefinitely.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for starting the watch if no node is reachable.
+/// The shorter timeout for establishing the watch, used if no node is reachable at all.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Watches instances and prints their changes
@@ -60,36 +60,36 @@ impl WatchArgs {
         loop {
             let event = tokio::select! {
                 _ = interrupts.next() => break,
-                failure = pipe_closed() => return Err(failure),
+                failure = wait_for_closed_pipe() => return Err(failure),
                 event = watcher.next() => event?,
             };
-            // A progress message also proves that the watch has started: with `--after`, nothing else arrives until an
-            // instance changes.
+            // A progress message also counts as a successful start. With `--after` there is no initial snapshot, so
+            // progress messages may be the only ones that arrive.
             if matches!(event, WatchEvent::Step(_) | WatchEvent::Progress(_)) {
                 start_timeout = None;
             }
             match event {
                 WatchEvent::Step(step) => printer.print(&mut session.output, &step)?,
-                WatchEvent::Progress(message) if session.output.is_json() => session.output.message(&message)?,
+                WatchEvent::Progress(message) if session.output.is_json() => session.output.print_json(&message)?,
                 WatchEvent::Progress(_) => {}
                 WatchEvent::Interrupted(error) => {
                     if let Some(start_timeout) = &mut start_timeout {
                         start_timeout.on_failure(error.clone())?;
                     }
                     if !std::mem::replace(&mut is_failing_over, true) {
-                        session.output.recoverable_error("trying another node", &error);
+                        session.output.print_recoverable_error("trying another node", &error);
                     }
                 }
                 WatchEvent::Resumed(endpoint) => {
                     is_failing_over = false;
-                    session.output.note(&format!("watch resumed on {endpoint}"));
+                    session.output.print_note(&format!("watch resumed on {endpoint}"));
                 }
             }
             session.output.flush()?;
         }
         if let Some(position) = watcher.position() {
             let note = format!("resume the watch with --after {}", format_position(position));
-            session.output.note(&note);
+            session.output.print_note(&note);
         }
         Ok(())
     }
@@ -146,11 +146,11 @@ impl StartTimeout {
     }
 }
 
-/// Prints the steps of a watch as differences from the previous view.
+/// Prints each watch step (a snapshot or an atomic set of changes) as a diff against the previously known instances.
 #[derive(Default)]
 struct StepPrinter {
     with_namespace: bool,
-    columns: Columns,
+    columns: ColumnAligner,
     view: View,
     has_printed: bool,
 }
@@ -158,7 +158,7 @@ struct StepPrinter {
 impl StepPrinter {
     fn print(&mut self, output: &mut Output, step: &Step) -> Result<(), Failure> {
         if output.is_json() {
-            return step.messages.iter().try_for_each(|message| output.message(message));
+            return step.messages.iter().try_for_each(|message| output.print_json(message));
         }
         if let Some(reason) = step.reset {
             let reason = match reason {
@@ -172,11 +172,11 @@ impl StepPrinter {
             } else {
                 "printing all instances"
             };
-            output.note(&format!("reset: {reason}; {action}"));
+            output.print_note(&format!("reset: {reason}; {action}"));
         }
         self.has_printed = true;
         let rows = self.rows(step);
-        output.lines(self.columns.lines(&rows))
+        output.print_lines(self.columns.lines(&rows))
     }
 
     fn rows(&mut self, step: &Step) -> Vec<Vec<String>> {
@@ -191,7 +191,7 @@ impl StepPrinter {
                     rows.push(self.row(if previous.is_some() { "~" } else { "+" }, instance, ""));
                 }
                 (change::Kind::Remove, _) => {
-                    // The view lacks the record if the watch started without a snapshot.
+                    // If the watch started without a snapshot, the removed instance may not be in the view.
                     let mut instance = previous.as_deref().cloned().unwrap_or_default();
                     instance.key.clone_from(&change.removed);
                     rows.push(self.row("-", &instance, format_reason(change.reason())));
@@ -224,7 +224,7 @@ impl StepPrinter {
         let key = record.key.clone().unwrap_or_default();
         let mut cells = vec![sign.to_owned()];
         cells.extend(self.with_namespace.then_some(key.namespace));
-        cells.extend([key.service, key.id, instance::endpoint(record)]);
+        cells.extend([key.service, key.id, instance::format_endpoint(record)]);
         if sign == "-" {
             cells.extend([removal_reason.into(), String::new()]);
         } else {

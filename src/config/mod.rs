@@ -16,8 +16,8 @@ use crate::{
 
 const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
 const PEER_ADDR_DEFAULT: &str = "127.0.0.1:7500";
-/// The lower bound for `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would only keep the disk busy.
-const LOG_SETTING_MIN: u64 = 100;
+/// The minimum value of `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would cause needless disk I/O.
+const COMPACTION_SETTING_MIN: u64 = 100;
 
 /// The settings as given by the user. Any field may be unset.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -56,7 +56,7 @@ pub struct Settings {
     /// Maximum time without a heartbeat before a follower starts an election [default: 450ms]
     #[arg(long, env = "ROSTER_ELECTION_MAX", value_name = "DURATION")]
     pub election_max: Option<String>,
-    /// Take a snapshot when log growth reaches both this size and the last snapshot's size [default: 8388608]
+    /// Log growth that triggers a snapshot; raised to the last snapshot's size if that is larger [default: 8388608]
     #[arg(long, env = "ROSTER_SNAPSHOT_AFTER_BYTES", value_name = "BYTES")]
     pub snapshot_after_bytes: Option<u64>,
     /// Number of log entries to retain after a snapshot, so that slow followers can catch up [default: 100000]
@@ -71,29 +71,29 @@ pub struct Settings {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("--{setting}: {problem}")]
+#[error("--{setting}: {reason}")]
 pub struct ConfigError {
-    /// The name of the setting's option, without the dashes.
+    /// The name of the flag, without the leading dashes.
     pub setting: &'static str,
-    /// The problem, and what to do about it.
-    pub problem: String,
+    /// The reason why the value is invalid, and how to fix it.
+    pub reason: String,
 }
 
 impl ConfigError {
-    pub(crate) fn new(setting: &'static str, problem: impl Into<String>) -> Self {
-        let problem = problem.into();
-        Self { setting, problem }
+    pub(crate) fn new(setting: &'static str, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        Self { setting, reason }
     }
 }
 
-fn invalid<T>(setting: &'static str, problem: impl Into<String>) -> Result<T, ConfigError> {
-    Err(ConfigError::new(setting, problem))
+fn invalid<T>(setting: &'static str, reason: impl Into<String>) -> Result<T, ConfigError> {
+    Err(ConfigError::new(setting, reason))
 }
 
 /// The addresses of the client port or the peer port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortConfig {
-    /// The option that sets `listen`, for error messages.
+    /// The name of the flag that sets `listen`. Used in error messages.
     pub setting: &'static str,
     /// The address to listen on, as `host:port`.
     pub listen: String,
@@ -120,8 +120,9 @@ pub struct Config {
 }
 
 impl Settings {
-    /// Reads a TOML file. An unknown key is an error, which names the file, the line and the key.
-    pub fn read(path: &std::path::Path) -> Result<Self, ConfigError> {
+    /// Reads the settings from a TOML file. Unknown keys are rejected with an error that includes the file name and
+    /// line.
+    pub fn from_file(path: &std::path::Path) -> Result<Self, ConfigError> {
         let to_error = |error: String| ConfigError::new("config", format!("{}: {error}", path.display()));
         let text = fs::read_to_string(path).map_err(|error| to_error(error.to_string()))?;
         toml::from_str(&text).map_err(|error| to_error(error.to_string()))
@@ -150,7 +151,7 @@ impl Settings {
     }
 
     /// Validates the settings and fills in defaults.
-    pub fn check(&self) -> Result<Config, ConfigError> {
+    pub fn validate(&self) -> Result<Config, ConfigError> {
         let name = match &self.name {
             Some(name) => parse_name("name", name)?,
             None => return invalid("name", "is required, for example --name n1"),
@@ -169,10 +170,10 @@ impl Settings {
             advertise: self.peer_advertise_addr.clone(),
         };
         let insecure = self.insecure.unwrap_or(false);
-        client.check("client-advertise-addr", insecure)?;
-        peer.check("peer-advertise-addr", insecure)?;
+        client.validate("client-advertise-addr", insecure)?;
+        peer.validate("peer-advertise-addr", insecure)?;
         let limit = |setting, value: Option<u64>, default| match value.unwrap_or(default) {
-            ..LOG_SETTING_MIN => invalid(setting, format!("must be at least {LOG_SETTING_MIN}")),
+            ..COMPACTION_SETTING_MIN => invalid(setting, format!("must be at least {COMPACTION_SETTING_MIN}")),
             value => Ok(value),
         };
         let initial_cluster = self.initial_cluster.as_deref().map(parse_initial_cluster);
@@ -204,8 +205,8 @@ impl Settings {
             return invalid("heartbeat", "must be at least 10ms");
         }
         if timings.election_min / 2 < timings.heartbeat {
-            let problem = "must be at least twice --heartbeat, or a single late heartbeat causes an election";
-            return invalid("election-min", problem);
+            let reason = "must be at least twice --heartbeat, or a single late heartbeat causes an election";
+            return invalid("election-min", reason);
         }
         if timings.election_max <= timings.election_min || timings.election_max > Duration::from_secs(60) {
             return invalid("election-max", "must be greater than --election-min and at most 60s");
@@ -219,7 +220,7 @@ impl Config {
     /// list is ignored once the node has data.
     pub fn check_initial_cluster(&self) -> Result<(), ConfigError> {
         let (name, address) = (&self.name, self.peer.advertise.as_ref().unwrap_or(&self.peer.listen));
-        let problem = match self.initial_cluster.iter().find(|entry| entry.0 == *name) {
+        let reason = match self.initial_cluster.iter().find(|entry| entry.0 == *name) {
             None if !self.initial_cluster.is_empty() => format!("does not list this node: add {name}={address}"),
             Some((_, listed_address)) if listed_address != address && !address.ends_with(":0") => format!(
                 "lists {name} at {listed_address}, but this node's peer address is {address}: \
@@ -227,16 +228,16 @@ impl Config {
             ),
             _ => return Ok(()),
         };
-        invalid("initial-cluster", problem)
+        invalid("initial-cluster", reason)
     }
 }
 
 impl PortConfig {
-    fn check(&self, advertise_setting: &'static str, insecure: bool) -> Result<(), ConfigError> {
+    fn validate(&self, advertise_setting: &'static str, insecure: bool) -> Result<(), ConfigError> {
         let (setting, listen) = (self.setting, &self.listen);
         check_host_port(setting, listen)?;
         if let Some(address) = &self.advertise {
-            check_advertised(advertise_setting, address)?;
+            check_advertise_address(advertise_setting, address)?;
         } else if is_unspecified(listen) {
             return invalid(advertise_setting, format!("is required with --{setting} {listen}"));
         }
@@ -251,11 +252,11 @@ impl PortConfig {
         if insecure || address.ip().to_canonical().is_loopback() {
             return Ok(());
         }
-        let problem = format!(
+        let reason = format!(
             "{address} is not a loopback address, and this version has neither encryption nor authentication: \
              anyone who can reach the port controls the registry. Use 127.0.0.1, or allow this with --insecure"
         );
-        invalid(self.setting, problem)
+        invalid(self.setting, reason)
     }
 }
 
@@ -271,7 +272,7 @@ fn parse_initial_cluster(text: &str) -> Result<Vec<(NodeName, String)>, ConfigEr
             return invalid(SETTING, format!("invalid entry {entry:?}: expected NAME=HOST:PORT"));
         };
         let name = parse_name(SETTING, name)?;
-        check_advertised(SETTING, address)?;
+        check_advertise_address(SETTING, address)?;
         if nodes.iter().any(|(other, _)| *other == name) {
             return invalid(SETTING, format!("lists {name} twice: names must be unique"));
         }
@@ -281,8 +282,8 @@ fn parse_initial_cluster(text: &str) -> Result<Vec<(NodeName, String)>, ConfigEr
         nodes.push((name, address.to_owned()));
     }
     if !(1..=INITIAL_MEMBERS_MAX).contains(&nodes.len()) {
-        let problem = format!("lists {} nodes: expected 1 to {INITIAL_MEMBERS_MAX}", nodes.len());
-        return invalid(SETTING, problem);
+        let reason = format!("lists {} nodes: expected 1 to {INITIAL_MEMBERS_MAX}", nodes.len());
+        return invalid(SETTING, reason);
     }
     Ok(nodes)
 }
@@ -294,10 +295,10 @@ fn check_host_port(setting: &'static str, address: &str) -> Result<(), ConfigErr
     }
 }
 
-fn check_advertised(setting: &'static str, address: &str) -> Result<(), ConfigError> {
+fn check_advertise_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
     if is_unspecified(address) || address.ends_with(":0") {
-        let problem = format!("can't advertise {address}: expected a specific host and port");
-        return invalid(setting, problem);
+        let reason = format!("cannot advertise {address}: expected a specific host and port");
+        return invalid(setting, reason);
     }
     check_host_port(setting, address)
 }
@@ -321,14 +322,14 @@ mod tests {
 
     #[test]
     fn defaults_listen_on_loopback() {
-        let config = settings("n1", "n1=127.0.0.1:7500").check().unwrap();
+        let config = settings("n1", "n1=127.0.0.1:7500").validate().unwrap();
         assert_eq!(config.client.listen, "127.0.0.1:7400");
         assert_eq!(config.timings, Timings::default());
         assert!(!config.insecure);
     }
 
     #[test]
-    fn error_names_invalid_setting() {
+    fn error_message_identifies_invalid_setting() {
         let cases: Vec<(Settings, &str)> = vec![
             (Settings::default(), "--name: is required"),
             (
@@ -354,7 +355,7 @@ mod tests {
             ),
             (settings("n1", "n1"), "expected NAME=HOST:PORT"),
             (settings("n1", "n1=127.0.0.1"), "expected HOST:PORT"),
-            (settings("n1", "n1=0.0.0.0:7500"), "can't advertise"),
+            (settings("n1", "n1=0.0.0.0:7500"), "cannot advertise"),
             (settings("n1", ""), "lists 0 nodes"),
             (
                 Settings {
@@ -400,7 +401,7 @@ mod tests {
             ),
         ];
         for (settings, expected) in cases {
-            let result = settings.check().and_then(|config| config.check_initial_cluster());
+            let result = settings.validate().and_then(|config| config.check_initial_cluster());
             let error = result.unwrap_err().to_string();
             assert!(error.contains(expected), "{settings:?}: {error}");
         }
@@ -409,8 +410,8 @@ mod tests {
     #[test]
     fn initial_cluster_has_at_most_nine_nodes() {
         let list: Vec<String> = (1..=10).map(|id| format!("n{id}=127.0.0.1:{id}")).collect();
-        settings("n1", &list[..9].join(",")).check().unwrap();
-        let error = settings("n1", &list.join(",")).check().unwrap_err();
+        settings("n1", &list[..9].join(",")).validate().unwrap();
+        let error = settings("n1", &list.join(",")).validate().unwrap_err();
         assert!(error.to_string().contains("lists 10 nodes"), "{error}");
     }
 
@@ -418,14 +419,14 @@ mod tests {
     fn huge_heartbeat_is_rejected() {
         let mut settings = settings("n1", "n1=127.0.0.1:7500");
         settings.heartbeat = Some(format!("{}s", u64::MAX));
-        assert_eq!(settings.check().unwrap_err().setting, "election-min");
+        assert_eq!(settings.validate().unwrap_err().setting, "election-min");
     }
 
     #[test]
     fn flags_override_file() {
         let file: Settings = toml::from_str("name = 'file'\nheartbeat = '50ms'").unwrap();
         let merged = settings("flag", "flag=127.0.0.1:7500").with_fallback(file);
-        let config = merged.check().unwrap();
+        let config = merged.validate().unwrap();
         assert_eq!(config.name.as_str(), "flag");
         assert_eq!(config.timings.heartbeat, Duration::from_millis(50));
     }

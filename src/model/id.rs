@@ -51,7 +51,8 @@ u64_newtype! {
     LeaseId
 }
 u64_newtype! {
-    /// A number that the owner increases each time the instance restarts, to fence older processes. 0 means unset.
+    /// A number that increases each time an instance restarts. It is used to reject writes from the instance's previous
+    /// processes. 0 means unset.
     Incarnation
 }
 
@@ -82,7 +83,7 @@ impl ClusterId {
         NonZeroU64::new(id).map(Self)
     }
 
-    /// Parses the 16 hex digits that [`fmt::Display`] prints.
+    /// Parses a cluster id from 16 hex digits.
     pub fn parse(text: &str) -> Option<Self> {
         let well_formed = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
         Self::new(u64::from_str_radix(text, 16).ok().filter(|_| well_formed)?)
@@ -106,13 +107,14 @@ impl fmt::Display for ClusterId {
 pub struct RequestId(pub [u8; 16]);
 
 impl RequestId {
-    pub fn of(text: &str) -> Self {
+    pub fn from_text(text: &str) -> Self {
         let mut prefix = [0; 16];
         prefix.copy_from_slice(&Sha256::digest(text)[..16]);
         Self(prefix)
     }
 
-    /// Derives an instance id (16 hex digits) for the request's instance at `index`. Retries derive the same id.
+    /// Derives an id (16 hex digits) for the instance at `index` in this request. The result is deterministic, so a
+    /// retry registers the same instance.
     pub fn derive_instance_id(&self, index: usize) -> String {
         let index = (index as u64).to_le_bytes();
         let hash = Sha256::new().chain_update(self.0).chain_update(index).finalize();

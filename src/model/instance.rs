@@ -7,7 +7,7 @@ use prost::encoding::encoded_len_varint;
 
 use super::{Incarnation, InstanceKey, KeyParts, LeaseId, Metadata, Revision, Tags, Text, Ttl};
 
-/// The status of an instance, as its owner reports it.
+/// The self-reported status of an instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Status {
     Starting,
@@ -19,7 +19,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// Returns the name that the API, selectors and the command line use.
+    /// Returns the status name as it appears in the API, in selectors and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Starting => "STARTING",
@@ -39,17 +39,17 @@ impl Status {
 /// A port on which an instance serves one of its protocols.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// The name, such as `http` or `grpc`; may be empty.
+    /// The port name, such as `http` or `grpc`. May be empty.
     pub name: Text,
-    /// The number, from 1 to 65535.
+    /// The port number, from 1 to 65535.
     pub number: u16,
     /// The protocol, such as `tcp`, `udp` or `http2`. It can be any text, and may be empty.
     pub protocol: Text,
-    /// The address if it differs from the instance's, otherwise empty.
+    /// Overrides the instance's address for this port. Usually empty.
     pub address: Text,
 }
 
-/// The fields that an instance's owner sets.
+/// The fields of an instance that are set by the client.
 ///
 /// Tags and metadata are sorted, so equal records have equal encodings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct InstanceSpec {
     pub address: Text,
     /// The ports; at most [`PORTS_MAX`](super::limits::PORTS_MAX).
     pub ports: Box<[Port]>,
-    /// The instance's share of the traffic, from 0 (none) to 65535.
+    /// The load balancing weight, from 0 (no traffic) to 65535.
     pub weight: u32,
     pub region: Text,
     /// The availability zone within the region.
@@ -81,9 +81,9 @@ pub struct Instance {
     pub lease: Option<(LeaseId, Ttl)>,
     pub create_revision: Revision,
     pub mod_revision: Revision,
-    /// The time of creation, in Unix milliseconds of the leader's wall clock. For information only.
+    /// The leader's wall-clock time when the record was created, in Unix milliseconds. For information only.
     pub registered_at_ms: u64,
-    /// The time of the last change, on the same clock as `registered_at_ms`.
+    /// The leader's wall-clock time when the record was last changed, in Unix milliseconds.
     pub updated_at_ms: u64,
     /// The record encoded as a `roster.v1.Change` of kind PUT, cached for all readers and watchers. The `wire` module
     /// fills the cache, and comparisons ignore it.
@@ -91,8 +91,8 @@ pub struct Instance {
 }
 
 impl InstanceSpec {
-    /// Returns the size of these fields in the API's encoding. All field numbers are below 16, so each tag takes one
-    /// byte. Empty strings are left out, but the weight is always written.
+    /// Returns the protobuf-encoded size of the spec. All field numbers are below 16, so each field tag takes one byte.
+    /// Empty strings are omitted, but the weight is always encoded.
     pub fn encoded_bytes(&self) -> usize {
         let Self {
             key,
@@ -104,7 +104,7 @@ impl InstanceSpec {
             version,
             tags,
             metadata,
-            status: _, // always takes two bytes
+            status: _, // always encoded in two bytes, which are added below
             incarnation,
         } = self;
         let KeyParts { namespace, service, id } = &**key;

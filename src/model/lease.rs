@@ -7,8 +7,8 @@ use super::{
     limits::{TTL_MAX_MS, TTL_MIN_MS},
 };
 
-/// An instant of lease time, in nanoseconds. Only log entries advance lease time, and it is unrelated to any node's
-/// wall clock.
+/// A point in lease time, in nanoseconds. Lease time is a replicated clock that only advances when log entries are
+/// applied. It is independent of any node's wall clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseTime(pub u64);
 
@@ -31,7 +31,7 @@ impl LeaseTime {
 pub struct Ttl(NonZeroU32);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("must be 1 s to 24 h, in whole milliseconds")]
+#[error("must be between 1 s and 24 h, in whole milliseconds")]
 pub struct TtlError;
 
 impl Ttl {
@@ -53,18 +53,18 @@ impl Ttl {
         Duration::from_millis(self.as_ms())
     }
 
-    /// Returns the interval at which the owner should renew the lease. It is a third of the TTL, so that the lease
+    /// Returns the interval at which the client should renew the lease. It is a third of the TTL, so that the lease
     /// survives one failed renewal.
     pub fn renew_after(self) -> Duration {
         self.as_duration() / 3
     }
 }
 
-/// The lease, if any, that keeps an instance in the registry.
+/// The kind of lease that an instance is registered with (`hold` in the API).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hold {
+pub enum LeaseMode {
     /// A lease that is created and removed together with the instance.
-    Own { ttl: Ttl },
+    Dedicated { ttl: Ttl },
     /// An existing lease, which several instances can share.
     Shared { lease_id: LeaseId },
     /// No lease: the instance stays until it is deregistered.
@@ -76,7 +76,7 @@ pub enum Hold {
 pub struct LeaseInfo {
     pub lease_id: LeaseId,
     pub ttl: Ttl,
-    /// The remaining lease time, or zero if the deadline has passed but the lease hasn't been removed yet.
+    /// The time until the lease expires, or zero if it is overdue but hasn't been removed yet.
     pub remaining: Duration,
     /// The number of instances attached to the lease.
     pub instances: u32,

@@ -15,7 +15,7 @@ mod text;
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
 pub use instance::{Instance, InstanceSpec, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
-pub use lease::{Hold, LeaseInfo, LeaseTime, Ttl, TtlError};
+pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
 pub use member::{Member, Position};
 pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName};
 pub use roster_api::limits;

@@ -13,7 +13,7 @@ use std::{
 
 use super::{Text, limits::NAME_MAX_BYTES};
 
-/// The rule that an invalid name violates.
+/// The reason why a name is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     #[error("must not be empty")]
@@ -115,8 +115,8 @@ name! {
 }
 
 impl Default for Namespace {
-    /// Returns the namespace `default`, which applies if a request omits the namespace. All copies share one
-    /// allocation, because most keys contain it.
+    /// Returns the `default` namespace, which is used if a request doesn't specify one. Most keys contain it, so all
+    /// copies share one allocation.
     fn default() -> Self {
         static DEFAULT: LazyLock<Namespace> = LazyLock::new(|| Namespace("default".into()));
         DEFAULT.clone()

@@ -13,7 +13,7 @@ pub enum Scope {
     All,
 }
 
-/// The field of an instance that a match checks.
+/// The instance field that a [`Match`] tests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum MatchField {
     Zone,
@@ -24,16 +24,16 @@ pub enum MatchField {
     Tag,
     /// The name of any of the instance's ports.
     Port,
-    /// The field `metadata.KEY`.
+    /// The metadata value with the given key (`metadata.KEY` in the API).
     Metadata(String),
 }
 
 /// The operator of a selector condition, applied to the values of one instance field.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum MatchOp {
-    /// At least one value is in the set.
+    /// At least one of the field's values is in the set.
     In(BTreeSet<String>),
-    /// No value is in the set. A field without values matches, too.
+    /// None of the field's values is in the set. Also matches if the field has no values.
     NotIn(BTreeSet<String>),
     /// The field has a value that isn't empty.
     Exists,
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn serving_requires_status_up_and_weight() {
+    fn serving_requires_status_up_and_nonzero_weight() {
         let selector = Selector {
             serving: true,
             ..select_all()
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn matches_compare_the_values_of_their_field() {
+    fn match_operators_apply_to_each_field() {
         use MatchField::{Metadata, Port, Region, Status, Tag, Version, Zone};
         use MatchOp::{Exists, In, NotIn};
         let team = || Metadata("team".into());

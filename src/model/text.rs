@@ -53,7 +53,8 @@ impl<K: Into<Text>, V: Into<Text>> FromIterator<(K, V)> for Metadata {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let entries = entries.into_iter().map(|(key, value)| (key.into(), value.into()));
         let mut entries: Vec<(Text, Text)> = entries.collect();
-        // The sort is stable, and `dedup_by` keeps the first of equal keys.
+        // `dedup_by` keeps the first of several equal keys. Reversing before the stable sort makes it keep the last
+        // one.
         entries.reverse();
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
         entries.dedup_by(|(a, _), (b, _)| a == b);

@@ -1,9 +1,9 @@
-//! The read barrier: waiting reads share one read index.
+//! The read barrier, which batches linearizable reads so that they share one read index request.
 //!
-//! A read index covers only the writes that were acknowledged before the index was *requested*. A read therefore joins
-//! the next request (a *round*), never one that was sent before the read arrived. Once this node has applied the index,
-//! its local state can serve all reads of that round. The state is then current as of the time the request was sent, so
-//! stale reads measure its age from that time.
+//! A read index only covers writes that were acknowledged before it was *requested*. A read therefore waits for the
+//! next request (a *round*) instead of joining one that is already in flight. Once this node has applied the index, it
+//! can serve all reads of that round from its local state. That state is at least as recent as the request, so stale
+//! reads measure its age from the time of the request.
 
 use std::{
     sync::{
@@ -17,7 +17,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     Node, NodeError,
-    batch::{self, Batcher, Call, Next, Queue, Sender, Threshold},
+    batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     clock::nanos,
     error::Failure,
 };
@@ -26,23 +26,24 @@ use crate::{model::LogIndex, raft::Leadership};
 /// The maximum number of waiting reads, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
 /// A second concurrent read index request is only sent if the first one is slow.
-const THRESHOLDS: &[Threshold] = &[
-    Threshold::new(QUEUE_CAPACITY, Duration::from_millis(1)),
-    Threshold::new(QUEUE_CAPACITY, Duration::from_millis(5)),
+const BATCH_THRESHOLDS: &[BatchThreshold] = &[
+    BatchThreshold::new(QUEUE_CAPACITY, Duration::from_millis(1)),
+    BatchThreshold::new(QUEUE_CAPACITY, Duration::from_millis(5)),
 ];
-/// The timeout of one request for a read index. The reads of a failed round join the next one.
+/// The timeout for one read index request. If the request fails, its reads wait for the next one.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which an idle node requests a read index, to bound the age of its state.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The refresh delay after a failed round. It is short because a node isn't ready until a round succeeds.
+/// The delay before retrying a failed periodic read index request. It is short because a node isn't ready until one
+/// succeeds.
 const REFRESH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
-struct Progress {
+struct BarrierProgress {
     /// The time at which the latest applied read index was requested, in nanoseconds, or 0 if there is none yet.
-    as_of: AtomicU64,
+    requested_at_ns: AtomicU64,
     /// True while this node hasn't applied the last read index that it received.
-    behind: AtomicBool,
+    is_behind: AtomicBool,
 }
 
 pub(super) struct WaitingRead {
@@ -54,7 +55,7 @@ impl Call for WaitingRead {}
 
 pub(super) struct BarrierHandle {
     reads: Sender<WaitingRead>,
-    progress: Arc<Progress>,
+    progress: Arc<BarrierProgress>,
 }
 
 impl Node {
@@ -71,7 +72,7 @@ impl Node {
             Ok(Ok(result)) => result,
             Ok(Err(_)) if Instant::now() < deadline => Err(NodeError::ShuttingDown),
             _ if self.leader_id().is_none() => Err(NodeError::NoLeader),
-            _ if self.0.barrier.progress.behind.load(Ordering::Relaxed) => Err(NodeError::Behind),
+            _ if self.0.barrier.progress.is_behind.load(Ordering::Relaxed) => Err(NodeError::Behind),
             _ => Err(self.to_node_error(Failure::NoQuorum)),
         }
     }
@@ -79,7 +80,7 @@ impl Node {
     /// Returns an upper bound on the age of this node's state. Returns `None` if the node hasn't heard from a quorum
     /// since it started.
     pub fn age(&self) -> Option<Duration> {
-        let requested_at = self.0.barrier.progress.as_of.load(Ordering::Acquire);
+        let requested_at = self.0.barrier.progress.requested_at_ns.load(Ordering::Acquire);
         (requested_at != 0).then(|| self.now().saturating_sub(Duration::from_nanos(requested_at)))
     }
 }
@@ -94,7 +95,7 @@ pub(super) struct Barrier {
 
 impl Barrier {
     pub(super) fn queue() -> (Queue<WaitingRead>, BarrierHandle) {
-        let (queue, reads) = Queue::new(QUEUE_CAPACITY, THRESHOLDS);
+        let (queue, reads) = Queue::new(QUEUE_CAPACITY, BATCH_THRESHOLDS);
         let progress = Arc::default();
         (queue, BarrierHandle { reads, progress })
     }
@@ -116,14 +117,16 @@ impl Barrier {
         let progress = self.node.0.barrier.progress.clone();
         let complete = move || {
             // Rounds may complete out of order.
-            progress.as_of.fetch_max(nanos(requested_at).max(1), Ordering::AcqRel);
-            progress.behind.store(false, Ordering::Relaxed);
+            progress
+                .requested_at_ns
+                .fetch_max(nanos(requested_at).max(1), Ordering::AcqRel);
+            progress.is_behind.store(false, Ordering::Relaxed);
             respond(reads, &Ok(()));
         };
         if self.node.hub().view().applied >= index {
             return complete();
         }
-        self.node.0.barrier.progress.behind.store(true, Ordering::Relaxed);
+        self.node.0.barrier.progress.is_behind.store(true, Ordering::Relaxed);
         let hub = self.node.hub().clone();
         let deadline = latest_deadline.unwrap_or_else(|| Instant::now() + ROUND_TIMEOUT);
         tokio::spawn(tokio::time::timeout_at(deadline, async move {
@@ -140,22 +143,22 @@ impl Batcher for Barrier {
         self.queue.receive().await;
     }
 
-    fn next(&mut self, in_flight: usize) -> Next<Self::Output> {
+    fn next(&mut self, in_flight: usize) -> NextAction<Self::Output> {
         self.queue.receive_ready();
         let now = Instant::now();
         let due = self
             .queue
-            .due(in_flight)
+            .next_batch_at(in_flight)
             .or((in_flight == 0).then_some(self.refresh_at));
         if due.is_none_or(|due| due > now) {
-            return Next::Wait(due);
+            return NextAction::Wait(due);
         }
         self.refresh_at = now + REFRESH_INTERVAL;
         let reads = self.queue.take(usize::MAX, Call::size);
         // Read the clock before sending the request, so that the age is never underestimated.
         let requested_at = self.node.now();
         let node = self.node.clone();
-        Next::Batch(Box::pin(async move {
+        NextAction::Batch(Box::pin(async move {
             let round = node.read_index(now + ROUND_TIMEOUT);
             (reads, requested_at, node.until_leader_changes(round).await)
         }))
@@ -167,7 +170,7 @@ impl Batcher for Barrier {
             Ok(index) => self.respond_when_applied(reads, requested_at, index),
             Err(Failure::ShuttingDown) => respond(reads, &Err(NodeError::ShuttingDown)),
             Err(_) => {
-                self.node.0.barrier.progress.behind.store(false, Ordering::Relaxed);
+                self.node.0.barrier.progress.is_behind.store(false, Ordering::Relaxed);
                 self.refresh_at = self.refresh_at.min(Instant::now() + REFRESH_RETRY_DELAY);
                 reads.retain(|read| !read.reply.is_closed());
                 self.queue.retry(reads);

@@ -1,8 +1,9 @@
 //! Batches concurrent calls, because a log entry or a round trip costs about the same for one call as for a hundred.
 //!
 //! Calls wait in a [`Queue`] until they reach a target size or the batching window elapses. The size and the window
-//! form a [`Threshold`], which depends on how many batches are in flight. With none in flight, the queue waits for no
-//! more calls than were pending when the last batch completed, so a lone caller never waits for the window.
+//! form a [`BatchThreshold`], which depends on the number of batches in flight. If none is in flight, the target size
+//! is capped at the number of calls that were pending when the last batch completed. A single sequential caller
+//! therefore never waits for the window.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
 //! implement [`Batcher`]. See ADR 11.
@@ -33,7 +34,7 @@ pub(super) trait Batcher {
     async fn receive(&mut self);
 
     /// Starts a batch if one is ready.
-    fn next(&mut self, in_flight: usize) -> Next<Self::Output>;
+    fn next(&mut self, in_flight: usize) -> NextAction<Self::Output>;
 
     /// Responds to the calls of a completed batch, or requeues them.
     fn finish(&mut self, batch: Self::Output);
@@ -42,7 +43,7 @@ pub(super) trait Batcher {
     fn leadership_changed(&mut self, leadership: &Leadership);
 }
 
-pub(super) enum Next<T> {
+pub(super) enum NextAction<T> {
     Batch(BoxFuture<'static, T>),
     /// No batch is ready. Poll again after the next event, or at the given time.
     Wait(Option<Instant>),
@@ -59,11 +60,11 @@ pub(super) async fn run<B: Batcher>(
     let mut stopped = pin!(stop.cancelled());
     loop {
         let wake_at = match batcher.next(in_flight.len()) {
-            Next::Batch(batch) => {
+            NextAction::Batch(batch) => {
                 in_flight.push(batch);
                 continue;
             }
-            Next::Wait(until) => until,
+            NextAction::Wait(until) => until,
         };
         tokio::select! {
             () = &mut stopped => return in_flight,
@@ -80,20 +81,20 @@ pub(super) async fn run<B: Batcher>(
 
 /// A call that can share a batch with others.
 pub(super) trait Call {
-    /// Returns how much the call counts towards a [`Threshold`].
+    /// Returns the size that the call adds to a batch.
     fn size(&self) -> usize {
         1
     }
 }
 
-/// A batch starts once the queued calls reach `size`, or after `window` at the latest.
+/// The condition for starting a batch: the queued calls have reached `size`, or `window` has elapsed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Threshold {
+pub(super) struct BatchThreshold {
     size: usize,
     window: Duration,
 }
 
-impl Threshold {
+impl BatchThreshold {
     pub(super) const fn new(size: usize, window: Duration) -> Self {
         Self { size, window }
     }
@@ -111,9 +112,9 @@ impl<C> Sender<C> {
     }
 }
 
-/// The calls that wait for a batch, with their arrival times.
+/// The calls waiting to be batched, with their arrival times.
 pub(super) struct Queue<C> {
-    thresholds: &'static [Threshold],
+    thresholds: &'static [BatchThreshold],
     incoming: mpsc::Receiver<C>,
     waiting: VecDeque<(Instant, C)>,
     /// The total size of `waiting`.
@@ -127,7 +128,7 @@ pub(super) struct Queue<C> {
 impl<C: Call> Queue<C> {
     /// Creates a queue and its input channel, each bounded by `capacity`. `thresholds[n]` applies while `n`
     /// batches are in flight, so the number of thresholds limits the batches in flight.
-    pub(super) fn new(capacity: usize, thresholds: &'static [Threshold]) -> (Self, Sender<C>) {
+    pub(super) fn new(capacity: usize, thresholds: &'static [BatchThreshold]) -> (Self, Sender<C>) {
         let (sender, incoming) = mpsc::channel(capacity);
         let queue = Self {
             thresholds,
@@ -176,13 +177,13 @@ impl<C: Call> Queue<C> {
     }
 
     /// Returns the time the next batch is due, or `None` if the queue is empty or too many batches are in flight.
-    pub(super) fn due(&self, in_flight: usize) -> Option<Instant> {
+    pub(super) fn next_batch_at(&self, in_flight: usize) -> Option<Instant> {
         let &(arrived_at, _) = self.waiting.front()?;
-        let &Threshold { size, window } = self.thresholds.get(in_flight)?;
+        let &BatchThreshold { size, window } = self.thresholds.get(in_flight)?;
         let (target_size, window_start) = match in_flight {
             0 if arrived_at > self.last_completed_at + IDLE_THRESHOLD => (0, arrived_at),
-            // Give the last batch's callers time to call again. Otherwise, the callers would split into two groups
-            // that alternate forever, halving the batch size.
+            // Wait for the callers of the last batch to send their next calls. Otherwise, the callers would split into
+            // two groups that take turns, which halves the batch size.
             0 => (size.min(self.expected_size), arrived_at.max(self.last_completed_at)),
             _ => (size, arrived_at),
         };
@@ -267,19 +268,19 @@ mod tests {
 
     use super::*;
 
-    const THRESHOLDS: &[Threshold] = &[
-        Threshold::new(8, Duration::from_millis(2)),
-        Threshold::new(4, Duration::from_millis(5)),
+    const BATCH_THRESHOLDS: &[BatchThreshold] = &[
+        BatchThreshold::new(8, Duration::from_millis(2)),
+        BatchThreshold::new(4, Duration::from_millis(5)),
     ];
 
     impl Call for u32 {}
 
-    struct Harness(Queue<u32>, Sender<u32>);
+    struct TestQueue(Queue<u32>, Sender<u32>);
 
-    impl Harness {
+    impl TestQueue {
         /// Returns a queue whose last batch has just completed.
         fn after_batch_of(size: usize) -> Self {
-            let (mut queue, sender) = Queue::new(10, THRESHOLDS);
+            let (mut queue, sender) = Queue::new(10, BATCH_THRESHOLDS);
             queue.record_completion(size);
             Self(queue, sender)
         }
@@ -290,13 +291,18 @@ mod tests {
         }
 
         fn wait_ms(&self, in_flight: usize) -> Option<u128> {
-            Some(self.0.due(in_flight)?.duration_since(Instant::now()).as_millis())
+            Some(
+                self.0
+                    .next_batch_at(in_flight)?
+                    .duration_since(Instant::now())
+                    .as_millis(),
+            )
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn single_caller_does_not_wait() {
-        let mut queue = Harness::after_batch_of(1);
+        let mut queue = TestQueue::after_batch_of(1);
         assert_eq!(queue.wait_ms(0), None);
         queue.send(0..1);
         assert_eq!(queue.wait_ms(0), Some(0));
@@ -304,7 +310,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn first_call_after_quiet_period_does_not_wait() {
-        let mut queue = Harness::after_batch_of(5);
+        let mut queue = TestQueue::after_batch_of(5);
         advance(2 * IDLE_THRESHOLD).await;
         queue.send(0..1);
         assert_eq!(queue.wait_ms(0), Some(0));
@@ -312,7 +318,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn batch_waits_for_previous_callers_to_return() {
-        let mut queue = Harness::after_batch_of(0);
+        let mut queue = TestQueue::after_batch_of(0);
         queue.send(0..2);
         advance(Duration::from_millis(3)).await;
         queue.0.record_completion(2);
@@ -324,7 +330,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn threshold_depends_on_batches_in_flight() {
-        let mut queue = Harness::after_batch_of(100);
+        let mut queue = TestQueue::after_batch_of(100);
         queue.send(0..3);
         assert_eq!(
             [0, 1, 2].map(|batches| queue.wait_ms(batches)),
@@ -338,8 +344,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failed_batch_is_retried_first_after_pause() {
-        let mut queue = Harness::after_batch_of(0);
+    async fn failed_batch_is_retried_first_after_backoff() {
+        let mut queue = TestQueue::after_batch_of(0);
         queue.send(0..5);
         let batch = queue.0.take(2, |_| 1);
         assert_eq!(batch, [0, 1]);
@@ -352,7 +358,7 @@ mod tests {
 
     #[test]
     fn removing_calls_keeps_order() {
-        let mut queue = Harness::after_batch_of(0);
+        let mut queue = TestQueue::after_batch_of(0);
         queue.send(0..5);
         assert_eq!(
             queue.0.remove(|call| (call % 2 == 1).then_some(call * 10)),
@@ -363,7 +369,7 @@ mod tests {
 
     #[test]
     fn full_or_closed_queue_rejects_calls() {
-        let mut queue = Harness::after_batch_of(0);
+        let mut queue = TestQueue::after_batch_of(0);
         queue.send(0..10);
         queue.send(10..20);
         assert_eq!(queue.1.send(20), Err(Failure::Overloaded));

@@ -1,4 +1,5 @@
-//! The node's clocks, behind a trait so that a simulation can replace them, and its view of the leader's clock.
+//! The node's clocks, and its estimate of the leader's clock. The clocks are behind a trait so that simulations can
+//! replace them.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,9 +17,9 @@ pub trait Clock: Send + Sync + 'static {
 
 /// The machine's clocks: `CLOCK_BOOTTIME` and the wall clock.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct MachineClock;
+pub struct SystemClock;
 
-impl Clock for MachineClock {
+impl Clock for SystemClock {
     fn now(&self) -> Duration {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
@@ -37,7 +38,7 @@ pub(super) fn nanos(clock: Duration) -> u64 {
     u64::try_from(clock.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The last reading of the leader's clock, which converts deadlines for forwarded calls.
+/// The latest sample of the leader's clock, used to convert the deadlines of forwarded calls.
 ///
 /// A follower can't forward a relative timeout, because time spent in transit wouldn't count. It sends a deadline on
 /// the leader's clock instead, computed from the clock reading in the leader's last response. That reading was taken
@@ -47,7 +48,8 @@ pub(super) struct LeaderClock(Mutex<Option<ClockSample>>);
 
 #[derive(Clone, Copy, Debug)]
 struct ClockSample {
-    /// Ties the sample to one process: a restart may reset the leader's clock, but also requires a new term.
+    /// The term in which the sample is valid. A restart may reset the leader's clock, but it always leads to a new
+    /// term.
     term: Term,
     leader: NodeId,
     leader_clock: Duration,

@@ -11,8 +11,8 @@ use crate::{
     registry::Rejection,
 };
 
-/// An error from a call to a node. Each variant is one row of the API's error table. The variant determines whether a
-/// write may have taken effect.
+/// An error from a call to a node. Each variant maps to one documented API error, and determines whether a write may
+/// have taken effect.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum NodeError {
     /// The state machine rejected the command. Nothing changed.
@@ -58,10 +58,10 @@ pub enum NodeError {
     #[error("this node is shutting down")]
     ShuttingDown,
     /// A queue is full. Nothing was proposed.
-    #[error("too many {what} are waiting on this node")]
+    #[error("too many {call_kind} are waiting on this node")]
     Overloaded {
         /// The type of call whose queue is full, such as "writes".
-        what: &'static str,
+        call_kind: &'static str,
     },
     #[error("revision {requested} is in the future: the registry is at revision {current}")]
     RevisionInFuture { requested: Revision, current: Revision },
@@ -85,7 +85,7 @@ impl Failure {
         match self {
             Self::NotLeader if leader.is_none() => NodeError::NoLeader,
             Self::NotLeader | Self::NoQuorum => NodeError::NoQuorum { leader },
-            Self::Overloaded => NodeError::Overloaded { what: call_kind },
+            Self::Overloaded => NodeError::Overloaded { call_kind },
             Self::ShuttingDown => NodeError::ShuttingDown,
             Self::DiskFull => NodeError::DiskFull,
             Self::Unknown | Self::Unspecified => NodeError::LeaderChanged,

@@ -17,20 +17,21 @@ use crate::{
 };
 
 /// The time to wait before upgrading, once all members support a newer format.
-pub const FORMAT_DELAY: Duration = Duration::from_secs(60);
-/// The number of times that the members are polled per [`FORMAT_DELAY`].
-const CHECKS_PER_DELAY: u32 = 12;
+pub const FORMAT_UPGRADE_DELAY: Duration = Duration::from_secs(60);
+/// The number of times that the members are polled per [`FORMAT_UPGRADE_DELAY`].
+const POLLS_PER_UPGRADE_DELAY: u32 = 12;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The newest format that all members support, and the time at which that was first observed.
 type UpgradeCandidate = Option<(u32, Instant)>;
 
-/// Upgrades the format whenever this node is the leader. Returns once this binary's newest format is in use.
+/// Runs the format upgrade while this node is the leader. Returns once the cluster uses the newest format that this
+/// binary supports.
 pub(super) async fn upgrade(node: Node) {
     let mut candidate = None;
     while active_format(&node) < node.raft().newest_format() {
-        tokio::time::sleep(node.0.parts.format_delay / CHECKS_PER_DELAY).await;
-        candidate = check(&node, candidate).await;
+        tokio::time::sleep(node.0.parts.format_delay / POLLS_PER_UPGRADE_DELAY).await;
+        candidate = try_upgrade(&node, candidate).await;
     }
 }
 
@@ -39,7 +40,7 @@ fn active_format(node: &Node) -> u32 {
 }
 
 /// Polls all members, and upgrades the format if they have supported a newer one long enough.
-async fn check(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
+async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
     let term = node.raft().leadership().borrow().lead?.term;
     let format_max = match node.hub().view().state.settings().format_max {
         0 => u32::MAX,

@@ -1,10 +1,11 @@
-//! Both ends of forwarding: sends calls to the current leader, and serves the calls of followers.
+//! Sends calls to the current leader and, on the leader, serves the calls that followers have forwarded.
 //!
 //! If this node is the leader, a call goes to the local proposer. Otherwise, it is forwarded to the leader over the
 //! forward stream. A call is retried only if it definitely wasn't applied, and only for a limited time.
 //!
-//! A forwarded write may still be on its way to the leader after its connection has broken. Without a request id, it
-//! could undo the caller's next write, so its failure is reported only once the leader can no longer accept it.
+//! A forwarded write can still reach the leader after its connection has broken. If it has no request id, it could then
+//! be applied after the caller's next write and overwrite it. The failure is therefore only reported once the leader
+//! can no longer accept the write.
 
 use std::{fmt::Display, time::Duration};
 
@@ -38,12 +39,12 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A leader is considered to have lost its quorum after this long without a quorum acknowledgement.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Extra time to wait for the leader's response after a forwarded call's proposal deadline.
-const FORWARD_GRACE: Duration = Duration::from_millis(500);
+/// The extra time to wait for the leader's response after the deadline for proposing a forwarded call has passed.
+const FORWARD_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The current leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leader {
+enum LeaderLocation {
     Local,
     Remote(NodeId, Term),
     Unknown,
@@ -78,9 +79,10 @@ impl Node {
                 Err(failure) => {
                     if failure == Failure::Unknown
                         && !has_id
-                        && let Leader::Remote(_, term) = leader
+                        && let LeaderLocation::Remote(_, term) = leader
                     {
-                        // The attempt can't be proposed after its deadline, nor follow an entry of a later term.
+                        // Wait until the write can no longer take effect late: either its deadline has passed, or an
+                        // entry of a later term has been applied.
                         let _ = timeout_at(retry_deadline, self.raft().wait_for_later_term(term)).await;
                     }
                     return Err(self.to_node_error(failure));
@@ -90,21 +92,21 @@ impl Node {
         }
     }
 
-    /// Makes one attempt. The first local attempt consumes `write`; later ones decode `encoded`.
+    /// Makes one attempt to propose a write. The first local attempt consumes `write`; later attempts decode `encoded`.
     async fn write_once(
         &self,
-        leader: Leader,
+        leader: LeaderLocation,
         write: &mut Option<Write>,
         encoded: &Bytes,
         propose_by: Duration,
     ) -> Result<(LogIndex, CommandReply), Failure> {
         match leader {
-            Leader::Local => {
+            LeaderLocation::Local => {
                 let decode = || Write::decode(encoded.clone()).expect("a valid write can be decoded");
                 let write = write.take().unwrap_or_else(decode);
                 self.0.proposer.write(write, None, propose_by).await
             }
-            Leader::Remote(leader, term) => {
+            LeaderLocation::Remote(leader, term) => {
                 let request = |propose_by_ns| {
                     Request::Command(ForwardCommand {
                         command: encoded.clone(),
@@ -116,16 +118,16 @@ impl Node {
                     _ => Err(Failure::Unknown),
                 }
             }
-            Leader::Unknown => Err(Failure::NotLeader),
+            LeaderLocation::Unknown => Err(Failure::NotLeader),
         }
     }
 
-    fn locate_leader(&self) -> Leader {
+    fn locate_leader(&self) -> LeaderLocation {
         let leadership = self.0.leadership.borrow();
         match leadership.leader {
-            Some(leader) if leader == self.node_id() => Leader::Local,
-            Some(leader) => Leader::Remote(leader, leadership.term),
-            None => Leader::Unknown,
+            Some(leader) if leader == self.node_id() => LeaderLocation::Local,
+            Some(leader) => LeaderLocation::Remote(leader, leadership.term),
+            None => LeaderLocation::Unknown,
         }
     }
 
@@ -167,9 +169,9 @@ impl Node {
     fn no_response_error(&self) -> NodeError {
         let is_recent = |ack: Instant| ack.elapsed() <= QUORUM_LOSS_TIMEOUT;
         match self.locate_leader() {
-            Leader::Local if self.raft().last_quorum_ack().is_some_and(is_recent) => NodeError::OutcomeUnknown,
-            Leader::Remote(..) => NodeError::OutcomeUnknown,
-            Leader::Local | Leader::Unknown => NodeError::QuorumLost,
+            LeaderLocation::Local if self.raft().last_quorum_ack().is_some_and(is_recent) => NodeError::OutcomeUnknown,
+            LeaderLocation::Remote(..) => NodeError::OutcomeUnknown,
+            LeaderLocation::Local | LeaderLocation::Unknown => NodeError::QuorumLost,
         }
     }
 
@@ -181,8 +183,8 @@ impl Node {
     ) -> Result<RenewalResults, Failure> {
         let propose_by = self.to_clock_time(deadline);
         match self.locate_leader() {
-            Leader::Local => self.0.proposer.renew(ids, None, propose_by).await,
-            Leader::Remote(leader, term) => {
+            LeaderLocation::Local => self.0.proposer.renew(ids, None, propose_by).await,
+            LeaderLocation::Remote(leader, term) => {
                 let request = |propose_by_ns| {
                     Request::Renewals(ForwardRenewals {
                         lease_id_deltas: deltas::ids_to_deltas(&ids),
@@ -194,12 +196,12 @@ impl Node {
                     _ => Err(Failure::Unknown),
                 }
             }
-            Leader::Unknown => Err(Failure::NotLeader),
+            LeaderLocation::Unknown => Err(Failure::NotLeader),
         }
     }
 
-    /// Forwards a request that must not be proposed after a deadline. `request` builds it from that deadline, given in
-    /// nanoseconds on the leader's clock.
+    /// Forwards a request that the leader must not propose after `propose_by`. The `request` closure receives that
+    /// deadline in nanoseconds on the leader's clock.
     async fn forward_with_deadline(
         &self,
         leader: NodeId,
@@ -225,12 +227,12 @@ impl Node {
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<LogIndex, Failure> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         match self.locate_leader() {
-            Leader::Local => match timeout(remaining, self.raft().read_index()).await {
+            LeaderLocation::Local => match timeout(remaining, self.raft().read_index()).await {
                 Ok(Ok(index)) => Ok(index),
                 Ok(Err(error)) => Err(error.into()),
                 Err(_elapsed) => Err(Failure::NoQuorum),
             },
-            Leader::Remote(leader, term) => {
+            LeaderLocation::Remote(leader, term) => {
                 // Piggyback this node's confirmation of the leader. The leader may count it towards its quorum, because
                 // the confirmation is made after the reads arrived.
                 let confirmed_through = self.raft().confirm_leader(term, leader).map(|last| last.0);
@@ -240,17 +242,20 @@ impl Node {
                     _ => Err(Failure::Unknown),
                 }
             }
-            Leader::Unknown => Err(Failure::NotLeader),
+            LeaderLocation::Unknown => Err(Failure::NotLeader),
         }
     }
 
     /// Sends a request over the [forward stream](crate::peer::Peers::forward). The leader handles it in
     /// [`Node::serve_forwarded`].
     async fn forward(&self, to: NodeId, term: Term, request: Request, timeout: Duration) -> Result<Response, Failure> {
-        let result = self.peers().forward(to, term, request, timeout + FORWARD_GRACE).await;
+        let result = self
+            .peers()
+            .forward(to, term, request, timeout + FORWARD_GRACE_PERIOD)
+            .await;
         let ForwardReply { response, clock } = result.map_err(|error| match error {
             PeerError::NotSent(_) => Failure::NotLeader,
-            PeerError::Full => Failure::Overloaded,
+            PeerError::QueueFull => Failure::Overloaded,
             PeerError::Broken | PeerError::TimedOut | PeerError::Remote(_) => Failure::Unknown,
         })?;
         self.0.leader_clock.observe(to, term, clock, self.now());

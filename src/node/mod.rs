@@ -37,9 +37,9 @@ use self::{
     renewals::{ClientRenewals, RenewalMerger},
 };
 pub use self::{
-    clock::{Clock, MachineClock},
+    clock::{Clock, SystemClock},
     error::NodeError,
-    format::FORMAT_DELAY,
+    format::FORMAT_UPGRADE_DELAY,
     pins::Pins,
 };
 use crate::{
@@ -64,7 +64,7 @@ pub struct NodeParts {
     pub clock: Arc<dyn Clock>,
     /// The leader stops proposing if it hasn't heard from a quorum for this long. Set it to the election timeout.
     pub quorum_timeout: Duration,
-    /// Only tests use another value than [`FORMAT_DELAY`].
+    /// The delay before a format upgrade. Always [`FORMAT_UPGRADE_DELAY`], except in tests.
     pub format_delay: Duration,
 }
 
@@ -177,7 +177,7 @@ impl Node {
             }
         };
         self.hub().watch(selector, start).map_err(|error| match error {
-            WatchError::TooMany { limit } => NodeError::TooManyWatches { limit },
+            WatchError::TooManyWatches { limit } => NodeError::TooManyWatches { limit },
             WatchError::RevisionInFuture { requested, current } => NodeError::RevisionInFuture { requested, current },
         })
     }

@@ -13,10 +13,11 @@ use crate::registry::State;
 const PINS_MAX: usize = 64;
 /// The idle timeout of a pin. Reading a page restarts it.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit on the estimated memory used by old records that are referenced only by pinned states.
+/// The limit on the estimated memory of old records that only pinned states keep alive.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
-/// The memory charged to a pin for each lease. Once a lease is renewed, the live state no longer shares its entry.
-const LEASE_BYTES: u64 = 16;
+/// The estimated memory that a pinned state retains per lease. Renewing a lease copies its entry, so the pinned state
+/// stops sharing it with the live state.
+const PINNED_BYTES_PER_LEASE: u64 = 16;
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -39,7 +40,7 @@ struct Pin {
 impl Pins {
     /// Pins a state and returns the pin's id.
     pub fn pin(&self, state: State) -> u64 {
-        let state = state.for_listing();
+        let state = state.trim_for_listing();
         let mut inner = self.0.lock();
         inner.last_id += 1;
         let (id, expires_at) = (inner.last_id, Instant::now() + PIN_TIMEOUT);
@@ -70,10 +71,11 @@ impl Pins {
             let live_state = live_state();
             let pins = &mut self.0.lock().pins;
             pins.retain(|pin| pin.expires_at > Instant::now());
-            // Charge each pin only for the records that it doesn't share with the next newer state.
+            // For each pin, count only the records that it doesn't share with the next newer pin or the live state.
             let (mut total_bytes, mut newer) = (0, &live_state);
             let within_limit = pins.iter().rev().take_while(|&pin| {
-                total_bytes += pin.state.unshared_bytes(newer) + pin.state.lease_count() as u64 * LEASE_BYTES;
+                total_bytes +=
+                    pin.state.unshared_bytes(newer) + pin.state.lease_count() as u64 * PINNED_BYTES_PER_LEASE;
                 newer = &pin.state;
                 total_bytes <= PINNED_MAX_BYTES
             });
@@ -87,7 +89,7 @@ impl Pins {
 mod tests {
     use super::*;
     use crate::{
-        model::{Hold, InstanceSpec, Text},
+        model::{InstanceSpec, LeaseMode, Text},
         registry::fixture::{RegistryHarness, spec},
     };
 
@@ -100,7 +102,7 @@ mod tests {
                 weight,
                 ..spec(&format!("api/{id}"))
             };
-            harness.register(record, Hold::Permanent).unwrap();
+            harness.register(record, LeaseMode::Permanent).unwrap();
         }
         harness.registry.state().clone()
     }
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn replaced_records_evict_the_oldest_pin() {
+    async fn oldest_pin_is_evicted_above_memory_limit() {
         let (pins, mut harness) = (Pins::default(), RegistryHarness::default());
         let oldest = pins.pin(write_records(&mut harness, 200, 1));
         let state = write_records(&mut harness, 200, 2);
@@ -155,7 +157,7 @@ mod tests {
         let pins = Pins::default();
         let pinned = write_records(&mut RegistryHarness::default(), 300, 1);
         let mut restored = write_records(&mut RegistryHarness::default(), 300, 1);
-        restored.supersede(&pinned);
+        restored.account_for_replaced_state(&pinned);
         pins.pin(pinned);
         assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, &restored).await, 0);
     }

@@ -4,8 +4,8 @@
 //! *tick entry* contains no calls and only advances lease time. Entries are proposed for the current term
 //! only ([`Raft::propose`]).
 //!
-//! The proposer holds calls back unless it has heard from a quorum within the election timeout. A call that is still
-//! waiting at its deadline fails without being proposed.
+//! The proposer only proposes while it has heard from a quorum within the election timeout. Otherwise, calls stay
+//! queued, and fail without being proposed when their deadline passes.
 
 use std::{
     sync::{
@@ -25,7 +25,7 @@ use tracing::Instrument as _;
 
 use super::{
     Clock,
-    batch::{self, Batcher, Call, Next, Queue, Sender, Threshold},
+    batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     error::Failure,
 };
 use crate::{
@@ -38,19 +38,20 @@ use crate::{
 
 /// The maximum number of entries in flight. A higher limit would only produce smaller batches.
 const IN_FLIGHT_MAX: usize = 2;
-const WRITE_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[Threshold::new(256, Duration::from_millis(2)); IN_FLIGHT_MAX];
+const WRITE_THRESHOLDS: &[BatchThreshold; IN_FLIGHT_MAX] =
+    &[BatchThreshold::new(256, Duration::from_millis(2)); IN_FLIGHT_MAX];
 /// Renewals get a longer window than writes, because they arrive continuously and aren't latency-sensitive.
-const RENEWAL_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[
-    Threshold::new(256, Duration::from_millis(20)),
-    Threshold::new(ENTRY_MAX_RENEWALS, Duration::from_millis(20)),
+const RENEWAL_THRESHOLDS: &[BatchThreshold; IN_FLIGHT_MAX] = &[
+    BatchThreshold::new(256, Duration::from_millis(20)),
+    BatchThreshold::new(ENTRY_MAX_RENEWALS, Duration::from_millis(20)),
 ];
 const WRITE_QUEUE_CAPACITY: usize = 16_384;
 /// The maximum encoded size of the writes that are waiting or in flight.
-const WRITES_MAX_BYTES: usize = 32 << 20;
+const PENDING_WRITES_MAX_BYTES: usize = 32 << 20;
 const RENEWAL_QUEUE_CAPACITY: usize = 4_096;
 /// The maximum encoded size of an entry's writes. A single write may exceed it.
 const ENTRY_MAX_BYTES: usize = 5 << 19;
-/// Each write is charged at least this much against `ENTRY_MAX_BYTES`, which limits an entry to 4,096 writes.
+/// Each write counts as at least this many bytes towards `ENTRY_MAX_BYTES`, which limits an entry to 4,096 writes.
 const WRITE_MIN_BYTES: usize = ENTRY_MAX_BYTES / 4_096;
 /// The maximum number of renewals in an entry. A single call may exceed it.
 pub(super) const ENTRY_MAX_RENEWALS: usize = 100_000;
@@ -92,7 +93,7 @@ impl<T> Caller<T> {
     }
 
     /// Checks the call's term and deadline. Returns a failure if the call can no longer be proposed.
-    fn failure(&self, leader_term: Option<Term>, now: Duration) -> Option<Failure> {
+    fn precondition_failure(&self, leader_term: Option<Term>, now: Duration) -> Option<Failure> {
         if leader_term.is_none() || self.term.is_some_and(|term| Some(term) != leader_term) {
             return Some(Failure::NotLeader);
         }
@@ -106,7 +107,7 @@ impl<T> Caller<T> {
 
 /// The state that the proposer reports to the rest of the node.
 #[derive(Default)]
-struct Status {
+struct ProposerStatus {
     clock_running: AtomicBool,
     iterations: AtomicU64,
 }
@@ -115,7 +116,7 @@ pub(super) struct ProposerHandle {
     writes: Sender<WaitingWrite>,
     renewals: Sender<WaitingRenewals>,
     free_bytes: Arc<Semaphore>,
-    status: Arc<Status>,
+    status: Arc<ProposerStatus>,
 }
 
 impl ProposerHandle {
@@ -179,7 +180,7 @@ pub(super) struct Proposer {
     clock: Arc<dyn Clock>,
     /// Entries are proposed only while the last quorum acknowledgement is at most this old.
     quorum_timeout: Duration,
-    status: Arc<Status>,
+    status: Arc<ProposerStatus>,
     lead: Option<LeaderState>,
     writes: Queue<WaitingWrite>,
     renewals: Queue<WaitingRenewals>,
@@ -197,7 +198,7 @@ impl Batcher for Proposer {
         }
     }
 
-    fn next(&mut self, in_flight: usize) -> Next<FinishedEntry> {
+    fn next(&mut self, in_flight: usize) -> NextAction<FinishedEntry> {
         self.status.iterations.fetch_add(1, Ordering::Relaxed);
         self.writes.receive_ready();
         self.renewals.receive_ready();
@@ -209,20 +210,23 @@ impl Batcher for Proposer {
         let now = Instant::now();
         if !has_quorum || in_flight >= IN_FLIGHT_MAX {
             if self.writes.calls().next().is_some() || self.renewals.calls().next().is_some() {
-                return Next::Wait(Some(now + QUORUM_RETRY_INTERVAL));
+                return NextAction::Wait(Some(now + QUORUM_RETRY_INTERVAL));
             }
-            return Next::Wait(Some(now + LeaseClock::STEP_INTERVAL));
+            return NextAction::Wait(Some(now + LeaseClock::STEP_INTERVAL));
         }
-        let due = [self.writes.due(in_flight), self.renewals.due(in_flight)];
+        let due = [
+            self.writes.next_batch_at(in_flight),
+            self.renewals.next_batch_at(in_flight),
+        ];
         let due = due.into_iter().flatten().min();
         if due.is_some_and(|due| due <= now) || self.tick_is_due(in_flight) {
-            return Next::Batch(self.propose_entry());
+            return NextAction::Batch(self.propose_entry());
         }
         let expiry = self.time_to_next_expiry().filter(|_| in_flight == 0);
         let step = expiry
             .unwrap_or(Duration::MAX)
             .clamp(Duration::from_millis(1), LeaseClock::STEP_INTERVAL);
-        Next::Wait(due.into_iter().chain([now + step]).min())
+        NextAction::Wait(due.into_iter().chain([now + step]).min())
     }
 
     fn finish(&mut self, entry: FinishedEntry) {
@@ -245,7 +249,7 @@ impl Batcher for Proposer {
             let (base, now) = (lead.base, self.clock.now());
             self.lead = Some(LeaderState {
                 term: lead.term,
-                clock: LeaseClock::begin(base, now),
+                clock: LeaseClock::new(base, now),
                 ticks: TickSchedule::default(),
             });
         }
@@ -259,7 +263,7 @@ impl Proposer {
         let handle = ProposerHandle {
             writes: write_sender,
             renewals: renewal_sender,
-            free_bytes: Arc::new(Semaphore::new(WRITES_MAX_BYTES)),
+            free_bytes: Arc::new(Semaphore::new(PENDING_WRITES_MAX_BYTES)),
             status: Arc::default(),
         };
         let proposer = Self {
@@ -298,14 +302,17 @@ impl Proposer {
         let full = has_quorum && self.writes.calls().next().is_some() && !self.raft.quorum_has_space();
         let rejected = self.writes.remove(|(write, caller, _)| {
             let disk_full = (full && write.request.command.adds_data()).then_some(Failure::DiskFull);
-            caller.failure(leader_term, now).or(disk_full)
+            caller.precondition_failure(leader_term, now).or(disk_full)
         });
         for ((_, caller, _), failure) in rejected {
             caller.respond(Err(failure));
         }
         self.renewals
             .remove(|(_, caller)| caller.reply.is_closed().then_some(()));
-        for ((_, caller), failure) in self.renewals.remove(|(_, caller)| caller.failure(leader_term, now)) {
+        for ((_, caller), failure) in self
+            .renewals
+            .remove(|(_, caller)| caller.precondition_failure(leader_term, now))
+        {
             caller.respond(Err(failure));
         }
     }
@@ -382,7 +389,7 @@ impl FinishedEntry {
         let result = self.result.as_ref().map_err(|failure| *failure);
         for (ids, caller) in self.renewals {
             let applied = result.map(|committed| &committed.applied);
-            caller.respond(applied.map(|applied| (results_for(&ids, &self.ids, &applied.renewals), applied.revision)));
+            caller.respond(applied.map(|applied| (outcomes_for(&ids, &self.ids, &applied.renewals), applied.revision)));
         }
         for (index, (caller, _)) in self.writes.into_iter().enumerate() {
             caller.respond(result.map(|committed| (committed.index, committed.applied.replies[index].clone())));
@@ -399,8 +406,9 @@ pub(super) fn merge_ids<'a>(lists: impl Iterator<Item = &'a Vec<LeaseId>>) -> Ve
     merged
 }
 
-/// Looks up the outcome of each of `ids`. `outcomes[i]` belongs to `merged[i]`, and `merged` is sorted.
-pub(super) fn results_for(ids: &[LeaseId], merged: &[LeaseId], outcomes: &[RenewalOutcome]) -> Vec<RenewalOutcome> {
+/// Returns the outcome for each lease in `ids`. `merged` must be sorted, and `outcomes[i]` is the outcome for
+/// `merged[i]`.
+pub(super) fn outcomes_for(ids: &[LeaseId], merged: &[LeaseId], outcomes: &[RenewalOutcome]) -> Vec<RenewalOutcome> {
     if ids == merged && ids.len() == outcomes.len() {
         return outcomes.to_vec();
     }

@@ -10,9 +10,9 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     Node, NodeError,
-    batch::{self, Batcher, Call, Next, Queue, Sender, Threshold},
+    batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     error::Failure,
-    proposer::{ENTRY_MAX_RENEWALS, RenewalResults, merge_ids, results_for},
+    proposer::{ENTRY_MAX_RENEWALS, RenewalResults, merge_ids, outcomes_for},
 };
 use crate::{
     model::{LeaseId, Revision, limits::TTL_MIN_MS},
@@ -27,15 +27,15 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum number of waiting requests, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
-/// With fewer than two messages in flight, there is no batching window, because the leader batches renewals anyway.
-const THRESHOLDS: &[Threshold] = &[
-    Threshold::new(0, Duration::ZERO),
-    Threshold::new(0, Duration::ZERO),
-    Threshold::new(256, Duration::from_millis(100)),
-    Threshold::new(256, Duration::from_millis(100)),
+/// The first two concurrent messages are sent without a batching window, because the leader batches renewals anyway.
+const BATCH_THRESHOLDS: &[BatchThreshold] = &[
+    BatchThreshold::new(0, Duration::ZERO),
+    BatchThreshold::new(0, Duration::ZERO),
+    BatchThreshold::new(256, Duration::from_millis(100)),
+    BatchThreshold::new(256, Duration::from_millis(100)),
 ];
 /// The maximum number of queued renewals whose callers have timed out. The oldest are dropped first.
-const UNCONFIRMED_MAX: usize = ENTRY_MAX_RENEWALS;
+const UNCONFIRMED_RENEWALS_MAX: usize = ENTRY_MAX_RENEWALS;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct ClientRenewals {
@@ -82,7 +82,7 @@ pub(super) struct RenewalMerger {
 
 impl RenewalMerger {
     pub(super) fn queue() -> (Queue<ClientRenewals>, Sender<ClientRenewals>) {
-        Queue::new(QUEUE_CAPACITY, THRESHOLDS)
+        Queue::new(QUEUE_CAPACITY, BATCH_THRESHOLDS)
     }
 
     /// Runs until the node stops. Pending renewals are then reported as unconfirmed.
@@ -91,14 +91,14 @@ impl RenewalMerger {
         drop(batch::run(&mut Self { node, queue }, leadership, stop).await);
     }
 
-    /// Requeues the renewals, and drops the oldest unconfirmed ones if there are more than [`UNCONFIRMED_MAX`].
+    /// Requeues the renewals, and drops the oldest unconfirmed ones in excess of [`UNCONFIRMED_RENEWALS_MAX`].
     fn retry(&mut self, clients: Vec<ClientRenewals>) {
         self.queue.retry(clients);
         let unconfirmed = self.queue.calls().filter(|client| client.reply.is_closed());
         let mut excess = unconfirmed
             .map(Call::size)
             .sum::<usize>()
-            .saturating_sub(UNCONFIRMED_MAX);
+            .saturating_sub(UNCONFIRMED_RENEWALS_MAX);
         self.queue.remove(|client| {
             if excess == 0 || !client.reply.is_closed() {
                 return None;
@@ -116,20 +116,20 @@ impl Batcher for RenewalMerger {
         self.queue.receive().await;
     }
 
-    fn next(&mut self, in_flight: usize) -> Next<Self::Output> {
+    fn next(&mut self, in_flight: usize) -> NextAction<Self::Output> {
         self.queue.receive_ready();
-        let (now, due) = (Instant::now(), self.queue.due(in_flight));
+        let (now, due) = (Instant::now(), self.queue.next_batch_at(in_flight));
         if due.is_none_or(|due| due > now) {
-            return Next::Wait(due);
+            return NextAction::Wait(due);
         }
         if self.node.leader_id().is_none() {
             self.retry(Vec::new());
-            return Next::Wait(self.queue.due(in_flight));
+            return NextAction::Wait(self.queue.next_batch_at(in_flight));
         }
         let clients = self.queue.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(clients.iter().map(|client| &client.ids));
         let node = self.node.clone();
-        Next::Batch(Box::pin(async move {
+        NextAction::Batch(Box::pin(async move {
             let request = node.renew_on_leader(ids.clone(), now + MESSAGE_TIMEOUT);
             (clients, ids, node.until_leader_changes(request).await)
         }))
@@ -140,7 +140,9 @@ impl Batcher for RenewalMerger {
             return self.retry(clients);
         };
         for client in clients {
-            let _ = client.reply.send((results_for(&client.ids, &ids, &outcomes), revision));
+            let _ = client
+                .reply
+                .send((outcomes_for(&client.ids, &ids, &outcomes), revision));
         }
     }
 

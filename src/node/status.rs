@@ -19,7 +19,7 @@ pub(crate) struct NodeStatus {
     /// The index of the last entry in the node's log.
     pub(crate) log_index: LogIndex,
     pub(crate) applied_index: LogIndex,
-    /// The time since the node last heard from a quorum. `None` if it hasn't since it started.
+    /// The time since the node last heard from a quorum, or `None` if it hasn't heard from one since startup.
     pub(crate) since_quorum: Option<Duration>,
     /// True if lease time is advancing, as far as the node can tell.
     pub(crate) lease_clock_running: bool,
@@ -27,7 +27,7 @@ pub(crate) struct NodeStatus {
 }
 
 /// A follower reports the lease clock as running if its state is at most this old.
-const RUNNING_CLOCK_MAX_AGE: Duration = Duration::from_secs(2);
+const LEASE_CLOCK_STALE_AFTER: Duration = Duration::from_secs(2);
 
 impl Node {
     pub(crate) fn status(&self) -> NodeStatus {
@@ -37,7 +37,7 @@ impl Node {
             let last_ack = self.raft().last_quorum_ack();
             (last_ack.map(|ack| ack.elapsed()), self.0.proposer.clock_running())
         } else {
-            (age, age.is_some_and(|age| age <= RUNNING_CLOCK_MAX_AGE))
+            (age, age.is_some_and(|age| age <= LEASE_CLOCK_STALE_AFTER))
         };
         NodeStatus {
             role: raft.role,

@@ -25,7 +25,7 @@ use tokio::{
 };
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-const PEER_OPTIONS: AcceptOptions = AcceptOptions {
+const PEER_ACCEPT_OPTIONS: AcceptOptions = AcceptOptions {
     // Each peer has one connection per `ConnectionClass`, and briefly more when it reconnects.
     max_connections: 128,
     preface_timeout: Duration::from_secs(5),
@@ -38,19 +38,20 @@ const PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The backoff after a failed accept, typically caused by running out of file descriptors or memory.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum interval between two log messages about failed accepts.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the connections on the peer port as an infinite stream.
 pub(super) fn connections(listener: TcpListener) -> impl Stream<Item = io::Result<Connection>> + Send {
     let accept = |mut acceptor: Acceptor| async move { Some((acceptor.accept().await.map(Ok), acceptor)) };
-    stream::unfold(Acceptor::new(listener, PEER_OPTIONS), accept).filter_map(future::ready)
+    stream::unfold(Acceptor::new(listener, PEER_ACCEPT_OPTIONS), accept).filter_map(future::ready)
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct AcceptOptions {
     pub(crate) max_connections: usize,
     pub(crate) preface_timeout: Duration,
-    /// If true, a connection over the limit evicts the oldest pending connection.
+    /// If true, a new connection that exceeds the limit evicts the oldest connection still waiting for its HTTP/2
+    /// preface.
     pub(crate) evict_pending: bool,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Acceptor {
     listener: TcpListener,
     options: AcceptOptions,
     permits: Arc<Semaphore>,
-    /// The signals that evict the pending connections, oldest first.
+    /// One signal per pending connection, oldest first. Notifying a signal closes its connection.
     close_signals: VecDeque<Weak<Notify>>,
     logged_at: Option<Instant>,
 }
@@ -82,7 +83,10 @@ impl Acceptor {
                 // The runtime is shutting down and will drop this task.
                 Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => future::pending().await,
                 Err(error) => {
-                    if self.logged_at.is_none_or(|time| time.elapsed() > LOG_INTERVAL) {
+                    if self
+                        .logged_at
+                        .is_none_or(|time| time.elapsed() > ACCEPT_ERROR_LOG_INTERVAL)
+                    {
                         self.logged_at = Some(Instant::now());
                         tracing::warn!(%error, "cannot accept a connection: check the file descriptor limit");
                     }
@@ -206,7 +210,7 @@ mod tests {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut sockets = Vec::new();
-        for _ in 0..PEER_OPTIONS.max_connections {
+        for _ in 0..PEER_ACCEPT_OPTIONS.max_connections {
             let mut client = TcpStream::connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
             client.write_all(PREFACE).await.unwrap();
@@ -226,11 +230,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_connection_replaces_oldest_silent_one() {
+    async fn new_connection_evicts_oldest_pending_connection() {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut sockets = Vec::new();
-        for _ in 0..PEER_OPTIONS.max_connections {
+        for _ in 0..PEER_ACCEPT_OPTIONS.max_connections {
             let client = TcpStream::connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
             // Like the real server, drop the connection when a read fails.
@@ -255,7 +259,7 @@ mod tests {
         assert_eq!(slow.read(&mut bytes).await.unwrap(), 1);
         tokio::time::pause();
         client.write_all(&PREFACE[1..2]).await.unwrap();
-        tokio::time::advance(PEER_OPTIONS.preface_timeout * 2).await;
+        tokio::time::advance(PEER_ACCEPT_OPTIONS.preface_timeout * 2).await;
         let error = slow.read(&mut bytes).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         slow.read(&mut bytes)
@@ -264,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silence_after_preface_is_allowed() {
+    async fn idle_connection_stays_open_after_preface() {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut client = TcpStream::connect(address).await.unwrap();
@@ -273,7 +277,7 @@ mod tests {
         let mut bytes = [0; PREFACE_BYTES];
         node.read_exact(&mut bytes).await.unwrap();
         tokio::time::pause();
-        tokio::time::advance(PEER_OPTIONS.preface_timeout * 2).await;
+        tokio::time::advance(PEER_ACCEPT_OPTIONS.preface_timeout * 2).await;
         assert!(node.read(&mut bytes).now_or_never().is_none());
     }
 }

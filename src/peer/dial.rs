@@ -1,4 +1,4 @@
-//! Connections to other nodes: one cached channel per node and [`ConnectionClass`], which connects on first use.
+//! Connections to other nodes. There is one lazily connected channel per node and [`ConnectionClass`].
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -29,7 +29,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for `Hello` and `Bootstrap` calls.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// The HTTP/2 flow-control window of a stream. It is enough for an append of maximum size.
+/// The HTTP/2 flow-control window of a stream. It is large enough for the largest append.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
@@ -50,16 +50,16 @@ pub enum PeerError {
     /// effect.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// The request was not sent, because too many others are waiting or in progress. It had no effect.
+    /// The request was not sent, because the queue for the peer is full. It had no effect.
     #[error("not sent: too many pending requests to the peer")]
-    Full,
+    QueueFull,
     /// The connection broke after the request was sent. Its outcome is unknown.
-    #[error("connection broke before the response arrived")]
+    #[error("connection lost before the response arrived")]
     Broken,
     /// The request was sent, but the response didn't arrive in time. Its outcome is unknown.
     #[error("timed out waiting for the response")]
     TimedOut,
-    #[error("the other node returned an error: {0}")]
+    #[error("peer returned an error: {0}")]
     Remote(Status),
 }
 
@@ -139,7 +139,7 @@ impl Peers {
     /// Forwards a request to the leader of `term`, over one long-lived stream. Requests to the same node are sent in
     /// the order of the calls. Dropping the future doesn't cancel the request.
     ///
-    /// The other node passes it to [`ForwardHandler::forwarded`](super::ForwardHandler::forwarded).
+    /// The peer passes the request to [`ForwardHandler::handle_request`](super::ForwardHandler::handle_request).
     pub fn forward(
         &self,
         to: NodeId,
@@ -163,7 +163,7 @@ impl Peers {
         async move { response?.await }
     }
 
-    /// Requests a page of a list from the node that has pinned the list's revision. Idempotent.
+    /// Requests a page of a paginated list from the node that holds the list's pinned state. Idempotent.
     pub async fn forward_page(
         &self,
         to: NodeId,
@@ -182,19 +182,19 @@ impl Peers {
 
     /// Tells a member that this node is running. If that member is the leader, it immediately resumes replication
     /// to this node instead of waiting for the backoff. Idempotent.
-    pub async fn greet(&self, to: NodeId) -> Result<(), PeerError> {
+    pub async fn announce_start(&self, to: NodeId) -> Result<(), PeerError> {
         let name = self.name.to_string();
         let mut client = self.client(to, ConnectionClass::Control)?;
         call(HELLO_TIMEOUT, client.hello(self.request(to, HelloRequest { name })?)).await?;
         Ok(())
     }
 
-    /// Calls [`Peers::greet`] for all other members concurrently. Ignores members that are unreachable.
-    pub async fn greet_all(&self, members: &[Member]) {
+    /// Calls [`Peers::announce_start`] for all other members concurrently. Ignores members that are unreachable.
+    pub async fn announce_start_to_all(&self, members: &[Member]) {
         let others = members.iter().filter(|member| member.name != self.name);
         let calls = others.map(async |member| {
             self.set_address(member.node_id, &member.peer_address);
-            if let Err(error) = self.greet(member.node_id).await {
+            if let Err(error) = self.announce_start(member.node_id).await {
                 tracing::debug!(member = %member.name, %error, "cannot notify a member of this node's restart");
             }
         });
@@ -244,7 +244,7 @@ async fn call<T>(timeout: Duration, rpc: impl Future<Output = Result<Response<T>
     let result = tokio::time::timeout(timeout, rpc).await;
     let result = result.map_err(|_elapsed| PeerError::TimedOut)?;
     result.map(Response::into_inner).map_err(|status| match status.code() {
-        // tonic returns this code if it can't connect. Roster's nodes return it only if the request had no effect.
+        // tonic returns `Unavailable` if it can't connect. A peer only returns it if the request had no effect.
         Code::Unavailable => PeerError::NotSent(status.message().to_owned()),
         Code::DeadlineExceeded => PeerError::TimedOut,
         Code::Unknown | Code::Cancelled | Code::Internal => PeerError::Broken,

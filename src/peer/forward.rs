@@ -40,7 +40,7 @@ const QUEUE_CAPACITY: usize = 4_096;
 /// The maximum number of in-flight requests per node.
 pub(super) const IN_FLIGHT_MAX: usize = 8_192;
 /// The maximum number of requests buffered between the stream and the transport.
-const OUTBOUND_MAX: usize = 64;
+const OUTBOUND_BUFFER_CAPACITY: usize = 64;
 /// The timeout for opening the stream, including the connection.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// After the stream fails to open, requests fail immediately for this long.
@@ -50,18 +50,18 @@ const REOPEN_DELAY: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForwardReply {
     pub response: forward_response::Response,
-    /// The node's monotonic clock when it responded.
+    /// The responding node's monotonic clock reading at the time of the response.
     pub clock: Duration,
 }
 
 type ForwardResult = Result<ForwardReply, PeerError>;
 
 #[derive(Debug)]
-struct Job {
+struct QueuedRequest {
     term: Term,
     request: forward_request::Request,
-    /// Resolves the race between sending and timing out. The task sets this flag before sending, and the caller sets it
-    /// on timeout. The request is sent only if the task wins.
+    /// Resolves the race between sending and timing out. The stream task sets this flag before sending, and the caller
+    /// sets it on timeout. The request is only sent if the stream task sets it first.
     is_claimed: Arc<AtomicBool>,
     response_tx: oneshot::Sender<ForwardResult>,
 }
@@ -69,7 +69,7 @@ struct Job {
 /// A forward stream to one node. Clones share the stream, which closes when the last one is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct ForwardConnection {
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<QueuedRequest>,
     _task: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -93,14 +93,14 @@ impl ForwardConnection {
     ) -> Result<impl Future<Output = ForwardResult> + Send + use<>, PeerError> {
         let (response_tx, response_rx) = oneshot::channel();
         let is_claimed = Arc::new(AtomicBool::new(false));
-        let job = Job {
+        let job = QueuedRequest {
             term,
             request,
             is_claimed: Arc::clone(&is_claimed),
             response_tx,
         };
         self.jobs.try_send(job).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => PeerError::Full,
+            mpsc::error::TrySendError::Full(_) => PeerError::QueueFull,
             mpsc::error::TrySendError::Closed(_) => PeerError::NotSent("the connection is closed".to_owned()),
         })?;
         Ok(async move {
@@ -115,7 +115,7 @@ impl ForwardConnection {
     }
 }
 
-async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Receiver<Job>) {
+async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Receiver<QueuedRequest>) {
     let mut jobs = ReceiverStream::new(jobs).peekable();
     while Pin::new(&mut jobs).peek().await.is_some() {
         match open(client.clone(), &metadata).await {
@@ -134,7 +134,7 @@ type ForwardStream = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
 
 /// Opens a stream and waits for the peer to accept it. On failure, no request has been sent.
 async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result<ForwardStream, PeerError> {
-    let (outbound, requests) = mpsc::channel(OUTBOUND_MAX);
+    let (outbound, requests) = mpsc::channel(OUTBOUND_BUFFER_CAPACITY);
     let request = Request::from_parts(metadata.clone(), Extensions::default(), ReceiverStream::new(requests));
     match tokio::time::timeout(OPEN_TIMEOUT, client.forward(request)).await {
         Ok(Ok(response)) => Ok((outbound, response.into_inner())),
@@ -145,7 +145,7 @@ async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result
 
 /// Sends requests and delivers their responses until the stream breaks.
 async fn serve(
-    jobs: &mut (impl Stream<Item = Job> + Unpin),
+    jobs: &mut (impl Stream<Item = QueuedRequest> + Unpin),
     outbound: mpsc::Sender<ForwardRequest>,
     mut inbound: Streaming<ForwardResponse>,
 ) {
@@ -155,7 +155,8 @@ async fn serve(
         if pending.len() >= IN_FLIGHT_MAX {
             pending.retain(|_, response_tx| !response_tx.is_closed());
         }
-        // A job leaves the queue only when the stream can take it, so a broken stream loses no unsent request.
+        // Reserve capacity on the stream before dequeuing a request, so that unsent requests stay queued if the stream
+        // breaks.
         let next_job = async { Some((outbound.reserve().await.ok()?, jobs.next().await?)) };
         tokio::select! {
             // Poll the responses first, to detect a broken stream before another request is sent on it.

@@ -1,5 +1,5 @@
-//! gRPC metadata that identifies a call's cluster, sender and receiver. It is omitted only from `Bootstrap` calls and
-//! from `Hello` calls that ask for a node's identity.
+//! gRPC metadata that identifies a call's cluster, sender and receiver. All calls carry it, except `Bootstrap` and the
+//! `Hello` calls that probe a node's identity.
 //!
 //! ```text
 //! roster-cluster-id   16 hex digits
@@ -14,15 +14,15 @@ use tonic::{
 
 use crate::model::{ClusterId, NodeId};
 
-const CLUSTER_ID: &str = "roster-cluster-id";
-const FROM: &str = "roster-from";
-const TO: &str = "roster-to";
+const CLUSTER_ID_KEY: &str = "roster-cluster-id";
+const FROM_KEY: &str = "roster-from";
+const TO_KEY: &str = "roster-to";
 
 pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: NodeId, to: NodeId) {
     let cluster_id: MetadataValue<Ascii> = cluster_id.to_string().parse().expect("hex digits are ASCII");
-    metadata.insert(CLUSTER_ID, cluster_id);
-    metadata.insert(FROM, MetadataValue::from(from.0));
-    metadata.insert(TO, MetadataValue::from(to.0));
+    metadata.insert(CLUSTER_ID_KEY, cluster_id);
+    metadata.insert(FROM_KEY, MetadataValue::from(from.0));
+    metadata.insert(TO_KEY, MetadataValue::from(to.0));
 }
 
 /// Checks that a call is addressed to this cluster and node, and returns its sender. Must run before the message is
@@ -36,17 +36,17 @@ pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node
         let id = text(key)?.parse().map(NodeId);
         id.map_err(|_| Status::failed_precondition(format!("invalid metadata {key}: expected a node id")))
     };
-    if ClusterId::parse(text(CLUSTER_ID)?) != Some(cluster_id) {
+    if ClusterId::parse(text(CLUSTER_ID_KEY)?) != Some(cluster_id) {
         let message = format!("wrong cluster: this node belongs to cluster {cluster_id}");
         return Err(Status::failed_precondition(message));
     }
-    let to = node(TO)?;
+    let to = node(TO_KEY)?;
     if to != node_id {
         return Err(Status::failed_precondition(format!(
             "wrong node: this is node {node_id}, but the call is for node {to}"
         )));
     }
-    node(FROM)
+    node(FROM_KEY)
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
             |metadata: &MetadataMap, id, node| check_metadata(metadata, cluster(id), NodeId(node)).unwrap_err().code();
         assert_eq!(code(&valid_metadata(), 8, 1), Code::FailedPrecondition);
         assert_eq!(code(&valid_metadata(), 7, 3), Code::FailedPrecondition);
-        for key in [CLUSTER_ID, FROM, TO] {
+        for key in [CLUSTER_ID_KEY, FROM_KEY, TO_KEY] {
             let mut metadata = valid_metadata();
             metadata.remove(key);
             assert_eq!(code(&metadata, 7, 1), Code::FailedPrecondition, "{key}");

@@ -36,9 +36,9 @@ use crate::{
     },
 };
 
-/// The maximum number of streams on a connection. Each node has one connection per `ConnectionClass`.
+/// The maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 64;
-/// Limits the streams that a peer resets before they are accepted (HTTP/2 rapid reset).
+/// The maximum number of streams that a peer may reset before they are accepted. Mitigates HTTP/2 rapid reset attacks.
 const PENDING_RESETS_MAX: usize = 64;
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
@@ -51,7 +51,7 @@ pub trait BootstrapHandler: Send + Sync + 'static {
     /// Returns the identity and state of this node.
     fn hello(&self, request: HelloRequest) -> HelloResponse;
 
-    /// Joins the cluster that the bootstrapping node has created. The identity is durable when this completes.
+    /// Joins a newly bootstrapped cluster. Responds once this node's cluster identity is durable.
     fn bootstrap(&self, request: BootstrapRequest) -> ResponseFuture<BootstrapResponse>;
 }
 
@@ -76,9 +76,9 @@ pub trait Consensus: Send + Sync + 'static {
 pub trait ForwardHandler: Send + Sync + 'static {
     /// Handles a forwarded request, and returns a response with the same `seq`. The requests of a stream are passed in
     /// their original order. Dropping the future discards the response, but doesn't cancel the request.
-    fn forwarded(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse>;
+    fn handle_request(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse>;
 
-    /// Returns a page of a list from a state that this node has pinned.
+    /// Serves a page of a paginated list from a state pinned on this node.
     fn forward_page(&self, request: ForwardPageRequest) -> ResponseFuture<ForwardPageResponse>;
 }
 
@@ -239,7 +239,7 @@ fn serve_forwards(
         while is_open && in_flight.len() < IN_FLIGHT_MAX {
             match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(request))) => {
-                    let mut response = handler.forwarded(from, request);
+                    let mut response = handler.handle_request(from, request);
                     // The first poll queues the request in its handler. Polling here keeps the requests in order.
                     match response.as_mut().poll(cx) {
                         Poll::Ready(response) => return Poll::Ready(Some(Ok(response))),

@@ -21,8 +21,8 @@ use crate::{
 
 /// The number of renewals that triggers a snapshot. Renewals are small in the log but slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
-/// When disk space is low, a snapshot is due as soon as it would free enough space: this many bytes, or the last
-/// snapshot's size divided by [`RECLAIM_MIN_DIVISOR`], whichever is larger.
+/// The minimum space that a snapshot must free to be taken early when disk space is low. For large snapshots, the
+/// minimum is the last snapshot's size divided by [`RECLAIM_MIN_DIVISOR`] instead.
 const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
 /// The delay before retrying a snapshot that didn't fit on the disk.
@@ -38,7 +38,7 @@ pub(super) struct ApplyProgress {
     next_deadline: AtomicU64,
     growth: Mutex<LogGrowth>,
     snapshot_due: Notify,
-    applied_index: Mutex<AppliedIndex>,
+    state_waiters: Mutex<StateWaiters>,
 }
 
 /// The log growth since the last snapshot was started. It determines when the next one is needed.
@@ -46,21 +46,22 @@ pub(super) struct ApplyProgress {
 struct LogGrowth {
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     threshold_bytes: u64,
-    current: Counters,
+    current: GrowthCounters,
     /// The counters at the start of the snapshot in progress, if any.
-    in_progress: Option<Counters>,
+    in_progress: Option<GrowthCounters>,
     last_snapshot_bytes: u64,
-    last_snapshot: Counters,
-    /// The size of the leader's snapshot if it didn't fit on the disk, until this node catches up. Otherwise 0.
+    last_snapshot: GrowthCounters,
+    /// The size of a snapshot from the leader that was rejected for lack of disk space. Reset to 0 once this node
+    /// catches up.
     rejected_snapshot_bytes: u64,
     low_space: bool,
     /// The end of the backoff after a snapshot ran out of disk space.
-    not_before: Option<Instant>,
+    backoff_until: Option<Instant>,
 }
 
 /// The log growth since the previous snapshot and the size of the state, at one point in time.
 #[derive(Clone, Copy, Debug, Default)]
-struct Counters {
+struct GrowthCounters {
     log_bytes: u64,
     renewals: u64,
     instances: usize,
@@ -76,13 +77,13 @@ impl LogGrowth {
         let mut reclaimable_bytes = self.current.log_bytes;
         if self.low_space {
             threshold = threshold.min(RECLAIM_MIN_BYTES.max(self.last_snapshot_bytes / RECLAIM_MIN_DIVISOR));
-            reclaimable_bytes += self.removed_bytes();
+            reclaimable_bytes += self.obsolete_bytes();
         }
         reclaimable_bytes > threshold || self.current.renewals >= SNAPSHOT_AFTER_RENEWALS
     }
 
     /// Estimates how many bytes of the last snapshot are obsolete: removed instances and expired request ids.
-    fn removed_bytes(&self) -> u64 {
+    fn obsolete_bytes(&self) -> u64 {
         let (before, now) = (self.last_snapshot, self.current);
         let removed = before.instances.saturating_sub(now.instances) as u128;
         let instance_bytes = u128::from(self.last_snapshot_bytes) * removed / before.instances.max(1) as u128;
@@ -92,7 +93,7 @@ impl LogGrowth {
 }
 
 #[derive(Debug, Default)]
-struct AppliedIndex {
+struct StateWaiters {
     applied: Option<u64>,
     waiters: BTreeMap<u64, Vec<oneshot::Sender<State>>>,
 }
@@ -108,7 +109,7 @@ impl ApplyProgress {
             next_deadline: AtomicU64::new(NO_DEADLINE),
             growth: Mutex::new(growth),
             snapshot_due: Notify::new(),
-            applied_index: Mutex::default(),
+            state_waiters: Mutex::default(),
         }
     }
 
@@ -122,7 +123,7 @@ impl ApplyProgress {
     /// Sets the applied index, and sends the state to the callers waiting for exactly this index.
     pub(super) fn set_applied(&self, index: u64, state: impl FnOnce() -> State) {
         let ready = {
-            let mut guard = self.applied_index.lock();
+            let mut guard = self.state_waiters.lock();
             guard.applied = Some(index);
             if guard.waiters.is_empty() {
                 return;
@@ -148,10 +149,11 @@ impl ApplyProgress {
         current: impl FnOnce() -> (LogIndex, State),
     ) -> Option<oneshot::Receiver<State>> {
         let (sender, receiver) = oneshot::channel();
-        let mut guard = self.applied_index.lock();
+        let mut guard = self.state_waiters.lock();
         if guard.applied.is_some_and(|applied| applied >= index.0) {
             drop(guard);
-            // The published state is never ahead of the applied one. It may be behind by the current batch.
+            // The published state can lag behind the applied index by one batch, so check that it is at exactly
+            // `index`.
             let (applied, state) = current();
             let _ = sender.send(state);
             return (applied == index).then_some(receiver);
@@ -168,7 +170,7 @@ impl ApplyProgress {
     }
 
     /// Records the next lease deadline and the size of the request deduplication table.
-    pub(super) fn observe(&self, registry: &mut Registry) {
+    pub(super) fn update_from_registry(&self, registry: &mut Registry) {
         let mut growth = self.growth.lock();
         let state = registry.state();
         growth.current.dedup_bytes = state.dedup_bytes();
@@ -220,17 +222,18 @@ impl ApplyProgress {
         let counters = growth.in_progress.take().unwrap_or_default();
         growth.current.log_bytes += counters.log_bytes;
         growth.current.renewals += counters.renewals;
-        growth.not_before = Some(Instant::now() + SNAPSHOT_NO_SPACE_BACKOFF);
+        growth.backoff_until = Some(Instant::now() + SNAPSHOT_NO_SPACE_BACKOFF);
         self.notify_if_due(&growth);
     }
 
-    /// Sets the size of the leader's snapshot that didn't fit on the disk, or 0 once a snapshot is installed.
-    pub(super) fn set_rejected_snapshot(&self, bytes: u64) {
+    /// Records the size of a snapshot from the leader that didn't fit on the disk. Pass 0 once a snapshot has been
+    /// installed.
+    pub(super) fn set_rejected_snapshot_bytes(&self, bytes: u64) {
         self.growth.lock().rejected_snapshot_bytes = bytes;
     }
 
-    /// Returns a rough upper bound on the next snapshot's size: the last snapshot plus the log written since, or the
-    /// leader's snapshot if this node needs it and has no space for it.
+    /// Returns a rough upper bound on the next snapshot's size: the size of the last snapshot plus the log written
+    /// since. If a larger snapshot from the leader was rejected for lack of space, returns its size instead.
     pub(super) fn next_snapshot_bytes(&self) -> u64 {
         let growth = self.growth.lock();
         let in_progress = growth.in_progress.map_or(0, |counters| counters.log_bytes);
@@ -251,14 +254,14 @@ impl ApplyProgress {
         }
     }
 
-    /// Waits until a snapshot is needed. Until one is started, further calls return immediately.
+    /// Waits until a snapshot is due. Keeps returning immediately until that snapshot has been started.
     pub(super) async fn snapshot_due(&self) {
         while !self.growth.lock().is_due() {
             self.snapshot_due.notified().await;
         }
-        let not_before = self.growth.lock().not_before.take();
-        if let Some(not_before) = not_before {
-            tokio::time::sleep_until(not_before).await;
+        let backoff_until = self.growth.lock().backoff_until.take();
+        if let Some(backoff_until) = backoff_until {
+            tokio::time::sleep_until(backoff_until).await;
         }
     }
 }
@@ -336,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_node_reclaims_space_of_expired_request_ids() {
+    fn expired_request_ids_trigger_snapshot_on_idle_node() {
         let (progress, mut registry) = (ApplyProgress::new(SNAPSHOT_AFTER_BYTES), Registry::new());
         let request = |number: u128| Request {
             id: Some(RequestId(number.to_le_bytes())),
@@ -349,7 +352,7 @@ mod tests {
                 requests: numbers.map(request).collect(),
                 ..Entry::default()
             });
-            progress.observe(&mut registry);
+            progress.update_from_registry(&mut registry);
         };
         apply(0, 0..50_000);
         apply(30, 50_000..100_000);
@@ -418,13 +421,13 @@ mod tests {
     }
 
     #[test]
-    fn rejected_snapshot_counts_until_node_catches_up() {
+    fn size_estimate_includes_rejected_snapshot_until_caught_up() {
         let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
-        progress.set_rejected_snapshot(500);
+        progress.set_rejected_snapshot_bytes(500);
         assert_eq!(progress.next_snapshot_bytes(), 500);
         progress.record_growth(10, 0, 1);
         assert_eq!(progress.next_snapshot_bytes(), 10, "a new leader sent entries instead");
-        progress.set_rejected_snapshot(500);
+        progress.set_rejected_snapshot_bytes(500);
         progress.snapshot_started(1);
         progress.snapshot_built(300);
         assert_eq!(

@@ -20,10 +20,10 @@ use super::types::{
 use crate::{
     model::{Member, NodeId, NodeName},
     registry::{Command, Format},
-    wire::{DecodeError, FORMAT, decode_known, internal, log, member::member_to_node_info},
+    wire::{DecodeError, FORMAT, decode_strict, internal, log, member::member_to_node_info},
 };
 
-/// The largest accepted log index or term. No real cluster reaches it, and it keeps arithmetic from overflowing.
+/// The largest accepted log index or term. The limit is unreachable in practice, and prevents integer overflows.
 const INDEX_OR_TERM_MAX: u64 = 1 << 60;
 
 /// The maximum length of an error message that is sent to another node.
@@ -213,7 +213,8 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
     } = meta;
     let last_log_id = optional_log_id_from_proto(last_log_id.as_ref())?;
     let membership_log_id = optional_log_id_from_proto(membership_log_id.as_ref())?;
-    // The membership is empty before the first configuration, but openraft's constructor would reject that.
+    // The membership is empty until the cluster is initialized. openraft's constructor rejects an empty membership, so
+    // use the default.
     let empty = |membership: &internal::Membership| membership.configs.is_empty() && membership.nodes.is_empty();
     let membership = match membership {
         Some(membership) if !empty(&membership) => membership_from_proto(membership)?,
@@ -281,7 +282,7 @@ fn last_format(entries: &[LogEntry]) -> Option<Format> {
 
 pub(super) fn entry_from_bytes(bytes: Bytes) -> Result<LogEntry, CodecError> {
     use internal::log_record::Payload as Proto;
-    let internal::LogRecord { term, index, payload } = decode_known(bytes.clone())?;
+    let internal::LogRecord { term, index, payload } = decode_strict(bytes.clone())?;
     let id = checked_log_id(term, index)?;
     let payload = match payload {
         Some(Proto::Blank(internal::Blank {})) => EntryPayload::Blank,
@@ -426,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_newer_entry_names_its_version() {
+    fn entry_from_newer_version_reports_required_version() {
         let format = Format {
             number: FORMAT + 1,
             version: "9.8.7".into(),

@@ -4,9 +4,9 @@
 //! an empty append, called a *commit notice* here. When a client writes sequentially, every other message is a notice,
 //! even though the next entries follow within a millisecond and carry the same commit index.
 //!
-//! A notice therefore waits for the next entries, but only if each of the last few notices was soon followed by
-//! entries. In a quiet cluster, notices are sent immediately, so they add no latency for a follower's watchers, or for
-//! clients that write to one node and then read from another.
+//! A notice is therefore held back until the next entries arrive, but only if entries quickly followed each of the last
+//! few notices. In a quiet cluster, notices are sent immediately. This avoids extra latency for watchers on followers,
+//! and for clients that write to one node and then read from another.
 
 use std::time::Duration;
 
@@ -22,14 +22,14 @@ use super::types::TypeConfig;
 /// The maximum delay for an append that only carries the commit index. Timer granularity may add 1 ms.
 const NOTICE_DELAY_MAX: Duration = Duration::from_millis(1);
 /// Notices are delayed only after this many in a row were each followed by entries within `NOTICE_DELAY_MAX`.
-const STREAK_MIN: u32 = 8;
+const MERGEABLE_NOTICES_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
 /// The stream of appends to one follower in one term.
 struct NoticeMerger<S> {
     input: Fuse<S>,
-    /// The time of the first commit notice since entries were last sent.
+    /// The arrival time of the first commit notice after the last non-empty append.
     first_notice_at: Option<Instant>,
     pending_notice: Option<Append>,
     /// The number of consecutive notices that were followed by entries within `NOTICE_DELAY_MAX`.
@@ -78,7 +78,7 @@ impl<S: Stream<Item = Append> + Unpin> NoticeMerger<S> {
                 return Some(append);
             }
             self.first_notice_at.get_or_insert_with(Instant::now);
-            if self.streak < STREAK_MIN {
+            if self.streak < MERGEABLE_NOTICES_MIN {
                 return Some(append);
             }
             self.pending_notice = Some(append);
@@ -144,11 +144,11 @@ mod tests {
             stream
         }
 
-        /// Creates a stream that has started to delay notices. Returns the stream and the index of its last
-        /// entry. The follower knows that this entry is committed.
-        async fn start_with_delay_active() -> (Self, u64) {
+        /// Creates a stream that is already delaying notices. Returns the stream and the last commit index that it has
+        /// sent.
+        async fn start_delaying_notices() -> (Self, u64) {
             let mut stream = Self::start().await;
-            let last = u64::from(STREAK_MIN);
+            let last = u64::from(MERGEABLE_NOTICES_MIN);
             for index in 1..=last {
                 stream.send(notice(index));
                 assert_eq!(stream.drain().await, [(0, index)], "notices aren't delayed yet");
@@ -192,7 +192,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn notice_is_merged_with_following_entries() {
-        let (mut stream, last) = TestStream::start_with_delay_active().await;
+        let (mut stream, last) = TestStream::start_delaying_notices().await;
         for index in last + 1..last + 9 {
             stream.send(notice(index));
             assert_eq!(stream.drain().await, [], "the notice is delayed");
@@ -203,8 +203,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn notices_stop_waiting_after_a_timeout() {
-        let (mut stream, last) = TestStream::start_with_delay_active().await;
+    async fn timeout_stops_notices_from_being_delayed() {
+        let (mut stream, last) = TestStream::start_delaying_notices().await;
         stream.send(notice(last + 1));
         assert_eq!(stream.drain().await, []);
         tokio::time::advance(SHORT_GAP).await;
@@ -232,7 +232,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_notice_is_sent_when_stream_ends() {
-        let (mut stream, last) = TestStream::start_with_delay_active().await;
+        let (mut stream, last) = TestStream::start_delaying_notices().await;
         stream.send(notice(last + 1));
         assert_eq!(stream.drain().await, []);
         let TestStream { input, mut output } = stream;

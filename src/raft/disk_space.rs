@@ -11,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
-use super::{handle::Shared, leadership::successor};
+use super::{handle::SharedState, leadership::best_successor};
 use crate::model::NodeId;
 
 /// The interval at which a node that is low on disk space purges its log.
@@ -20,8 +20,8 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// followers time to report that theirs are full too.
 const TRANSFER_DELAY: Duration = Duration::from_secs(3);
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// The transfer delay and retry interval if the leader can't write at all. It is short because all writes fail until
-/// another node takes over.
+/// The delay before a leadership transfer, and between retries, if the leader can't write at all. It is short because
+/// all writes fail until another node takes over.
 const EXHAUSTED_TRANSFER_DELAY: Duration = Duration::from_secs(1);
 
 /// The free space level of a node's data disk.
@@ -39,38 +39,38 @@ pub enum DiskSpace {
 
 /// The disk space of this node and, on the leader, of its peers.
 #[derive(Debug)]
-pub(super) struct Disks {
+pub(super) struct DiskSpaceTracker {
     local: watch::Sender<DiskSpace>,
     /// The age at which a peer's report becomes stale.
     report_ttl: Duration,
-    reports: Mutex<Reports>,
+    reports: Mutex<FollowerReports>,
 }
 
 /// The disk space that followers have reported in one term.
 #[derive(Debug)]
-struct Reports {
+struct FollowerReports {
     term: u64,
-    since: Instant,
+    term_started_at: Instant,
     /// Each follower's latest report, and when it arrived.
     nodes: BTreeMap<u64, (DiskSpace, Instant)>,
 }
 
-impl Reports {
+impl FollowerReports {
     fn new(term: u64) -> Self {
         Self {
             term,
-            since: Instant::now(),
+            term_started_at: Instant::now(),
             nodes: BTreeMap::new(),
         }
     }
 }
 
-impl Disks {
+impl DiskSpaceTracker {
     pub(super) fn new(report_ttl: Duration) -> Self {
         Self {
             local: watch::Sender::default(),
             report_ttl,
-            reports: Mutex::new(Reports::new(0)),
+            reports: Mutex::new(FollowerReports::new(0)),
         }
     }
 
@@ -92,7 +92,7 @@ impl Disks {
     pub(super) fn record(&self, term: u64, node_id: NodeId, space: DiskSpace) {
         let mut reports = self.reports.lock();
         if term > reports.term {
-            *reports = Reports::new(term);
+            *reports = FollowerReports::new(term);
         }
         if term == reports.term {
             reports.nodes.insert(node_id.0, (space, Instant::now()));
@@ -116,8 +116,8 @@ impl Disks {
         let has_space = |id: &u64| match reports.nodes.get(id) {
             _ if *id == local_id.0 => !local_is_full,
             Some(&(space, at)) => space < DiskSpace::Full && is_recent(at),
-            // The voter may not have reported yet in this term.
-            None => is_recent(reports.since),
+            // Early in a term, assume that a voter has space until it reports otherwise.
+            None => is_recent(reports.term_started_at),
         };
         Some(voters.filter(has_space).collect())
     }
@@ -131,7 +131,7 @@ impl Disks {
 
 /// While disk space is low, purges the log up to the latest snapshot and transfers the leadership to a voter with
 /// space. Returns when the node stops.
-pub(super) async fn handle_low_space(raft: Arc<Shared>) {
+pub(super) async fn handle_low_space(raft: Arc<SharedState>) {
     let (core, disks, progress) = (&raft.core, &raft.disks, &raft.progress);
     let mut local = disks.local.subscribe();
     let mut last_transfer: Option<Instant> = None;
@@ -156,7 +156,7 @@ pub(super) async fn handle_low_space(raft: Arc<Shared>) {
             };
             if full_since.is_some_and(|since| since.elapsed() >= delay)
                 && last_transfer.is_none_or(|at| at.elapsed() > retry_interval)
-                && let Some(successor) = successor(&raft)
+                && let Some(successor) = best_successor(&raft)
                 // A `Full` disk is better than an `Exhausted` one: it can still store removals and renewals.
                 && disks.reported_space(successor).is_some_and(|space| space < DiskSpace::Full || exhausted)
             {
@@ -181,17 +181,17 @@ mod tests {
     const REPORT_TTL: Duration = Duration::from_secs(1);
     const LOCAL_ID: NodeId = NodeId(1);
 
-    fn report(leader: &Disks, term: u64, node_id: u64, space: DiskSpace) {
+    fn report(leader: &DiskSpaceTracker, term: u64, node_id: u64, space: DiskSpace) {
         leader.record(term, NodeId(node_id), space);
     }
 
-    fn voters_with_space(disks: &Disks) -> Option<Vec<u64>> {
+    fn voters_with_space(disks: &DiskSpaceTracker) -> Option<Vec<u64>> {
         Some(disks.voters_with_space(LOCAL_ID, 1..=3)?.into_iter().collect())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_voters_that_report_space_count() {
-        let disks = Disks::new(REPORT_TTL);
+    async fn full_and_unresponsive_voters_are_excluded() {
+        let disks = DiskSpaceTracker::new(REPORT_TTL);
         report(&disks, 1, 2, Enough);
         report(&disks, 1, 3, Enough);
         assert_eq!(voters_with_space(&disks), None);
@@ -207,7 +207,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn new_leader_gives_voters_time_to_report() {
-        let disks = Disks::new(REPORT_TTL);
+        let disks = DiskSpaceTracker::new(REPORT_TTL);
         report(&disks, 1, 2, Full);
         report(&disks, 2, 3, Full);
         report(&disks, 1, 3, Enough);

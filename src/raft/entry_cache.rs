@@ -1,5 +1,5 @@
-//! Caches the newest log entries in decoded form, so that the state machine and the replication streams don't decode
-//! them again. The store keeps its own tail in memory, but only as bytes.
+//! Caches the newest log entries in decoded form, so that the state machine and the replication streams don't have to
+//! decode them again. The log store has its own cache, but it only holds encoded entries.
 
 use std::collections::VecDeque;
 
@@ -7,9 +7,9 @@ use super::types::LogEntry;
 
 /// The maximum number of cached entries. Decoded entries take several times as much memory as encoded ones, so older
 /// entries are read from the store's cache instead.
-const ENTRIES_MAX: usize = 4_096;
+const CACHE_MAX_ENTRIES: usize = 4_096;
 /// The maximum encoded size of the entries. A single entry may exceed it.
-const BYTES_MAX: usize = 512 << 10;
+const CACHE_MAX_BYTES: usize = 512 << 10;
 /// The number of applied entries kept in the cache for followers that lag slightly.
 const APPLIED_ENTRIES_KEPT: u64 = 8;
 
@@ -31,7 +31,7 @@ impl EntryCache {
         }
         self.entries.push_back((entry, bytes));
         self.bytes += bytes;
-        while self.entries.len() > ENTRIES_MAX || (self.bytes > BYTES_MAX && self.entries.len() > 1) {
+        while self.entries.len() > CACHE_MAX_ENTRIES || (self.bytes > CACHE_MAX_BYTES && self.entries.len() > 1) {
             self.purge_through(self.entries[0].0.log_id.index());
         }
     }
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn truncate_and_purge_keep_tail_gapless() {
+    fn cache_stays_contiguous_after_truncate_and_purge() {
         let mut entry_cache = entry_cache(5..10);
         entry_cache.truncate_from(8);
         entry_cache.purge_through(5);
@@ -129,9 +129,9 @@ mod tests {
 
     #[test]
     fn entries_and_bytes_are_bounded() {
-        let mut entry_cache = entry_cache(0..ENTRIES_MAX as u64 + 5);
-        assert_eq!(entry_cache.entries.len(), ENTRIES_MAX);
-        entry_cache.push(entry(ENTRIES_MAX as u64 + 5), BYTES_MAX + 1);
+        let mut entry_cache = entry_cache(0..CACHE_MAX_ENTRIES as u64 + 5);
+        assert_eq!(entry_cache.entries.len(), CACHE_MAX_ENTRIES);
+        entry_cache.push(entry(CACHE_MAX_ENTRIES as u64 + 5), CACHE_MAX_BYTES + 1);
         assert_eq!(entry_cache.entries.len(), 1, "an oversized entry evicts all others");
     }
 }

@@ -19,20 +19,21 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Metrics, handle::Shared};
+use super::{Metrics, handle::SharedState};
 
 /// The delay between the expiry of the leader's lease on this node and the first election attempt.
 const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(5);
-/// The offset between the attempts of successive voters: about the duration of an election.
+/// The delay between the election attempts of successive voters. It is about as long as one election takes.
 const ELECTION_STAGGER: Duration = Duration::from_millis(60);
 /// The range of the random delay between two attempts, in milliseconds.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 20..=35;
 /// The initial backoff between election attempts after a member has started.
 const STARTUP_BACKOFF: Duration = Duration::from_millis(200);
-/// An append after a gap this long is treated as a new contact, because the leader may have been presumed dead.
+/// If the leader is silent for this long, it may have been presumed dead, so its next append counts as a new contact.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The capacity of the queue of closed connections. Further ones are redundant and are dropped.
-const CLOSED_CONNECTIONS_MAX: usize = 16;
+/// The maximum number of queued notifications about closed connections. Further notifications are redundant and are
+/// dropped.
+const CLOSED_CONNECTION_QUEUE_CAPACITY: usize = 16;
 
 /// The sender and term of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +52,7 @@ pub(super) struct LeaderContact {
 
 impl LeaderContact {
     pub(super) fn new() -> (Self, mpsc::Receiver<Leader>) {
-        let (sender, receiver) = mpsc::channel(CLOSED_CONNECTIONS_MAX);
+        let (sender, receiver) = mpsc::channel(CLOSED_CONNECTION_QUEUE_CAPACITY);
         let contact = Self {
             last: Mutex::default(),
             new_contact: Notify::new(),
@@ -70,8 +71,9 @@ impl LeaderContact {
         }
     }
 
-    /// Waits until an append arrives from a new leader, or from one that was silent. Only one task may wait.
-    pub(super) async fn new_contact(&self) {
+    /// Waits for an append from a new leader, or from a leader that had been silent for [`CONTACT_TIMEOUT`]. Only one
+    /// task may call this.
+    pub(super) async fn wait_for_new_contact(&self) {
         self.new_contact.notified().await;
     }
 
@@ -87,7 +89,7 @@ impl LeaderContact {
 }
 
 /// Requests elections whenever a connection from the leader closes. Runs until the node stops.
-pub(super) async fn handle_closed_connections(raft: Arc<Shared>, mut closed: mpsc::Receiver<Leader>) {
+pub(super) async fn handle_closed_connections(raft: Arc<SharedState>, mut closed: mpsc::Receiver<Leader>) {
     while let Some(leader) = closed.recv().await {
         request_elections(&raft, leader).await;
         while closed.try_recv().is_ok_and(|other| other.term <= leader.term) {}
@@ -96,12 +98,12 @@ pub(super) async fn handle_closed_connections(raft: Arc<Shared>, mut closed: mps
 
 /// Requests elections until the leader is replaced or turns out to be alive, or until the regular election timeouts
 /// take over.
-async fn request_elections(raft: &Shared, leader: Leader) {
+async fn request_elections(raft: &SharedState, leader: Leader) {
     let timings = raft.options.timings;
     let closed_at = Instant::now();
     let lease = timings.election_max;
     let deadline = closed_at + 3 * timings.election_max;
-    let Some(rank) = raft.metrics(|metrics| rank(metrics, leader)) else {
+    let Some(rank) = raft.metrics(|metrics| election_rank(metrics, leader)) else {
         return;
     };
     while let Some((last, at)) = raft.leader_contact.last() {
@@ -128,8 +130,8 @@ async fn request_elections(raft: &Shared, leader: Leader) {
     }
 }
 
-/// Requests elections whenever a member starts, until the regular election timeouts take over.
-pub(super) async fn handle_started_members(raft: Arc<Shared>) {
+/// Requests early elections whenever a member starts. After `election_max`, the regular election timeouts take over.
+pub(super) async fn handle_started_members(raft: Arc<SharedState>) {
     raft.member_started.notified().await;
     loop {
         let elections = tokio::time::timeout(raft.options.timings.election_max, elect_while_leaderless(&raft));
@@ -142,10 +144,10 @@ pub(super) async fn handle_started_members(raft: Arc<Shared>) {
 
 /// Requests elections while there is no leader: first after a delay staggered by node id, then with exponential
 /// backoff. One attempt isn't enough: the vote may be split, or the other voters may not be ready yet.
-async fn elect_while_leaderless(raft: &Shared) {
+async fn elect_while_leaderless(raft: &SharedState) {
     let current_term = || raft.metrics(|metrics| metrics.current_term);
     // Even the voter with the lowest id waits, because an append from a leader may be about to arrive.
-    let mut delay = ELECTION_STAGGER * (1 + raft.metrics(voters_with_lower_id));
+    let mut delay = ELECTION_STAGGER * (1 + raft.metrics(count_voters_with_lower_id));
     let mut backoff = STARTUP_BACKOFF;
     loop {
         let term = current_term();
@@ -162,14 +164,14 @@ async fn elect_while_leaderless(raft: &Shared) {
     }
 }
 
-fn voters_with_lower_id(metrics: &Metrics) -> u32 {
+fn count_voters_with_lower_id(metrics: &Metrics) -> u32 {
     let voters = metrics.membership_config.voter_ids();
     voters.map(|id| u32::from(id < metrics.id)).sum()
 }
 
 /// Returns this node's position in the election order of the voters other than the leader. The order changes with each
 /// term. Returns `None` if this node isn't a voter, or is the leader itself.
-fn rank(metrics: &Metrics, leader: Leader) -> Option<u32> {
+fn election_rank(metrics: &Metrics, leader: Leader) -> Option<u32> {
     let voters = metrics.membership_config.voter_ids();
     let candidates: Vec<u64> = voters.filter(|&id| id != leader.node_id).collect();
     let position = candidates.iter().position(|&id| id == metrics.id)? as u64;

@@ -1,5 +1,5 @@
-//! Replays the logs and snapshots of all versions in `tests/golden/v*`. Each later version must reach the same state at
-//! the same indexes. Otherwise, nodes of different versions would disagree.
+//! Replays the golden logs and snapshots of all releases in `tests/golden/v*`. The current code must reach the same
+//! state at every index, or the nodes of a mixed-version cluster would diverge.
 //!
 //! ```text
 //! log.bin        entries, each prefixed with its length (u32, little-endian)
@@ -52,7 +52,7 @@ const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_inte
 const UNUSED_FIELDS: [&str; 10] = [
     "roster.internal.v1.CommandReply.log_index",
     "roster.internal.v1.Granted.own",
-    // Snapshots contain shorter forms of the following fields.
+    // Snapshots store the following fields in a more compact form.
     "roster.internal.v1.CommandReply.registered",
     "roster.internal.v1.CommandReply.updated",
     "roster.internal.v1.Registered.instance",
@@ -65,13 +65,13 @@ const UNUSED_FIELDS: [&str; 10] = [
 ];
 
 /// The golden files of one release.
-struct Recording {
+struct GoldenFiles {
     log: Vec<u8>,
     snapshot: Vec<u8>,
     hashes: String,
 }
 
-impl Recording {
+impl GoldenFiles {
     fn load(dir: &Path) -> Self {
         let read = |name: &str| fs::read(dir.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
         Self {
@@ -361,7 +361,7 @@ fn entries() -> Vec<LogEntry> {
         .collect()
 }
 
-/// Adds the names of all fields that are set in a message.
+/// Adds the names of all fields that are set in `message` to `used`, recursively.
 fn collect_used_fields(message: &DynamicMessage, used: &mut BTreeSet<String>) {
     for (field, value) in message.fields() {
         used.insert(field.full_name().to_owned());
@@ -377,7 +377,7 @@ fn collect_used_fields(message: &DynamicMessage, used: &mut BTreeSet<String>) {
     }
 }
 
-/// Adds the names of all fields that a message may have.
+/// Adds the names of all fields that `message` declares to `declared`, recursively.
 fn collect_declared_fields(message: &MessageDescriptor, declared: &mut BTreeSet<String>) {
     for field in message.fields() {
         let is_new = declared.insert(field.full_name().to_owned());
@@ -391,23 +391,23 @@ fn collect_declared_fields(message: &MessageDescriptor, declared: &mut BTreeSet<
 }
 
 #[test]
-fn replaying_old_recordings_reaches_same_states() {
+fn golden_logs_replay_to_same_states() {
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let current_dir = golden.join(concat!("v", env!("CARGO_PKG_VERSION")));
-    let actual = Recording::generate();
+    let actual = GoldenFiles::generate();
     if env::var("UPDATE_GOLDEN").is_ok() {
         actual.save(&current_dir);
     }
-    let expected = Recording::load(&current_dir);
+    let expected = GoldenFiles::load(&current_dir);
     assert!(
         expected.log == actual.log && expected.snapshot == actual.snapshot && expected.hashes == actual.hashes,
-        "the log, the snapshots or the behaviour of apply has changed: increase wire::FORMAT, which is {FORMAT}"
+        "golden files differ: the encoding or the behaviour of apply has changed; increase wire::FORMAT from {FORMAT}"
     );
     let mut versions = 0;
     for dir in fs::read_dir(golden).unwrap() {
         let dir = dir.unwrap();
         if dir.file_name().to_string_lossy().starts_with('v') {
-            Recording::load(&dir.path()).replay();
+            GoldenFiles::load(&dir.path()).replay();
             versions += 1;
         }
     }
@@ -415,7 +415,7 @@ fn replaying_old_recordings_reaches_same_states() {
 }
 
 #[test]
-fn recording_has_every_field() {
+fn golden_files_cover_every_field() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let message = |name: &str| pool.get_message_by_name(&format!("roster.internal.v1.{name}")).unwrap();
     let (mut used, mut declared) = (BTreeSet::new(), BTreeSet::new());
@@ -448,7 +448,7 @@ fn recording_has_every_field() {
     let missing: Vec<_> = declared
         .difference(&used)
         .filter(|field| !UNUSED_FIELDS.contains(&field.as_str()))
-        // The log contains a hash of the request id instead.
+        // The log stores a hash of the request id, not the `request_id` field itself.
         .filter(|field| !field.ends_with("Request.request_id"))
         .collect();
     assert!(missing.is_empty(), "add these fields to `batches`: {missing:#?}");

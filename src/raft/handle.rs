@@ -23,7 +23,7 @@ use super::{
     Core, DiskSpace, Metrics,
     apply_progress::ApplyProgress,
     codec,
-    disk_space::{self, Disks},
+    disk_space::{self, DiskSpaceTracker},
     failover::{self, LeaderContact},
     leadership::{self, Leadership},
     log::Log,
@@ -38,27 +38,27 @@ use super::{
 use crate::{
     model::{LeaseTime, LogIndex, Member, NodeId, Term},
     peer::Peers,
-    registry::{Applied, State},
+    registry::{ApplyResult, State},
     storage::{LogStorage, Marker, SnapshotStore},
     watch::Hub,
     wire::log::Proposal,
 };
 
-const ACK_STORE_INTERVAL: Duration = Duration::from_secs(1);
+const ACK_PERSIST_INTERVAL: Duration = Duration::from_secs(1);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The shutdown timeout for draining tasks that call into openraft.
+/// The maximum time that a shutdown waits for the tasks that call into openraft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to Raft; cheap to clone. Raft stops when the last clone is dropped or [`Raft::shutdown`] is called.
 #[derive(Clone)]
 pub struct Raft {
-    pub(super) shared: Arc<Shared>,
-    /// The background tasks. Each holds a reference to [`Shared`], so storing them there would create a cycle.
+    pub(super) shared: Arc<SharedState>,
+    /// The background tasks. Each holds a reference to [`SharedState`], so storing them there would create a cycle.
     tasks: Arc<Mutex<Vec<AbortOnDropHandle<()>>>>,
 }
 
 /// The state shared by the handles, the background tasks and the RPC handlers.
-pub(super) struct Shared {
+pub(super) struct SharedState {
     pub(super) node_id: NodeId,
     pub(super) options: RaftOptions,
     pub(super) core: Core,
@@ -69,20 +69,20 @@ pub(super) struct Shared {
     pub(super) leader_contact: LeaderContact,
     /// Ensures that the node receives one snapshot at a time.
     pub(super) snapshot_semaphore: Semaphore,
-    /// Notified when this node or another member has started.
+    /// Notified when a member starts up, including this node.
     pub(super) member_started: Notify,
     /// Cancelled when the node stops serving other nodes.
     pub(super) stopping: CancellationToken,
     /// The tasks, calls and append streams that send messages to openraft's core. A shutdown waits for them.
     pub(super) core_tasks: TaskTracker,
     pub(super) hub: Arc<Hub>,
-    pub(super) disks: Arc<Disks>,
+    pub(super) disks: Arc<DiskSpaceTracker>,
     pub(super) progress: Arc<ApplyProgress>,
     pub(super) read_sender: mpsc::Sender<read_index::ReadIndexSender>,
     pub(super) leadership: watch::Receiver<Leadership>,
 }
 
-impl Shared {
+impl SharedState {
     /// Calls `read` with openraft's current metrics. `read` must be quick, because it blocks updates to them.
     pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
         read(&self.core.metrics().borrow_watched())
@@ -94,7 +94,7 @@ impl Shared {
 pub struct CommittedEntry {
     pub index: LogIndex,
     /// The results of applying the entry. Its `changes` are empty, because they have been moved to the watch hub.
-    pub applied: Applied,
+    pub applied: ApplyResult,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +120,7 @@ pub enum ProposeError {
     /// Not appended: this node is not the leader for the proposal's term.
     #[error("this node is not the leader for the proposal's term")]
     NotLeader,
-    /// Not appended: the leader hasn't heard from a quorum within its lease, or openraft's core can't keep up.
+    /// Not appended: the leader hasn't heard from a quorum within the leader lease, or openraft's queue is full.
     #[error("no recent contact with a quorum")]
     NoQuorum,
     /// Possibly appended. The entry may have been applied, may be applied later, or may be lost.
@@ -132,8 +132,8 @@ pub enum ProposeError {
 }
 
 impl Raft {
-    /// Restores the state from the latest snapshot and the log, and starts Raft. `hub` receives the restored state.
-    /// `peers` receives this node's identity, and the addresses of the members in the log.
+    /// Restores the state from the latest snapshot and the log, and starts Raft. Publishes the restored state to `hub`,
+    /// and sets this node's identity and the members' addresses in `peers`.
     pub async fn start(
         options: RaftOptions,
         log: impl LogStorage,
@@ -162,7 +162,7 @@ impl Raft {
             node_id,
             peers,
             acknowledgements: Arc::new(acknowledgements.map_err(|error| StartError::Restore(error.to_string()))?),
-            disks: Arc::new(Disks::new(options.timings.liveness_timeout())),
+            disks: Arc::new(DiskSpaceTracker::new(options.timings.liveness_timeout())),
         };
         let (config, format) = (options::config(&options)?, options.format);
         let restore_error = |error: &dyn Display| match options.fatal.reason() {
@@ -178,7 +178,7 @@ impl Raft {
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let (leader_contact, closed_connections) = LeaderContact::new();
         let (read_sender, read_receiver) = mpsc::channel(read_index::QUEUE_CAPACITY);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedState {
             node_id,
             options,
             core,
@@ -203,12 +203,15 @@ impl Raft {
             snapshot::take_snapshots(shared.clone()).boxed(),
             disk_space::handle_low_space(shared.clone()).boxed(),
             shared.clone().serve_read_indexes(read_receiver).boxed(),
-            store_acknowledgements(shared.clone()).boxed(),
+            persist_acknowledgements(shared.clone()).boxed(),
         ];
         let tasks = tasks.map(|task| shared.stopping.clone().run_until_cancelled_owned(task).map(drop));
         let mut tasks = Vec::from(tasks.map(|task| shared.core_tasks.spawn(task)));
         // This task outlives the core, to report why the core has stopped.
-        tasks.push(tokio::spawn(leadership::track(shared.clone(), leadership_sender)));
+        tasks.push(tokio::spawn(leadership::track_leadership(
+            shared.clone(),
+            leadership_sender,
+        )));
         let tasks = Arc::new(Mutex::new(tasks.into_iter().map(AbortOnDropHandle::new).collect()));
         Ok(Self { shared, tasks })
     }
@@ -227,7 +230,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Requests elections early while there is no leader. Call this after a member has started.
+    /// Triggers an election without waiting for the election timeout, unless there is a leader. Call this after a
+    /// member has started.
     pub fn elect_if_no_leader(&self) {
         self.shared.member_started.notify_one();
     }
@@ -255,8 +259,8 @@ impl Raft {
         let (responder, receiver) = oneshot::channel();
         let write = self.shared.core.write(SharedEntry::new(proposal));
         let write = write.with_leader(CommittedLeader::new(term.0)).responder(responder);
-        // A single poll enqueues the entry, or has no effect if the core's queue is full. Without `unconstrained`, a
-        // forced yield by tokio's scheduler could be mistaken for a full queue.
+        // Poll the write once: that either enqueues the entry or, if openraft's queue is full, does nothing.
+        // `unconstrained` stops tokio from forcing a yield, which would look like a full queue.
         let enqueue_result = match tokio::task::unconstrained(write.into_future()).now_or_never() {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => Err(ProposeError::ShuttingDown),
@@ -270,10 +274,10 @@ impl Raft {
         }
     }
 
-    /// Returns the time at which this leader *sent* the last message that a quorum has acknowledged. The result is a
-    /// lower bound. Returns `None` if this node isn't the leader.
+    /// Returns a lower bound on the *send* time of the last message acknowledged by a quorum. Returns `None` if this
+    /// node isn't the leader.
     pub fn last_quorum_ack(&self) -> Option<Instant> {
-        // A leader that can't store its own proposals must not act as if a quorum had acknowledged them.
+        // A leader with no disk space left can't store its own proposals, so treat it as having no quorum.
         if self.shared.disks.local() == DiskSpace::Exhausted {
             return None;
         }
@@ -315,8 +319,8 @@ impl Raft {
         voters_with_space.is_none_or(|voters_with_space| is_quorum(membership, &voters_with_space))
     }
 
-    /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. If there are no
-    /// leases but the deduplication table is large, returns its expiry time instead, so that its memory gets freed.
+    /// Returns the earliest lease deadline in the applied state. If there are no leases and the request deduplication
+    /// table is large, returns the table's expiry time instead, so that its memory is eventually freed.
     pub fn next_deadline(&self) -> Option<LeaseTime> {
         self.shared.progress.next_deadline()
     }
@@ -341,7 +345,7 @@ impl Raft {
     /// Transfers leadership to the best successor, if this node is the leader and another voter is reachable. Returns
     /// true if another node becomes the leader within `timeout`.
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
-        let Some(target) = leadership::successor(&self.shared) else {
+        let Some(target) = leadership::best_successor(&self.shared) else {
             return false;
         };
         if self.shared.core.trigger().transfer_leader(target).await.is_err() {
@@ -369,10 +373,11 @@ impl Raft {
     /// Stops Raft and waits until all of its tasks have exited. Proposals still in flight fail with
     /// [`ProposeError::Unknown`]. The caller must close the log.
     pub async fn shutdown(&self) {
-        // Stop the core's users first: openraft logs an error if a message arrives after its core has stopped.
+        // Stop the tasks that call into openraft first, because it logs an error for any message that arrives after it
+        // has stopped.
         self.shared.stopping.cancel();
         self.shared.core_tasks.close();
-        // A timeout is harmless: at worst, openraft logs that error.
+        // A timeout is harmless: at worst, openraft logs an error about a late message.
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.shared.core_tasks.wait()).await;
         if self.shared.core.shutdown().await.is_err() {
             tracing::warn!("raft did not shut down cleanly");
@@ -391,7 +396,8 @@ fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<Committ
             index: LogIndex(response.log_id.index()),
             applied: response.data,
         }),
-        // Only this variant means that nothing was appended. A discarded entry may still be committed.
+        // Only `ForwardToLeader` guarantees that the entry wasn't appended. After `LogEntryDiscarded`, another leader
+        // may still commit it.
         Err(ClientWriteError::ForwardToLeader(ForwardToLeader { reason, .. })) => Err(match reason {
             ForwardReason::LeaseExpired => ProposeError::NoQuorum,
             ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => ProposeError::NotLeader,
@@ -418,9 +424,9 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
 }
 
 /// Periodically stores the peers' acknowledgements. They become durable with the next fsync.
-async fn store_acknowledgements(raft: Arc<Shared>) {
+async fn persist_acknowledgements(raft: Arc<SharedState>) {
     loop {
-        tokio::time::sleep(ACK_STORE_INTERVAL).await;
+        tokio::time::sleep(ACK_PERSIST_INTERVAL).await;
         if let Some(bytes) = raft.acknowledgements.encode_if_changed() {
             raft.log.store.set_marker(Marker::Acknowledged, bytes, None);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 use tokio::sync::watch;
 
-use super::{DiskSpace, Metrics, codec, handle::Shared};
+use super::{DiskSpace, Metrics, codec, handle::SharedState};
 use crate::model::{LeaseTime, Member, NodeId, Term};
 
 /// A voter that lags by at most this many entries is considered caught up for a leadership transfer.
@@ -16,14 +16,14 @@ pub struct Leadership {
     pub term: Term,
     /// The leader of `term`, if known.
     pub leader: Option<NodeId>,
-    /// The leader's entry in the configuration. It is kept here because every response header includes the leader.
+    /// The leader's name and addresses. They are cached here because every response header includes the leader.
     pub leader_member: Option<Arc<Member>>,
     /// Set while this node is the leader and has applied the first entry of its term. Until then, the node must not
     /// propose entries, because it doesn't know the current lease time.
     pub lead: Option<TermStart>,
 }
 
-/// The first entry of a term, once this node has applied it.
+/// The start of a term, recorded when this node applies the term's first entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TermStart {
     pub term: Term,
@@ -31,18 +31,18 @@ pub struct TermStart {
     pub base: LeaseTime,
 }
 
-/// Publishes the leadership, and updates the peers' addresses from the configuration. When openraft stops, it publishes
-/// that there is no leader, and returns.
-pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadership>) {
+/// Publishes leadership changes, and keeps the peers' addresses in sync with the configuration. When openraft stops,
+/// clears the leader and returns.
+pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::Sender<Leadership>) {
     let mut ticks = tokio::time::interval(raft.options.timings.heartbeat);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut server_metrics = raft.core.server_metrics();
     let mut full_metrics = raft.core.metrics();
     let mut term_start = raft.progress.term_start.subscribe();
     let mut members = Vec::new();
-    // The full metrics change on every iteration of openraft's core, so wake up on the server metrics instead, which
-    // rarely change. openraft updates the full metrics after the server metrics, so they may still be stale on wakeup.
-    // `metrics_stale` makes the loop re-read them after their next update.
+    // `full_metrics` changes on every iteration of openraft's event loop, so wait on `server_metrics`, which rarely
+    // changes. However, openraft updates `server_metrics` first, so `full_metrics` may still be stale on wakeup. In
+    // that case, `metrics_stale` makes the loop also wait for the next update of `full_metrics`.
     let mut metrics_stale = true;
     loop {
         let (current, current_members) = current_leadership(&raft, &full_metrics.borrow_and_update());
@@ -57,9 +57,9 @@ pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadershi
                 Err(_) => break,
             },
             _ = ticks.tick() => {}
-            // Hearing from the leader doesn't always change the metrics: after a restart, they already report the
-            // leader that this node last voted for.
-            () = raft.leader_contact.new_contact() => {}
+            // An append from the leader doesn't always change the metrics. After a restart, they already name the
+            // leader from this node's stored vote.
+            () = raft.leader_contact.wait_for_new_contact() => {}
             Ok(()) = term_start.changed() => {}
             changed = full_metrics.changed(), if metrics_stale => match changed {
                 Ok(()) => metrics_stale = false,
@@ -67,7 +67,7 @@ pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadershi
             },
         }
     }
-    // The core reports why it stopped, unless it panicked.
+    // openraft records why it stopped in `running_state`, unless it panicked.
     let error = match &full_metrics.borrow_watched().running_state {
         Err(openraft::errors::Fatal::Stopped) => None,
         Err(error) => Some(error.to_string()),
@@ -85,11 +85,11 @@ pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadershi
 }
 
 /// Returns the leadership and the members, as this node sees them.
-fn current_leadership(raft: &Shared, metrics: &Metrics) -> (Leadership, Vec<Member>) {
+fn current_leadership(raft: &SharedState, metrics: &Metrics) -> (Leadership, Vec<Member>) {
     let contact = raft.leader_contact.last();
     let (term, leader, is_leader) = match contact {
-        // While openraft waits for disk space to store its vote, the metrics still report the former leader, which may
-        // be this node.
+        // If the disk is full, openraft can't store the new term, and its metrics keep reporting the old leader,
+        // possibly this node. Trust the latest append instead.
         Some((sender, _)) if sender.term > metrics.current_term => (sender.term, Some(sender.node_id), false),
         _ => (metrics.current_term, metrics.current_leader, metrics.state.is_leader()),
     };
@@ -128,7 +128,7 @@ fn publish_if_changed(leadership: &watch::Sender<Leadership>, current: Leadershi
 
 /// Returns the best voter to take over the leadership, if this node is the leader. Among responsive voters, prefers
 /// those with disk space, and then the one with the most up-to-date log.
-pub(super) fn successor(raft: &Shared) -> Option<u64> {
+pub(super) fn best_successor(raft: &SharedState) -> Option<u64> {
     let metrics = raft.core.metrics();
     let metrics = metrics.borrow_watched();
     let (matched, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);

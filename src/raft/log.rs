@@ -33,7 +33,8 @@ use crate::{
 /// The maximum encoded size of the entries returned by one read. A single entry may exceed it. This also limits the
 /// size of an append to a follower.
 const READ_MAX_BYTES: usize = 2 << 20;
-/// The size of a read that runs while the previous one is applied. It is small, because nothing overlaps the first one.
+/// The size of each chunk of entries that is prefetched during apply. It is small, because applying can't start until
+/// the first chunk has been read.
 const READ_AHEAD_BYTES: usize = 128 << 10;
 
 /// A handle to the Raft log and the stored vote; cheap to clone.
@@ -61,7 +62,7 @@ impl Log {
         *self.latest_vote.lock()
     }
 
-    /// Returns the last index, even if a snapshot has replaced the whole log.
+    /// Returns the last log index. If a snapshot has replaced the whole log, returns the last purged index.
     pub(super) fn last_index(&self) -> LogIndex {
         let purged = || self.marker_log_id(Marker::Purged).ok()??.index().into();
         LogIndex(self.store.bounds().1.or_else(purged).unwrap_or_default())
@@ -90,14 +91,14 @@ impl Log {
         if let Some(entries) = self.entry_cache().read(start, end, READ_MAX_BYTES) {
             return Ok(entries);
         }
-        match self.store.read_recent(start..end, max_bytes)? {
+        match self.store.read_cached(start..end, max_bytes)? {
             Some(entries) => self.decode(start, entries),
             None => self.read_in_background(start, end, max_bytes).await,
         }
     }
 
-    /// Starts [`Log::read`] on a blocking thread immediately. This keeps both disk I/O and decoding off the async
-    /// workers. Decoding an entry costs about as much as applying it.
+    /// Immediately starts to read and decode entries on a blocking thread. This keeps both disk I/O and decoding off
+    /// the async workers. Decoding an entry costs about as much as applying it.
     fn read_in_background(
         &self,
         start: u64,
@@ -117,14 +118,15 @@ impl Log {
         for ((index, stored_index), entry) in (start..).zip(stored_indexes).zip(&entries) {
             let id = entry.log_id;
             if stored_index != index || id.index() != index {
-                let message = format!("found entry {id} at index {stored_index}, expected {index}");
+                let message = format!("corrupt log: found entry {id} at index {stored_index}, expected {index}");
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }
         Ok(entries)
     }
 
-    /// Decodes only the id of an entry, because a newer version may have written the entry.
+    /// Returns the id of the entry at `index`. The payload isn't validated, because a newer version may have written
+    /// it.
     async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         let store = self.store.clone();
         let entries = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES)).await??;

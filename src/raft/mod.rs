@@ -1,4 +1,5 @@
-//! Replicates the registry's log through Raft. This is the only module that uses openraft. Other modules use [`Raft`].
+//! Replicates the registry's log with Raft. This module wraps openraft, so that all other modules only depend on
+//! [`Raft`].
 //!
 //! ```text
 //!   propose ──► openraft core ──► log ──► storage::LogStore

@@ -27,7 +27,7 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 use super::{
     codec::{self, AppendResult, CodecError},
     commit_notice,
-    disk_space::{DiskSpace, Disks},
+    disk_space::{DiskSpace, DiskSpaceTracker},
     quarantine::Acknowledgements,
     snapshot::SnapshotData,
     types::{NodeAddress, Snapshot, TypeConfig, Vote},
@@ -53,13 +53,13 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type VoteResult = RpcResult<VoteResponse<TypeConfig>>;
 type AppendResponses<'s> = BoxStream<'s, RpcResult<AppendResult>>;
 
-/// Creates the connections to other nodes, and records what their responses reveal about their logs and disks.
+/// Creates connections to other nodes, and tracks the acknowledgements and disk space reported in their responses.
 #[derive(Clone)]
 pub(super) struct Network {
     pub(super) node_id: NodeId,
     pub(super) peers: Arc<Peers>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
-    pub(super) disks: Arc<Disks>,
+    pub(super) disks: Arc<DiskSpaceTracker>,
 }
 
 impl Network {
@@ -126,7 +126,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(super) struct RaftConnection {
     network: Network,
     target: NodeId,
-    /// The connection for appends. Votes and leadership transfers always use [`ConnectionClass::Control`].
+    /// The connection class used for appends. Votes and leadership transfers always use [`ConnectionClass::Control`].
     class: ConnectionClass,
 }
 
@@ -278,7 +278,8 @@ impl NetTransferLeader<TypeConfig> for RaftConnection {
         if response.accepted {
             return Ok(Ok(()));
         }
-        // The other node doesn't give a reason. Either its log or its vote isn't what this leader expects.
+        // The response doesn't say why the transfer was rejected. Either the target's log is behind, or its vote has
+        // changed.
         let expected = request.last_log_id().copied();
         Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }))
     }

@@ -8,19 +8,19 @@ use tokio::runtime::Handle;
 use super::{FatalErrorSlot, LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, StartError, Timings};
 use crate::{storage::Identity, wire::FORMAT};
 
-/// The minimum number of entries to purge together. Fewer aren't worth a range deletion.
-const PURGE_BATCH: u64 = 5_000;
-/// The maximum number of entries in one append to a follower. Their size is limited too (see `log.rs`).
+/// The minimum number of entries per purge. A range deletion is too expensive for smaller batches.
+const PURGE_BATCH_ENTRIES: u64 = 5_000;
+/// The maximum number of entries in one append to a follower. `log.rs` also limits their total size.
 const APPEND_MAX_ENTRIES: u64 = 1_024;
 /// The maximum number of proposals, appends and votes queued for openraft's core.
-const CORE_QUEUE_MAX: u64 = 4_096;
+const CORE_QUEUE_CAPACITY: u64 = 4_096;
 /// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
 /// another leader. This is the minimum duration of each phase.
 const QUORUM_PROBE_INTERVAL_MIN: Duration = Duration::from_millis(2_000);
-/// Each phase also lasts at least this many times `election_max`, plus [`ELECTION_DURATION`]. In the worst case, a
-/// follower waits that long before it campaigns: one `election_max` for the leader's lease, two more if it has seen a
-/// longer log than its own, and one for its election timeout.
-const QUORUM_PROBE_ELECTION_TIMEOUTS: u32 = 4;
+/// The minimum length of a quorum probe interval, in multiples of `election_max`. [`ELECTION_DURATION`] is added on
+/// top. In the worst case, a follower waits this long before it campaigns: one `election_max` for the leader lease, two
+/// more if it has seen a longer log than its own, and one for its election timeout.
+const ELECTION_TIMEOUTS_PER_PROBE: u32 = 4;
 /// The time allowed for an election once it has started.
 const ELECTION_DURATION: Duration = Duration::from_millis(200);
 
@@ -75,14 +75,14 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         // A leader that can send but not receive must stop sending heartbeats. Otherwise its followers could never
         // replace it.
         quorum_loss_probe_interval: Some(millis(
-            QUORUM_PROBE_INTERVAL_MIN.max(QUORUM_PROBE_ELECTION_TIMEOUTS * election_max + ELECTION_DURATION),
+            QUORUM_PROBE_INTERVAL_MIN.max(ELECTION_TIMEOUTS_PER_PROBE * election_max + ELECTION_DURATION),
         )),
         // `take_snapshots` triggers snapshots, because openraft's policies don't account for bytes or renewals.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: options.log_kept_entries,
-        purge_batch_size: PURGE_BATCH.min(options.log_kept_entries / 2 + 1),
+        purge_batch_size: PURGE_BATCH_ENTRIES.min(options.log_kept_entries / 2 + 1),
         max_payload_entries: APPEND_MAX_ENTRIES,
-        api_channel_size: Some(CORE_QUEUE_MAX),
+        api_channel_size: Some(CORE_QUEUE_CAPACITY),
         // A node that lost part of its log must be quarantined (see `quarantine.rs`), not accepted silently.
         allow_log_reversion: Some(false),
         ..Config::default()
@@ -98,12 +98,12 @@ mod tests {
     use super::*;
     use crate::model::{ClusterId, NodeId, NodeName};
 
-    /// The worst-case delay before a follower campaigns, in maximum election timeouts: the leader's lease, two more if
-    /// the follower has seen a longer log than its own, and its election timeout.
+    /// The worst-case delay before a follower campaigns, in multiples of `election_max`: one for the leader lease, two
+    /// if the follower has seen a longer log than its own, and one for its election timeout.
     const TIMEOUTS_BEFORE_CAMPAIGN: u32 = 1 + 2 + 1;
 
     #[test]
-    fn leader_without_quorum_is_silent_during_election() {
+    fn quorum_probe_interval_allows_an_election() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         for election_max in [450, 800, 3_000].map(Duration::from_millis) {
             let identity = Identity {

@@ -36,7 +36,7 @@ struct Inner {
     committed: Option<LogId>,
     matched: BTreeMap<u64, LogId>,
     quarantined: BTreeSet<u64>,
-    /// The last entry of each peer that was both acknowledged and committed, in any term.
+    /// For each peer, the last committed entry that it has acknowledged in any term.
     committed_acks: BTreeMap<u64, LogId>,
     /// The contents of `committed_acks` at the last call of [`Acknowledgements::encode_if_changed`].
     previous_committed_acks: BTreeMap<u64, LogId>,
@@ -86,8 +86,8 @@ impl Acknowledgements {
 
     /// Records that a peer acknowledged everything through `matched` to this node as the leader of `term`.
     ///
-    /// Late responses from earlier terms are ignored, because the acknowledged entry may have been replaced since. It
-    /// would then belong to a different log than `committed`, so the two couldn't be compared.
+    /// Ignores late responses from earlier terms. Another leader may have overwritten the acknowledged entry since, so
+    /// comparing it with the current commit index would be meaningless.
     pub(super) fn record_ack(&self, peer: NodeId, term: u64, matched: LogId) {
         let mut inner = self.0.lock();
         if term != inner.term {
@@ -119,7 +119,7 @@ impl Acknowledgements {
                 acknowledged = %last_ack,
                 differs_at = %conflict,
                 "node lost log entries that it had acknowledged: quarantining it; \
-                 use its original data directory, or stop it"
+                 restart it with its original data directory, or stop it"
             );
         }
         true
@@ -130,8 +130,9 @@ impl Acknowledgements {
         self.0.lock().quarantined.contains(&peer.0)
     }
 
-    /// Returns the last entry that a voter must still have. Must be called before requesting the vote: a later
-    /// acknowledgement could overtake the vote response and make the voter's log look truncated.
+    /// Returns the last committed entry that a voter has acknowledged. Call this before sending the vote request.
+    /// Otherwise, a newer acknowledgement could arrive before the vote response, and the voter would appear to have
+    /// lost entries.
     pub(super) fn committed_ack(&self, voter: NodeId) -> Option<LogId> {
         self.0.lock().committed_acks.get(&voter.0).copied()
     }
@@ -145,7 +146,8 @@ impl Acknowledgements {
         !inner.quarantined.contains(&peer.0) && committed_ack.is_none_or(|ack| ack.index() <= last.0)
     }
 
-    /// Returns true if a voter's log still reaches `committed_ack`, which it acknowledged before the vote request.
+    /// Returns true if the voter's `last` log id is at least `committed_ack`, which it acknowledged before the vote
+    /// request.
     pub(super) fn verify_voter_log(voter: NodeId, committed_ack: Option<LogId>, last: Option<LogId>) -> bool {
         if committed_ack <= last {
             return true;
@@ -155,7 +157,7 @@ impl Acknowledgements {
             acknowledged = ?committed_ack,
             last = ?last,
             "node lost log entries that it had acknowledged: ignoring its vote; \
-             use its original data directory, or stop it"
+             restart it with its original data directory, or stop it"
         );
         false
     }
@@ -267,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn log_may_lack_recently_acknowledged_entries() {
+    fn log_check_ignores_latest_acknowledgements() {
         let acks = Acknowledgements::default();
         acks.record_leadership(1, Some(log_id(1, 9)));
         acks.record_ack(PEER, 1, log_id(1, 5));

@@ -1,15 +1,15 @@
 //! Determines read indexes. A node may serve a linearizable read once it has applied the read index.
 //!
-//! The leader's commit index is the read index once a quorum of voters has confirmed, *since the read arrived*, that
-//! they still follow this leader in this term. Any later leader needs a vote from that quorum, so no later leader had
-//! committed anything when the read arrived. The commit index therefore covers all writes acknowledged before the read,
-//! provided that the leader has committed an entry in its current term.
+//! The leader's commit index is a valid read index once a quorum of voters has confirmed the leader and its term *after
+//! the read arrived*. A new leader would need a vote from one of those voters, so none can have committed anything
+//! before the read arrived. The commit index therefore covers all writes acknowledged before the read, provided that
+//! the leader has committed an entry in its current term.
 //!
-//! A follower that requests a read index for its own readers confirms the leader in the same message. With three
-//! voters, that completes the quorum. Otherwise, the leader asks the voters that it heard from most recently, and the
+//! A follower's read index request also counts as its confirmation. With three voters, the leader and that follower
+//! already form a quorum. Otherwise, the leader first asks the voters that it heard from most recently, and the
 //! remaining voters after a short delay.
 //!
-//! openraft has a read index of its own. It isn't used, because it accepts confirmations that are older than the read
+//! openraft's own ReadIndex implementation isn't used, because it accepts confirmations sent before the read arrived
 //! (see `docs/adr/0015-read-indexes.md`).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Raft,
-    handle::Shared,
+    handle::SharedState,
     types::{LogId, Membership, Vote},
 };
 use crate::{
@@ -50,8 +50,8 @@ pub enum ReadIndexError {
 pub(super) type ReadIndexSender = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
 
 impl Raft {
-    /// Returns the read index for reads that arrived before this call. Fails unless a quorum of voters has confirmed
-    /// since then that this node is the leader.
+    /// Returns a read index for all reads that arrived before this call. Fails if a quorum of voters doesn't confirm
+    /// this node's leadership in time.
     pub async fn read_index(&self) -> Result<LogIndex, ReadIndexError> {
         let (sender, receiver) = oneshot::channel();
         if self.shared.read_sender.send(sender).await.is_err() {
@@ -60,15 +60,15 @@ impl Raft {
         receiver.await.unwrap_or(Err(ReadIndexError::ShuttingDown))
     }
 
-    /// Returns this node's last log index if its latest vote is for `leader` in `term`, which confirms that leadership.
+    /// Confirms that this node still follows `leader` in `term` by returning its last log index. Returns `None` if its
+    /// latest vote is for another leader or term.
     pub fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
         let is_follower = self.shared.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0));
         (is_follower && !self.shared.stopping.is_cancelled()).then(|| self.shared.log.last_index())
     }
 
-    /// Returns the read index for reads on a follower. After the reads arrived, the follower confirmed that this node
-    /// leads `term`. `last` is the follower's last log index. Asks other voters only if these two nodes aren't a
-    /// quorum.
+    /// Returns a read index for a follower that has just confirmed this node as the leader of `term`. `last` is the
+    /// follower's last log index. Other voters are only contacted if the leader and the follower don't form a quorum.
     pub async fn read_index_for(
         &self,
         follower: NodeId,
@@ -89,7 +89,7 @@ impl Raft {
     }
 }
 
-impl Shared {
+impl SharedState {
     /// Serves read index requests until the node stops. All queued requests share one confirmation round. Requests that
     /// arrive during a round wait for the next.
     pub(super) async fn serve_read_indexes(self: Arc<Self>, mut requests: mpsc::Receiver<ReadIndexSender>) {
@@ -110,7 +110,7 @@ impl Shared {
     /// Returns the commit index after a quorum of voters has confirmed this leader. `slow_voters` contains the voters
     /// that responded late in earlier rounds. They are asked last.
     async fn confirm_with_quorum(&self, slow_voters: &mut BTreeSet<NodeId>) -> Result<LogIndex, ReadIndexError> {
-        let (term, membership, mut others) = self.voters()?;
+        let (term, membership, mut others) = self.current_voters()?;
         others.sort_by_key(|voter| !slow_voters.contains(voter));
         // The commit index of a new leader may be stale until the leader has committed an entry of its own term.
         self.progress.wait_for_term(term).await;
@@ -160,7 +160,7 @@ impl Shared {
 
     /// Returns the term in which this node is leader, the configuration, and the other voters, ordered from least to
     /// most recently heard from.
-    fn voters(&self) -> Result<(Term, Membership, Vec<NodeId>), ReadIndexError> {
+    fn current_voters(&self) -> Result<(Term, Membership, Vec<NodeId>), ReadIndexError> {
         let metrics = self.core.metrics();
         let metrics = metrics.borrow_watched();
         if !metrics.state.is_leader() {

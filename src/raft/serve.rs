@@ -14,7 +14,7 @@ use super::{
     codec::{self, CodecError},
     failover::Leader,
     fatal::FatalErrorSlot,
-    handle::Shared,
+    handle::SharedState,
     snapshot::{self, SNAPSHOT_HEADROOM_BYTES, SnapshotData},
     types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
 };
@@ -100,8 +100,9 @@ impl Consensus for Raft {
     fn install_snapshot(&self, from: NodeId, chunks: MessageStream<SnapshotChunk>) -> ResponseFuture<SnapshotResponse> {
         let raft = Arc::clone(&self.shared);
         Box::pin(async move {
-            // A shutdown aborts the transfer, because openraft logs an error if a snapshot reaches its stopped core.
-            let transfer = raft.stopping.run_until_cancelled(raft.serve_snapshot(from, chunks));
+            // Abort the transfer on shutdown, because openraft logs an error if it receives a snapshot after it has
+            // stopped.
+            let transfer = raft.stopping.run_until_cancelled(raft.handle_snapshot(from, chunks));
             transfer.await.unwrap_or_else(|| Err(shutting_down(())))
         })
     }
@@ -161,7 +162,7 @@ fn check_sender(from: NodeId, vote: &Vote) -> Result<(), Status> {
     )))
 }
 
-impl Shared {
+impl SharedState {
     fn check_running(&self) -> Result<(), Status> {
         if self.stopping.is_cancelled() {
             return Err(shutting_down(()));
@@ -170,7 +171,7 @@ impl Shared {
     }
 
     /// Receives a snapshot, verifies it and installs it. A rejected snapshot leaves the node's state unchanged.
-    async fn serve_snapshot(
+    async fn handle_snapshot(
         &self,
         from: NodeId,
         mut chunks: MessageStream<SnapshotChunk>,
@@ -193,8 +194,9 @@ impl Shared {
         };
         let snapshot = transfer.await.inspect_err(|status| {
             if status.code() == disk_full().code() {
-                // This makes the disk count as full, so that the leader doesn't rely on this node for new data.
-                self.progress.set_rejected_snapshot(head.size_bytes);
+                // Record the snapshot's size so that this node reports its disk as full. The leader then stops counting
+                // on it to store new data.
+                self.progress.set_rejected_snapshot_bytes(head.size_bytes);
             }
         })?;
         let response = self.core.install_full_snapshot(vote, snapshot).await;
@@ -229,7 +231,7 @@ impl Shared {
 /// Creates the file for another node's snapshot if the disk has space for all of it. Performs blocking I/O.
 fn create_file(store: &SnapshotStore, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, Status> {
     let needed = size_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    if store.shortage(needed).is_some() {
+    if store.insufficient_space(needed).is_some() {
         return Err(disk_full());
     }
     store.receive(index, size_bytes).map_err(|error| match error {
@@ -282,7 +284,7 @@ fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &FatalErro
 /// Closes the `window` semaphore when the response stream is dropped, so that no more requests are read.
 struct WindowGuard {
     window: Arc<Semaphore>,
-    /// Makes shutdown wait until the last response has been sent.
+    /// Delays shutdown until the last response has been sent.
     _task_token: TaskTrackerToken,
 }
 
@@ -294,7 +296,7 @@ impl Drop for WindowGuard {
 
 /// An incoming stream of appends. If it breaks, the leader may be dead, which triggers a [`failover`](super::failover).
 struct IncomingAppends {
-    raft: Arc<Shared>,
+    raft: Arc<SharedState>,
     from: NodeId,
     requests: MessageStream<AppendRequest>,
     window: Arc<Semaphore>,
@@ -303,7 +305,7 @@ struct IncomingAppends {
     disk_is_full: CancellationToken,
     /// The sender of the latest append. Cleared on a clean close, so that `Drop` doesn't report a lost connection.
     leader: Option<Leader>,
-    /// Makes shutdown wait until openraft drops the stream.
+    /// Delays shutdown until openraft has dropped the stream.
     _task_token: TaskTrackerToken,
 }
 

@@ -4,7 +4,7 @@
 //! body = length of the metadata (u32, little-endian), SnapshotMeta, items as framed by wire::snapshot
 //! ```
 //!
-//! `storage` adds a checksum.
+//! The `storage` module appends a footer with a checksum.
 
 use std::{
     collections::VecDeque,
@@ -22,7 +22,7 @@ use super::{
     apply_progress::{ApplyProgress, SNAPSHOT_NO_SPACE_BACKOFF},
     codec::{self, CodecError},
     fatal::FatalErrorSlot,
-    handle::Shared,
+    handle::SharedState,
     log::Log,
     types::{Snapshot, SnapshotMeta, TypeConfig},
 };
@@ -45,14 +45,14 @@ const CHUNK_BYTES: usize = 512 << 10;
 pub(super) const SNAPSHOT_HEADROOM_BYTES: u64 = 16 << 20;
 /// The snapshot writer's pause between chunks, as a multiple of the time spent on the previous chunk. Without pauses,
 /// writing a snapshot of 100 MB increased the p99 latency of concurrent calls tenfold.
-const PAUSE_FACTOR: u32 = 4;
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const WRITE_PAUSE_FACTOR: u32 = 4;
+const WRITE_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The number of decoded items per batch when a snapshot is read.
-const BATCH_ITEMS: usize = 256;
+const ITEMS_PER_BATCH: usize = 256;
 /// The maximum number of decoded batches queued per decoder.
 const BATCH_QUEUE_CAPACITY: usize = 16;
 /// The number of threads that decode a snapshot. Decoding takes about twice as long as building the state.
-const DECODERS: usize = 2;
+const DECODER_THREADS: usize = 2;
 
 /// A complete snapshot that is being sent or installed.
 pub(crate) enum SnapshotData {
@@ -84,7 +84,7 @@ pub(super) fn read(file: &SnapshotFile, fatal: &FatalErrorSlot) -> Result<(Snaps
 }
 
 fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
-    let mut bodies = [(); DECODERS].map(|()| file.read());
+    let mut bodies = [(); DECODER_THREADS].map(|()| file.read());
     let mut meta = SnapshotMeta::default();
     for body in &mut bodies {
         meta = read_meta(body)?;
@@ -118,14 +118,14 @@ fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     }
 }
 
-/// Decodes one batch in every [`DECODERS`], starting with batch number `first`. Stops at the end of the body, after an
-/// error, or when the receiver is dropped.
+/// Decodes every n-th batch of items, where n is [`DECODER_THREADS`], starting with batch number `first`. Stops at the
+/// end of the body, after an error, or when the receiver is dropped.
 fn decode(body: impl Read, first: usize, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, DecodeError>>>) {
     let mut items = ItemReader::new(body);
-    for batches_to_skip in iter::once(first).chain(iter::repeat(DECODERS - 1)) {
-        let mut batch = Vec::with_capacity(BATCH_ITEMS);
-        match items.skip_items(batches_to_skip * BATCH_ITEMS) {
-            Ok(()) => batch.extend(items.by_ref().take(BATCH_ITEMS)),
+    for batches_to_skip in iter::once(first).chain(iter::repeat(DECODER_THREADS - 1)) {
+        let mut batch = Vec::with_capacity(ITEMS_PER_BATCH);
+        match items.skip_items(batches_to_skip * ITEMS_PER_BATCH) {
+            Ok(()) => batch.extend(items.by_ref().take(ITEMS_PER_BATCH)),
             Err(error) => batch.push(Err(error)),
         }
         let is_last = batch.last().is_none_or(Result::is_err);
@@ -143,7 +143,7 @@ pub(super) fn read_meta(body: &mut impl Read) -> Result<SnapshotMeta, CodecError
     let valid_length = usize::try_from(length).ok().filter(|&length| length <= META_MAX_BYTES);
     let Some(length) = valid_length else {
         let (claimed, limit) = (u64::from(length), META_MAX_BYTES);
-        return Err(DecodeError::TooLong { claimed, limit }.into());
+        return Err(DecodeError::ItemTooLong { claimed, limit }.into());
     };
     let mut meta = vec![0; length];
     body.read_exact(&mut meta).map_err(DecodeError::from)?;
@@ -164,11 +164,11 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
         if chunk.len() >= CHUNK_BYTES {
             file.write_all(&chunk)?;
             chunk.clear();
-            file.sync_so_far()?;
+            file.sync_data()?;
             if store.free_bytes()? < SNAPSHOT_HEADROOM_BYTES {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            thread::sleep((chunk_start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+            thread::sleep((chunk_start.elapsed() * WRITE_PAUSE_FACTOR).min(WRITE_PAUSE_MAX));
             chunk_start = Instant::now();
         }
     }
@@ -178,7 +178,7 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
 
 /// Triggers a snapshot whenever one is due and fits on the disk. openraft ignores the trigger while it is building a
 /// snapshot, so this task retries for as long as one is due.
-pub(super) async fn take_snapshots(raft: Arc<Shared>) {
+pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
     let mut deferred = false;
     let mut size_cache = None;
     loop {
@@ -208,8 +208,8 @@ pub(super) async fn take_snapshots(raft: Arc<Shared>) {
     }
 }
 
-/// Returns `(free, needed)` in bytes if a snapshot doesn't fit on the disk. Performs blocking I/O. `size_cache` holds
-/// the snapshot's exact size, because encoding a large state takes seconds.
+/// Returns the free and the needed bytes if a snapshot doesn't fit on the disk. Performs blocking I/O. The snapshot's
+/// exact size is cached in `size_cache`, because computing it for a large state takes seconds.
 fn space_shortage(
     store: &SnapshotStore,
     state: &State,
@@ -217,14 +217,14 @@ fn space_shortage(
     size_cache: &mut Option<((Revision, u64), u64)>,
 ) -> Option<(u64, u64)> {
     let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    store.shortage(needed)?;
+    store.insufficient_space(needed)?;
     // The estimate is far too high after many removals, so measure the state. The revision alone isn't enough as a
     // cache key, because the state also shrinks when request ids expire.
     let cache_key = (state.revision(), state.dedup_bytes() >> 20);
     let cached = size_cache.filter(|(key, _)| *key == cache_key);
     let (_, bytes) = *size_cache.insert(cached.unwrap_or_else(|| (cache_key, encoded_bytes(state))));
     let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
-    store.shortage(needed).map(|free| (free, needed))
+    store.insufficient_space(needed).map(|free| (free, needed))
 }
 
 /// Returns the size of a snapshot of this state. This takes as long as encoding the whole state.
@@ -239,7 +239,7 @@ fn encoded_bytes(state: &State) -> u64 {
 }
 
 /// Builds one snapshot from an immutable copy of the state, while entries continue to be applied.
-pub(crate) struct Builder {
+pub(crate) struct SnapshotBuilder {
     pub(super) log: Log,
     pub(super) store: SnapshotStore,
     /// The state to write. `None` after the snapshot has been built.
@@ -248,14 +248,14 @@ pub(crate) struct Builder {
     pub(super) progress: Arc<ApplyProgress>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     #[tracing::instrument(level = "debug", skip_all)]
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        // Committed entries can be applied before they are durable locally, so the on-disk log may still hold the
-        // conflicting entries they replaced. Sync the log first, so that a crash can't leave a snapshot that conflicts
-        // with the log.
+        // An entry can be applied before it is durable on this node, so the on-disk log may still hold an older,
+        // conflicting entry at the same index. Sync the log first, so that a crash can't leave a snapshot that
+        // conflicts with the log.
         self.log.sync().await?;
         // Move the state into the blocking task, because dropping a large state is slow.
         let state = self.state.take();
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
     use crate::{
         model::{
-            Hold, Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseTime, Metadata, Namespace, ServiceName,
+            Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseMode, LeaseTime, Metadata, Namespace, ServiceName,
             Status, Tags,
         },
         registry::{Command, Entry, Format, Register, Registry, Request},
@@ -308,7 +308,7 @@ mod tests {
                 status: Status::Up,
                 incarnation: Incarnation(0),
             },
-            hold: Hold::Permanent,
+            hold: LeaseMode::Permanent,
             expected_mod_revision: None,
         })
         .into()
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_newer_snapshot_names_its_version() {
+    fn snapshot_from_newer_version_reports_required_version() {
         let mut registry = Registry::new();
         registry.apply(&Entry {
             requests: vec![
@@ -373,7 +373,7 @@ mod tests {
             stamp: LeaseTime(1),
             wall_ms: 1,
             renewals: Vec::new(),
-            requests: (0..3 * BATCH_ITEMS * BATCH_QUEUE_CAPACITY).map(register).collect(),
+            requests: (0..3 * ITEMS_PER_BATCH * BATCH_QUEUE_CAPACITY).map(register).collect(),
         });
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
@@ -392,7 +392,7 @@ mod tests {
                 "trailing bytes {suffix:?} must be rejected"
             );
         }
-        // A file with a valid checksum but inconsistent items: reading stops in the middle.
+        // The checksum is valid but an item is duplicated, so reading fails partway through the file.
         let mut file = store.create(3).unwrap();
         file.write_all(&0_u32.to_le_bytes()).unwrap();
         let state = registry.state().items().next().unwrap();

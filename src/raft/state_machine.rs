@@ -17,13 +17,13 @@ use super::{
     codec::CodecError,
     leadership::TermStart,
     log::Log,
-    snapshot::{self, Builder, SnapshotData},
+    snapshot::{self, SnapshotBuilder, SnapshotData},
     types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
 };
 use crate::{
     blocking,
     model::{LogIndex, Term},
-    registry::{Applied, Change, Registry, State},
+    registry::{ApplyResult, Change, Registry, State},
     storage::SnapshotStore,
     watch::Hub,
 };
@@ -32,7 +32,7 @@ use crate::{
 const BATCH_MAX_ENTRIES: usize = 64;
 /// The number of changes after which a batch is published, even if it has few entries.
 const BATCH_MAX_CHANGES: usize = 4_096;
-/// Replaces `BATCH_MAX_CHANGES` while the node is catching up and no caller is waiting. Publishing less often
+/// The higher limit on changes per batch while the node is catching up and no caller is waiting. Publishing less often
 /// is cheaper, because the state is copy-on-write and each publish forces new copies.
 const CATCH_UP_MAX_CHANGES: usize = 32_768;
 
@@ -57,7 +57,7 @@ struct Batch {
     /// The last entry of the batch, or `None` if the batch is empty.
     last: Option<LogId>,
     changes: Vec<Change>,
-    responses: Vec<(ApplyResponder<TypeConfig>, Applied)>,
+    responses: Vec<(ApplyResponder<TypeConfig>, ApplyResult)>,
 }
 
 impl StateMachine {
@@ -101,7 +101,8 @@ impl StateMachine {
         }
         let entries = log.entries_stream(covered.next_index()..end).await;
         let entries = pin!(entries.map_ok(|entry| (entry, None)));
-        // The first batch includes the snapshot, so that its state is published even if no entry follows.
+        // Start the first batch at the snapshot's index, so that the restored state is published even if no entries
+        // follow.
         let batch = Batch {
             last: covered,
             ..Batch::default()
@@ -116,14 +117,14 @@ impl StateMachine {
         self.check_format(&state)?;
         tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
 
-        state.supersede(self.registry.state());
+        state.account_for_replaced_state(self.registry.state());
         self.registry = Registry::from_state(state);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.progress.observe(&mut self.registry);
+        self.progress.update_from_registry(&mut self.registry);
         self.progress.snapshot_started(self.registry.state().instance_count());
         self.progress.snapshot_built(file.size_bytes);
-        self.progress.set_rejected_snapshot(0);
+        self.progress.set_rejected_snapshot_bytes(0);
         self.current_snapshot = Some((meta.clone(), file.path));
         Ok(())
     }
@@ -183,7 +184,7 @@ impl StateMachine {
             let message = format!("cannot apply log entry {id}: expected index {next}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        let mut applied = Applied::default();
+        let mut applied = ApplyResult::default();
         match entry.payload {
             EntryPayload::Blank => {
                 let term = Term(id.committed_leader_id().term);
@@ -215,7 +216,7 @@ impl StateMachine {
         let Some(applied) = batch.last else { return };
         let state = self.registry.state().clone();
         self.hub.publish(state, LogIndex(applied.index()), batch.changes);
-        self.progress.observe(&mut self.registry);
+        self.progress.update_from_registry(&mut self.registry);
         for (responder, applied) in batch.responses {
             responder.send(applied);
         }
@@ -225,7 +226,7 @@ impl StateMachine {
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
@@ -239,9 +240,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.apply_all(Batch::default(), entries).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.progress.snapshot_started(self.registry.state().instance_count());
-        Builder {
+        SnapshotBuilder {
             log: self.log.clone(),
             store: self.snapshots.clone(),
             state: Some(self.registry.state().clone()),
@@ -255,8 +256,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     #[tracing::instrument(level = "debug", skip_all)]
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        // openraft may have truncated conflicting entries before this call. Make that durable first, so that the disk
-        // never contains the snapshot together with entries that contradict it.
+        // openraft may have truncated conflicting entries before this call. Sync the truncation first, so that a crash
+        // can't leave the snapshot on disk together with entries that conflict with it.
         self.log.sync().await?;
         self.load_snapshot(meta, snapshot).await?;
         let index = meta.last_log_id.map_or(0, |last| last.index());

@@ -46,7 +46,7 @@ pub struct RaftStatus {
 }
 
 impl Raft {
-    /// Returns this node's view of its Raft state, with or without a quorum.
+    /// Returns this node's view of its Raft state. Doesn't require a quorum.
     pub fn status(&self) -> RaftStatus {
         let mut status = self.shared.metrics(status_of);
         let leadership = self.shared.leadership.borrow();

@@ -15,7 +15,7 @@ use super::{
     apply_progress::ApplyProgress,
     fatal::FatalErrorSlot,
     log::Log,
-    snapshot::{self, Builder, SnapshotData},
+    snapshot::{self, SnapshotBuilder, SnapshotData},
     state_machine::StateMachine,
     types::{LogEntry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id},
 };
@@ -31,7 +31,7 @@ struct GapFiller(StateMachine, SnapshotStore);
 
 impl RaftStateMachine<TypeConfig> for GapFiller {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         self.0.applied_state().await
@@ -60,7 +60,7 @@ impl RaftStateMachine<TypeConfig> for GapFiller {
         self.0.apply(stream::iter(filled)).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.0.get_snapshot_builder().await
     }
 

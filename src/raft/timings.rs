@@ -1,4 +1,4 @@
-//! The Raft settings that a node's configuration can change.
+//! Configurable Raft settings and their defaults.
 
 use std::time::Duration;
 

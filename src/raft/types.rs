@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::snapshot::SnapshotData;
 use crate::{
-    registry::{Applied, Entry},
+    registry::{ApplyResult, Entry},
     wire::{internal, log::Proposal},
 };
 
@@ -26,7 +26,7 @@ pub(crate) struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
     type D = SharedEntry;
-    type R = Applied;
+    type R = ApplyResult;
     type NodeId = u64;
     type Node = NodeAddress;
     type Term = u64;
@@ -62,7 +62,7 @@ pub(crate) struct SharedEntry(Arc<EntryData>);
 
 struct EntryData {
     entry: Entry,
-    /// The protobuf form of a proposal, until it is consumed to produce `encoded`.
+    /// The protobuf message of a proposal. It is moved out when `encoded` is computed.
     message: Mutex<internal::Entry>,
     /// The encoded log entry. It includes the log id, so it is only set once the entry is appended.
     encoded: OnceLock<Bytes>,

@@ -1,25 +1,25 @@
 //! Applies log entries: first lease time and renewals, then lease expiry, then the commands.
 //!
-//! This file has the rules of all commands that change instances and leases. The commands that change the settings and
-//! the format are in `settings.rs`.
+//! This file implements the commands that change instances and leases. See `settings.rs` for the commands that change
+//! the settings or the format version.
 
 use std::sync::{Arc, OnceLock};
 
 use super::{
-    Applied, BatchRegister, Change, Command, CommandReply, Deregister, Entry, FieldProblem, Outcome, Register,
-    RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_heap::ExpiryHeap, leases::LeaseKeys,
-    requests::RequestIndex,
+    ApplyResult, BatchRegister, Change, Command, CommandReply, Deregister, Entry, InvalidFieldReason, Outcome,
+    Register, RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_heap::ExpiryHeap,
+    leases::LeaseKeys, requests::DedupIndex,
 };
 use crate::model::{
-    Hold, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime, Revision, Text, Ttl,
-    limits::{METADATA_MAX, RECORD_MAX_BYTES, TAGS_MAX},
+    Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Revision, Text, Ttl,
+    limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
-/// The maximum number of instances that lease expiry removes per log entry. An empty lease counts as one removal.
-/// The first overdue lease always expires, even if it exceeds the limit on its own.
+/// The maximum number of instances that one log entry removes because their leases expired. A lease without instances
+/// counts as one. At least one overdue lease expires per entry, even if it has more instances than this.
 ///
-/// The remaining leases expire in later entries, so that a mass expiry doesn't stall the log. A limit of 1,000 tripled
-/// the latency of renewals during a mass expiry. The limit affects the state, so it must be the same on all nodes.
+/// The remaining leases expire in later entries, so that a mass expiry doesn't delay other writes. In benchmarks, a
+/// limit of 1,000 tripled renewal latency. Nodes with different limits would diverge.
 pub const REMOVALS_PER_ENTRY: u32 = 250;
 
 /// The state machine: the current [`State`], and indexes that are derived from it.
@@ -27,7 +27,7 @@ pub const REMOVALS_PER_ENTRY: u32 = 250;
 pub struct Registry {
     state: State,
     expiry_heap: ExpiryHeap,
-    request_index: RequestIndex,
+    dedup_index: DedupIndex,
 }
 
 impl Registry {
@@ -38,29 +38,29 @@ impl Registry {
     pub fn from_state(state: State) -> Self {
         Self {
             expiry_heap: ExpiryHeap::from_leases(&state.leases),
-            request_index: RequestIndex::from_requests(&state.requests),
+            dedup_index: DedupIndex::from_table(&state.requests),
             state,
         }
     }
 
     /// Applies an entry. The result depends on nothing but the state and the entry.
     ///
-    /// 1. Lease time advances to the entry's timestamp, but never goes back. Renewed deadlines are based on lease time
-    ///    rather than on the timestamp, because a new leader's timestamp may lag behind.
+    /// 1. Lease time advances to the entry's timestamp, and leases are renewed. Lease time never goes backwards, so
+    ///    a renewal gets its full TTL even if a new leader's timestamp is behind.
     /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is deferred
     ///    is still listed and can be renewed.
     /// 3. The commands run in order. Retries of already applied requests are deduplicated.
-    pub fn apply(&mut self, entry: &Entry) -> Applied {
+    pub fn apply(&mut self, entry: &Entry) -> ApplyResult {
         let state = &mut self.state;
         state.clock = state.clock.max(entry.stamp);
         let renewals = state.leases.renew(&entry.renewals, state.clock);
         state.fences.drop_expired(state.clock);
         let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
-        state.requests.evict(&mut self.request_index, clock, limit);
+        state.requests.evict(&mut self.dedup_index, clock, limit);
         let mut applier = Applier {
             state,
             expiry_heap: &mut self.expiry_heap,
-            request_index: &mut self.request_index,
+            dedup_index: &mut self.dedup_index,
             wall_ms: entry.wall_ms,
             changes: Vec::with_capacity(entry.requests.len()),
         };
@@ -68,7 +68,7 @@ impl Registry {
         let replies = entry.requests.iter().map(|request| applier.run(request)).collect();
         let changes = applier.changes;
         self.expiry_heap.compact(&self.state.leases);
-        Applied {
+        ApplyResult {
             renewals,
             replies,
             changes,
@@ -80,7 +80,7 @@ impl Registry {
         &self.state
     }
 
-    /// Returns the earliest deadline of all leases.
+    /// Returns the deadline of the lease that expires next.
     pub fn next_deadline(&mut self) -> Option<LeaseTime> {
         let (deadline, _) = self.expiry_heap.earliest(&self.state.leases)?;
         Some(deadline)
@@ -94,19 +94,19 @@ impl Registry {
 pub(super) struct Applier<'a> {
     pub(super) state: &'a mut State,
     expiry_heap: &'a mut ExpiryHeap,
-    pub(super) request_index: &'a mut RequestIndex,
-    /// The leader's wall clock, in Unix milliseconds. For information only.
+    pub(super) dedup_index: &'a mut DedupIndex,
+    /// The leader's wall-clock time, in Unix milliseconds. Only used for the timestamps in records.
     wall_ms: u64,
     changes: Vec<Change>,
 }
 
-/// The validated form of a [`Hold`]: the lease to attach an instance to, if any.
+/// The validated form of a [`LeaseMode`]: the lease to attach an instance to, if any.
 #[derive(Clone, Copy, Debug)]
 enum TargetLease {
-    /// The instance's existing dedicated lease (`own_lease`), whose TTL may change.
-    ExistingOwn { lease_id: LeaseId, ttl: Ttl },
-    /// A new dedicated lease (`own_lease`).
-    NewOwn { ttl: Ttl },
+    /// The lease that already belongs exclusively to this instance. Its TTL may change.
+    ExistingDedicated { lease_id: LeaseId, ttl: Ttl },
+    /// A new lease that belongs exclusively to this instance.
+    NewDedicated { ttl: Ttl },
     /// An existing shared lease.
     Shared { lease_id: LeaseId, ttl: Ttl },
     /// No lease.
@@ -127,9 +127,9 @@ impl Applier<'_> {
         }
     }
 
-    /// Runs a request's command, unless an earlier attempt has already run it.
+    /// Applies a request's command. If the request is a retry, returns the cached reply instead.
     fn run(&mut self, request: &Request) -> CommandReply {
-        if let Some(reply) = self.reply_to_retry(request) {
+        if let Some(reply) = self.cached_reply(request) {
             return reply;
         }
         let result = match &request.command {
@@ -144,14 +144,14 @@ impl Applier<'_> {
         };
         let revision = self.state.revision;
         let reply = CommandReply { revision, result };
-        self.remember(request, &reply);
+        self.cache_reply(request, &reply);
         reply
     }
 
     /// Creates or replaces a record.
     ///
-    /// Takes over an instance that is attached to another lease, without waiting for that lease to expire. The old
-    /// lease is removed in the same revision, unless it is shared.
+    /// If the instance is attached to another lease, it moves to the requested one immediately. Unless the old lease is
+    /// shared, it is removed in the same revision.
     fn register(&mut self, command: &Register) -> Result<Outcome, Rejection> {
         let spec = &command.instance;
         let key = self.state.summaries.intern(&spec.key);
@@ -159,9 +159,9 @@ impl Applier<'_> {
         self.state.check_fence(before.as_deref(), &key, spec.incarnation)?;
         check_revision(before.as_deref(), &key, command.expected_mod_revision)?;
         let target = match command.hold {
-            Hold::Own { ttl } => self.state.resolve_own_lease(before.as_deref(), spec, ttl),
-            Hold::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
-            Hold::Permanent => TargetLease::Permanent,
+            LeaseMode::Dedicated { ttl } => self.state.resolve_dedicated_lease(before.as_deref(), spec, ttl),
+            LeaseMode::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
+            LeaseMode::Permanent => TargetLease::Permanent,
         };
         self.state.check_capacity(&[before.as_deref()], target)?;
         let revision = self.next_revision();
@@ -174,17 +174,19 @@ impl Applier<'_> {
 
     fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
         let target = match command.hold {
-            Hold::Own { .. } => return Err(Rejection::invalid("hold", FieldProblem::BatchWithOwnLease)),
-            Hold::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
-            Hold::Permanent => TargetLease::Permanent,
+            LeaseMode::Dedicated { .. } => {
+                return Err(Rejection::invalid_field("hold", InvalidFieldReason::BatchWithOwnLease));
+            }
+            LeaseMode::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
+            LeaseMode::Permanent => TargetLease::Permanent,
         };
         let sorted = sort_by_key(&command.instances)?;
         let mut keys = Vec::with_capacity(sorted.len());
         for (spec, _) in &sorted {
-            keys.push(self.state.summaries.intern_after(&spec.key, keys.last()));
+            keys.push(self.state.summaries.intern_with_hint(&spec.key, keys.last()));
         }
         let before: Vec<_> = keys.iter().map(|key| self.state.instance(key).cloned()).collect();
-        // Report the first fenced instance in request order.
+        // If several instances have stale incarnations, report the one that comes first in the request.
         let rejections = sorted.iter().zip(&before).filter_map(|((spec, index), record)| {
             let result = self.state.check_fence(record.as_deref(), &spec.key, spec.incarnation);
             Some((index, result.err()?))
@@ -210,8 +212,8 @@ impl Applier<'_> {
         Ok(Outcome::BatchRegistered { changed })
     }
 
-    /// Inserts or replaces a record, and renews its lease. The caller must have validated the command. The interned
-    /// `key` is used only if the record is new.
+    /// Inserts or replaces a record, and renews its lease. The caller must have validated the command. `key` is the
+    /// interned copy of `spec.key`; an existing record keeps its own copy.
     fn upsert(
         &mut self,
         revision: Revision,
@@ -237,20 +239,20 @@ impl Applier<'_> {
     /// Moves an instance from lease `old` to lease `to`, and renews `to`.
     fn move_to_lease(&mut self, key: &InstanceKey, old: Option<LeaseId>, to: TargetLease) -> Option<(LeaseId, Ttl)> {
         let new = match to {
-            TargetLease::ExistingOwn { lease_id, .. } | TargetLease::Shared { lease_id, .. } => Some(lease_id),
-            TargetLease::NewOwn { .. } | TargetLease::Permanent => None,
+            TargetLease::ExistingDedicated { lease_id, .. } | TargetLease::Shared { lease_id, .. } => Some(lease_id),
+            TargetLease::NewDedicated { .. } | TargetLease::Permanent => None,
         };
         if let Some(lease_id) = old.filter(|_| old != new) {
             self.state.leases.detach(lease_id, key);
         }
         match to {
-            TargetLease::ExistingOwn { lease_id, ttl } => {
+            TargetLease::ExistingDedicated { lease_id, ttl } => {
                 self.renew_with_ttl(lease_id, ttl);
                 Some((lease_id, ttl))
             }
-            TargetLease::NewOwn { ttl } => {
+            TargetLease::NewDedicated { ttl } => {
                 let lease_id = self.state.leases.allocate_id();
-                self.insert_lease(lease_id, LeaseKeys::Own(key.clone()), ttl);
+                self.insert_lease(lease_id, LeaseKeys::Dedicated(key.clone()), ttl);
                 Some((lease_id, ttl))
             }
             TargetLease::Shared { lease_id, ttl } => {
@@ -290,7 +292,7 @@ impl Applier<'_> {
     fn deregister(&mut self, command: &Deregister) -> Result<Outcome, Rejection> {
         let key = &command.key;
         let Some(record) = self.state.instance(key).cloned() else {
-            self.fence_expired_instance(command);
+            self.fence_removed_instance(command);
             return Ok(Outcome::Deregistered { existed: false });
         };
         if command.incarnation.0 > 0 {
@@ -308,11 +310,11 @@ impl Applier<'_> {
         Ok(Outcome::Deregistered { existed: true })
     }
 
-    /// Fences the incarnation of an instance whose record is already gone, because its lease expired or was revoked.
-    /// Otherwise, a Register that was sent before this command and arrives after it could bring the record back.
+    /// Handles a Deregister for an instance that was already removed because its lease expired or was revoked. Raises
+    /// the instance's fence to the command's incarnation, so that a delayed Register can't recreate the instance.
     ///
-    /// Only raises an existing fence, so that deregistering an instance that never existed leaves nothing behind.
-    fn fence_expired_instance(&mut self, command: &Deregister) {
+    /// Does nothing if there is no fence, so that deregistering unknown instances can't grow the state.
+    fn fence_removed_instance(&mut self, command: &Deregister) {
         let clock = self.state.clock;
         let existing = self.state.fences.get(&command.key, clock);
         if existing.is_some_and(|fence| fence < command.incarnation) && command.lease_id.is_none() {
@@ -323,7 +325,10 @@ impl Applier<'_> {
 
     fn grant_lease(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {
         if lease_id.is_some_and(|id| !id.is_caller_chosen()) {
-            return Err(Rejection::invalid("lease_id", FieldProblem::LeaseIdReserved));
+            return Err(Rejection::invalid_field(
+                "lease_id",
+                InvalidFieldReason::LeaseIdReserved,
+            ));
         }
         let lease_id = match lease_id.and_then(|id| self.state.lease(id)) {
             Some(lease) if lease.ttl == ttl => {
@@ -375,8 +380,8 @@ impl Applier<'_> {
         self.state.revision.next()
     }
 
-    /// Writes a record at `revision`, replacing `before`. Drops the key's fence, because the record's own incarnation
-    /// now rejects older ones.
+    /// Writes a record at `revision`, replacing `before`. The key's fence is no longer needed and is removed, because
+    /// writes are now checked against the record's incarnation.
     fn put(
         &mut self,
         revision: Revision,
@@ -403,12 +408,13 @@ impl Applier<'_> {
         instance
     }
 
-    /// Removes a record at the current revision and leaves a fence. The record must already be detached from its lease.
+    /// Removes a record at the current revision, and adds a fence (a tombstone that rejects stale incarnations). The
+    /// record must already be detached from its lease.
     ///
-    /// A deregistration passes its incarnation (0 if unset) as `deregistered`. The fence then rejects incarnations up
-    /// to and including the greater of `deregistered` and the record's incarnation. After a lease expires or is
-    /// revoked, the fence rejects only incarnations below the record's, because the owner may still be running and
-    /// register again.
+    /// For a Deregister command, `deregistered` is the command's incarnation (0 if unset). The fence rejects that
+    /// incarnation, the record's incarnation, and all older ones. For an expired or revoked lease, `deregistered` is
+    /// `None`. The fence then still allows the record's incarnation, because that process may be alive and register
+    /// again.
     fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
         let Some(before) = self.state.remove(key) else {
             return;
@@ -442,8 +448,8 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Rejects a stale incarnation. `record` is the key's current record. Update and Deregister must skip this check if
-    /// their incarnation is 0 (unset).
+    /// Rejects `incarnation` if it is older than the incarnation of `record`. If there is no record, checks it against
+    /// the key's fence instead. Update and Deregister must skip this check if their incarnation is 0 (unset).
     fn check_fence(
         &self,
         record: Option<&Instance>,
@@ -459,26 +465,30 @@ impl State {
         Err(Rejection::Fenced { key, current })
     }
 
-    /// Reuses the record's dedicated lease if the incarnation is unchanged. A newer incarnation never inherits the
-    /// lease, because the previous process may still renew it.
-    fn resolve_own_lease(&self, before: Option<&Instance>, spec: &InstanceSpec, ttl: Ttl) -> TargetLease {
+    /// Chooses the lease for an instance that requests a lease of its own. The existing lease is reused only if the
+    /// incarnation is unchanged. A restarted instance gets a new lease, so that the previous process can't keep it
+    /// alive.
+    fn resolve_dedicated_lease(&self, before: Option<&Instance>, spec: &InstanceSpec, ttl: Ttl) -> TargetLease {
         let same_incarnation = before.filter(|before| before.spec.incarnation == spec.incarnation);
         match same_incarnation.and_then(Instance::lease_id) {
-            Some(lease_id) if self.is_own_lease(lease_id) => TargetLease::ExistingOwn { lease_id, ttl },
-            _ => TargetLease::NewOwn { ttl },
+            Some(lease_id) if self.is_dedicated_lease(lease_id) => TargetLease::ExistingDedicated { lease_id, ttl },
+            _ => TargetLease::NewDedicated { ttl },
         }
     }
 
     fn resolve_shared_lease(&self, lease_id: LeaseId) -> Result<TargetLease, Rejection> {
         let ttl = self.leases.get(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?.ttl;
-        if self.is_own_lease(lease_id) {
-            return Err(Rejection::invalid("lease_id", FieldProblem::LeaseNotShared(lease_id)));
+        if self.is_dedicated_lease(lease_id) {
+            return Err(Rejection::invalid_field(
+                "lease_id",
+                InvalidFieldReason::LeaseNotShared(lease_id),
+            ));
         }
         Ok(TargetLease::Shared { lease_id, ttl })
     }
 
-    fn is_own_lease(&self, lease_id: LeaseId) -> bool {
-        self.leases.keys(lease_id).is_some_and(LeaseKeys::is_own)
+    fn is_dedicated_lease(&self, lease_id: LeaseId) -> bool {
+        self.leases.keys(lease_id).is_some_and(LeaseKeys::is_dedicated)
     }
 
     /// Checks that one more lease can be created.
@@ -500,12 +510,12 @@ impl State {
             return Err(Rejection::TooManyInstances { lease_id: None, limit });
         }
         match target {
-            TargetLease::ExistingOwn { .. } | TargetLease::Permanent => Ok(()),
-            TargetLease::NewOwn { .. } => {
-                // A takeover removes the instance's previous lease unless it is shared, which frees capacity for the
-                // new one.
+            TargetLease::ExistingDedicated { .. } | TargetLease::Permanent => Ok(()),
+            TargetLease::NewDedicated { .. } => {
+                // If the instance already has a dedicated lease, the new lease replaces it, so the number of leases
+                // doesn't grow.
                 let mut old_lease = records().flatten().filter_map(Instance::lease_id);
-                let frees_lease = old_lease.any(|id| self.is_own_lease(id));
+                let frees_lease = old_lease.any(|id| self.is_dedicated_lease(id));
                 if frees_lease { Ok(()) } else { self.check_lease_limit() }
             }
             TargetLease::Shared { lease_id, .. } => {
@@ -542,7 +552,7 @@ fn sort_by_key(instances: &[InstanceSpec]) -> Result<Vec<(&InstanceSpec, usize)>
     let duplicates = sorted.windows(2).filter(|pair| pair[0].0.key == pair[1].0.key);
     if let Some(index) = duplicates.map(|pair| pair[1].1).min() {
         let path = format!("instances[{index}].key");
-        return Err(Rejection::invalid(path, FieldProblem::DuplicateKey));
+        return Err(Rejection::invalid_field(path, InvalidFieldReason::DuplicateKey));
     }
     Ok(sorted)
 }
@@ -580,16 +590,20 @@ impl Update {
     }
 }
 
-/// Checks the limits that depend on the existing record, which request validation can't see.
+/// Checks the size limits of an updated record. Request validation can't check them, because they depend on the
+/// record's existing fields.
 fn check_record_limits(spec: &InstanceSpec, command: &Update) -> Result<(), Rejection> {
-    let invalid = |path: &str, problem| Err(Rejection::invalid(path, problem));
+    let invalid = |path: &str, reason| Err(Rejection::invalid_field(path, reason));
     let tags = spec.tags.len();
     if tags > TAGS_MAX {
-        return invalid("add_tags", FieldProblem::TooManyTags(tags as u64));
+        return invalid("add_tags", InvalidFieldReason::TooManyTags(tags as u64));
     }
     let entries = spec.metadata.len();
-    if entries > METADATA_MAX {
-        return invalid("set_metadata", FieldProblem::TooManyMetadataEntries(entries as u64));
+    if entries > METADATA_ENTRIES_MAX {
+        return invalid(
+            "set_metadata",
+            InvalidFieldReason::TooManyMetadataEntries(entries as u64),
+        );
     }
     let bytes = spec.encoded_bytes();
     if bytes > RECORD_MAX_BYTES {
@@ -600,7 +614,7 @@ fn check_record_limits(spec: &InstanceSpec, command: &Update) -> Result<(), Reje
         } else {
             "version"
         };
-        return invalid(field, FieldProblem::RecordTooLarge(bytes as u64));
+        return invalid(field, InvalidFieldReason::RecordTooLarge(bytes as u64));
     }
     Ok(())
 }

@@ -7,20 +7,20 @@ use std::{
 
 use super::{Format, Rejection, Settings, SettingsChange};
 use crate::model::{
-    Hold, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime, RequestId, Revision, Status,
-    Ttl,
+    Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, RequestId, Revision,
+    Status, Ttl,
 };
 
 /// A log entry: a batch of renewals and requests, and the lease time at which the leader proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The lease timestamp. The leader reads its lease clock after collecting the entry's renewals and commands.
+    /// The time on the leader's lease clock, read after the entry's renewals and commands were collected.
     pub stamp: LeaseTime,
-    /// The leader's wall-clock time, in Unix milliseconds. For information only.
+    /// The leader's wall-clock time, in Unix milliseconds. Only used for the timestamps in records.
     pub wall_ms: u64,
     /// The leases to renew, in ascending order and without duplicates.
     pub renewals: Vec<LeaseId>,
-    /// The requests, in the order in which they take effect.
+    /// The requests, in the order in which they are applied.
     pub requests: Vec<Request>,
 }
 
@@ -29,7 +29,8 @@ pub struct Entry {
 pub struct Request {
     /// The id that deduplicates retries. Without an id, every attempt is applied.
     pub id: Option<RequestId>,
-    /// A checksum of the command, set if there is an id. Detects the reuse of an id for a different call.
+    /// The checksum of the command, or 0 if `id` is unset. Used to detect that a client reused an id for a different
+    /// command.
     pub checksum: u32,
     pub command: Command,
 }
@@ -81,17 +82,17 @@ impl Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Register {
     pub instance: InstanceSpec,
-    pub hold: Hold,
+    pub hold: LeaseMode,
     /// The `mod_revision` that the record must have, or 0 if the record must not exist.
     pub expected_mod_revision: Option<Revision>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchRegister {
-    /// The instances, with distinct keys; at most [`BATCH_MAX`](crate::model::limits::BATCH_MAX).
+    /// The instances, with distinct keys; at most [`BATCH_SIZE_MAX`](crate::model::limits::BATCH_SIZE_MAX).
     pub instances: Vec<InstanceSpec>,
-    /// The same for all instances. [`Hold::Own`] is rejected.
-    pub hold: Hold,
+    /// The lease mode of all instances in the batch. [`LeaseMode::Dedicated`] isn't allowed.
+    pub hold: LeaseMode,
 }
 
 /// A partial update. Fields that are `None` stay unchanged. Tags and metadata are removed before new ones are added.
@@ -122,7 +123,7 @@ pub struct Deregister {
 
 /// The results of applying one entry.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Applied {
+pub struct ApplyResult {
     /// The results of the entry's renewals, in the same order.
     pub renewals: Vec<RenewalOutcome>,
     /// The replies to the entry's commands, in the same order.
@@ -136,9 +137,9 @@ pub struct Applied {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewalOutcome {
     Renewed {
-        /// The lease's TTL, which counts from the entry's lease time.
+        /// The lease's TTL, measured from the time at which the renewal was applied.
         ttl: Ttl,
-        /// The number of instances that the lease still has.
+        /// The number of instances attached to the lease.
         instances: u32,
     },
     /// The lease doesn't exist; it may have expired or been revoked.
@@ -164,8 +165,8 @@ pub enum Outcome {
         changed: bool,
     },
     Updated {
-        /// The record after the command. `None` only on a retry, if the cached record was evicted and the instance no
-        /// longer exists.
+        /// The updated record. A retry gets `None` if the record was evicted from the deduplication table and the
+        /// instance has since been removed.
         instance: Option<Arc<Instance>>,
         changed: bool,
     },
@@ -180,10 +181,10 @@ pub enum Outcome {
         removed: u32,
     },
     FormatSet {
-        /// The number of the format in use.
+        /// The format version that is active after the command.
         format: u32,
     },
-    /// The settings after a ChangeSettings.
+    /// The complete settings after the change.
     SettingsChanged(Settings),
 }
 
@@ -191,9 +192,9 @@ pub enum Outcome {
 pub enum RegisterEffect {
     Created,
     Changed,
-    /// The instance existed with the same record. Only its lease was renewed.
+    /// The record was already identical, so the command only renewed the lease.
     Unchanged,
-    /// The instance existed and moved to another lease, or between leased and permanent.
+    /// The instance already existed, and was moved to another lease, attached to a lease, or made permanent.
     TookOver,
 }
 

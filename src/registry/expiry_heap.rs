@@ -15,7 +15,8 @@ use std::{
 use super::leases::Leases;
 use crate::model::{LeaseId, LeaseTime};
 
-/// Extra stale entries to tolerate, so that a small heap isn't rebuilt too often.
+/// The number of additional stale entries that are allowed before a rebuild, so that a small heap isn't rebuilt too
+/// often.
 const COMPACTION_SLACK: usize = 64;
 
 /// A min-heap of lease deadlines.
@@ -77,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn earliest_deadline_and_smallest_id_come_first() {
+    fn heap_orders_by_deadline_then_id() {
         let (mut leases, mut expiry_heap) = (Leases::default(), ExpiryHeap::default());
         grant(&mut leases, &mut expiry_heap, 9);
         let second = grant(&mut leases, &mut expiry_heap, 5);

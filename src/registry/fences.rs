@@ -14,17 +14,17 @@ use crate::model::{Incarnation, InstanceKey, LeaseTime};
 pub(super) const FENCE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The maximum number of expired fences to garbage-collect per log entry.
-pub(super) const MAX_DROPS_PER_ENTRY: usize = 1_000;
+pub(super) const MAX_FENCE_REMOVALS_PER_ENTRY: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fence {
     /// The highest incarnation that is rejected.
     pub(super) incarnation: Incarnation,
     /// The lease time after which the fence expires.
-    pub(super) until: LeaseTime,
+    pub(super) expires_at: LeaseTime,
 }
 
-/// All fences, by key and by expiry.
+/// All fences, indexed by instance key and by expiry time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fences {
     by_key: OrdMap<InstanceKey, Fence>,
@@ -39,15 +39,21 @@ impl Fences {
     /// Returns the highest fenced incarnation of `key`, unless the fence has expired by `clock`.
     pub(super) fn get(&self, key: &InstanceKey, clock: LeaseTime) -> Option<Incarnation> {
         let fence = self.by_key.get(key)?;
-        (fence.until >= clock).then_some(fence.incarnation)
+        (fence.expires_at >= clock).then_some(fence.incarnation)
     }
 
-    /// Fences all incarnations up to `incarnation`, for [`FENCE_TTL`] from `clock`. Never lowers an existing fence.
-    /// Evicts the oldest fences if there are more than `limit`.
+    /// Sets the fence of `key` to reject all incarnations up to and including `incarnation`, until `clock` +
+    /// [`FENCE_TTL`]. A higher existing incarnation is kept. Evicts the oldest fences if there are more than `limit`.
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = incarnation.max(self.get(key, clock).unwrap_or_default());
-        let until = clock.after(FENCE_TTL);
-        self.insert(key.clone(), Fence { incarnation, until });
+        let expires_at = clock.after(FENCE_TTL);
+        self.insert(
+            key.clone(),
+            Fence {
+                incarnation,
+                expires_at,
+            },
+        );
         while self.len() as u64 > limit
             && let Some((_, oldest)) = self.by_expiry.get_min().cloned()
         {
@@ -57,22 +63,23 @@ impl Fences {
 
     pub(super) fn insert(&mut self, key: InstanceKey, fence: Fence) {
         if let Some(previous) = self.by_key.insert(key.clone(), fence) {
-            self.by_expiry.remove(&(previous.until, key.clone()));
+            self.by_expiry.remove(&(previous.expires_at, key.clone()));
         }
-        self.by_expiry.insert((fence.until, key));
+        self.by_expiry.insert((fence.expires_at, key));
     }
 
     pub(super) fn remove(&mut self, key: &InstanceKey) {
         if let Some(fence) = self.by_key.remove(key) {
-            self.by_expiry.remove(&(fence.until, key.clone()));
+            self.by_expiry.remove(&(fence.expires_at, key.clone()));
         }
     }
 
-    /// Garbage-collects a bounded number of expired fences. Lookups ignore expired fences, so the rest can wait.
+    /// Removes up to [`MAX_FENCE_REMOVALS_PER_ENTRY`] expired fences. Any others can be removed later, because lookups
+    /// ignore them.
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
-        for _ in 0..MAX_DROPS_PER_ENTRY {
+        for _ in 0..MAX_FENCE_REMOVALS_PER_ENTRY {
             match self.by_expiry.get_min() {
-                Some((until, key)) if *until < clock => self.remove(&key.clone()),
+                Some((expires_at, key)) if *expires_at < clock => self.remove(&key.clone()),
                 Some(_) | None => return,
             }
         }
@@ -108,7 +115,7 @@ mod tests {
         assert_eq!(fences.len(), 1);
         fences.drop_expired(LeaseTime(expiry.0 + 1));
         assert_eq!(fences.len(), 0);
-        assert_indexes_agree(&fences);
+        assert_indexes_consistent(&fences);
     }
 
     #[test]
@@ -120,7 +127,7 @@ mod tests {
         fences.raise(&key(1), Incarnation(9), LeaseTime(2), 10);
         assert_eq!(fences.get(&key(1), LeaseTime(2)), Some(Incarnation(9)));
         assert_eq!(fences.len(), 1);
-        assert_indexes_agree(&fences);
+        assert_indexes_consistent(&fences);
     }
 
     #[test]
@@ -131,7 +138,7 @@ mod tests {
         }
         let remaining: Vec<_> = fences.iter().map(|(key, _)| key.clone()).collect();
         assert_eq!(remaining, [key(2), key(3), key(4)]);
-        assert_indexes_agree(&fences);
+        assert_indexes_consistent(&fences);
     }
 
     #[test]
@@ -147,8 +154,8 @@ mod tests {
         assert_eq!(fences.len(), 0);
     }
 
-    fn assert_indexes_agree(fences: &Fences) {
-        let expected = fences.iter().map(|(key, fence)| (fence.until, key.clone()));
+    fn assert_indexes_consistent(fences: &Fences) {
+        let expected = fences.iter().map(|(key, fence)| (fence.expires_at, key.clone()));
         assert_eq!(fences.by_expiry, expected.collect());
     }
 }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Applied, Change, Command, CommandReply, Deregister, Entry, Outcome, Register, RegisterEffect, Registry, Rejection,
-    RenewalOutcome, Request, Update,
+    ApplyResult, Change, Command, CommandReply, Deregister, Entry, Outcome, Register, RegisterEffect, Registry,
+    Rejection, RenewalOutcome, Request, Update,
 };
 use crate::model::{
-    Hold, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Metadata, Namespace, Port,
-    Revision, ServiceName, Status, Tags, Ttl, limits::WEIGHT_DEFAULT,
+    Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, Metadata, Namespace,
+    Port, Revision, ServiceName, Status, Tags, Ttl, limits::WEIGHT_DEFAULT,
 };
 use crate::registry::invariants::assert_invariants;
 
-/// Parses `service/id`, in the default namespace, or `namespace/service/id`.
+/// Parses `namespace/service/id`, or `service/id` for the default namespace.
 pub(super) fn key(text: &str) -> InstanceKey {
     let parts: Vec<&str> = text.split('/').collect();
     let (namespace, service, id) = match parts[..] {
@@ -60,12 +60,12 @@ pub(super) fn ttl(seconds: u64) -> Ttl {
     Ttl::from_ms(seconds * 1_000).unwrap()
 }
 
-pub(super) fn own_lease(seconds: u64) -> Hold {
-    Hold::Own { ttl: ttl(seconds) }
+pub(super) fn own_lease(seconds: u64) -> LeaseMode {
+    LeaseMode::Dedicated { ttl: ttl(seconds) }
 }
 
-pub(super) fn shared_lease(lease_id: LeaseId) -> Hold {
-    Hold::Shared { lease_id }
+pub(super) fn shared_lease(lease_id: LeaseId) -> LeaseMode {
+    LeaseMode::Shared { lease_id }
 }
 
 /// Returns an update that changes nothing.
@@ -104,7 +104,7 @@ pub(crate) struct RegistryHarness {
 }
 
 impl RegistryHarness {
-    pub(super) fn apply(&mut self, renewals: &[LeaseId], commands: Vec<Command>) -> Applied {
+    pub(super) fn apply(&mut self, renewals: &[LeaseId], commands: Vec<Command>) -> ApplyResult {
         self.apply_requests(renewals, commands.into_iter().map(Request::from).collect())
     }
 
@@ -112,7 +112,7 @@ impl RegistryHarness {
         self.apply_requests(&[], vec![request]).replies.remove(0)
     }
 
-    pub(super) fn apply_requests(&mut self, renewals: &[LeaseId], requests: Vec<Request>) -> Applied {
+    pub(super) fn apply_requests(&mut self, renewals: &[LeaseId], requests: Vec<Request>) -> ApplyResult {
         let applied = self.registry.apply(&Entry {
             stamp: LeaseTime(self.now_ms * 1_000_000),
             wall_ms: 1_700_000_000_000 + self.now_ms,
@@ -131,7 +131,7 @@ impl RegistryHarness {
         applied.replies.remove(0).result
     }
 
-    pub(crate) fn register(&mut self, instance: InstanceSpec, hold: Hold) -> Result<RegisterEffect, Rejection> {
+    pub(crate) fn register(&mut self, instance: InstanceSpec, hold: LeaseMode) -> Result<RegisterEffect, Rejection> {
         let command = Register {
             instance,
             hold,
@@ -155,7 +155,7 @@ impl RegistryHarness {
         self.apply(&[id], Vec::new()).renewals[0]
     }
 
-    /// Applies an empty entry at this lease time, and returns the keys of the instances that it removed.
+    /// Advances lease time to `ms` by applying an empty entry. Returns the keys of the instances that expired.
     pub(super) fn advance_to(&mut self, ms: u64) -> Vec<InstanceKey> {
         self.now_ms = ms;
         let applied = self.apply(&[], Vec::new());

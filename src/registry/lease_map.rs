@@ -118,7 +118,7 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
     }
 
     /// Returns the entries whose id is greater than `after`, in ascending order.
-    pub(super) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &T)> {
+    pub(super) fn iter_after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &T)> {
         let first_page = after.map_or(0, |id| id.0 / SLOTS as u64);
         let sequential = self.pages.range(first_page..).flat_map(|(page_number, page)| {
             let ids = (page_number * SLOTS as u64..).map(LeaseId);
@@ -167,7 +167,7 @@ mod tests {
                 let rebuilt = LeaseMap::from_ascending(model.clone().into_iter());
                 for (map, model) in [(&map, &model), (&old_map, &old_model), (&rebuilt, &model)] {
                     let expected = model.iter().map(|(id, value)| (*id, value)).filter(|(id, _)| Some(*id) > after);
-                    prop_assert!(map.after(after).eq(expected));
+                    prop_assert!(map.iter_after(after).eq(expected));
                     prop_assert_eq!(map.len(), model.len());
                     prop_assert!(map.pages.values().all(|page| page.iter().any(Option::is_some)));
                 }

@@ -10,7 +10,7 @@ use imbl::OrdSet;
 use super::{RenewalOutcome, lease_map::LeaseMap};
 use crate::model::{InstanceKey, LeaseId, LeaseTime, Ttl};
 
-/// The part of a lease that a renewal reads and writes.
+/// The fields of a lease that are needed to renew it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lease {
     /// The lease time after which the lease may expire.
@@ -32,18 +32,18 @@ impl Lease {
 /// The keys of the instances that are attached to a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum LeaseKeys {
-    Own(InstanceKey),
+    Dedicated(InstanceKey),
     Shared(Arc<OrdSet<InstanceKey>>),
 }
 
 impl LeaseKeys {
-    pub(super) fn is_own(&self) -> bool {
-        matches!(self, Self::Own(_))
+    pub(super) fn is_dedicated(&self) -> bool {
+        matches!(self, Self::Dedicated(_))
     }
 
     pub(super) fn len(&self) -> u32 {
         match self {
-            Self::Own(_) => 1,
+            Self::Dedicated(_) => 1,
             Self::Shared(keys) => u32::try_from(keys.len()).unwrap_or(u32::MAX),
         }
     }
@@ -51,7 +51,7 @@ impl LeaseKeys {
     /// Returns the keys in ascending order.
     pub(super) fn to_vec(&self) -> Vec<InstanceKey> {
         match self {
-            Self::Own(key) => vec![key.clone()],
+            Self::Dedicated(key) => vec![key.clone()],
             Self::Shared(keys) => keys.iter().cloned().collect(),
         }
     }
@@ -59,8 +59,9 @@ impl LeaseKeys {
 
 /// The lease table and its id counter.
 ///
-/// Instance keys are in a separate map, so that renewals, by far the most frequent writes, don't copy them. The slot
-/// counts make each page fill its allocation: 256 bytes for `keys` and 1,024 bytes for `deadlines`.
+/// Instance keys are stored in a separate map, so that renewals (by far the most frequent writes) don't copy them. The
+/// numbers of slots are chosen so that a page fits an allocator size class: 256 bytes for `keys` and 1,024 bytes for
+/// `deadlines`.
 #[derive(Clone, Debug)]
 pub(super) struct Leases {
     next_id: LeaseId,
@@ -111,15 +112,15 @@ impl Leases {
         self.deadlines.get(id)
     }
 
-    /// Returns the leases following `after`, ordered by id.
-    pub(super) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &LeaseKeys, &Lease)> {
-        let leases = self.keys.after(after).zip(self.deadlines.after(after));
+    /// Returns the leases whose id is greater than `after`, ordered by id.
+    pub(super) fn iter_after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &LeaseKeys, &Lease)> {
+        let leases = self.keys.iter_after(after).zip(self.deadlines.iter_after(after));
         leases.map(|((id, keys), (_, lease))| (id, keys, lease))
     }
 
     /// Returns the deadlines of all leases, ordered by id.
     pub(super) fn deadlines(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
-        self.deadlines.after(None).map(|(id, lease)| (id, lease.deadline))
+        self.deadlines.iter_after(None).map(|(id, lease)| (id, lease.deadline))
     }
 
     pub(super) fn allocate_id(&mut self) -> LeaseId {
@@ -176,14 +177,14 @@ impl Leases {
     /// Detaches an instance from a lease, and removes the lease unless it is shared.
     pub(super) fn detach(&mut self, id: LeaseId, key: &InstanceKey) {
         match self.keys.get_mut(id) {
-            Some(LeaseKeys::Own(attached_key)) if attached_key == key => {
+            Some(LeaseKeys::Dedicated(attached_key)) if attached_key == key => {
                 self.remove(id);
             }
             Some(LeaseKeys::Shared(keys)) => {
                 Arc::make_mut(keys).remove(key);
                 self.update_instance_count(id);
             }
-            Some(LeaseKeys::Own(_)) | None => {}
+            Some(LeaseKeys::Dedicated(_)) | None => {}
         }
     }
 
@@ -216,7 +217,7 @@ mod tests {
     fn own_lease_is_removed_with_its_instance() {
         let mut leases = Leases::default();
         let id = leases.allocate_id();
-        leases.insert(id, LeaseKeys::Own(key("a")), ttl(1_000), LeaseTime(9));
+        leases.insert(id, LeaseKeys::Dedicated(key("a")), ttl(1_000), LeaseTime(9));
         leases.detach(id, &key("b"));
         assert_eq!(leases.len(), 1, "b was never attached to the lease");
         leases.detach(id, &key("a"));
@@ -243,7 +244,7 @@ mod tests {
     fn shorter_ttl_returns_the_earlier_deadline() {
         let mut leases = Leases::default();
         let id = leases.allocate_id();
-        leases.insert(id, LeaseKeys::Own(key("a")), ttl(5_000), LeaseTime(5_000_000_000));
+        leases.insert(id, LeaseKeys::Dedicated(key("a")), ttl(5_000), LeaseTime(5_000_000_000));
         assert_eq!(leases.renew_with_ttl(id, ttl(5_000), LeaseTime(1)), None);
         let earlier = leases.renew_with_ttl(id, ttl(1_000), LeaseTime(2));
         assert_eq!(earlier, Some(LeaseTime(1_000_000_002)));

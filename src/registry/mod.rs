@@ -39,8 +39,8 @@ mod summary;
 
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;
-pub use rejection::{FieldProblem, Rejection};
-pub use requests::{DedupEntry, FirstOutcome};
+pub use rejection::{InvalidFieldReason, Rejection};
+pub use requests::{CachedOutcome, DedupEntry};
 pub use settings::{Format, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, SnapshotItem};
 pub use state::State;
@@ -50,10 +50,11 @@ pub use summary::{NamespaceSummary, ServiceSummary};
 mod tests {
     use super::*;
 
-    /// The golden logs are too small to reach these limits. Changing one changes the state, so it needs a new format.
+    /// The golden log tests never reach these limits, so they wouldn't detect a change. Changing a limit affects the
+    /// replicated state and requires a new format version.
     #[test]
     fn limits_of_format_1_are_unchanged() {
-        assert_eq!(fences::MAX_DROPS_PER_ENTRY, 1_000);
-        assert_eq!(requests::RECORDS_MAX_BYTES, 64 << 20);
+        assert_eq!(fences::MAX_FENCE_REMOVALS_PER_ENTRY, 1_000);
+        assert_eq!(requests::CACHED_RECORDS_MAX_BYTES, 64 << 20);
     }
 }

@@ -23,7 +23,7 @@ type Iter<'a, T> = Box<dyn Iterator<Item = T> + Send + 'a>;
 type Instances<'a> = Iter<'a, &'a Arc<Instance>>;
 
 impl State {
-    /// Returns the selected records following `after`, in key order.
+    /// Returns the records that match `selector`, in key order, starting after the key `after`.
     pub fn select<'a>(&'a self, selector: &'a Selector, after: Option<&InstanceKey>) -> Instances<'a> {
         let after = after.cloned();
         let in_scope = if let Some(namespace) = &selector.namespace {
@@ -67,12 +67,18 @@ impl State {
             .map(|(_, instance)| instance)
     }
 
-    /// Returns the services following `after`, ordered by (namespace, service). `only` limits them to one namespace.
-    pub fn services<'a>(&'a self, only: Option<&'a Namespace>, after: Option<&ServiceKey>) -> Iter<'a, ServiceSummary> {
-        let from = (only.map_or("", Namespace::as_str), "", "");
+    /// Returns the services in (namespace, service) order, starting after `after`. If `namespace_filter` is set,
+    /// returns only the services in that namespace.
+    pub fn services<'a>(
+        &'a self,
+        namespace_filter: Option<&'a Namespace>,
+        after: Option<&ServiceKey>,
+    ) -> Iter<'a, ServiceSummary> {
+        let from = (namespace_filter.map_or("", Namespace::as_str), "", "");
         let range = (lower_bound(&from, after), Unbounded);
         let services = self.summaries.services.range::<_, dyn SortKey + '_>(range);
-        let services = services.take_while(move |((namespace, _), _)| only.is_none_or(|only| only == namespace));
+        let services =
+            services.take_while(move |((namespace, _), _)| namespace_filter.is_none_or(|filter| filter == namespace));
         Box::new(services.map(|((namespace, service), counts)| ServiceSummary {
             namespace: namespace.clone(),
             service: service.clone(),
@@ -87,7 +93,7 @@ impl State {
         }))
     }
 
-    /// Returns the namespaces following `after`, in order.
+    /// Returns the namespaces in order, starting after `after`.
     pub fn namespaces(&self, after: Option<&Namespace>) -> Iter<'_, NamespaceSummary> {
         let lower = after.map_or(Unbounded, Excluded);
         let namespaces = self.summaries.namespaces.range::<_, Namespace>((lower, Unbounded));
@@ -103,9 +109,9 @@ impl State {
         Some(self.lease_info(id, keys, self.leases.get(id)?))
     }
 
-    /// Returns the leases following `after`, ordered by id.
+    /// Returns the leases whose id is greater than `after`, ordered by id.
     pub fn leases(&self, after: Option<LeaseId>) -> Iter<'_, LeaseInfo> {
-        let leases = self.leases.after(after);
+        let leases = self.leases.iter_after(after);
         Box::new(leases.map(|(id, keys, lease)| self.lease_info(id, keys, lease)))
     }
 
@@ -115,15 +121,15 @@ impl State {
             ttl: lease.ttl,
             remaining: lease.deadline.since(self.clock),
             instances: lease.instances,
-            own: keys.is_own(),
+            own: keys.is_dedicated(),
         }
     }
 
     /// Returns the keys of a lease's instances in order, starting after the key `after`.
     pub fn lease_instances(&self, id: LeaseId, after: Option<&InstanceKey>) -> Iter<'_, &InstanceKey> {
         match self.leases.keys(id) {
-            Some(LeaseKeys::Own(key)) if Some(key) > after => Box::new(iter::once(key)),
-            Some(LeaseKeys::Own(_)) | None => Box::new(iter::empty()),
+            Some(LeaseKeys::Dedicated(key)) if Some(key) > after => Box::new(iter::once(key)),
+            Some(LeaseKeys::Dedicated(_)) | None => Box::new(iter::empty()),
             Some(LeaseKeys::Shared(keys)) => {
                 let lower = after.map_or(Unbounded, Excluded);
                 Box::new(keys.range::<_, InstanceKey>((lower, Unbounded)))
@@ -134,7 +140,8 @@ impl State {
     /// Returns the changes from `older` to this state, in key order. Each change has this state's revision and no
     /// removal reason.
     ///
-    /// Shared subtrees are skipped, so if this state derives from `older`, the cost is proportional to the difference.
+    /// The diff skips subtrees that both states share. If this state was derived from `older`, the cost is therefore
+    /// proportional to the number of changes.
     pub fn changes_since(&self, older: &State) -> Vec<Change> {
         let change = |before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>| Change {
             revision: self.revision,

@@ -3,10 +3,10 @@
 //! Rejections are stored to deduplicate retries, so they are part of the replicated state. They hold structured data
 //! rather than message strings, so that rewording an error in a new release can't make nodes diverge.
 
-use super::requests::REQUEST_RETENTION;
+use super::requests::DEDUP_RETENTION;
 use crate::model::{
     Incarnation, InstanceKey, LeaseId, Revision, Ttl,
-    limits::{METADATA_MAX, RECORD_MAX_BYTES, TAGS_MAX},
+    limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
 /// The reason why the state machine rejected a command. Rejections are deterministic, and a rejected command has no
@@ -25,11 +25,11 @@ pub enum Rejection {
         /// The record's `mod_revision`, or 0 if there is no record.
         current: Revision,
     },
-    /// A later incarnation has registered the instance, or the caller's incarnation has been deregistered.
+    /// The caller's incarnation is stale: it was deregistered, or a newer incarnation has registered the instance.
     #[error("stale incarnation: {key} was already registered or deregistered by incarnation {current} or later")]
     Fenced {
         key: InstanceKey,
-        /// The record's incarnation or, if the record was removed, the highest incarnation that its fence rejects.
+        /// The record's incarnation. If the record was removed, this is the highest incarnation that is rejected.
         current: Incarnation,
     },
     #[error("too many instances: {} may have at most {limit}", limit_scope(*lease_id))]
@@ -41,23 +41,23 @@ pub enum Rejection {
     #[error("too many leases: the cluster may have at most {limit}")]
     TooManyLeases { limit: u64 },
     /// A field has a value that is invalid in the current state.
-    #[error("{path}: {problem}")]
-    InvalidField { path: String, problem: FieldProblem },
+    #[error("{path}: {reason}")]
+    InvalidField { path: String, reason: InvalidFieldReason },
 }
 
 impl Rejection {
-    pub(super) fn invalid(path: impl Into<String>, problem: FieldProblem) -> Self {
+    pub(super) fn invalid_field(path: impl Into<String>, reason: InvalidFieldReason) -> Self {
         let path = path.into();
-        Self::InvalidField { path, problem }
+        Self::InvalidField { path, reason }
     }
 }
 
 /// The reason why a field has an invalid value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FieldProblem {
+pub enum InvalidFieldReason {
     #[error(
-        "was used for another call less than {} s ago; use a new request id for each call",
-        REQUEST_RETENTION.as_secs()
+        "was already used for a different request in the last {} s; use a new id for each request",
+        DEDUP_RETENTION.as_secs()
     )]
     RequestIdReused,
     #[error(
@@ -70,11 +70,11 @@ pub enum FieldProblem {
     LeaseNotShared(LeaseId),
     #[error("must be lease_id or permanent; batches do not support own_lease")]
     BatchWithOwnLease,
-    #[error("must be unique, but an earlier instance of the batch has the same key")]
+    #[error("must be unique, but an earlier instance in the batch has the same key")]
     DuplicateKey,
     #[error("would result in {0} tags; at most {TAGS_MAX} are allowed")]
     TooManyTags(u64),
-    #[error("would result in {0} metadata entries; at most {METADATA_MAX} are allowed")]
+    #[error("would result in {0} metadata entries; at most {METADATA_ENTRIES_MAX} are allowed")]
     TooManyMetadataEntries(u64),
     #[error("would result in a record of {0} bytes; at most {RECORD_MAX_BYTES} are allowed")]
     RecordTooLarge(u64),

@@ -8,17 +8,19 @@ use std::{
 
 use imbl::Vector;
 
-use super::{Command, CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, Request, State, apply::Applier};
-use crate::model::{Hold, Instance, LeaseId, LeaseTime, RequestId, Revision, Ttl};
+use super::{
+    Command, CommandReply, InvalidFieldReason, Outcome, RegisterEffect, Rejection, Request, State, apply::Applier,
+};
+use crate::model::{Instance, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Ttl};
 
-/// The retention period of outcomes, in lease time. It exceeds the 60 s that the API promises, because an attempt that
-/// arrives in time may wait for up to 2.5 s before it is proposed.
-pub(super) const REQUEST_RETENTION: Duration = Duration::from_secs(65);
+/// The time for which a request's outcome is cached, in lease time. The API guarantees deduplication for 60 s. The
+/// extra 5 s cover a retry that arrives just in time and then waits for up to 2.5 s to be proposed.
+pub(super) const DEDUP_RETENTION: Duration = Duration::from_secs(65);
 /// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
 /// are evicted, but their requests are still deduplicated.
-pub(super) const RECORDS_MAX_BYTES: u64 = 64 << 20;
+pub(super) const CACHED_RECORDS_MAX_BYTES: u64 = 64 << 20;
 /// The typical size of a deduplication entry in a snapshot, excluding its instance record.
-const REQUEST_BYTES: u64 = 64;
+const DEDUP_ENTRY_BYTES: u64 = 64;
 
 /// An entry in the deduplication table: an applied request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,14 +31,14 @@ pub struct DedupEntry {
     pub applied_at: LeaseTime,
     /// The registry's revision after the first attempt.
     pub revision: Revision,
-    pub outcome: FirstOutcome,
+    pub outcome: CachedOutcome,
 }
 
-/// The outcome of a first attempt, omitting the data that can be rebuilt from a retry.
+/// The cached outcome of a request. To save memory, it omits data that a retry of the request contains anyway.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FirstOutcome {
-    /// A Register that took effect. It holds all fields of the [`Instance`] except for the spec, which the retry
-    /// contains.
+pub enum CachedOutcome {
+    /// A successful Register. Holds all fields of the [`Instance`] except for the spec, which is taken from the retried
+    /// request.
     Registered {
         effect: RegisterEffect,
         lease: Option<(LeaseId, Ttl)>,
@@ -45,7 +47,7 @@ pub enum FirstOutcome {
         registered_at_ms: u64,
         updated_at_ms: u64,
     },
-    /// An Update that took effect.
+    /// A successful Update.
     Updated {
         /// The record after the Update, or `None` if it was dropped to save memory. A retry then receives the current
         /// record, if the instance still exists.
@@ -57,65 +59,64 @@ pub enum FirstOutcome {
 
 /// The deduplication table, oldest request first.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Requests {
-    recent: Vector<DedupEntry>,
-    /// The total size of the records in `recent`.
+pub(super) struct DedupTable {
+    entries: Vector<DedupEntry>,
+    /// The total size of the instance records that are cached in `entries`.
     record_bytes: u64,
-    /// The sequence number of the oldest request that may still have its instance record.
+    /// The sequence number at which record eviction continues. Older entries no longer hold an instance record.
     first_record_seq: u64,
-    /// The sequence number of `recent[0]`, which equals the number of evicted requests.
+    /// The sequence number of `entries[0]`, which equals the number of evicted entries.
     first_seq: u64,
 }
 
-/// An index of requests by id. It is derived from [`Requests`], so it isn't part of the state. The ids are
-/// already SHA-256 hashes, so a fast hash function with a random seed is enough.
+/// Maps request ids to their sequence numbers in the [`DedupTable`]. The index can be rebuilt from the table, so it
+/// isn't replicated. Request ids are already SHA-256 hashes, so a fast hash function with a random seed is enough.
 #[derive(Debug, Default)]
-pub(super) struct RequestIndex(HashMap<RequestId, u64, foldhash::fast::RandomState>);
+pub(super) struct DedupIndex(HashMap<RequestId, u64, foldhash::fast::RandomState>);
 
-impl Requests {
+impl DedupTable {
     pub(super) fn iter(&self) -> impl Iterator<Item = &DedupEntry> {
-        self.recent.iter()
+        self.entries.iter()
     }
 
     pub(super) fn newest(&self) -> Option<&DedupEntry> {
-        self.recent.back()
+        self.entries.back()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.recent.len()
+        self.entries.len()
     }
 
     pub(super) fn push(&mut self, request: DedupEntry) {
         self.record_bytes += request.record_bytes();
-        self.recent.push_back(request);
+        self.entries.push_back(request);
     }
 
-    /// Evicts expired requests, then the oldest ones above `limit`. Also trims the cached instance records to
-    /// [`RECORDS_MAX_BYTES`].
-    pub(super) fn evict(&mut self, index: &mut RequestIndex, clock: LeaseTime, limit: u64) {
-        while let Some(oldest) = self.recent.front() {
-            let expired = oldest.applied_at.after(REQUEST_RETENTION) < clock;
-            if !expired && self.recent.len() as u64 <= limit {
+    /// Evicts expired entries, and then the oldest entries until at most `limit` remain. Also trims the cached instance
+    /// records to [`CACHED_RECORDS_MAX_BYTES`].
+    pub(super) fn evict(&mut self, index: &mut DedupIndex, clock: LeaseTime, limit: u64) {
+        while let Some(oldest) = self.entries.front() {
+            let expired = oldest.applied_at.after(DEDUP_RETENTION) < clock;
+            if !expired && self.entries.len() as u64 <= limit {
                 break;
             }
             self.record_bytes -= oldest.record_bytes();
             index.0.remove(&oldest.id);
-            self.recent.pop_front();
+            self.entries.pop_front();
             self.first_seq += 1;
         }
-        self.evict_records(RECORDS_MAX_BYTES);
+        self.evict_records(CACHED_RECORDS_MAX_BYTES);
     }
 
     fn evict_records(&mut self, limit: u64) {
         self.first_record_seq = self.first_record_seq.max(self.first_seq);
         while self.record_bytes > limit {
-            let offset = usize::try_from(self.first_record_seq - self.first_seq)
-                .expect("the index of a request in memory fits in usize");
-            let Some(request) = self.recent.get_mut(offset) else {
+            let offset = usize::try_from(self.first_record_seq - self.first_seq).expect("offset fits in usize");
+            let Some(request) = self.entries.get_mut(offset) else {
                 return;
             };
             self.record_bytes -= request.record_bytes();
-            if let FirstOutcome::Updated { instance, .. } = &mut request.outcome {
+            if let CachedOutcome::Updated { instance, .. } = &mut request.outcome {
                 *instance = None;
             }
             self.first_record_seq += 1;
@@ -126,31 +127,31 @@ impl Requests {
 impl State {
     /// Estimates the size of the deduplication table in a snapshot.
     pub fn dedup_bytes(&self) -> u64 {
-        self.requests.record_bytes + self.requests.len() as u64 * REQUEST_BYTES
+        self.requests.record_bytes + self.requests.len() as u64 * DEDUP_ENTRY_BYTES
     }
 
     /// Returns the lease time at which the last deduplication entry expires, or `None` if the table is empty.
     pub fn dedup_expires_at(&self) -> Option<LeaseTime> {
-        Some(self.requests.newest()?.applied_at.after(REQUEST_RETENTION))
+        Some(self.requests.newest()?.applied_at.after(DEDUP_RETENTION))
     }
 }
 
-impl RequestIndex {
-    pub(super) fn from_requests(requests: &Requests) -> Self {
-        let entries = requests.recent.iter().zip(requests.first_seq..);
+impl DedupIndex {
+    pub(super) fn from_table(requests: &DedupTable) -> Self {
+        let entries = requests.entries.iter().zip(requests.first_seq..);
         Self(entries.map(|(request, seq)| (request.id, seq)).collect())
     }
 
-    fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a DedupEntry> {
+    fn find<'a>(&self, requests: &'a DedupTable, id: RequestId) -> Option<&'a DedupEntry> {
         let offset = self.0.get(&id)? - requests.first_seq;
-        requests.recent.get(usize::try_from(offset).ok()?)
+        requests.entries.get(usize::try_from(offset).ok()?)
     }
 }
 
 impl DedupEntry {
     fn new(id: RequestId, checksum: u32, applied_at: LeaseTime, reply: &CommandReply) -> Self {
         let outcome = match &reply.result {
-            Ok(Outcome::Registered { instance, effect }) => FirstOutcome::Registered {
+            Ok(Outcome::Registered { instance, effect }) => CachedOutcome::Registered {
                 effect: *effect,
                 lease: instance.lease,
                 create_revision: instance.create_revision,
@@ -158,11 +159,11 @@ impl DedupEntry {
                 registered_at_ms: instance.registered_at_ms,
                 updated_at_ms: instance.updated_at_ms,
             },
-            Ok(Outcome::Updated { instance, changed }) => FirstOutcome::Updated {
+            Ok(Outcome::Updated { instance, changed }) => CachedOutcome::Updated {
                 instance: instance.clone(),
                 changed: *changed,
             },
-            other => FirstOutcome::Other(other.clone()),
+            other => CachedOutcome::Other(other.clone()),
         };
         Self {
             id,
@@ -173,15 +174,15 @@ impl DedupEntry {
         }
     }
 
-    /// Rebuilds the original reply. Returns `None` if `request` is a different call that uses the same id.
+    /// Rebuilds the original reply. Returns `None` if `request` reuses the id for a different command.
     fn reply(&self, request: &Request, state: &State) -> Option<CommandReply> {
         if request.checksum != self.checksum {
             return None;
         }
         let result = match (&self.outcome, &request.command) {
-            (FirstOutcome::Other(result), _) => result.clone(),
+            (CachedOutcome::Other(result), _) => result.clone(),
             (
-                FirstOutcome::Registered {
+                CachedOutcome::Registered {
                     effect,
                     lease,
                     create_revision,
@@ -202,11 +203,11 @@ impl DedupEntry {
                     encoded: OnceLock::new(),
                 }),
             }),
-            (FirstOutcome::Updated { instance, changed }, Command::Update(update)) => Ok(Outcome::Updated {
+            (CachedOutcome::Updated { instance, changed }, Command::Update(update)) => Ok(Outcome::Updated {
                 instance: instance.as_ref().or_else(|| state.instance(&update.key)).cloned(),
                 changed: *changed,
             }),
-            (FirstOutcome::Registered { .. } | FirstOutcome::Updated { .. }, _) => return None,
+            (CachedOutcome::Registered { .. } | CachedOutcome::Updated { .. }, _) => return None,
         };
         Some(CommandReply {
             revision: self.revision,
@@ -216,7 +217,7 @@ impl DedupEntry {
 
     fn record_bytes(&self) -> u64 {
         match &self.outcome {
-            FirstOutcome::Updated {
+            CachedOutcome::Updated {
                 instance: Some(instance),
                 ..
             } => instance.spec.encoded_bytes() as u64,
@@ -227,12 +228,15 @@ impl DedupEntry {
 
 impl Applier<'_> {
     /// Returns the original reply if `request` is a retry, or `None` if it is a first attempt.
-    pub(super) fn reply_to_retry(&mut self, request: &Request) -> Option<CommandReply> {
-        let first = self.request_index.find(&self.state.requests, request.id?)?;
+    pub(super) fn cached_reply(&mut self, request: &Request) -> Option<CommandReply> {
+        let first = self.dedup_index.find(&self.state.requests, request.id?)?;
         let Some(reply) = first.reply(request, self.state) else {
             return Some(CommandReply {
                 revision: self.state.revision,
-                result: Err(Rejection::invalid("request_id", FieldProblem::RequestIdReused)),
+                result: Err(Rejection::invalid_field(
+                    "request_id",
+                    InvalidFieldReason::RequestIdReused,
+                )),
             });
         };
         self.renew_on_retry(&request.command, &reply);
@@ -240,23 +244,23 @@ impl Applier<'_> {
     }
 
     /// Caches the reply for retries, if the request has an id.
-    pub(super) fn remember(&mut self, request: &Request, reply: &CommandReply) {
+    pub(super) fn cache_reply(&mut self, request: &Request, reply: &CommandReply) {
         let Some(id) = request.id else { return };
         let requests = &mut self.state.requests;
         let seq = requests.first_seq + requests.len() as u64;
-        self.request_index.0.insert(id, seq);
+        self.dedup_index.0.insert(id, seq);
         requests.push(DedupEntry::new(id, request.checksum, self.state.clock, reply));
     }
 
-    /// Renews the command's lease if it still exists. The client measures the TTL from when it sent the retry, not the
-    /// first attempt.
+    /// Renews the lease of a retried command, if the lease still exists. The client measures the TTL from the time it
+    /// sent the retry, so without this renewal the lease would expire earlier than the client expects.
     fn renew_on_retry(&mut self, command: &Command, first: &CommandReply) {
         let lease_id = match (&first.result, command) {
             (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
             (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
             (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.hold {
-                Hold::Shared { lease_id } => Some(lease_id),
-                Hold::Own { .. } | Hold::Permanent => None,
+                LeaseMode::Shared { lease_id } => Some(lease_id),
+                LeaseMode::Dedicated { .. } | LeaseMode::Permanent => None,
             },
             _ => None,
         };
@@ -277,7 +281,7 @@ mod tests {
 
     fn request(id: &str, command: Command) -> Request {
         Request {
-            id: Some(RequestId::of(id)),
+            id: Some(RequestId::from_text(id)),
             checksum: 7,
             command,
         }
@@ -317,13 +321,13 @@ mod tests {
         harness.request(request("r1", register("api/a"))).result.unwrap();
         assert!(harness.advance_to(9_000).is_empty());
         assert_eq!(harness.advance_to(9_001), [key("api/a")]);
-        // The lease has expired, and the late attempt doesn't bring the instance back.
+        // A retry that arrives after the lease has expired must not recreate the instance.
         harness.request(request("r1", register("api/a"))).result.unwrap();
         assert_eq!(harness.instance("api/a"), None);
     }
 
     #[test]
-    fn only_updates_keep_a_copy_of_the_record() {
+    fn only_updates_cache_the_record() {
         let mut harness = RegistryHarness::default();
         let bytes = |harness: &RegistryHarness| harness.registry.state().requests.record_bytes;
         harness.request(request("r1", register("api/a"))).result.unwrap();
@@ -416,7 +420,9 @@ mod tests {
         let mut harness = RegistryHarness::default();
         let remove = || request("r1", Command::Deregister(deregister("api/a", 0)));
         harness.request(remove()).result.unwrap();
-        harness.register(spec("api/a"), crate::model::Hold::Permanent).unwrap();
+        harness
+            .register(spec("api/a"), crate::model::LeaseMode::Permanent)
+            .unwrap();
         harness.now_ms = 65_000;
         assert_eq!(
             harness.request(remove()).result,
@@ -431,21 +437,21 @@ mod tests {
 
     #[test]
     fn oldest_outcomes_are_evicted_beyond_the_limit() {
-        let mut requests = Requests::default();
-        let mut index = RequestIndex::default();
+        let mut requests = DedupTable::default();
+        let mut index = DedupIndex::default();
         for seq in 0..5 {
             requests.push(DedupEntry {
                 id: RequestId([seq; 16]),
                 checksum: 0,
                 applied_at: LeaseTime(0),
                 revision: Revision(0),
-                outcome: FirstOutcome::Other(Ok(Outcome::Deregistered { existed: false })),
+                outcome: CachedOutcome::Other(Ok(Outcome::Deregistered { existed: false })),
             });
         }
         requests.evict(&mut index, LeaseTime(0), 3);
         let remaining: Vec<_> = requests.iter().map(|request| request.id.0[0]).collect();
         assert_eq!(remaining, [2, 3, 4]);
-        let index = RequestIndex::from_requests(&requests);
+        let index = DedupIndex::from_table(&requests);
         assert_eq!(index.find(&requests, RequestId([1; 16])), None);
         assert!(index.find(&requests, RequestId([4; 16])).is_some());
     }

@@ -2,17 +2,18 @@
 //!
 //! Both are part of the state, so that all nodes apply an entry by the same rules.
 
-use super::{FieldProblem, Outcome, Rejection, apply::Applier};
+use super::{InvalidFieldReason, Outcome, Rejection, apply::Applier};
 use crate::model::limits;
 
-/// The settings that `apply` uses. Nodes with different settings would diverge.
+/// The settings that affect how entries are applied. They are replicated, because nodes with different settings would
+/// diverge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     pub max_instances: u64,
     pub max_leases: u64,
     pub max_instances_per_lease: u64,
     pub max_fences: u64,
-    /// The newest format that may be used, or 0 for the newest one that all members support.
+    /// The highest format version that the cluster may upgrade to, or 0 for the highest one that all members support.
     pub format_max: u32,
     /// The capacity of the deduplication table.
     pub max_remembered_requests: u64,
@@ -64,7 +65,7 @@ impl SettingsChange {
     }
 }
 
-/// A format of the log and the snapshots: their encoding, and the rules by which entries are applied.
+/// A format version, which defines how the log and snapshots are encoded and how entries are applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Format {
     pub number: u32,
@@ -73,7 +74,7 @@ pub struct Format {
 }
 
 impl Format {
-    /// The format of a new cluster.
+    /// The format version that a new cluster starts with.
     pub const FIRST: u32 = 1;
 }
 
@@ -91,7 +92,10 @@ impl Applier<'_> {
     pub(super) fn set_format(&mut self, format: &Format) -> Result<Outcome, Rejection> {
         let max = self.state.settings.format_max;
         if max > 0 && format.number > max {
-            return Err(Rejection::invalid("format", FieldProblem::AboveFormatMax(max.into())));
+            return Err(Rejection::invalid_field(
+                "format",
+                InvalidFieldReason::AboveFormatMax(max.into()),
+            ));
         }
         if format.number > self.state.format.number {
             self.state.revision = self.next_revision();
@@ -106,7 +110,7 @@ impl Applier<'_> {
     pub(super) fn change_settings(&mut self, change: &SettingsChange) -> Result<Outcome, Rejection> {
         let state = &*self.state;
         let largest_lease = || {
-            let instances = state.leases.after(None).map(|(_, _, lease)| lease.instances);
+            let instances = state.leases.iter_after(None).map(|(_, _, lease)| lease.instances);
             instances.max().unwrap_or_default() as usize
         };
         let SettingsChange {
@@ -123,8 +127,8 @@ impl Applier<'_> {
         check_limit("max_fences", max_fences, || state.fences.len())?;
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
-            let problem = FieldProblem::BelowFormatInUse(format.into());
-            return Err(Rejection::invalid("settings.format_max", problem));
+            let reason = InvalidFieldReason::BelowFormatInUse(format.into());
+            return Err(Rejection::invalid_field("settings.format_max", reason));
         }
         let settings = change.applied_to(&state.settings);
         if settings != state.settings {
@@ -140,8 +144,8 @@ fn check_limit(field: &str, limit: Option<u64>, count: impl FnOnce() -> usize) -
     let Some(limit) = limit else { return Ok(()) };
     let count = count() as u64;
     if count > limit {
-        let problem = FieldProblem::BelowCurrentUsage(count);
-        return Err(Rejection::invalid(format!("settings.{field}"), problem));
+        let reason = InvalidFieldReason::BelowCurrentUsage(count);
+        return Err(Rejection::invalid_field(format!("settings.{field}"), reason));
     }
     Ok(())
 }
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn format_max_limits_the_format() {
+    fn upgrade_beyond_format_max_is_rejected() {
         let mut harness = RegistryHarness::default();
         let max = |format: u32| SettingsChange {
             format_max: Some(format),

@@ -5,13 +5,13 @@
 //! hashes of them. Everything that can be derived from the items is left out: summaries, the instances of each lease,
 //! and the heap of deadlines.
 //!
-//! Snapshots come from disk and from other nodes, so restoring rejects any sequence that a state machine couldn't have
-//! written.
+//! Snapshots are read from disk or received from other nodes, so they may be corrupt. Restoring validates the items and
+//! rejects any that violate the state machine's invariants.
 
 use std::{iter, sync::Arc};
 
 use super::{
-    DedupEntry, FirstOutcome, Format, Settings, State,
+    CachedOutcome, DedupEntry, Format, Settings, State,
     fences::{self, Fence},
     leases::{Lease, LeaseKeys, Leases},
 };
@@ -45,7 +45,7 @@ const REVISION_MAX: Revision = Revision(1 << 62);
 /// An item of a snapshot. The variants are in the canonical order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotItem {
-    /// The format of all other items. Omitted for format 1.
+    /// The format version of the snapshot. Omitted for version 1.
     Format(Format),
     State {
         revision: Revision,
@@ -64,7 +64,7 @@ pub enum SnapshotItem {
     Fence {
         key: InstanceKey,
         incarnation: Incarnation,
-        until: LeaseTime,
+        expires_at: LeaseTime,
     },
     Request(DedupEntry),
 }
@@ -82,19 +82,19 @@ impl State {
         let lease = |(lease_id, keys, lease): (LeaseId, &LeaseKeys, &Lease)| SnapshotItem::Lease {
             lease_id,
             ttl: lease.ttl,
-            own: keys.is_own(),
+            own: keys.is_dedicated(),
             deadline: lease.deadline,
         };
         let fence = |(key, fence): (&InstanceKey, &Fence)| SnapshotItem::Fence {
             key: key.clone(),
             incarnation: fence.incarnation,
-            until: fence.until,
+            expires_at: fence.expires_at,
         };
         Box::new(
             format
                 .into_iter()
                 .chain(iter::once(state))
-                .chain(self.leases.after(None).map(lease))
+                .chain(self.leases.iter_after(None).map(lease))
                 .chain(self.instances.values().cloned().map(SnapshotItem::Instance))
                 .chain(self.fences.iter().map(fence))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
@@ -110,10 +110,7 @@ impl State {
         let mut format = Format::default();
         if let Some(SnapshotItem::Format(current)) = first {
             let is_upgrade = current.number > Format::FIRST;
-            ensure!(
-                is_upgrade,
-                "the snapshot records a format upgrade, but not beyond the initial format"
-            );
+            ensure!(is_upgrade, "format item must have a version above the initial format");
             format = current;
             first = items.next().transpose()?;
         }
@@ -150,13 +147,13 @@ impl State {
     }
 }
 
-type Validation = Result<(), InvalidSnapshot>;
+type ValidationResult = Result<(), InvalidSnapshot>;
 
-/// A lease whose instances haven't all been restored yet.
+/// A restored lease whose instance keys are still being collected.
 struct PendingLease {
     ttl: Ttl,
     deadline: LeaseTime,
-    /// `None` for a dedicated lease (`own_lease`) whose instance hasn't been restored yet.
+    /// The instance keys restored so far. `None` for a single-instance lease until its instance has been restored.
     keys: Option<LeaseKeys>,
 }
 
@@ -172,7 +169,7 @@ struct StateBuilder {
 }
 
 impl StateBuilder {
-    fn add(&mut self, item: SnapshotItem) -> Validation {
+    fn add(&mut self, item: SnapshotItem) -> ValidationResult {
         let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
         ensure!(in_order, "unexpected item after the request items");
         match item {
@@ -188,13 +185,13 @@ impl StateBuilder {
             SnapshotItem::Fence {
                 key,
                 incarnation,
-                until,
-            } => self.add_fence(key, incarnation, until),
+                expires_at,
+            } => self.add_fence(key, incarnation, expires_at),
             SnapshotItem::Request(request) => self.add_request(request),
         }
     }
 
-    fn add_lease(&mut self, lease_id: LeaseId, ttl: Ttl, own: bool, deadline: LeaseTime) -> Validation {
+    fn add_lease(&mut self, lease_id: LeaseId, ttl: Ttl, own: bool, deadline: LeaseTime) -> ValidationResult {
         let in_order = self.last_instance.is_none()
             && self.last_fence.is_none()
             && self.lease_ids.last().is_none_or(|last| *last < lease_id);
@@ -210,7 +207,7 @@ impl StateBuilder {
         Ok(())
     }
 
-    fn add_instance(&mut self, mut instance: Arc<Instance>) -> Validation {
+    fn add_instance(&mut self, mut instance: Arc<Instance>) -> ValidationResult {
         let key = instance.key();
         let in_order = self.last_fence.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
         ensure!(in_order, "instance {key} is out of order");
@@ -222,7 +219,7 @@ impl StateBuilder {
             "instance {key} has create_revision {create_revision} and mod_revision {mod_revision} at revision {}",
             self.state.revision
         );
-        let key = self.state.summaries.intern_after(key, self.last_instance.as_ref());
+        let key = self.state.summaries.intern_with_hint(key, self.last_instance.as_ref());
         if let Some((lease_id, ttl)) = instance.lease {
             let Some(lease) = self.find_lease(lease_id) else {
                 bail!("instance {key} refers to lease {lease_id}, which doesn't exist");
@@ -230,13 +227,14 @@ impl StateBuilder {
             let same_ttl = lease.ttl == ttl;
             ensure!(same_ttl, "instance {key} and its lease {lease_id} have different TTLs");
             match &mut lease.keys {
-                None => lease.keys = Some(LeaseKeys::Own(key.clone())),
+                None => lease.keys = Some(LeaseKeys::Dedicated(key.clone())),
                 Some(LeaseKeys::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
-                Some(LeaseKeys::Own(_)) => bail!("dedicated lease {lease_id} has multiple instances"),
+                Some(LeaseKeys::Dedicated(_)) => bail!("dedicated lease {lease_id} has multiple instances"),
             }
         }
         self.last_instance = Some(key.clone());
-        // Use the interned key if the record is uniquely owned, as it is after decoding.
+        // Switch to the interned key to save memory. This requires sole ownership of the record, which is the case for
+        // a freshly decoded one.
         if let Some(instance) = Arc::get_mut(&mut instance) {
             instance.spec.key = key;
         }
@@ -252,21 +250,27 @@ impl StateBuilder {
         self.leases.get_mut(index)
     }
 
-    fn add_fence(&mut self, key: InstanceKey, incarnation: Incarnation, until: LeaseTime) -> Validation {
+    fn add_fence(&mut self, key: InstanceKey, incarnation: Incarnation, expires_at: LeaseTime) -> ValidationResult {
         let in_order = self.last_fence.as_ref().is_none_or(|last| *last < key);
         ensure!(in_order, "fence for {key} is out of order");
         let is_removed = self.state.instance(&key).is_none();
         ensure!(is_removed, "{key} has both a record and a fence");
-        let in_range = until <= self.state.clock.after(fences::FENCE_TTL);
+        let in_range = expires_at <= self.state.clock.after(fences::FENCE_TTL);
         ensure!(in_range, "fence for {key} exceeds the maximum lifetime");
-        self.state.fences.insert(key.clone(), Fence { incarnation, until });
+        self.state.fences.insert(
+            key.clone(),
+            Fence {
+                incarnation,
+                expires_at,
+            },
+        );
         let limit = self.state.settings.max_fences;
         ensure!(self.state.fences.len() as u64 <= limit, "more than {limit} fences");
         self.last_fence = Some(key);
         Ok(())
     }
 
-    fn add_request(&mut self, mut request: DedupEntry) -> Validation {
+    fn add_request(&mut self, mut request: DedupEntry) -> ValidationResult {
         let last = self.state.requests.newest();
         let in_order = last.is_none_or(|last| last.applied_at <= request.applied_at);
         ensure!(
@@ -276,7 +280,7 @@ impl StateBuilder {
         );
         self.request_ids.push(u128::from_ne_bytes(request.id.0));
         // The cached record usually equals the instance's current record, so share the allocation.
-        if let FirstOutcome::Updated {
+        if let CachedOutcome::Updated {
             instance: Some(instance),
             ..
         } = &mut request.outcome

@@ -1,4 +1,4 @@
-//! Range bounds for the ordered maps. A bound need not be a valid key.
+//! Range bounds for the instance and service maps.
 //!
 //! The maps are ordered by (namespace, service, id). A namespace or prefix scan starts at a bound that isn't a valid
 //! key, such as one with an empty id. Keys and bounds both implement `SortKey`, so they can be compared as trait

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{Format, Settings, fences::Fences, leases::Leases, requests::Requests, summary::InstanceCounts};
+use super::{Format, Settings, fences::Fences, leases::Leases, requests::DedupTable, summary::InstanceCounts};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
-/// The estimated size of a record's structs and tree nodes. Every change adds at least this much to `replaced_bytes`.
+/// The estimated memory overhead of a record: its structs and its share of the map's nodes.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
 
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
@@ -20,9 +20,9 @@ pub struct State {
     pub(super) instances: OrdMap<InstanceKey, Arc<Instance>>,
     pub(super) leases: Leases,
     pub(super) fences: Fences,
-    pub(super) requests: Requests,
+    pub(super) requests: DedupTable,
     pub(super) summaries: InstanceCounts,
-    /// The estimated memory of all records.
+    /// The estimated memory usage of all records.
     pub(super) record_bytes: u64,
     /// The cumulative size of all overwritten and removed records. It is local to a node and not part of snapshots.
     pub(super) replaced_bytes: u64,
@@ -63,7 +63,7 @@ impl State {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
         self.record_bytes += estimated_bytes(instance);
-        self.account_for_replaced(before.as_deref());
+        self.account_for_replaced_record(before.as_deref());
         before
     }
 
@@ -71,23 +71,23 @@ impl State {
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
-        self.account_for_replaced(Some(&before));
+        self.account_for_replaced_record(Some(&before));
         Some(before)
     }
 
-    fn account_for_replaced(&mut self, record: Option<&Instance>) {
+    fn account_for_replaced_record(&mut self, record: Option<&Instance>) {
         let bytes = record.map_or(0, estimated_bytes);
         self.record_bytes -= bytes;
         self.replaced_bytes += bytes.max(RECORD_OVERHEAD_BYTES);
     }
 
-    /// Counts all records of `previous` as replaced. Call this on a state restored from a snapshot, which shares no
-    /// memory with `previous`.
-    pub fn supersede(&mut self, previous: &Self) {
+    /// Adds the size of all records in `previous` to `replaced_bytes`. Call this after installing a snapshot, because
+    /// the restored state shares no memory with the state that it replaces.
+    pub fn account_for_replaced_state(&mut self, previous: &Self) {
         self.replaced_bytes = previous.replaced_bytes + previous.record_bytes;
     }
 
-    /// Estimates the memory of the records that this state doesn't share with a `newer` state of the same node.
+    /// Estimates the extra memory needed to keep this state alive alongside `newer`, a later state of the same node.
     pub fn unshared_bytes(&self, newer: &Self) -> u64 {
         let replaced_bytes = newer.replaced_bytes.saturating_sub(self.replaced_bytes);
         replaced_bytes.min(self.record_bytes)
@@ -95,16 +95,17 @@ impl State {
 
     /// Drops the fences and the deduplication table, which list requests don't need.
     #[must_use]
-    pub fn for_listing(self) -> Self {
+    pub fn trim_for_listing(self) -> Self {
         Self {
             fences: Fences::default(),
-            requests: Requests::default(),
+            requests: DedupTable::default(),
             ..self
         }
     }
 }
 
-/// Estimates the memory of a record. Its strings count twice, because the record may also cache its encoding.
+/// Estimates the memory usage of a record. The encoded size is counted twice: once for the fields and once for the
+/// cached encoding.
 fn estimated_bytes(record: &Instance) -> u64 {
     RECORD_OVERHEAD_BYTES + 2 * record.spec.encoded_bytes() as u64
 }

@@ -32,8 +32,8 @@ pub struct NamespaceSummary {
 pub(super) struct ServiceCounts {
     /// The number of instances, indexed by [`status_index`].
     pub(super) by_status: [u32; 4],
-    /// The highest `mod_revision` of the service's instances, or `None` after the most recently modified instance was
-    /// removed. Readers then scan the instances until the next insert or update sets the field again.
+    /// The highest `mod_revision` of the service's instances. `None` if it is unknown because that instance was
+    /// removed. Readers then compute it by scanning the instances, until the next insert or update.
     pub(super) max_mod_revision: Option<Revision>,
 }
 
@@ -99,15 +99,16 @@ impl InstanceCounts {
         }
     }
 
-    /// Like [`Self::intern`], but needs no lookup if `previous`, an interned key, belongs to the same service.
-    pub(super) fn intern_after(&self, key: &InstanceKey, previous: Option<&InstanceKey>) -> InstanceKey {
+    /// Like [`Self::intern`], but skips the lookup if `previous` belongs to the same service. `previous` must be
+    /// interned.
+    pub(super) fn intern_with_hint(&self, key: &InstanceKey, previous: Option<&InstanceKey>) -> InstanceKey {
         match previous.filter(|previous| previous.service == key.service && previous.namespace == key.namespace) {
             Some(previous) => InstanceKey::new(previous.namespace.clone(), previous.service.clone(), key.id.clone()),
             None => self.intern(key),
         }
     }
 
-    /// Returns an equal key that reuses the existing allocations of its namespace and service name.
+    /// Returns a copy of `key` that shares the namespace and service name strings of existing keys.
     pub(super) fn intern(&self, key: &InstanceKey) -> InstanceKey {
         if let Some(((namespace, service), _)) = self.services.get_key_value(&service_sort_key(key) as &dyn SortKey) {
             InstanceKey::new(namespace.clone(), service.clone(), key.id.clone())
@@ -131,7 +132,7 @@ pub(super) fn status_index(status: Status) -> usize {
 #[cfg(test)]
 mod tests {
     use crate::{
-        model::{Hold, Status},
+        model::{LeaseMode, Status},
         registry::{
             Command, Outcome,
             fixture::{RegistryHarness, deregister, own_lease, spec},
@@ -142,7 +143,7 @@ mod tests {
     fn service_exists_while_it_has_instances() {
         let mut harness = RegistryHarness::default();
         harness.register(spec("a/api/1"), own_lease(1)).unwrap();
-        harness.register(spec("a/web/1"), Hold::Permanent).unwrap();
+        harness.register(spec("a/web/1"), LeaseMode::Permanent).unwrap();
         assert_eq!(harness.registry.state().services(None, None).count(), 2);
         harness.advance_to(1_001);
         let names: Vec<_> = harness
@@ -172,7 +173,7 @@ mod tests {
         for (n, status) in statuses.into_iter().enumerate() {
             let mut instance = spec(&format!("api/{n}"));
             instance.status = status;
-            harness.register(instance, Hold::Permanent).unwrap();
+            harness.register(instance, LeaseMode::Permanent).unwrap();
         }
         let summary = harness.registry.state().services(None, None).next().unwrap();
         assert_eq!(

@@ -33,24 +33,25 @@ use crate::{
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between log messages about nodes that haven't responded yet.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The id of the node that creates the cluster. A node's id is its position in `--initial-cluster`.
-const FIRST_NODE: NodeId = NodeId(1);
+const FIRST_NODE_ID: NodeId = NodeId(1);
 
 /// The names and peer addresses of nodes.
 type NodeList = [(NodeName, String)];
 
-fn fail<T>(reason: String) -> Result<T, ServerError> {
+fn bootstrap_error<T>(reason: String) -> Result<T, ServerError> {
     Err(ServerError::Bootstrap(reason))
 }
 
-/// Joins the cluster, and serves the Hello and Bootstrap RPCs. Clones share their state.
+/// A node's side of the bootstrap protocol: joins the cluster, and serves the Hello and Bootstrap RPCs. Clones share
+/// their state.
 #[derive(Clone)]
 pub(super) struct Bootstrap {
     name: NodeName,
     client_address: String,
     data_dir: DataDir,
-    /// True once this node knows that its cluster has initialized its log.
+    /// True once this node knows that the cluster's Raft log has been initialized.
     is_complete: Arc<AtomicBool>,
     identity_saved: Arc<Notify>,
 }
@@ -71,8 +72,8 @@ impl Bootstrap {
         self.is_complete.store(true, Ordering::SeqCst);
     }
 
-    /// Waits until this node has a durable identity, and returns it. If this node has created the cluster, also returns
-    /// the initial members to write to the log.
+    /// Waits until this node has persisted its identity (cluster id and node id), and returns that identity. The node
+    /// that creates the cluster also gets the initial members, which the caller must write to the log.
     pub(super) async fn join(
         &self,
         nodes: &NodeList,
@@ -80,7 +81,7 @@ impl Bootstrap {
     ) -> Result<(Identity, Option<Vec<Member>>), ServerError> {
         let is_first = match self.data_dir.identity() {
             // Resume the bootstrap: this node crashed after storing its identity but before initializing the log.
-            Some(identity) if identity.node_id == FIRST_NODE && !self.is_complete.load(Ordering::SeqCst) => true,
+            Some(identity) if identity.node_id == FIRST_NODE_ID && !self.is_complete.load(Ordering::SeqCst) => true,
             Some(identity) => return Ok((identity.clone(), None)),
             None => nodes.first().is_some_and(|(name, _)| *name == self.name),
         };
@@ -88,22 +89,23 @@ impl Bootstrap {
         let mut logged_at = Instant::now();
         loop {
             let result = self.probe(nodes, peers, is_first, cluster_id).await;
-            // All members store their identity before the cluster starts. If this node has one by now, it is a member,
-            // even if the probe has found a running cluster.
+            // Check for an identity before handling the probe result. The first node may have sent us one and started
+            // the cluster during the probe. The probe then reports a running cluster, but this node is a valid member
+            // of it.
             if !is_first && let Some(identity) = self.data_dir.identity() {
                 return Ok((identity.clone(), None));
             }
             let (infos, missing) = result?;
             if is_first && missing.is_empty() {
                 let members = initial_members_from_proto(infos).or_else(|error| {
-                    fail(format!(
-                        "can't form a cluster with the nodes of --initial-cluster: {error}"
+                    bootstrap_error(format!(
+                        "cannot form a cluster from the nodes in --initial-cluster: {error}"
                     ))
                 })?;
                 let identity = self.create_cluster(cluster_id, &members, peers).await?;
                 return Ok((identity, Some(members)));
             }
-            if logged_at.elapsed() >= LOG_INTERVAL {
+            if logged_at.elapsed() >= WAITING_LOG_INTERVAL {
                 logged_at = Instant::now();
                 tracing::info!(?missing, "waiting for the nodes of the initial cluster");
             }
@@ -111,8 +113,8 @@ impl Bootstrap {
         }
     }
 
-    /// Sends Hello to each node and checks the response. Returns the nodes that have responded, and the names of the
-    /// others. Stops early if this node is waiting for an identity and has received one.
+    /// Sends Hello to each node and validates the response. Returns the nodes that responded and the names of those
+    /// that didn't. Stops early if this node receives its identity from the first node in the meantime.
     async fn probe<'a>(
         &self,
         nodes: &'a NodeList,
@@ -121,7 +123,7 @@ impl Bootstrap {
         cluster_id: Option<ClusterId>,
     ) -> Result<(Vec<NodeInfo>, Vec<&'a NodeName>), ServerError> {
         let (mut infos, mut missing) = (Vec::new(), Vec::new());
-        for (node_id, (name, address)) in (FIRST_NODE.0..).zip(nodes) {
+        for (node_id, (name, address)) in (FIRST_NODE_ID.0..).zip(nodes) {
             if !is_first && self.data_dir.identity().is_some() {
                 break;
             }
@@ -134,16 +136,16 @@ impl Bootstrap {
                 continue;
             };
             check_name(&hello, name, address)?;
-            if hello.bootstrapped || cluster_id.is_some_and(|id| check_cluster(&hello, address, id).is_err()) {
-                return fail(format!(
-                    "can't join cluster {}: it is already running on {}, and this node has no data. Restore this \
+            if hello.bootstrapped || cluster_id.is_some_and(|id| check_cluster_id(&hello, address, id).is_err()) {
+                return bootstrap_error(format!(
+                    "cannot join cluster {}: it is already running on {}, and this node has no data. Restore this \
                      node's original data directory. If the directory is lost, leave the node stopped, because \
                      this version can't replace a member",
                     hello.cluster_id, hello.name
                 ));
             }
             if is_first {
-                check_order(&hello, node_id)?;
+                check_node_id(&hello, node_id)?;
             }
             infos.push(NodeInfo {
                 node_id,
@@ -164,10 +166,12 @@ impl Bootstrap {
     ) -> Result<Identity, ServerError> {
         let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the range excludes 0");
         let cluster_id = cluster_id.unwrap_or_else(random_id);
-        let result = self.save_identity(cluster_id, FIRST_NODE);
-        // Another node that also lists itself first may have assigned an id to this node since the probe.
-        check_order(&self.hello(HelloRequest::default()), FIRST_NODE.0)?;
-        let identity = result.or_else(|error| fail(format!("cannot store this node's identity: {error}")))?;
+        let result = self.save_identity(cluster_id, FIRST_NODE_ID);
+        // If `--initial-cluster` differs between nodes, another node may also consider itself first, and may have
+        // assigned this node a different id since the probe.
+        check_node_id(&self.hello(HelloRequest::default()), FIRST_NODE_ID.0)?;
+        let identity =
+            result.or_else(|error| bootstrap_error(format!("cannot store this node's identity: {error}")))?;
 
         let request = BootstrapRequest {
             cluster_id: cluster_id.to_string(),
@@ -178,8 +182,8 @@ impl Bootstrap {
                 tracing::debug!(member = %member.name, %error, "cannot send the cluster identity to a member");
                 if let Ok(hello) = peers.hello(&member.peer_address).await {
                     check_name(&hello, &member.name, &member.peer_address)?;
-                    check_cluster(&hello, &member.peer_address, cluster_id)?;
-                    check_order(&hello, member.node_id.0)?;
+                    check_cluster_id(&hello, &member.peer_address, cluster_id)?;
+                    check_node_id(&hello, member.node_id.0)?;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -187,7 +191,7 @@ impl Bootstrap {
         Ok(identity)
     }
 
-    /// Stores the identity that the first node has sent. This is idempotent. Blocks on disk I/O.
+    /// Persists the identity assigned by the first node in `--initial-cluster`. Idempotent. Blocks on disk I/O.
     fn accept_identity(&self, request: BootstrapRequest) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let cluster_id = ClusterId::parse(&request.cluster_id).ok_or("cluster_id: must be 16 hex digits")?;
         let members = initial_members_from_proto(request.members)?;
@@ -255,13 +259,13 @@ pub(super) async fn check_members(
     let others = initial_cluster.iter().filter(|node| !is_member(node.1.as_str()));
     let nodes = members.iter().map(|member| (&member.name, &member.peer_address));
     for (name, address) in nodes.chain(others.map(|(name, address)| (name, address))) {
-        // Unreachable nodes can be skipped, because every later call carries the cluster id. A different name just
-        // means that another node has reused a member's old address.
+        // Skipping unreachable nodes is safe, because every later peer call carries the cluster id. Also skip a node
+        // that responds with a different name: it has merely reused a member's old address.
         if *name != identity.name
             && let Ok(hello) = peers.hello(address).await
             && hello.name == name.as_str()
         {
-            check_cluster(&hello, address, identity.cluster_id)?;
+            check_cluster_id(&hello, address, identity.cluster_id)?;
         }
     }
     Ok(())
@@ -271,18 +275,18 @@ fn check_name(hello: &HelloResponse, expected: &NodeName, address: &str) -> Resu
     if hello.name == expected.as_str() {
         return Ok(());
     }
-    fail(format!(
+    bootstrap_error(format!(
         "the node at {address} is named {:?}, but --initial-cluster lists it as {expected}: check the names and \
          addresses",
         hello.name
     ))
 }
 
-fn check_cluster(hello: &HelloResponse, address: &str, local: ClusterId) -> Result<(), ServerError> {
+fn check_cluster_id(hello: &HelloResponse, address: &str, local: ClusterId) -> Result<(), ServerError> {
     if hello.empty || hello.cluster_id == local.to_string() {
         return Ok(());
     }
-    fail(format!(
+    bootstrap_error(format!(
         "{} at {address} belongs to cluster {}, but this node's data directory belongs to cluster {local}: \
          check the addresses and data directories of both nodes",
         hello.name, hello.cluster_id
@@ -291,11 +295,11 @@ fn check_cluster(hello: &HelloResponse, address: &str, local: ClusterId) -> Resu
 
 /// Checks that a node's stored id still matches its position in `--initial-cluster`. Otherwise two nodes could get the
 /// same id.
-fn check_order(hello: &HelloResponse, position: u64) -> Result<(), ServerError> {
+fn check_node_id(hello: &HelloResponse, position: u64) -> Result<(), ServerError> {
     if hello.empty || hello.node_id == position {
         return Ok(());
     }
-    fail(format!(
+    bootstrap_error(format!(
         "--initial-cluster lists {} at position {position}, but it was at position {} when the bootstrap \
          started: use the original order on all nodes",
         hello.name, hello.node_id
@@ -306,7 +310,7 @@ fn check_order(hello: &HelloResponse, position: u64) -> Result<(), ServerError> 
 mod tests {
     use super::*;
 
-    fn info(node_id: u64, name: &str) -> NodeInfo {
+    fn node_info(node_id: u64, name: &str) -> NodeInfo {
         NodeInfo {
             node_id,
             name: name.to_owned(),
@@ -319,37 +323,37 @@ mod tests {
     fn invalid_members_are_rejected_and_not_stored() {
         let long = "x".repeat(100_000);
         let cases = [
-            (vec![info(0, "n1")], "members[0].node_id: must be 1"),
-            (vec![info(u64::MAX, "n1")], "members[0].node_id: must be 1"),
-            (vec![info(1, "n1"), info(1, "n2")], "members[1].node_id: "),
-            (vec![info(1, "n1"), info(2, "n1")], "members[1].name: "),
-            (vec![info(1, "n 1")], "members[0].name: "),
+            (vec![node_info(0, "n1")], "members[0].node_id: must be 1"),
+            (vec![node_info(u64::MAX, "n1")], "members[0].node_id: must be 1"),
+            (vec![node_info(1, "n1"), node_info(1, "n2")], "members[1].node_id: "),
+            (vec![node_info(1, "n1"), node_info(2, "n1")], "members[1].name: "),
+            (vec![node_info(1, "n 1")], "members[0].name: "),
             (
                 vec![NodeInfo {
                     peer_address: long.clone(),
-                    ..info(1, "n1")
+                    ..node_info(1, "n1")
                 }],
                 "members[0].peer_address: is 100000 bytes long",
             ),
             (
                 vec![
-                    info(1, "n1"),
+                    node_info(1, "n1"),
                     NodeInfo {
                         client_address: long,
-                        ..info(2, "n2")
+                        ..node_info(2, "n2")
                     },
                 ],
                 "members[1].client_address: is 100000 bytes long",
             ),
             (
-                (1..=10).map(|id| info(id, &format!("n{id}"))).collect(),
+                (1..=10).map(|id| node_info(id, &format!("n{id}"))).collect(),
                 "members: has 10 members",
             ),
         ];
         for (members, expected) in cases {
             let (bootstrap, _directory) = empty_node("n1");
-            let problem = accept(&bootstrap, members).expect_err(expected);
-            assert!(problem.starts_with(expected), "{problem}");
+            let error = accept(&bootstrap, members).expect_err(expected);
+            assert!(error.starts_with(expected), "{error}");
             assert_eq!(bootstrap.data_dir.identity(), None);
         }
     }
@@ -375,27 +379,27 @@ mod tests {
     }
 
     #[test]
-    fn other_node_id_in_the_same_cluster_is_rejected() {
+    fn conflicting_node_id_is_rejected() {
         let (bootstrap, _directory) = empty_node("n2");
-        accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
-        accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
-        let problem = accept(&bootstrap, vec![info(1, "n2"), info(2, "n1")]).unwrap_err();
-        assert_eq!(problem, "this node has id 2, not 1");
+        accept(&bootstrap, vec![node_info(1, "n1"), node_info(2, "n2")]).unwrap();
+        accept(&bootstrap, vec![node_info(1, "n1"), node_info(2, "n2")]).unwrap();
+        let error = accept(&bootstrap, vec![node_info(1, "n2"), node_info(2, "n1")]).unwrap_err();
+        assert_eq!(error, "this node has id 2, not 1");
     }
 
     #[tokio::test]
     async fn bootstrap_does_not_resume_with_reordered_nodes() {
         let (bootstrap, _directory) = empty_node("n1");
-        accept(&bootstrap, vec![info(1, "n1")]).unwrap();
+        accept(&bootstrap, vec![node_info(1, "n1")]).unwrap();
         let nodes = ["n2", "n1"].map(|name| (NodeName::parse(name).unwrap(), "127.0.0.1:1".to_owned()));
         let error = bootstrap.join(&nodes, &peers(&bootstrap)).await.unwrap_err();
         assert!(error.to_string().contains("n1 at position 2, but it was at position 1"));
     }
 
     #[tokio::test]
-    async fn competing_first_node_is_reported_as_order_mismatch() {
+    async fn two_first_nodes_report_order_mismatch() {
         let (bootstrap, _directory) = empty_node("n2");
-        accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
+        accept(&bootstrap, vec![node_info(1, "n1"), node_info(2, "n2")]).unwrap();
         let result = bootstrap.create_cluster(None, &[], &peers(&bootstrap)).await;
         let message = result.unwrap_err().to_string();
         assert!(message.contains("n2 at position 1, but it was at position 2"));

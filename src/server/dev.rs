@@ -32,7 +32,7 @@ pub struct DevOptions {
     /// Directory for the data [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Client port of the first node; each further node uses the next port; 0 = any free ports
+    /// Client port of the first node; the others use consecutive ports; 0 = pick free ports
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     port: u16,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
@@ -51,8 +51,8 @@ fn parse_node_count(text: &str) -> Result<usize, String> {
     count.ok_or_else(|| format!("invalid number of nodes {text:?}: expected 1 to {INITIAL_MEMBERS_MAX}"))
 }
 
-/// Runs a cluster until the process receives SIGTERM or SIGINT. Calls `on_ready` with the client endpoints once all
-/// nodes are ready. Blocks.
+/// Runs a cluster, blocking until the process receives SIGTERM or SIGINT. Calls `on_ready` with the client endpoints
+/// once all nodes are ready.
 pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result<(), ServerError> {
     let log_filter = parse_log_filter(options.log.as_deref().or(Some("warn")))?;
     let temp_dir;
@@ -91,8 +91,8 @@ fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config
     let ports = peer_ports(root, count).map_err(ServerError::system(context))?;
     if ports.len() != count {
         let (root, size) = (root.display(), ports.len());
-        let problem = format!("{root} contains a cluster of {size} nodes: use --nodes {size}, or another directory");
-        return Err(ConfigError::new("nodes", problem).into());
+        let reason = format!("{root} contains a cluster of {size} nodes: use --nodes {size}, or another directory");
+        return Err(ConfigError::new("nodes", reason).into());
     }
     let members = (1_u32..).zip(&ports);
     let entries = members.clone().map(|(id, port)| format!("n{id}=127.0.0.1:{port}"));
@@ -110,7 +110,7 @@ fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config
             initial_cluster: Some(initial_cluster.clone()),
             ..Settings::default()
         };
-        Ok(settings.check()?)
+        Ok(settings.validate()?)
     });
     configs.collect()
 }
@@ -122,7 +122,7 @@ fn peer_ports(root: &Path, count: usize) -> io::Result<Vec<u16>> {
     if !path.try_exists()? {
         fs::create_dir_all(root)?;
         let mut file = tempfile::NamedTempFile::new_in(root)?;
-        // Bind all ports at once, so that they are distinct.
+        // Keep all listeners open at the same time, so that the OS can't assign the same port twice.
         let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
         for listener in listeners {
             writeln!(file, "{}", listener?.local_addr()?.port())?;

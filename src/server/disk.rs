@@ -1,9 +1,9 @@
-//! Monitors the disk of the data directory.
+//! Monitors the disk that holds the data directory.
 //!
-//! A disk is declared full early, while it still has space for the next snapshot, renewals and removals. Without a new
-//! snapshot, the log can't be purged, and the disk would stay full forever. See ADR 13.
+//! The disk is reported as full before it actually is, to leave room for the next snapshot and for renewals and
+//! removals. Without room for a snapshot, the log could never be purged to free up space. See ADR 13.
 //!
-//! If a disk write hangs, the node exits, so that another node can lead.
+//! If a disk write hangs, the node exits so that another node can take over as leader.
 
 use std::{io, sync::atomic::Ordering, time::Duration};
 
@@ -17,23 +17,24 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A disk with less free space than this is considered full, however small the registry is.
+/// The lower bound of the disk-full threshold. A disk with less free space is always considered full.
 const FULL_THRESHOLD_MIN_BYTES: u64 = 96 << 20;
-/// The free space required in addition to 1.25 times the size of the next snapshot.
+/// The fixed safety margin in the disk-full threshold, added on top of the space reserved for the next snapshot.
 const HEADROOM_BYTES: u64 = 32 << 20;
-/// The hysteresis band above the full threshold. Within it, a disk is `Low` unless it was already `Full`.
+/// The extra free space, above the disk-full threshold, that a `Full` disk needs to recover. Prevents flapping.
 const HYSTERESIS_BYTES: u64 = 32 << 20;
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(2);
 /// A write pending for longer than this is considered hung, which is fatal.
 const HUNG_WRITE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// A longer gap between two checks means that the process was paused.
+/// If two consecutive checks are further apart than this, the process is assumed to have been paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Measures how long this process has been running without a pause.
 ///
-/// If the process or its machine was suspended for 15 s, an unfinished write is at least 15 s old, although the disk
-/// had no time to finish it. Without this correction, all nodes of a suspended cluster would exit on resume.
+/// After the process or machine resumes from a long suspend, a pending write looks hung even though the disk had no
+/// chance to finish it. The age of a write is therefore capped at the time since the last pause. Otherwise every node
+/// of a suspended cluster would exit on resume.
 struct PauseDetector {
     resumed_at: Instant,
     checked_at: Instant,
@@ -48,7 +49,7 @@ impl PauseDetector {
     }
 
     /// Returns the time since the last pause. Must be called at each check.
-    fn running_for(&mut self, now: Instant) -> Duration {
+    fn time_since_pause(&mut self, now: Instant) -> Duration {
         if now.duration_since(self.checked_at) > PAUSE_THRESHOLD {
             self.resumed_at = now;
         }
@@ -64,9 +65,9 @@ pub(super) async fn monitor(node: Node, storage: NodeStorage) {
     let mut pending_task: Option<JoinHandle<io::Result<u64>>> = None;
     let mut pauses = PauseDetector::new(Instant::now());
     loop {
-        let running_for = pauses.running_for(Instant::now());
+        let time_since_pause = pauses.time_since_pause(Instant::now());
         let stats = storage.log.stats();
-        is_slow = check_write_age(&storage.fatal, is_slow, stats.oldest_write_age.min(running_for));
+        is_slow = check_write_age(&storage.fatal, is_slow, stats.oldest_write_age.min(time_since_pause));
         // `statvfs` can block forever on a hung disk. Run it in the background so that this loop still detects the
         // hang.
         let mut task = pending_task.take().unwrap_or_else(|| {
@@ -76,8 +77,8 @@ pub(super) async fn monitor(node: Node, storage: NodeStorage) {
         match tokio::time::timeout(CHECK_INTERVAL, &mut task).await {
             Ok(Ok(Ok(free))) => {
                 let full_threshold = full_threshold(node.raft().next_snapshot_bytes());
-                let next = classify(space, free, full_threshold);
-                log_change(space, next, free, full_threshold.saturating_add(HYSTERESIS_BYTES));
+                let next = classify_free_space(space, free, full_threshold);
+                log_space_transition(space, next, free, full_threshold.saturating_add(HYSTERESIS_BYTES));
                 let usable_bytes = free.saturating_sub(full_threshold);
                 storage.usable_bytes.store(usable_bytes, Ordering::Relaxed);
                 space = next;
@@ -98,7 +99,7 @@ pub(super) async fn monitor(node: Node, storage: NodeStorage) {
     }
 }
 
-/// Returns the free space, including the node's reserve. Blocks.
+/// Returns the free disk space, counting the node's preallocated reserve as free. Blocks on disk I/O.
 fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
     if allocate_reserve && let Err(error) = data_dir.allocate_reserve() {
         tracing::debug!(%error, "cannot reserve space for the log");
@@ -114,8 +115,9 @@ fn full_threshold(next_snapshot: u64) -> u64 {
         .max(FULL_THRESHOLD_MIN_BYTES)
 }
 
-/// Classifies the free space. The `previous` result provides the hysteresis.
-fn classify(previous: DiskSpace, free: u64, full_threshold: u64) -> DiskSpace {
+/// Classifies the disk as `Enough`, `Low` or `Full`. If `previous` is `Full`, the disk stays `Full` until its free
+/// space exceeds the threshold by [`HYSTERESIS_BYTES`].
+fn classify_free_space(previous: DiskSpace, free: u64, full_threshold: u64) -> DiskSpace {
     if free < full_threshold {
         DiskSpace::Full
     } else if free < full_threshold.saturating_add(HYSTERESIS_BYTES) {
@@ -125,7 +127,7 @@ fn classify(previous: DiskSpace, free: u64, full_threshold: u64) -> DiskSpace {
     }
 }
 
-fn log_change(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes: u64) {
+fn log_space_transition(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes: u64) {
     match (previous >= DiskSpace::Full, now >= DiskSpace::Full) {
         (false, true) => {
             let missing_bytes = needed_bytes.saturating_sub(free_bytes);
@@ -162,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_is_full_while_next_snapshot_barely_fits() {
+    fn full_threshold_leaves_room_for_next_snapshot() {
         use DiskSpace::{Enough, Full, Low};
         for (previous, free, next_snapshot, expected) in [
             (Enough, 200, 1, Enough),
@@ -177,20 +179,20 @@ mod tests {
             (Full, 563, 400, Full),
             (Full, 565, 400, Enough),
         ] {
-            let space = classify(previous, free << 20, full_threshold(next_snapshot << 20));
+            let space = classify_free_space(previous, free << 20, full_threshold(next_snapshot << 20));
             assert_eq!(space, expected, "{previous:?}, {free} MiB, {next_snapshot} MiB");
         }
     }
 
     #[test]
-    fn process_pause_is_not_hung_disk() {
+    fn pause_detector_resets_after_process_pause() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut pauses = PauseDetector::new(start);
-        assert_eq!(pauses.running_for(at(1_000)), Duration::from_secs(1));
-        assert_eq!(pauses.running_for(at(2_500)), Duration::from_millis(2_500));
-        assert_eq!(pauses.running_for(at(17_500)), Duration::ZERO, "paused for 15 s");
-        assert_eq!(pauses.running_for(at(18_500)), Duration::from_secs(1));
+        assert_eq!(pauses.time_since_pause(at(1_000)), Duration::from_secs(1));
+        assert_eq!(pauses.time_since_pause(at(2_500)), Duration::from_millis(2_500));
+        assert_eq!(pauses.time_since_pause(at(17_500)), Duration::ZERO, "paused for 15 s");
+        assert_eq!(pauses.time_since_pause(at(18_500)), Duration::from_secs(1));
     }
 
     #[test]

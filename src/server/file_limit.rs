@@ -1,4 +1,4 @@
-//! The file descriptor limit, and the share of it that clients may use.
+//! Raises the file descriptor limit, and derives the maximum number of client connections from it.
 //!
 //! The node stops if RocksDB can't open a file, so clients must not be able to exhaust the descriptors. Some are
 //! reserved for the log, snapshots and peer connections.
@@ -7,10 +7,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// File descriptors reserved for internal use: 128 inbound peer connections, a few dozen outbound ones, and the
 /// database's files.
-const RESERVED_FILES: u64 = 384;
-const WARNING_THRESHOLD: u64 = 1_024;
+const RESERVED_FDS: u64 = 384;
+const LOW_FD_LIMIT_THRESHOLD: u64 = 1_024;
 
-/// Raises the soft limit to the hard limit. Many systems default to 1,024 for compatibility with `select`.
+/// Raises the soft file descriptor limit to the hard limit. Many systems set the soft limit to only 1,024, for
+/// compatibility with `select(2)`.
 pub(super) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -23,7 +24,7 @@ pub(super) fn raise_limit() {
         }
     }
     if let Some(files) = getrlimit(Resource::Nofile).current
-        && files < WARNING_THRESHOLD
+        && files < LOW_FD_LIMIT_THRESHOLD
     {
         tracing::warn!(
             files,
@@ -34,15 +35,15 @@ pub(super) fn raise_limit() {
 
 /// Returns the maximum number of client connections: `limit`, or less if the file descriptor limit is too low.
 pub(super) fn max_clients(limit: usize) -> usize {
-    client_share(getrlimit(Resource::Nofile).current, limit)
+    client_limit_for(getrlimit(Resource::Nofile).current, limit)
 }
 
-fn client_share(files: Option<u64>, limit: usize) -> usize {
+fn client_limit_for(files: Option<u64>, limit: usize) -> usize {
     let Some(files) = files else {
         return limit;
     };
     // Even with a very low limit, clients get at least an eighth of the descriptors.
-    let available = files.saturating_sub(RESERVED_FILES).max(files / 8);
+    let available = files.saturating_sub(RESERVED_FDS).max(files / 8);
     usize::try_from(available).map_or(limit, |available| available.min(limit))
 }
 
@@ -51,11 +52,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_unreserved_descriptors() {
-        assert_eq!(client_share(None, 20_000), 20_000);
-        assert_eq!(client_share(Some(1 << 20), 20_000), 20_000);
-        assert_eq!(client_share(Some(1_024), 20_000), 640);
-        assert_eq!(client_share(Some(400), 20_000), 50);
-        assert_eq!(client_share(Some(64), 20_000), 8);
+    fn client_limit_excludes_reserved_descriptors() {
+        assert_eq!(client_limit_for(None, 20_000), 20_000);
+        assert_eq!(client_limit_for(Some(1 << 20), 20_000), 20_000);
+        assert_eq!(client_limit_for(Some(1_024), 20_000), 640);
+        assert_eq!(client_limit_for(Some(400), 20_000), 50);
+        assert_eq!(client_limit_for(Some(64), 20_000), 8);
     }
 }

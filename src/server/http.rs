@@ -22,45 +22,47 @@ use crate::{
 };
 
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The health service reports a node as ready if a quorum has confirmed its state within this time.
+/// The health service reports the node as ready only if its state is known to be at most this stale.
 const READY_MAX_AGE: Duration = Duration::from_secs(2);
 const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
-const NO_CLUSTER: (StatusCode, &str) = (
+const NOT_JOINED_RESPONSE: (StatusCode, &str) = (
     StatusCode::SERVICE_UNAVAILABLE,
     "this node has not joined a cluster yet\n",
 );
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
-const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type HttpState = State<(Arc<OnceLock<Node>>, NodeStorage)>;
 
-/// Returns the routes. `node` is set once the node has joined its cluster. Until then, it is live but not ready.
+/// Builds the HTTP router. `node` is empty until the node has joined its cluster. Until then, `/livez` succeeds but
+/// `/readyz` fails.
 pub(super) fn router(node: Arc<OnceLock<Node>>, storage: NodeStorage) -> Router {
     Router::new()
         .route("/livez", get("ok\n"))
-        .route("/readyz", get(ready))
-        .route("/metrics", get(metrics_page))
+        .route("/readyz", get(handle_readyz))
+        .route("/metrics", get(handle_metrics))
         .with_state((node, storage))
 }
 
-/// Performs a linearizable read, because a ready node must be able to serve one.
-async fn ready(State((node, _)): HttpState) -> Result<&'static str> {
-    let node = node.get().ok_or(NO_CLUSTER)?;
+/// Handles `/readyz`. The node is ready if it can serve a linearizable read.
+async fn handle_readyz(State((node, _)): HttpState) -> Result<&'static str> {
+    let node = node.get().ok_or(NOT_JOINED_RESPONSE)?;
     match node.read(ReadOptions::default(), Instant::now() + READY_TIMEOUT).await {
         Ok(_) => Ok("ok\n"),
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into()),
     }
 }
 
-async fn metrics_page(State((node, storage)): HttpState) -> Result<impl IntoResponse> {
-    let page = metrics::page(node.get().ok_or(NO_CLUSTER)?, &storage);
-    Ok(([(http::header::CONTENT_TYPE, METRICS_TYPE)], page))
+async fn handle_metrics(State((node, storage)): HttpState) -> Result<impl IntoResponse> {
+    let page = metrics::render(node.get().ok_or(NOT_JOINED_RESPONSE)?, &storage);
+    Ok(([(http::header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], page))
 }
 
 /// Updates the health service from the node's state until the node stops.
 pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<bool>) {
     let stop = node.stopping();
-    // A restarted node is usually ready after one round trip, so don't wait a whole interval to report that.
+    // Contact the leader right away, so that a restarted node reports ready after one round trip instead of after a
+    // full update interval.
     node.refresh_age(Instant::now() + HEALTH_UPDATE_INTERVAL).await;
     while !stop.is_cancelled() {
         let is_ready = node.age().is_some_and(|age| age <= READY_MAX_AGE);

@@ -24,13 +24,14 @@ use crate::{
 
 /// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
 /// restart. A dropped SYN is retransmitted after 1, 3 and 7 s, which is long enough for short leases to expire.
-const BACKLOG: u32 = 4_096;
+const LISTEN_BACKLOG: u32 = 4_096;
 /// The maximum number of client connections. The file descriptor limit may lower it.
-const CLIENTS_MAX: usize = 20_000;
+const CLIENT_CONNECTIONS_MAX: usize = 20_000;
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
-/// Limits the streams that a client resets before they are accepted (HTTP/2 rapid reset).
+/// The maximum number of streams that a client may reset before they are accepted. Mitigates HTTP/2 rapid reset
+/// attacks.
 const PENDING_RESETS_MAX: usize = 20;
 /// The timeout for receiving the HTTP/2 preface or the headers of an HTTP/1 request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +39,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between two log messages about rejected connections.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Listener {
     pub(super) socket: TcpListener,
@@ -55,8 +56,8 @@ impl Listener {
             config.check_loopback(address, insecure)?;
             result = result.or_else(|_| listen(address));
         }
-        let socket = result.map_err(with_hint).map_err(to_error())?;
-        // The configured port may be 0.
+        let socket = result.map_err(add_bind_hint).map_err(to_error())?;
+        // If the configured port is 0, advertise the port that the OS assigned.
         let port = socket.local_addr().map_err(to_error())?.port();
         let (host, _) = config.listen.rsplit_once(':').unwrap_or_default();
         let address = config.advertise.clone().unwrap_or_else(|| format!("{host}:{port}"));
@@ -72,15 +73,15 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     // Let a restarted node bind while the previous process's connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Serves the client port until `stop` is cancelled. Returns when all connections have closed.
 pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationToken) {
     let options = AcceptOptions {
-        max_connections: file_limit::max_clients(CLIENTS_MAX),
+        max_connections: file_limit::max_clients(CLIENT_CONNECTIONS_MAX),
         preface_timeout: HEADER_TIMEOUT,
-        // Close connections beyond the limit immediately, so that the clients try the next node.
+        // At the connection limit, close new connections immediately, so that their clients fail over to another node.
         evict_pending: false,
     };
     let mut acceptor = Acceptor::new(listener, options);
@@ -90,7 +91,7 @@ pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationTok
         if let Some(connection) = connection {
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
             tasks.spawn(serve_connection(connection, api.clone(), stop.child_token()));
-        } else if logged_at.is_none_or(|time| time.elapsed() > LOG_INTERVAL) {
+        } else if logged_at.is_none_or(|time| time.elapsed() > REJECTION_LOG_INTERVAL) {
             logged_at = Some(Instant::now());
             tracing::warn!(
                 connections = options.max_connections,
@@ -134,7 +135,7 @@ async fn serve_connection(connection: Connection, api: Api, stop: CancellationTo
     }
 }
 
-fn with_hint(error: io::Error) -> io::Error {
+fn add_bind_hint(error: io::Error) -> io::Error {
     let hint = match error.kind() {
         io::ErrorKind::AddrInUse => "another process, perhaps another node, uses the port",
         io::ErrorKind::PermissionDenied => "choose port 1024 or higher",
@@ -149,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    /// Exceeds the backlog of 128 used by tokio's `TcpListener::bind`.
+    /// The number of simultaneous clients, chosen to exceed tokio's default listen backlog of 128.
     const CLIENTS: usize = 500;
 
     #[tokio::test]

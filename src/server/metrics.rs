@@ -15,7 +15,7 @@ use crate::{
     telemetry,
 };
 
-pub(super) fn page(node: &Node, storage: &NodeStorage) -> String {
+pub(super) fn render(node: &Node, storage: &NodeStorage) -> String {
     let (log, usable_disk_bytes) = (storage.log.stats(), storage.usable_bytes.load(Ordering::Relaxed));
     let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
     let disk_full = node.raft().disk_space() >= DiskSpace::Full;
@@ -23,7 +23,7 @@ pub(super) fn page(node: &Node, storage: &NodeStorage) -> String {
     #[rustfmt::skip] // a table is easiest to read with one row per line
     let (gauges, seconds, counters) = ([
         ("is_leader", "1 while this node is the leader", u64::from(status.role == Role::Leader)),
-        ("has_leader", "1 while this node knows a leader", status.leader.is_some().into()),
+        ("has_leader", "1 while this node has a known leader", status.leader.is_some().into()),
         ("term", "The current Raft term of this node", node.term().0),
         ("log_index", "The index of the last log entry", status.log_index.0),
         ("log_durable_index", "The index of the last synced log entry", log.durable_index.unwrap_or(0)),
@@ -31,15 +31,15 @@ pub(super) fn page(node: &Node, storage: &NodeStorage) -> String {
         ("applied_index", "The index of the last applied entry", status.applied_index.0),
         ("revision", "The registry's revision on this node", state.revision().0),
         ("instances", "Registered instances", state.instance_count() as u64),
-        ("leases", "Leases", state.lease_count() as u64),
+        ("leases", "Active leases", state.lease_count() as u64),
         ("watches", "Open watches on this node", hub.watches as u64),
         ("watch_queued_bytes", "Bytes queued for watchers; shared queues count once", hub.queued_bytes),
         ("watch_history_changes", "The number of changes in the watch history", hub.history_changes as u64),
         ("watch_history_bytes", "The size of the watch history", hub.history_bytes as u64),
         ("watch_oldest_revision", "The oldest revision after which a watch can resume", hub.compacted_revision.0),
-        ("lease_clock_running", "1 if leases count down, as seen by this node", status.lease_clock_running.into()),
+        ("lease_clock_running", "1 if this node sees the lease clock running", status.lease_clock_running.into()),
         ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
-        ("disk_usable_bytes", "The space that is left before the disk counts as full", usable_disk_bytes),
+        ("disk_usable_bytes", "Bytes left before the disk is considered full", usable_disk_bytes),
     ], [
         ("state_age_seconds", "Upper bound on how stale this node's data is; -1 if unknown", age),
         ("log_write_wait_seconds", "The age of the oldest unsynced log write", log.oldest_write_age.as_secs_f64()),

@@ -1,4 +1,4 @@
-//! Starts and stops a server: its runtimes, listeners and signal handlers, in the right order.
+//! Starts and stops the server process, including its runtimes, listeners and signal handlers.
 //!
 //! Raft has its own runtime, so that API load can't delay heartbeats.
 
@@ -38,8 +38,8 @@ const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs one node of a cluster
 ///
-/// Each setting is an option, an environment variable (ROSTER_*) or a key of the TOML file given with --config. Options
-/// take precedence over the environment, and the environment over the file.
+/// Each setting can be given as a flag, as an environment variable (ROSTER_*), or in the TOML file passed to --config.
+/// Flags take precedence over environment variables, which take precedence over the file.
 ///
 /// On SIGTERM, the node transfers its leadership to another node, closes its watches, and exits.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -94,13 +94,13 @@ impl ServerError {
     }
 }
 
-/// Runs a node until it receives SIGTERM or SIGINT. Blocks.
+/// Runs a node, blocking until the process receives SIGTERM or SIGINT.
 pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     let settings = match &options.config {
-        Some(path) => options.settings.with_fallback(Settings::read(path)?),
+        Some(path) => options.settings.with_fallback(Settings::from_file(path)?),
         None => options.settings,
     };
-    let config = settings.check()?;
+    let config = settings.validate()?;
     let log_filter = parse_log_filter(settings.log.as_deref())?;
     if options.check {
         if !DataDir::has_identity(&config.data_dir) {
@@ -138,8 +138,8 @@ fn parse_log_filter(text: Option<&str>) -> Result<EnvFilter, ConfigError> {
     telemetry::parse_filter(text).map_err(|error| ConfigError::new("log", format!("{text:?}: {error}")))
 }
 
-/// Sets up logging, the runtimes and the signal handlers. Then runs `main` on the API's runtime, and passes Raft's
-/// runtime to it.
+/// Sets up logging, the runtimes and the signal handlers, then runs `main` on the API runtime. `main` receives a handle
+/// to the Raft runtime.
 fn run_process(
     log_filter: EnvFilter,
     log_json: bool,
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_states_the_actual_defaults() {
+    fn defaults_in_help_match_actual_defaults() {
         let command = Settings::augment_args(clap::Command::new("server")).mut_args(|arg| arg.env(None));
         let defaults = command.get_arguments().filter_map(|arg| {
             let help = arg.get_help()?.to_string();
@@ -205,7 +205,7 @@ mod tests {
         let config = |flags: &[String]| {
             let required = ["server", "--name=n1", "--data-dir=d"].map(String::from);
             let matches = command.clone().get_matches_from(required.iter().chain(flags));
-            Settings::from_arg_matches(&matches).unwrap().check().unwrap()
+            Settings::from_arg_matches(&matches).unwrap().validate().unwrap()
         };
         assert!(!defaults.is_empty());
         assert_eq!(config(&defaults), config(&[]));

@@ -21,14 +21,15 @@ pub(super) struct NodeStorage {
     pub(super) log: LogStore,
     pub(super) snapshots: SnapshotStore,
     pub(super) fatal: FatalErrorSlot,
-    /// True if the log is initialized. If not, the node is new, even if it already has an identity.
+    /// True if the node has log entries or a snapshot. If false, the node hasn't finished bootstrapping, although it
+    /// may already have an identity.
     pub(super) has_log: bool,
-    /// The number of bytes that can be written before the disk counts as full.
+    /// The number of bytes that can be written before the disk is considered full.
     pub(super) usable_bytes: Arc<AtomicU64>,
 }
 
 impl NodeStorage {
-    /// Opens the data directory. If the disk is full, waits for space, as a running node does.
+    /// Opens the data directory. If the disk is full, retries until space is available instead of failing.
     pub(super) async fn open(config: &Config) -> Result<Self, ServerError> {
         let mut is_retry = false;
         loop {
@@ -44,8 +45,8 @@ impl NodeStorage {
         }
     }
 
-    /// Deliberately blocks the main thread to defer signal handling: RocksDB can abort if the process exits while
-    /// another thread is using the database.
+    /// Makes one attempt to open the data directory. This deliberately blocks the main thread, so that a signal can't
+    /// make the process exit midway: RocksDB can abort if the process exits while another thread is using it.
     fn try_open(config: &Config) -> Result<Self, ServerError> {
         let data_dir = DataDir::open(&config.data_dir)?;
         let fatal = FatalErrorSlot::default();
@@ -54,8 +55,8 @@ impl NodeStorage {
             LogStore::open(&data_dir, move |error| fatal.report(error.to_string()))
         };
         if let Err(OpenError::DiskFull(..)) = log {
-            // Opening the snapshot store deletes partial snapshots, which may be what filled the disk. The log is
-            // opened first, so that its format check protects a newer release's data.
+            // Partial snapshots may have filled the disk, and opening the snapshot store deletes them. This must happen
+            // after trying to open the log, whose format check stops us from modifying data written by a newer release.
             SnapshotStore::open(&data_dir)?;
         }
         let log = log?;
@@ -101,7 +102,7 @@ mod tests {
             data_dir: Some(directory.path().to_owned()),
             ..Settings::default()
         };
-        let result = NodeStorage::try_open(&settings.check().unwrap()).map(drop);
+        let result = NodeStorage::try_open(&settings.validate().unwrap()).map(drop);
         assert!(
             matches!(result, Err(ServerError::Data(OpenError::DiskFull(..)))),
             "{result:?}"

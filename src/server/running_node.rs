@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    node::{FORMAT_DELAY, MachineClock, Node, NodeParts},
+    node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, SystemClock},
     peer::{self, PeerHandlers, PeerService, Peers},
     raft::{Raft, RaftOptions},
     service::{Api, Readiness},
@@ -41,7 +41,7 @@ pub(super) struct RunningNode {
     node: Node,
     log: LogStore,
     is_ready: watch::Sender<bool>,
-    /// The background tasks and the client port.
+    /// Tracks the background tasks, including the client listener.
     tasks: TaskTracker,
     stop_client_port: CancellationToken,
     stop_peer_port: CancellationToken,
@@ -143,8 +143,8 @@ impl RunningNode {
         reason.unwrap_or_else(|| "Raft stopped".to_owned())
     }
 
-    /// Closes streams and connections, stops Raft and closes the log. If `transfer_leadership` is set, transfers
-    /// leadership first. Callers that stop the whole cluster pass false.
+    /// Closes streams and connections, stops Raft and closes the log. If `transfer_leadership` is true, first hands
+    /// leadership to another node; pass false when stopping the whole cluster.
     pub(super) async fn shut_down(self, transfer_leadership: bool) {
         let drain = async {
             if transfer_leadership {
@@ -195,17 +195,17 @@ async fn start_node(
         raft: raft.clone(),
         hub,
         peers,
-        clock: Arc::new(MachineClock),
+        clock: Arc::new(SystemClock),
         quorum_timeout: config.timings.election_max,
-        format_delay: FORMAT_DELAY,
+        format_delay: FORMAT_UPGRADE_DELAY,
     });
     Ok((node, raft))
 }
 
-/// Tells the other members that this node has restarted. If there is no leader, asks for an election, because this node
-/// may have the longest log.
+/// Notifies the other members that this node has restarted. If there is no leader, also triggers an early election,
+/// since this node may have the most up-to-date log and be the only one that can win.
 async fn announce_restart(raft: Raft, peers: Arc<Peers>) {
-    peers.greet_all(&raft.members()).await;
+    peers.announce_start_to_all(&raft.members()).await;
     raft.elect_if_no_leader();
 }
 

@@ -1,7 +1,7 @@
-//! Detects when the API's threads are stuck.
+//! Detects when the API runtime, which serves clients and proposes entries, is stalled.
 //!
-//! Raft has its own threads. If only the API's threads stop, the node still sends heartbeats and remains the leader,
-//! but no longer proposes anything. The watchdog therefore runs on Raft's threads.
+//! Raft runs on a separate runtime. If only the API runtime stalls, the node keeps sending heartbeats and remains the
+//! leader, but can't propose entries. The watchdog runs on the Raft runtime so that it can detect this.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use tokio::{task::JoinHandle, time::Instant};
 use crate::{node::Node, raft::FatalErrorSlot, telemetry};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A stall this long triggers a leadership transfer. A healthy proposer loop runs at least every 100 ms.
-const TRANSFER_AFTER: Duration = Duration::from_secs(2);
-/// A stall this long is fatal.
-const EXIT_AFTER: Duration = Duration::from_secs(10);
+/// The node transfers leadership if the proposer loop stalls for this long. A healthy loop runs at least every 100 ms.
+const TRANSFER_STALL_THRESHOLD: Duration = Duration::from_secs(2);
+/// The node exits if the proposer loop stalls for this long.
+const FATAL_STALL_THRESHOLD: Duration = Duration::from_secs(10);
 /// The grace period for a clean exit before the process is aborted.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Measures the time since a counter last advanced, excluding pauses of the process.
@@ -34,8 +34,8 @@ impl StallDetector {
         }
     }
 
-    /// Returns how long the counter has been stalled. Must be called every [`CHECK_INTERVAL`]. Long gaps between calls
-    /// are capped: they mean that the whole process was suspended or starved of CPU.
+    /// Returns how long the counter has been stalled. Must be called every [`CHECK_INTERVAL`]. A long gap between calls
+    /// means that the whole process was suspended or starved of CPU, so it counts as at most two intervals.
     fn check(&mut self, counter: u64, now: Instant) -> Duration {
         let elapsed = now.duration_since(self.checked_at).min(2 * CHECK_INTERVAL);
         self.checked_at = now;
@@ -49,17 +49,17 @@ impl StallDetector {
     }
 }
 
-/// Monitors the API's threads until the node stops. Must run on Raft's threads.
+/// Monitors the API runtime until the node stops. Must be spawned on the Raft runtime.
 pub(super) async fn monitor(node: Node, fatal: FatalErrorSlot) {
     let stop = node.stopping();
     let mut detector = StallDetector::new(Instant::now());
     let mut transfer: Option<JoinHandle<bool>> = None;
     loop {
         let stalled_for = detector.check(node.proposer_iterations(), Instant::now());
-        if stalled_for > EXIT_AFTER {
+        if stalled_for > FATAL_STALL_THRESHOLD {
             break;
         }
-        if stalled_for <= TRANSFER_AFTER {
+        if stalled_for <= TRANSFER_STALL_THRESHOLD {
             transfer = None;
         } else if transfer.as_ref().is_none_or(JoinHandle::is_finished) {
             if transfer.is_none() {
@@ -78,10 +78,10 @@ pub(super) async fn monitor(node: Node, fatal: FatalErrorSlot) {
     }
     fatal.report(format!(
         "the threads that serve clients were unresponsive for {} s",
-        EXIT_AFTER.as_secs()
+        FATAL_STALL_THRESHOLD.as_secs()
     ));
     // The fatal error makes the main thread exit. Abort if that thread is stuck as well.
-    tokio::time::sleep(EXIT_TIMEOUT).await;
+    tokio::time::sleep(EXIT_GRACE_PERIOD).await;
     telemetry::flush();
     std::process::abort();
 }

@@ -30,15 +30,15 @@ use crate::{
     node::Node,
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
-        served::{cluster_server::ClusterServer, leases_server::LeasesServer, registry_server::RegistryServer},
+        server_stubs::{cluster_server::ClusterServer, leases_server::LeasesServer, registry_server::RegistryServer},
     },
 };
 
-const REGISTRY: &str = RegistryServer::<RegistryService>::NAME;
-const LEASES: &str = LeasesServer::<LeasesService>::NAME;
-const CLUSTER: &str = ClusterServer::<ClusterService>::NAME;
+const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
+const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
+const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
 
-/// The states of a node that the health service distinguishes.
+/// The node's readiness, as reported by the health service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
     /// The node can serve linearizable reads.
@@ -65,8 +65,8 @@ struct Services {
 }
 
 impl Api {
-    /// Creates a service for health, reflection and `http_routes`. API calls fail with `NOT_READY` until
-    /// [`Api::start`] is called.
+    /// Creates an `Api` that initially serves only health checks, reflection and `http_routes`. API calls fail with
+    /// `NOT_READY` until [`Api::start`] is called.
     pub fn new(http_routes: Router) -> Self {
         let health = HealthReporter::new();
         let reflection = || {
@@ -85,7 +85,7 @@ impl Api {
         }))
     }
 
-    /// Passes all further API calls to `node`, including calls on connections that are already open.
+    /// Starts serving API calls with `node`, including calls on connections that are already open.
     pub fn start(&self, node: Node) {
         self.0.services.get_or_init(|| Services {
             registry: RegistryServer::new(RegistryService { node: node.clone() })
@@ -108,7 +108,12 @@ impl Api {
             Readiness::Stopping => (NotServing, NotServing),
         };
         // The empty service name reports overall server health. The Cluster service is available without a quorum.
-        for (service, status) in [("", live), (CLUSTER, live), (REGISTRY, ready), (LEASES, ready)] {
+        for (service, status) in [
+            ("", live),
+            (CLUSTER_SERVICE, live),
+            (REGISTRY_SERVICE, ready),
+            (LEASES_SERVICE, ready),
+        ] {
             self.0.health.set_service_status(service, status).await;
         }
     }
@@ -130,10 +135,10 @@ where
         let span = tracing::debug_span!("call", path = request.uri().path());
         let request = with_read_timeout(request);
         let response: Self::Future = match (service_name(request.uri().path()), self.0.services.get()) {
-            (REGISTRY, Some(services)) => services.registry.clone().call(request),
-            (LEASES, Some(services)) => services.leases.clone().call(request),
-            (CLUSTER, Some(services)) => services.cluster.clone().call(request),
-            (REGISTRY | LEASES | CLUSTER, None) => Box::pin(future::ok(not_ready())),
+            (REGISTRY_SERVICE, Some(services)) => services.registry.clone().call(request),
+            (LEASES_SERVICE, Some(services)) => services.leases.clone().call(request),
+            (CLUSTER_SERVICE, Some(services)) => services.cluster.clone().call(request),
+            (REGISTRY_SERVICE | LEASES_SERVICE | CLUSTER_SERVICE, None) => Box::pin(future::ok(not_ready())),
             _ => {
                 let response = self.0.router.clone().oneshot(request.map(axum::body::Body::new));
                 Box::pin(response.map_ok(|response| response.map(Body::new)))
@@ -144,9 +149,9 @@ where
 }
 
 fn not_ready() -> Response<Body> {
-    let problem = "this node is starting: replaying its log or waiting for peers";
+    let description = "this node is starting: replaying its log or waiting for peers";
     // The call may be a write, so report that it was not applied.
-    status::with_outcome(ApiError::new(Reason::NotReady, problem), WriteOutcome::NotApplied).into_http()
+    status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied).into_http()
 }
 
 /// Adds error details when tonic rejects an oversized or malformed request. Errors from Roster's handlers already have
@@ -171,10 +176,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_is_first_part_of_path() {
-        assert_eq!(service_name("/roster.v1.Registry/List"), REGISTRY);
-        assert_eq!(service_name("/roster.v1.Leases/KeepAlive"), LEASES);
-        assert_eq!(service_name("/roster.v1.Cluster/ListMembers"), CLUSTER);
+    fn service_name_is_parsed_from_path() {
+        assert_eq!(service_name("/roster.v1.Registry/List"), REGISTRY_SERVICE);
+        assert_eq!(service_name("/roster.v1.Leases/KeepAlive"), LEASES_SERVICE);
+        assert_eq!(service_name("/roster.v1.Cluster/ListMembers"), CLUSTER_SERVICE);
         for path in ["", "/", "/livez", "roster.v1.Registry/List"] {
             assert_eq!(service_name(path), "", "{path}");
         }
@@ -189,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_without_cluster_is_not_ready() {
+    async fn calls_before_start_return_not_ready() {
         for path in [
             "/roster.v1.Registry/List",
             "/roster.v1.Leases/KeepAlive",

@@ -23,8 +23,8 @@ use crate::{
 
 /// A stream is closed if its client reads nothing for this long, which frees the buffered messages.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The node shortens the caller's timeout by 10%, but by no more than this. That leaves time to send an error response,
-/// so that the caller learns why the call failed.
+/// The maximum margin between the node's deadline and the caller's. The margin is 10% of the caller's timeout. It
+/// leaves time to send an error response before the caller gives up.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
@@ -88,7 +88,7 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Returns the response header and a state that meets the consistency requirements in `options`.
+/// Reads the registry's state with the consistency that `options` requires, and returns it with a response header.
 pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
     let (state, freshness) = node.read(options, deadline).await.map_err(read_error)?;
     Ok((header(node, state.revision(), freshness), state))
@@ -99,16 +99,15 @@ pub(super) async fn reserve<'a, T>(tx: &'a mpsc::Sender<T>, name: &str) -> Resul
     if let Ok(Ok(permit)) = tokio::time::timeout(STALL_TIMEOUT, tx.reserve()).await {
         return Ok(permit);
     }
-    // A disconnected client never receives the error, so the message only covers the timeout.
+    // If the client disconnected, it won't see this error, so the message can assume a timeout.
     let seconds = STALL_TIMEOUT.as_secs();
     let message = format!("{name} closed: client has not read for {seconds} s");
     let error = ApiError::new(Reason::Overloaded, message);
     Err(with_quota(error, name, format!("{seconds} s without reading")).into())
 }
 
-/// Spawns `task` and returns the stream of its responses, of which up to `capacity` are buffered. The task's result
-/// becomes the final status, which follows the last response and needs no buffer space. Dropping the stream aborts the
-/// task.
+/// Spawns `task` and returns a stream of its responses, buffering up to `capacity` of them. The task's result becomes
+/// the stream's final status, which is delivered even if the buffer is full. Dropping the stream aborts the task.
 pub(super) fn spawn_stream<T, F>(capacity: usize, task: impl FnOnce(mpsc::Sender<T>) -> F) -> ResponseStream<T>
 where
     T: Send + 'static,
@@ -137,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grpc_timeout_is_digits_and_unit() {
+    fn grpc_timeout_header_is_parsed() {
         assert_eq!(parse_timeout("250m"), Some(Duration::from_millis(250)));
         assert_eq!(parse_timeout("2S"), Some(Duration::from_secs(2)));
         assert_eq!(
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn deadline_has_margin_and_maximum() {
+    async fn deadline_is_shortened_and_capped() {
         let time_left = |timeout: Option<&'static str>| {
             let mut metadata = MetadataMap::new();
             if let Some(text) = timeout {
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stream_status_follows_all_messages() {
+    async fn final_status_is_sent_after_all_messages() {
         let stream = spawn_stream(2, |responses| async move {
             for number in 0..5 {
                 responses.reserve().await.unwrap().send(number);

@@ -1,4 +1,5 @@
-//! The `roster.v1.Cluster` service. Only its settings calls need a quorum; the others return the node's local state.
+//! The `roster.v1.Cluster` service. Only GetSettings and ChangeSettings need a quorum; the other calls return the
+//! node's local state.
 
 use tonic::{Request, Response};
 
@@ -14,7 +15,7 @@ use crate::{
         FieldErrors, Path,
         member::member_to_proto,
         request::{self, WriteRequest},
-        served::cluster_server::Cluster,
+        server_stubs::cluster_server::Cluster,
         settings::settings_to_proto,
         time::duration_to_proto,
         v1,
@@ -90,8 +91,11 @@ impl Cluster for ClusterService {
                 hash: hash.to_vec(),
             })),
             Err(applied_index) => {
-                let problem = format!("must be greater than {applied_index}, which this node has already applied");
-                Err(read_error(FieldErrors::one(&Path::Root.field("at_index"), problem)))
+                let description = format!("must be greater than this node's applied index ({applied_index})");
+                Err(read_error(FieldErrors::single(
+                    &Path::Root.field("at_index"),
+                    description,
+                )))
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The Renew and KeepAlive calls. A lease that can't be renewed affects neither the other leases nor the stream.
+//! Implements the Renew and KeepAlive calls. A failure to renew one lease doesn't affect other leases or close the
+//! stream.
 
 use std::{future::poll_fn, pin::pin, task::Poll};
 
@@ -9,7 +10,7 @@ use tonic::{Status, Streaming};
 
 use super::{
     call::{ResponseStream, encode, flatten_batches, header, reserve, spawn_stream},
-    status::{invalid_write, stream_error, write_error},
+    status::{invalid_write_error, stream_error, write_error},
 };
 use crate::{
     model::{LeaseId, Revision, limits::RENEWAL_IDS_MAX},
@@ -25,14 +26,14 @@ use crate::{
 };
 
 /// The maximum number of in-flight requests on one stream.
-const IN_FLIGHT_MAX: usize = 64;
+const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 /// A stream stops reading requests while this many lease ids are in flight.
-const IDS_IN_FLIGHT_MAX: usize = 2 * RENEWAL_IDS_MAX;
+const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
 
-/// The outcomes of a request's valid ids, in the same order. `None` if a quorum has confirmed none of them.
-type Outcomes = Option<Vec<RenewalOutcome>>;
+/// One outcome for each valid lease id in a request, in request order. `None` if no renewal was committed.
+type RenewalOutcomes = Option<Vec<RenewalOutcome>>;
 
 /// Renews leases and returns a result for each of them. Renewals that aren't committed by the deadline are reported as
 /// `UNCONFIRMED`. On an error, no lease was renewed.
@@ -42,8 +43,8 @@ pub(super) async fn renew(node: &Node, renew: Renew, deadline: Instant) -> Resul
     Ok(response(node, &renew, revision, outcomes, &mut None))
 }
 
-/// Renews the leases with valid ids. [`Node::renew`] enforces a timeout.
-async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, Outcomes), NodeError> {
+/// Renews the request's leases, skipping invalid ids. [`Node::renew`] applies its own timeout.
+async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, RenewalOutcomes), NodeError> {
     let ids: Vec<LeaseId> = renew.lease_ids.iter().flatten().copied().collect();
     if ids.is_empty() {
         return Ok((node.revision(), None));
@@ -52,17 +53,17 @@ async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, Outcom
 }
 
 /// Caches the last encoded header, because most responses in a batch have identical headers.
-type LastHeader = Option<((Revision, Freshness), Bytes)>;
+type CachedHeader = Option<((Revision, Freshness), Bytes)>;
 
-/// Builds the response. Leases without a result in `outcomes` are unconfirmed.
+/// Builds a Renew response. Leases without a result in `outcomes` are reported as `UNCONFIRMED`.
 fn response(
     node: &Node,
     renew: &Renew,
     revision: Revision,
-    outcomes: Outcomes,
-    last: &mut LastHeader,
+    outcomes: RenewalOutcomes,
+    last: &mut CachedHeader,
 ) -> raw::RenewResponse {
-    // The response is stale unless a quorum has confirmed it, which takes at least one committed renewal.
+    // Only a committed renewal proves that this node is up to date. Without one, mark the response as stale.
     let freshness = if outcomes.is_some() {
         Freshness::Linearizable
     } else {
@@ -108,7 +109,7 @@ async fn serve(
     let mut in_flight = FuturesUnordered::new();
     let (mut ids_in_flight, mut open) = (0, true);
     while open || !in_flight.is_empty() {
-        let has_capacity = in_flight.len() < IN_FLIGHT_MAX && ids_in_flight < IDS_IN_FLIGHT_MAX;
+        let has_capacity = in_flight.len() < MAX_IN_FLIGHT_REQUESTS && ids_in_flight < MAX_IN_FLIGHT_LEASE_IDS;
         tokio::select! {
             () = &mut shutdown => return Err(write_error(NodeError::ShuttingDown)),
             Some(results) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
@@ -137,7 +138,7 @@ async fn serve(
             request = requests.message(), if open && has_capacity => match request.map_err(stream_error)? {
                 None => open = false,
                 Some(request) => {
-                    let renew = request::renew(request).map_err(invalid_write)?;
+                    let renew = request::renew(request).map_err(invalid_write_error)?;
                     let count = renew.requested_ids.len();
                     ids_in_flight += count;
                     in_flight.push(async move {
@@ -151,8 +152,9 @@ async fn serve(
     Ok(())
 }
 
-/// Waits for one response, then drains the ready ones up to the batch size. Each item is (lease id count, response).
-/// Returns `None` if the stream is exhausted. Cancel-safe: items are taken and returned in the same poll.
+/// Waits for one response, then collects any others that are ready, until the batch is full. Each item is a pair of
+/// (number of lease ids, response). Returns `None` if the stream has ended. Cancel-safe, because all items are
+/// collected in a single poll.
 async fn next_batch<T>(stream: &mut (impl Stream<Item = (usize, T)> + Unpin)) -> Option<Vec<(usize, T)>> {
     let (mut batch, mut ids) = (Vec::new(), 0);
     poll_fn(|context| {

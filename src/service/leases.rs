@@ -7,7 +7,7 @@ use super::{
     keep_alive,
     paging::{serve_forwarded, serve_page},
     registry::{unexpected_outcome, write},
-    status::{invalid_write, not_found, read_error, write_error},
+    status::{invalid_write_error, not_found, read_error, write_error},
 };
 use crate::{
     node::Node,
@@ -17,15 +17,15 @@ use crate::{
         lease::{count_to_proto, lease_to_proto},
         raw,
         request::{self, WriteRequest},
-        served::leases_server::Leases,
+        server_stubs::leases_server::Leases,
         time::duration_to_proto,
         v1,
     },
 };
 
 // The method names in forwarded page requests.
-const GET_LEASE: &str = "GetLease";
-const LIST_LEASES: &str = "ListLeases";
+const GET_LEASE_METHOD: &str = "GetLease";
+const LIST_LEASES_METHOD: &str = "ListLeases";
 
 pub(super) struct LeasesService {
     pub(super) node: Node,
@@ -33,10 +33,10 @@ pub(super) struct LeasesService {
 
 impl LeasesService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
-    pub(super) async fn forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
+    pub(super) async fn serve_forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            GET_LEASE => serve_forwarded(request, |request| self.get_lease(request)).await,
-            LIST_LEASES => serve_forwarded(request, |request| self.list_leases(request)).await,
+            GET_LEASE_METHOD => serve_forwarded(request, |request| self.get_lease(request)).await,
+            LIST_LEASES_METHOD => serve_forwarded(request, |request| self.list_leases(request)).await,
             _ => return None,
         })
     }
@@ -70,39 +70,51 @@ impl Leases for LeasesService {
 
     async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> RpcResult<v1::GetLeaseResponse> {
         let (lease_id, page) = request::get_lease(request.get_ref()).map_err(read_error)?;
-        serve_page(&self.node, GET_LEASE, &request, page, |header, page| async move {
-            let Some(lease) = page.state.lease(lease_id) else {
-                return Err(not_found(Rejection::LeaseNotFound(lease_id), page.state.revision()));
-            };
-            let keys = page.state.lease_instances(lease_id, page.after());
-            let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));
-            Ok(v1::GetLeaseResponse {
-                header: Some(header),
-                lease: Some(lease_to_proto(&lease)),
-                instances,
-                next_page_token,
-            })
-        })
+        serve_page(
+            &self.node,
+            GET_LEASE_METHOD,
+            &request,
+            page,
+            |header, page| async move {
+                let Some(lease) = page.state.lease(lease_id) else {
+                    return Err(not_found(Rejection::LeaseNotFound(lease_id), page.state.revision()));
+                };
+                let keys = page.state.lease_instances(lease_id, page.after());
+                let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));
+                Ok(v1::GetLeaseResponse {
+                    header: Some(header),
+                    lease: Some(lease_to_proto(&lease)),
+                    instances,
+                    next_page_token,
+                })
+            },
+        )
         .await
     }
 
     async fn list_leases(&self, request: Request<v1::ListLeasesRequest>) -> RpcResult<v1::ListLeasesResponse> {
         let page = request::list_leases(request.get_ref()).map_err(read_error)?;
-        serve_page(&self.node, LIST_LEASES, &request, page, |header, page| async move {
-            let leases = page.state.leases(page.after().copied());
-            let (leases, next_page_token) = page.fill(leases.map(|lease| (lease.lease_id, lease_to_proto(&lease))));
-            Ok(v1::ListLeasesResponse {
-                header: Some(header),
-                leases,
-                next_page_token,
-            })
-        })
+        serve_page(
+            &self.node,
+            LIST_LEASES_METHOD,
+            &request,
+            page,
+            |header, page| async move {
+                let leases = page.state.leases(page.after().copied());
+                let (leases, next_page_token) = page.fill(leases.map(|lease| (lease.lease_id, lease_to_proto(&lease))));
+                Ok(v1::ListLeasesResponse {
+                    header: Some(header),
+                    leases,
+                    next_page_token,
+                })
+            },
+        )
         .await
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<raw::RenewResponse> {
         let deadline = deadline(request.metadata());
-        let renew = request::renew(request.into_inner()).map_err(invalid_write)?;
+        let renew = request::renew(request.into_inner()).map_err(invalid_write_error)?;
         let result = keep_alive::renew(&self.node, renew, deadline).await;
         result.map(Response::new).map_err(write_error)
     }

@@ -19,13 +19,13 @@
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
-//! | `forwards` | requests that other nodes forward to this one |
+//! | `forward_handler` | requests that other nodes forward to this one |
 //! | `read_timeout` | the timeout for receiving a request message |
 
 mod api;
 mod call;
 mod cluster;
-mod forwards;
+mod forward_handler;
 mod keep_alive;
 mod leases;
 mod paging;

@@ -32,22 +32,22 @@ use crate::{
     },
 };
 
-/// The space that a page reserves for everything except its elements: header, token and position.
+/// The space reserved in a page response for the header, the page token and the watch position.
 const ENVELOPE_MAX_BYTES: usize = 8 << 10;
 /// The maximum encoded size of all elements of a page.
 pub(super) const PAGE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - ENVELOPE_MAX_BYTES;
 /// The maximum size of the tag and the length that precede an encoded element.
 const FIELD_OVERHEAD_BYTES: usize = 6;
-/// Above this many instances, filtered scans are offloaded so that they don't block an async worker thread.
-const INLINE_SCAN_MAX: usize = 20_000;
+/// If the registry has more instances than this, filtered scans run on a blocking thread instead of an async worker.
+const INLINE_SCAN_MAX_INSTANCES: usize = 20_000;
 
 /// A request extension that marks requests from other nodes, which must not be forwarded again.
 #[derive(Clone)]
 struct AlreadyForwarded;
 
-/// Serves a paged read. Calls `respond` with the current state for the first page, and with the pinned state for later
-/// pages. If another node holds the pin, forwards the call to that node, where [`serve_forwarded`] passes it to
-/// the handler for `method`.
+/// Serves one page of a list. Calls `respond` with the current state for the first page, and with the pinned state for
+/// later pages. If another node issued the page token, forwards the call to that node. There, [`serve_forwarded`]
+/// passes it to the handler for `method`.
 pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = Result<R, Status>>>(
     node: &'a Node,
     method: &str,
@@ -59,7 +59,7 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
     let (header, state) = match &request.token {
         None => read(node, request.read, deadline).await?,
         Some(token) if token.cluster_id != node.cluster_id() => {
-            let errors = FieldErrors::one(&Path::Root.field("page_token"), "belongs to another cluster");
+            let errors = FieldErrors::single(&Path::Root.field("page_token"), "belongs to another cluster");
             return Err(read_error(errors));
         }
         Some(token) if token.node_id == node.node_id() => {
@@ -68,7 +68,8 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
             if state.revision() != token.revision {
                 return Err(page_expired());
             }
-            // The token guarantees that the first page had the same consistency. A pinned state's age isn't tracked.
+            // The token's request hash ensures that the first page was read with the same consistency. The age of a
+            // pinned state isn't tracked, so it is reported as unknown.
             let freshness = match request.read.consistency {
                 Consistency::Linearizable => Freshness::Linearizable,
                 Consistency::Stale { .. } => Freshness::Stale(None),
@@ -123,13 +124,13 @@ impl<C: Cursor> Page<'_, C> {
         self.request.token.as_ref().map(|token| &token.after)
     }
 
-    /// Takes as many messages as fit into the page, and returns them with the next page's token.
+    /// Collects as many elements as fit into the page, and returns them with the token for the next page.
     pub(super) fn fill<M: Message>(&self, elements: impl Iterator<Item = (C, M)>) -> (Vec<M>, String) {
         let page = fill(elements, self.size(), PAGE_MAX_BYTES, |(_, message)| {
             message.encoded_len()
         });
         let (mut keys, messages): (Vec<C>, Vec<M>) = page.elements.into_iter().unzip();
-        (messages, self.next_token(keys.pop().filter(|_| page.more)))
+        (messages, self.next_token(keys.pop().filter(|_| page.has_more)))
     }
 
     /// Pins the state and returns a token for the page after `last`. If `last` is `None`, the list is complete, so this
@@ -159,45 +160,51 @@ pub(super) fn page_expired() -> Status {
 }
 
 #[derive(Debug)]
-pub(super) struct FilledPage<T> {
+pub(super) struct PageContents<T> {
     pub(super) elements: Vec<T>,
     /// True if the list has more elements.
-    pub(super) more: bool,
+    pub(super) has_more: bool,
 }
 
-/// Takes elements until `count` or `max_bytes` is reached. Always takes the first element, even if it is too large, so
-/// that the list makes progress.
+/// Collects elements until `count` or `max_bytes` is reached. The first element is always included, even if it is too
+/// large, so that pagination makes progress.
 pub(super) fn fill<T>(
     candidates: impl Iterator<Item = T>,
     count: usize,
     max_bytes: usize,
     encoded_len: impl Fn(&T) -> usize,
-) -> FilledPage<T> {
+) -> PageContents<T> {
     let (mut elements, mut bytes) = (Vec::new(), 0);
     for element in candidates {
         bytes += encoded_len(&element) + FIELD_OVERHEAD_BYTES;
         if !elements.is_empty() && (elements.len() >= count || bytes > max_bytes) {
-            return FilledPage { elements, more: true };
+            return PageContents {
+                elements,
+                has_more: true,
+            };
         }
         elements.push(element);
     }
-    FilledPage { elements, more: false }
+    PageContents {
+        elements,
+        has_more: false,
+    }
 }
 
 /// Returns a page of the instances that match `selector`.
-pub(super) async fn fill_instances(
+pub(super) async fn collect_instance_page(
     state: &State,
     selector: &Arc<Selector>,
     after: Option<InstanceKey>,
     count: usize,
     max_bytes: usize,
-) -> Result<FilledPage<Arc<Instance>>, NodeError> {
+) -> Result<PageContents<Arc<Instance>>, NodeError> {
     let scan = move |state: &State, selector: &Selector| {
         let records = state.select(selector, after.as_ref()).cloned();
         fill(records, count, max_bytes, |record| encoded(record).len())
     };
     let has_filter = selector.serving || !selector.matches.is_empty();
-    if !has_filter || state.instance_count() <= INLINE_SCAN_MAX {
+    if !has_filter || state.instance_count() <= INLINE_SCAN_MAX_INSTANCES {
         return Ok(scan(state, selector));
     }
     let (state, selector) = (state.clone(), selector.clone());
@@ -211,7 +218,7 @@ mod tests {
 
     fn fill_page(lengths: &[usize], count: usize) -> (usize, bool) {
         let page = fill(lengths.iter(), count, 100, |length| **length);
-        (page.elements.len(), page.more)
+        (page.elements.len(), page.has_more)
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The timeout for receiving a request message.
 //!
-//! The handler of a unary call runs when the whole message has arrived. Without a timeout, a client that sends the
-//! message byte by byte could tie up a stream and its buffer indefinitely. Streaming requests have no timeout: their
-//! handlers limit the memory of each stream.
+//! The handler of a unary call doesn't run until the whole message has arrived. Without a timeout, a client that sends
+//! the message byte by byte could tie up a stream and its buffer indefinitely. Streaming requests have no timeout,
+//! because their handlers limit the memory of each stream.
 
 use std::{
     pin::Pin,
@@ -30,23 +30,23 @@ const STREAMING_METHODS: &[&str] = &[
 ];
 
 /// Adds the timeout to a request. If a unary call's message isn't complete in time, reading it returns an error.
-pub(super) fn with_read_timeout<B>(request: Request<B>) -> Request<TimedBody<B>> {
+pub(super) fn with_read_timeout<B>(request: Request<B>) -> Request<TimeoutBody<B>> {
     let is_stream = STREAMING_METHODS.contains(&request.uri().path());
-    request.map(|body| TimedBody {
+    request.map(|body| TimeoutBody {
         body,
         is_stream,
         timer: None,
     })
 }
 
-pub(super) struct TimedBody<B> {
+pub(super) struct TimeoutBody<B> {
     body: B,
     is_stream: bool,
     /// Started lazily on the first pending poll, because most messages are available immediately.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<B> Body for TimedBody<B>
+impl<B> Body for TimeoutBody<B>
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
@@ -63,8 +63,8 @@ where
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(READ_TIMEOUT)));
             ready!(timer.as_mut().poll(cx));
         }
-        let problem = format!("incomplete after {} s", READ_TIMEOUT.as_secs());
-        Poll::Ready(Some(Err(malformed_request(&problem).into())))
+        let description = format!("incomplete after {} s", READ_TIMEOUT.as_secs());
+        Poll::Ready(Some(Err(malformed_request(&description).into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_bytes_do_not_extend_timeout() {
+    async fn slow_sender_cannot_extend_timeout() {
         for (path, times_out) in [
             ("/roster.v1.Registry/List", true),
             ("/roster.v1.Leases/KeepAlive", false),

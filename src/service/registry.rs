@@ -8,8 +8,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     call::{ResponseStream, RpcResult, deadline, encode, header, read},
-    paging::{PAGE_MAX_BYTES, fill_instances, serve_forwarded, serve_page},
-    status::{invalid_write, not_found, read_error, write_error},
+    paging::{PAGE_MAX_BYTES, collect_instance_page, serve_forwarded, serve_page},
+    status::{invalid_write_error, not_found, read_error, write_error},
     watch::serve_watch,
     watch_many::serve_watch_many,
 };
@@ -24,16 +24,16 @@ use crate::{
         member::position_to_proto,
         raw,
         request::{self, Write, WriteRequest},
-        served::registry_server::Registry,
+        server_stubs::registry_server::Registry,
         time::duration_to_proto,
         v1,
     },
 };
 
 // The method names in forwarded page requests.
-const LIST: &str = "List";
-const LIST_SERVICES: &str = "ListServices";
-const LIST_NAMESPACES: &str = "ListNamespaces";
+const LIST_METHOD: &str = "List";
+const LIST_SERVICES_METHOD: &str = "ListServices";
+const LIST_NAMESPACES_METHOD: &str = "ListNamespaces";
 
 pub(super) struct RegistryService {
     pub(super) node: Node,
@@ -41,11 +41,11 @@ pub(super) struct RegistryService {
 
 impl RegistryService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
-    pub(super) async fn forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
+    pub(super) async fn serve_forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            LIST => serve_forwarded(request, |request| self.list(request)).await,
-            LIST_SERVICES => serve_forwarded(request, |request| self.list_services(request)).await,
-            LIST_NAMESPACES => serve_forwarded(request, |request| self.list_namespaces(request)).await,
+            LIST_METHOD => serve_forwarded(request, |request| self.list(request)).await,
+            LIST_SERVICES_METHOD => serve_forwarded(request, |request| self.list_services(request)).await,
+            LIST_NAMESPACES_METHOD => serve_forwarded(request, |request| self.list_namespaces(request)).await,
             _ => return None,
         })
     }
@@ -123,11 +123,11 @@ impl Registry for RegistryService {
 
     async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<raw::ListResponse> {
         let (selector, page) = request::list(request.get_ref().clone()).map_err(read_error)?;
-        serve_page(&self.node, LIST, &request, page, |header, page| async move {
+        serve_page(&self.node, LIST_METHOD, &request, page, |header, page| async move {
             let (selector, after) = (Arc::new(selector), page.after().cloned());
-            let records = fill_instances(&page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await;
+            let records = collect_instance_page(&page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await;
             let records = records.map_err(read_error)?;
-            let last = records.elements.last().filter(|_| records.more);
+            let last = records.elements.last().filter(|_| records.has_more);
             Ok(raw::ListResponse {
                 header: encode(&header),
                 instances: records.elements.iter().map(|record| encoded(record)).collect(),
@@ -140,26 +140,32 @@ impl Registry for RegistryService {
 
     async fn list_services(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {
         let (namespace, page) = request::list_services(request.get_ref()).map_err(read_error)?;
-        serve_page(&self.node, LIST_SERVICES, &request, page, |header, page| async move {
-            let summaries = page.state.services(namespace.as_ref(), page.after());
-            let (services, next_page_token) = page.fill(summaries.map(|summary| {
-                let message = v1::ServiceSummary {
-                    namespace: summary.namespace.to_string(),
-                    service: summary.service.to_string(),
-                    starting: count_to_proto(summary.starting),
-                    up: count_to_proto(summary.up),
-                    draining: count_to_proto(summary.draining),
-                    down: count_to_proto(summary.down),
-                    mod_revision: summary.mod_revision.as_i64(),
-                };
-                ((summary.namespace, summary.service), message)
-            }));
-            Ok(v1::ListServicesResponse {
-                header: Some(header),
-                services,
-                next_page_token,
-            })
-        })
+        serve_page(
+            &self.node,
+            LIST_SERVICES_METHOD,
+            &request,
+            page,
+            |header, page| async move {
+                let summaries = page.state.services(namespace.as_ref(), page.after());
+                let (services, next_page_token) = page.fill(summaries.map(|summary| {
+                    let message = v1::ServiceSummary {
+                        namespace: summary.namespace.to_string(),
+                        service: summary.service.to_string(),
+                        starting: count_to_proto(summary.starting),
+                        up: count_to_proto(summary.up),
+                        draining: count_to_proto(summary.draining),
+                        down: count_to_proto(summary.down),
+                        mod_revision: summary.mod_revision.as_i64(),
+                    };
+                    ((summary.namespace, summary.service), message)
+                }));
+                Ok(v1::ListServicesResponse {
+                    header: Some(header),
+                    services,
+                    next_page_token,
+                })
+            },
+        )
         .await
     }
 
@@ -168,21 +174,27 @@ impl Registry for RegistryService {
         request: Request<v1::ListNamespacesRequest>,
     ) -> RpcResult<v1::ListNamespacesResponse> {
         let page = request::list_namespaces(request.get_ref()).map_err(read_error)?;
-        serve_page(&self.node, LIST_NAMESPACES, &request, page, |header, page| async move {
-            let (namespaces, next_page_token) = page.fill(page.state.namespaces(page.after()).map(|summary| {
-                let message = v1::NamespaceSummary {
-                    namespace: summary.namespace.to_string(),
-                    services: count_to_proto(summary.services),
-                    instances: count_to_proto(summary.instances),
-                };
-                (summary.namespace, message)
-            }));
-            Ok(v1::ListNamespacesResponse {
-                header: Some(header),
-                namespaces,
-                next_page_token,
-            })
-        })
+        serve_page(
+            &self.node,
+            LIST_NAMESPACES_METHOD,
+            &request,
+            page,
+            |header, page| async move {
+                let (namespaces, next_page_token) = page.fill(page.state.namespaces(page.after()).map(|summary| {
+                    let message = v1::NamespaceSummary {
+                        namespace: summary.namespace.to_string(),
+                        services: count_to_proto(summary.services),
+                        instances: count_to_proto(summary.instances),
+                    };
+                    (summary.namespace, message)
+                }));
+                Ok(v1::ListNamespacesResponse {
+                    header: Some(header),
+                    namespaces,
+                    next_page_token,
+                })
+            },
+        )
         .await
     }
 
@@ -199,7 +211,7 @@ impl Registry for RegistryService {
     }
 }
 
-/// Validates a write and passes it to [`Node::write`]. Returns the header of the response, and the outcome.
+/// Validates a write and passes it to [`Node::write`]. Returns the response header and the outcome.
 pub(super) fn write(
     node: &Node,
     request: Request<WriteRequest>,
@@ -211,7 +223,7 @@ pub(super) fn write(
 }
 
 fn validate_write(request: WriteRequest) -> Result<Write, Status> {
-    Write::new(request, random_id).map_err(invalid_write)
+    Write::new(request, random_id).map_err(invalid_write_error)
 }
 
 async fn execute(node: &Node, write: Write, deadline: Instant) -> Result<(v1::Header, Outcome), Status> {
@@ -219,7 +231,7 @@ async fn execute(node: &Node, write: Write, deadline: Instant) -> Result<(v1::He
     Ok((header(node, revision, Freshness::Linearizable), outcome))
 }
 
-/// Returns 16 random hex digits.
+/// Generates an instance id of 16 random hex digits.
 fn random_id() -> InstanceId {
     let text = format!("{:016x}", rand::rng().random::<u64>());
     InstanceId::parse(&text).expect("hex digits are a valid id")

@@ -1,4 +1,4 @@
-//! Maps the node's errors to gRPC statuses and their details, in one exhaustive table.
+//! Maps node errors to gRPC statuses and error details.
 
 use tonic::{Code, Status};
 
@@ -36,7 +36,7 @@ pub(super) fn write_error(error: NodeError) -> Status {
 }
 
 /// Returns the status of a write with invalid fields.
-pub(super) fn invalid_write(errors: FieldErrors) -> Status {
+pub(super) fn invalid_write_error(errors: FieldErrors) -> Status {
     with_outcome(errors.into(), WriteOutcome::NotApplied)
 }
 
@@ -60,9 +60,9 @@ pub(super) fn stream_error(status: Status) -> Status {
 }
 
 /// Returns the status for a request that is incomplete, too long or not valid protobuf. Such a request has no effect.
-pub(super) fn malformed_request(problem: &str) -> Status {
-    let mut api_error = ApiError::new(Reason::InvalidField, format!("cannot read the request: {problem}"));
-    api_error.violations.push(("request".into(), problem.into()));
+pub(super) fn malformed_request(description: &str) -> Status {
+    let mut api_error = ApiError::new(Reason::InvalidField, format!("cannot read the request: {description}"));
+    api_error.violations.push(("request".into(), description.into()));
     with_outcome(api_error, WriteOutcome::NotApplied)
 }
 
@@ -94,7 +94,9 @@ impl From<NodeError> for ApiError {
                 ..new(Reason::TooStale)
             },
             NodeError::ShuttingDown => new(Reason::ShuttingDown),
-            NodeError::Overloaded { what } => with_quota(new(Reason::Overloaded), "node", format!("queued {what}")),
+            NodeError::Overloaded { call_kind } => {
+                with_quota(new(Reason::Overloaded), "node", format!("queued {call_kind}"))
+            }
             NodeError::RevisionInFuture { current, .. } => Self {
                 revision: Some(current.0),
                 ..new(Reason::RevisionInFuture)
@@ -148,8 +150,8 @@ fn rejection_to_api_error(rejection: Rejection) -> ApiError {
         Rejection::TooManyLeases { limit } => {
             with_quota(new(Reason::TooManyLeases), "cluster", format!("{limit} leases"))
         }
-        Rejection::InvalidField { path, problem } => ApiError {
-            violations: vec![(path, problem.to_string())],
+        Rejection::InvalidField { path, reason } => ApiError {
+            violations: vec![(path, reason.to_string())],
             ..new(Reason::InvalidField)
         },
     }
@@ -166,7 +168,7 @@ mod tests {
 
     use super::*;
     use crate::model::{Incarnation, InstanceId, LeaseId, Namespace, NodeName, Revision, ServiceName, Ttl};
-    use crate::registry::FieldProblem;
+    use crate::registry::InvalidFieldReason;
 
     fn key() -> InstanceKey {
         InstanceKey::new(
@@ -194,12 +196,12 @@ mod tests {
     }
 
     #[test]
-    fn only_write_errors_have_outcome() {
+    fn only_write_errors_report_write_outcome() {
         let is_not_applied = |error| write_error(error).outcome == Some(WriteOutcome::NotApplied);
         assert!(is_not_applied(NodeError::NoLeader));
         assert!(is_not_applied(NodeError::NoQuorum { leader: None }));
         assert!(is_not_applied(NodeError::ShuttingDown));
-        assert!(is_not_applied(NodeError::Overloaded { what: "writes" }));
+        assert!(is_not_applied(NodeError::Overloaded { call_kind: "writes" }));
         assert!(is_not_applied(NodeError::DiskFull));
         assert!(is_not_applied(NodeError::Rejected {
             rejection: Rejection::LeaseNotFound(LeaseId(1)),
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn not_found_error_has_revision() {
+    fn not_found_error_includes_revision() {
         for status in [
             not_found(Rejection::InstanceNotFound(key()), Revision(7)),
             not_found(Rejection::LeaseNotFound(LeaseId(3)), Revision(7)),
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_their_details() {
+    fn errors_include_structured_details() {
         let leader = NodeName::parse("n2").unwrap();
         assert_eq!(
             write_error(NodeError::NoQuorum { leader: Some(leader) })
@@ -280,12 +282,12 @@ mod tests {
         assert_eq!(rejection(exists).resource, Some(("lease".into(), "3".into())));
         let field = Rejection::InvalidField {
             path: "add_tags".into(),
-            problem: FieldProblem::TooManyTags(65),
+            reason: InvalidFieldReason::TooManyTags(65),
         };
-        let problem = "would result in 65 tags; at most 64 are allowed";
-        assert_eq!(rejection(field).violations, [("add_tags".into(), problem.into())]);
+        let description = "would result in 65 tags; at most 64 are allowed";
+        assert_eq!(rejection(field).violations, [("add_tags".into(), description.into())]);
         for error in [
-            NodeError::Overloaded { what: "reads" },
+            NodeError::Overloaded { call_kind: "reads" },
             NodeError::TooManyWatches { limit: 3 },
             NodeError::DiskFull,
             NodeError::Rejected {

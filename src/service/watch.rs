@@ -1,12 +1,12 @@
-//! The Watch call, and the task that carries one watch from the hub to the client's stream.
+//! Implements the Watch call, and the task that streams a watch's changes from the hub to the client.
 //!
 //! [`RunningWatch::serve`] reads one batch of changes at a time from [`Watch::next`], encodes it, and sends it when the
 //! stream's buffer has space. If a client stops reading, the node holds only a few messages and at most one snapshot
 //! for it until the stream is closed.
 //!
-//! After sending changes, a watch pauses for a batching window, so that its next message covers more of them (ADR 11).
-//! Without this pause, a node with many watches would have no CPU time left for writes. An idle watch sends its first
-//! change immediately.
+//! After sending changes, a watch pauses briefly (the *batching window*), so that its next message contains more
+//! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
+//! sends its first change immediately.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
@@ -21,7 +21,7 @@ use tracing::Instrument as _;
 
 use super::{
     call::{ResponseStream, deadline, encode, header, reserve, spawn_stream},
-    paging::{fill, fill_instances},
+    paging::{collect_instance_page, fill},
     status::read_error,
 };
 use crate::{
@@ -41,25 +41,25 @@ use crate::{
 };
 
 /// The maximum number of messages that a stream buffers.
-pub(super) const STREAM_BUFFER: usize = 4;
+pub(super) const STREAM_BUFFER_LEN: usize = 4;
 /// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
-const CHANGES_MAX_BYTES: usize = 512 << 10;
+const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
 /// The maximum number of changes in one message.
-const CHANGES_MAX: usize = 5_000;
+const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
 /// The minimum interval between `max_age` checks.
 const MIN_AGE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Each open watch on the node lengthens the batching window by this much.
-const WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
-const WINDOW_MAX: Duration = Duration::from_millis(20);
-/// Shorter windows are skipped, because they aren't worth the cost of a timer.
-const WINDOW_MIN: Duration = Duration::from_millis(1);
+/// The amount by which each open watch on the node lengthens the batching window.
+const BATCH_WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
+const MAX_BATCH_WINDOW: Duration = Duration::from_millis(20);
+/// Batching windows shorter than this are skipped, because they aren't worth the cost of a timer.
+const MIN_BATCH_WINDOW: Duration = Duration::from_millis(1);
 /// The minimum number of changes per delivery for a watch to be considered busy. Busy watches get a longer window.
-const BUSY_CHANGES: u32 = 4;
-/// The maximum average interval between the changes of a busy watch.
-const BUSY_INTERVAL: Duration = Duration::from_millis(2);
-const BUSY_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
-const BUSY_WINDOW_MAX: Duration = Duration::from_millis(50);
+const BUSY_WATCH_MIN_CHANGES: u32 = 4;
+/// A watch is considered busy only if its changes arrive at most this far apart on average.
+const BUSY_WATCH_MAX_INTERVAL: Duration = Duration::from_millis(2);
+const BUSY_BATCH_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
+const MAX_BUSY_BATCH_WINDOW: Duration = Duration::from_millis(50);
 
 type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
 pub(super) type Sender = mpsc::Sender<SharedWatchResponse>;
@@ -74,7 +74,7 @@ pub(super) async fn serve_watch(
     let stop = node.stopping();
     let watch = RunningWatch::open(node, 0, request, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;
-    Ok(spawn_stream(STREAM_BUFFER, |tx| async move {
+    Ok(spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
         let error = tokio::select! {
             biased;
             () = stop.cancelled() => api_error(NodeError::ShuttingDown),
@@ -135,7 +135,8 @@ impl RunningWatch {
             Some(delivery) => self.deliver(tx, delivery).await?,
             None => self.send_progress(tx).await?,
         }
-        // A delivery can only postpone the deadline, so let the timer fire early instead of resetting it every time.
+        // Sending changes only moves the deadline later, so the timer isn't reset after each delivery. If it fires too
+        // early, it is simply rearmed.
         let mut timer = pin!(tokio::time::sleep_until(self.next_deadline()?));
         loop {
             tokio::select! {
@@ -160,8 +161,8 @@ impl RunningWatch {
         Ok((Instant::now() + age_check_delay(remaining)).min(self.sent_at + self.progress_interval))
     }
 
-    /// Sends a snapshot or a batch of changes. If the watcher has caught up, also waits for the end of the batching
-    /// window.
+    /// Sends a snapshot or a batch of changes. If no unread changes remain afterwards, sleeps until the end of the
+    /// batching window.
     async fn deliver(&mut self, tx: &Sender, delivery: Delivery) -> Result<()> {
         let (changes, revision) = match delivery {
             Delivery::Snapshot { state, reset } => return self.send_snapshot(tx, &state, reset).await,
@@ -176,8 +177,8 @@ impl RunningWatch {
         }
         drop(changes);
         let window = batching_window(self.node.hub().watches(), busy);
-        if self.watch.is_drained() && window >= WINDOW_MIN {
-            tokio::time::sleep(until_window_end(self.node.uptime(), window)).await;
+        if self.watch.is_drained() && window >= MIN_BATCH_WINDOW {
+            tokio::time::sleep(time_until_window_end(self.node.uptime(), window)).await;
         }
         Ok(())
     }
@@ -187,13 +188,20 @@ impl RunningWatch {
         let mut after = None;
         loop {
             let permit = reserve(tx, "watch").await?;
-            let page = fill_instances(state, self.watch.selector(), after, CHANGES_MAX, CHANGES_MAX_BYTES).await;
+            let page = collect_instance_page(
+                state,
+                self.watch.selector(),
+                after,
+                MAX_CHANGES_PER_MESSAGE,
+                MAX_CHANGE_BYTES_PER_MESSAGE,
+            )
+            .await;
             let page = page.map_err(api_error)?;
             let changes = page.elements.iter().map(|instance| encoded_put(instance)).collect();
-            let mut response = new_response(Kind::Snapshot, changes, position, page.more);
-            response.rest.reset = reset.take().map(reset_to_proto);
+            let mut response = new_response(Kind::Snapshot, changes, position, page.has_more);
+            response.per_watcher.reset = reset.take().map(reset_to_proto);
             self.send(permit, position.revision, response);
-            if !page.more {
+            if !page.has_more {
                 return Ok(());
             }
             after = page.elements.last().map(|instance| instance.key().clone());
@@ -208,8 +216,7 @@ impl RunningWatch {
         Ok(())
     }
 
-    /// Adds the watch id and the header to a response, and sends it. tonic reads it from the channel that
-    /// [`spawn_stream`] created.
+    /// Fills in the watch id and the header of a response, and queues the response on the client's stream.
     fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
         // Read the age of the node's state before checking for unread changes. A concurrent write can then only cause
         // the age to be overestimated, which is safe.
@@ -225,16 +232,17 @@ impl RunningWatch {
         if let Some(leader) = self.node.leader() {
             self.header.leader.push_str(leader.name.as_str());
         }
-        response.rest.header = encode(&self.header);
-        response.rest.watch_id = self.watch_id;
+        response.per_watcher.header = encode(&self.header);
+        response.per_watcher.watch_id = self.watch_id;
         permit.send(response);
         self.sent_at = now;
     }
 }
 
-/// Builds a response, leaving the watch id and header unset. Omits the resume position if `more` responses follow.
+/// Builds a response without a watch id or header. If `more` is true, further responses follow, so the resume position
+/// is omitted.
 fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool) -> SharedWatchResponse {
-    let rest = WatchResponse {
+    let per_watcher = WatchResponse {
         kind: kind.into(),
         changes,
         position: if more {
@@ -246,7 +254,7 @@ fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool)
         ..WatchResponse::default()
     };
     SharedWatchResponse {
-        rest,
+        per_watcher,
         shared: Bytes::new(),
     }
 }
@@ -260,9 +268,14 @@ fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> Sh
         Some(shared) => shared,
         None => {
             let remaining = changes[*next..].iter().map(encode_change);
-            let page = fill(remaining, CHANGES_MAX, CHANGES_MAX_BYTES, Bytes::len);
+            let page = fill(
+                remaining,
+                MAX_CHANGES_PER_MESSAGE,
+                MAX_CHANGE_BYTES_PER_MESSAGE,
+                Bytes::len,
+            );
             let count = page.elements.len();
-            let response = new_response(Kind::Changes, page.elements, position, page.more);
+            let response = new_response(Kind::Changes, page.elements, position, page.has_more);
             if count < changes.len() || !changes.is_shared() {
                 *next += count;
                 return response;
@@ -272,7 +285,7 @@ fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> Sh
     };
     *next = changes.len();
     SharedWatchResponse {
-        rest: WatchResponse::default(),
+        per_watcher: WatchResponse::default(),
         shared: shared.clone(),
     }
 }
@@ -318,28 +331,28 @@ fn check_age(node: &Node, max_age: Option<Duration>) -> Result<Duration> {
 
 /// Returns the delay before the next age check. The cap keeps a huge `max_age` from overflowing an `Instant`.
 fn age_check_delay(remaining: Duration) -> Duration {
-    remaining.clamp(MIN_AGE_CHECK_INTERVAL, request::PROGRESS_MAX)
+    remaining.clamp(MIN_AGE_CHECK_INTERVAL, request::MAX_PROGRESS_INTERVAL)
 }
 
-/// Returns true if a watch that received `changes` within `elapsed` is busy.
+/// Returns true if `changes` changes within `elapsed` are frequent enough to use the longer batching window.
 fn is_busy(changes: usize, elapsed: Duration) -> bool {
     let changes = u32::try_from(changes).unwrap_or(u32::MAX);
-    changes >= BUSY_CHANGES && elapsed <= BUSY_INTERVAL.saturating_mul(changes)
+    changes >= BUSY_WATCH_MIN_CHANGES && elapsed <= BUSY_WATCH_MAX_INTERVAL.saturating_mul(changes)
 }
 
 fn batching_window(watches: usize, busy: bool) -> Duration {
     let watches = u32::try_from(watches).unwrap_or(u32::MAX);
     let (per_watch, max) = if busy {
-        (BUSY_WINDOW_PER_WATCH, BUSY_WINDOW_MAX)
+        (BUSY_BATCH_WINDOW_PER_WATCH, MAX_BUSY_BATCH_WINDOW)
     } else {
-        (WINDOW_PER_WATCH, WINDOW_MAX)
+        (BATCH_WINDOW_PER_WATCH, MAX_BATCH_WINDOW)
     };
     per_watch.saturating_mul(watches).min(max)
 }
 
 /// Returns the time until the next multiple of `window` that is at least a quarter of a window away. Aligned windows
 /// let watchers with the same selector read at the same time and share one encoded response.
-fn until_window_end(uptime: Duration, window: Duration) -> Duration {
+fn time_until_window_end(uptime: Duration, window: Duration) -> Duration {
     let earliest = uptime + window / 4;
     let remainder = Duration::from_nanos_u128(earliest.as_nanos() % window.as_nanos().max(1));
     earliest - remainder + window - uptime
@@ -406,11 +419,11 @@ mod tests {
 
     #[test]
     fn large_batch_is_split_into_messages() {
-        let changes = removals(CHANGES_MAX + 1);
+        let changes = removals(MAX_CHANGES_PER_MESSAGE + 1);
         let _other_watcher = changes.clone();
         let messages = instance_ids_per_message(&changes);
         let lengths: Vec<_> = messages.iter().map(Vec::len).collect();
-        assert_eq!(lengths, [CHANGES_MAX, 1]);
+        assert_eq!(lengths, [MAX_CHANGES_PER_MESSAGE, 1]);
         assert!(changes.encoded().get().is_none());
         let ids: Vec<_> = messages.into_iter().flatten().collect();
         assert!(ids.iter().enumerate().all(|(number, id)| *id == format!("i{number}")));
@@ -422,7 +435,7 @@ mod tests {
         for (remaining, delay) in [
             (Duration::ZERO, MIN_AGE_CHECK_INTERVAL),
             (Duration::from_secs(3), Duration::from_secs(3)),
-            (Duration::MAX, request::PROGRESS_MAX),
+            (Duration::MAX, request::MAX_PROGRESS_INTERVAL),
         ] {
             assert_eq!(age_check_delay(remaining), delay);
             assert!(Instant::now().checked_add(delay).is_some());
@@ -431,32 +444,36 @@ mod tests {
 
     #[test]
     fn batching_window_grows_up_to_maximum() {
-        assert!(batching_window(0, false) < WINDOW_MIN && batching_window(33, false) < WINDOW_MIN);
+        assert!(batching_window(0, false) < MIN_BATCH_WINDOW && batching_window(33, false) < MIN_BATCH_WINDOW);
         assert_eq!(batching_window(334, false), Duration::from_micros(10_020));
-        assert_eq!(batching_window(50_000, false), WINDOW_MAX);
-        assert_eq!(batching_window(usize::MAX, false), WINDOW_MAX);
+        assert_eq!(batching_window(50_000, false), MAX_BATCH_WINDOW);
+        assert_eq!(batching_window(usize::MAX, false), MAX_BATCH_WINDOW);
     }
 
     #[test]
-    fn busy_watches_wait_longer() {
-        assert!(batching_window(0, true) < WINDOW_MIN && batching_window(6, true) < WINDOW_MIN);
+    fn busy_watches_use_longer_batching_window() {
+        assert!(batching_window(0, true) < MIN_BATCH_WINDOW && batching_window(6, true) < MIN_BATCH_WINDOW);
         assert_eq!(batching_window(300, true), Duration::from_micros(45_000));
-        assert_eq!(batching_window(50_000, true), BUSY_WINDOW_MAX);
+        assert_eq!(batching_window(50_000, true), MAX_BUSY_BATCH_WINDOW);
     }
 
     #[test]
-    fn windows_are_aligned() {
+    fn batching_windows_end_on_common_boundaries() {
         let ms = Duration::from_millis;
-        let deadlines = [0, 1, 9, 14, 15, 16, 29, 30].map(|uptime| ms(uptime) + until_window_end(ms(uptime), ms(20)));
+        let deadlines =
+            [0, 1, 9, 14, 15, 16, 29, 30].map(|uptime| ms(uptime) + time_until_window_end(ms(uptime), ms(20)));
         assert_eq!(deadlines, [20, 20, 20, 20, 40, 40, 40, 40].map(ms));
         for uptime in [0, 1, 7, 1_000_003] {
-            let wait = until_window_end(ms(uptime), WINDOW_MIN);
-            assert!(wait >= WINDOW_MIN / 4 && wait <= WINDOW_MIN * 5 / 4, "{wait:?}");
+            let wait = time_until_window_end(ms(uptime), MIN_BATCH_WINDOW);
+            assert!(
+                wait >= MIN_BATCH_WINDOW / 4 && wait <= MIN_BATCH_WINDOW * 5 / 4,
+                "{wait:?}"
+            );
         }
     }
 
     #[test]
-    fn frequent_changes_make_watch_busy() {
+    fn watch_with_frequent_changes_is_busy() {
         let ms = Duration::from_millis;
         assert!(is_busy(6, ms(10)) && is_busy(4, ms(8)) && is_busy(usize::MAX, ms(10_000)));
         assert!(!is_busy(1, Duration::ZERO) && !is_busy(3, ms(1)), "too few changes");

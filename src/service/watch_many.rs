@@ -1,4 +1,4 @@
-//! The WatchMany call: many watches on one stream.
+//! Implements the WatchMany call, which multiplexes many watches over one stream.
 //!
 //! One task reads the requests and owns a task for each watch. If the client half-closes the stream, the watches
 //! continue, and the stream closes when the last watch terminates.
@@ -14,7 +14,7 @@ use tonic::{Status, Streaming};
 use super::{
     call::{ResponseStream, encode, spawn_stream, stale_header},
     status::{read_error, stream_error, with_quota},
-    watch::{RunningWatch, STREAM_BUFFER, Sender, api_error},
+    watch::{RunningWatch, STREAM_BUFFER_LEN, Sender, api_error},
 };
 use crate::{
     model::limits::WATCHES_PER_STREAM_MAX,
@@ -27,14 +27,14 @@ use crate::{
     },
 };
 
-/// The maximum time that CANCELED messages wait for buffer space when the node shuts down.
+/// The maximum time to spend sending CANCELED messages when the node shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn serve_watch_many(
     node: Node,
     requests: Streaming<v1::WatchManyRequest>,
 ) -> ResponseStream<SharedWatchResponse> {
-    spawn_stream(STREAM_BUFFER, |tx| async move {
+    spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
         let stop = node.stopping();
         let mut stream = WatchManyStream {
             node,
@@ -109,7 +109,7 @@ impl WatchManyStream {
         let request = request.map_err(ApiError::from)?;
         if self.watches.contains_key(&watch_id) {
             let path = Path::Root.field("create");
-            let errors = FieldErrors::one(&path.field("watch_id"), "is already used by an open watch");
+            let errors = FieldErrors::single(&path.field("watch_id"), "is already used by an open watch");
             return Err(Box::new(errors.into()));
         }
         if self.watches.len() >= WATCHES_PER_STREAM_MAX {
@@ -132,14 +132,14 @@ impl WatchManyStream {
         Ok(())
     }
 
-    /// Sends the last message of a watch. Its status is OK if there is no error.
+    /// Sends CANCELED, the final message of a watch. Its status is OK if `error` is `None`.
     async fn send_canceled(&self, watch_id: i64, error: Option<Box<ApiError>>) {
         let Ok(permit) = self.tx.reserve().await else { return };
         let mut response = SharedWatchResponse::default();
-        response.rest.watch_id = watch_id;
-        response.rest.header = encode(&stale_header(&self.node));
-        response.rest.kind = v1::watch_response::Kind::Canceled.into();
-        response.rest.status = Some(error.map(|error| error.into_proto()).unwrap_or_default());
+        response.per_watcher.watch_id = watch_id;
+        response.per_watcher.header = encode(&stale_header(&self.node));
+        response.per_watcher.kind = v1::watch_response::Kind::Canceled.into();
+        response.per_watcher.status = Some(error.map(|error| error.into_proto()).unwrap_or_default());
         permit.send(response);
     }
 }

@@ -1,4 +1,4 @@
-//! The data directory of a node: its lock, permissions, identity and reserve.
+//! The data directory of a node: its lock, permissions, identity and reserved disk space.
 //!
 //! The *reserve* is a preallocated file. If other programs fill the disk, the node deletes this file, so
 //! that it can still write votes, renewals and removals.
@@ -21,19 +21,26 @@ use super::{
     identity::Identity,
 };
 
-const LOCK: &str = "lock";
-const IDENTITY: &str = "identity";
-const RESERVE: &str = "reserve";
-pub(super) const LOG: &str = "log";
-pub(super) const LOG_FORMAT: &str = "log-format";
-pub(super) const SNAPSHOTS: &str = "snapshots";
-const FILE_NAMES: [&str; 6] = [LOCK, IDENTITY, RESERVE, LOG, LOG_FORMAT, SNAPSHOTS];
+const LOCK_FILE: &str = "lock";
+const IDENTITY_FILE: &str = "identity";
+const RESERVE_FILE: &str = "reserve";
+pub(super) const LOG_DIR: &str = "log";
+pub(super) const LOG_FORMAT_FILE: &str = "log-format";
+pub(super) const SNAPSHOT_DIR: &str = "snapshots";
+const KNOWN_FILE_NAMES: [&str; 6] = [
+    LOCK_FILE,
+    IDENTITY_FILE,
+    RESERVE_FILE,
+    LOG_DIR,
+    LOG_FORMAT_FILE,
+    SNAPSHOT_DIR,
+];
 
 const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserved space, which is enough for hours of renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// The reserve is allocated while the free space is in this range. Below it, the reserve itself could fill the disk.
-/// Above it, ordinary writes can't fill the disk between two checks. ADR 13 lists the exceptions.
+/// The reserve file is only allocated while the free space is in this range. With less space, the file itself could
+/// fill the disk. With more, ordinary writes can't fill the disk before the next check. ADR 13 lists the exceptions.
 const FREE_SPACE_RANGE_FOR_RESERVE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.
@@ -51,7 +58,8 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // Closing the file isn't enough: a child process that has been forked but not yet started shares the lock.
+        // Unlock explicitly. Closing the file isn't enough, because a forked child process shares the lock until it
+        // calls `exec`.
         let _ = rustix::fs::flock(&self.lock, FlockOperation::Unlock);
     }
 }
@@ -63,12 +71,12 @@ impl DataDir {
         create_directory(&path)?;
         let lock = lock(&path)?;
         rustix::fs::access(&path, Access::WRITE_OK | Access::EXEC_OK | Access::READ_OK).context("write to", &path)?;
-        for name in [IDENTITY, LOG_FORMAT] {
-            let partial = path.join(name).with_extension(durable::PARTIAL);
+        for name in [IDENTITY_FILE, LOG_FORMAT_FILE] {
+            let partial = path.join(name).with_extension(durable::PARTIAL_EXTENSION);
             durable::remove_if_exists(&partial).context("remove", &partial)?;
         }
         restrict_permissions(&path)?;
-        let identity_path = path.join(IDENTITY);
+        let identity_path = path.join(IDENTITY_FILE);
         let identity = match durable::read_if_exists(&identity_path)? {
             Some(text) => Identity::from_text(&identity_path, &text)?.into(),
             None => OnceLock::new(),
@@ -83,7 +91,7 @@ impl DataDir {
 
     /// Returns true if the directory at `path` has an identity file, without opening or locking the directory.
     pub(crate) fn has_identity(path: &Path) -> bool {
-        path.join(IDENTITY).exists()
+        path.join(IDENTITY_FILE).exists()
     }
 
     /// Returns the absolute path.
@@ -96,8 +104,8 @@ impl DataDir {
         self.0.identity.get()
     }
 
-    /// Stores the identity durably. Saving the same identity again does nothing, and saving a different one fails with
-    /// [`StorageError::InvalidOperation`]. Blocks for a few syncs.
+    /// Stores the identity durably. Saving the same identity again is a no-op, and saving a different one fails with
+    /// [`StorageError::InvalidOperation`]. Blocks on disk I/O.
     pub fn save_identity(&self, identity: &Identity) -> Result<(), StorageError> {
         let _guard = self.0.identity_lock.lock();
         match self.identity() {
@@ -109,8 +117,8 @@ impl DataDir {
             }
             None => {}
         }
-        durable::write_atomically(&self.0.path, IDENTITY, identity.to_text().as_bytes())
-            .map_err(|error| StorageError::failed("write", &self.0.path.join(IDENTITY), error))?;
+        durable::write_atomically(&self.0.path, IDENTITY_FILE, identity.to_text().as_bytes())
+            .map_err(|error| StorageError::failed("write", &self.0.path.join(IDENTITY_FILE), error))?;
         self.0.identity.get_or_init(|| identity.clone());
         Ok(())
     }
@@ -123,7 +131,7 @@ impl DataDir {
 
     /// Returns the reserved space in bytes, or 0 if none is allocated.
     pub fn reserve_bytes(&self) -> u64 {
-        fs::metadata(self.path().join(RESERVE)).map_or(0, |metadata| metadata.blocks() * 512)
+        fs::metadata(self.path().join(RESERVE_FILE)).map_or(0, |metadata| metadata.blocks() * 512)
     }
 
     /// Allocates the reserved space if it is missing and the disk could fill up soon. Blocks on disk I/O. Fails if the
@@ -132,7 +140,7 @@ impl DataDir {
         if self.reserve_bytes() >= RESERVE_BYTES || !FREE_SPACE_RANGE_FOR_RESERVE.contains(&self.free_bytes()?) {
             return Ok(());
         }
-        let path = self.path().join(RESERVE);
+        let path = self.path().join(RESERVE_FILE);
         durable::remove_if_exists(&path)?;
         let file = durable::create_private(&path)?;
         rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)
@@ -140,13 +148,13 @@ impl DataDir {
     }
 
     pub(super) fn release_reserve(&self) {
-        if let Err(error) = durable::remove_if_exists(&self.path().join(RESERVE)) {
-            tracing::warn!(%error, "cannot delete the file that reserves disk space for the log");
+        if let Err(error) = durable::remove_if_exists(&self.path().join(RESERVE_FILE)) {
+            tracing::warn!(%error, "cannot release reserved disk space");
         }
     }
 }
 
-/// Creates a directory with mode 0700 durably, unless it exists.
+/// Creates a directory with mode 0700 if it doesn't exist, and syncs its parent.
 pub(super) fn create_directory(path: &Path) -> Result<(), OpenError> {
     match fs::metadata(path) {
         Ok(metadata) if metadata.is_dir() => return Ok(()),
@@ -161,7 +169,7 @@ pub(super) fn create_directory(path: &Path) -> Result<(), OpenError> {
 }
 
 fn lock(directory: &Path) -> Result<File, OpenError> {
-    let path = directory.join(LOCK);
+    let path = directory.join(LOCK_FILE);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let mut file = options.open(&path).context("write to", &path)?;
@@ -190,14 +198,20 @@ fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
     }
     for entry in fs::read_dir(path).context("list", path)? {
         let name = entry.context("list", path)?.file_name();
-        if !FILE_NAMES.iter().any(|file_name| name == *file_name) {
-            tracing::warn!(path = %path.display(), "other users can access the data directory: its mode was not changed because it contains unknown files");
+        if !KNOWN_FILE_NAMES.iter().any(|file_name| name == *file_name) {
+            tracing::warn!(
+                path = %path.display(),
+                "data directory is accessible to other users: not changing its mode because it contains unknown files"
+            );
             return Ok(());
         }
     }
     match fs::set_permissions(path, Permissions::from_mode(0o700)) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            tracing::warn!(path = %path.display(), "other users can access the data directory: its mode can't be changed because another user owns it");
+            tracing::warn!(
+                path = %path.display(),
+                "data directory is accessible to other users: cannot change its mode because another user owns it"
+            );
             Ok(())
         }
         result => result.context("change the mode of", path),

@@ -1,7 +1,7 @@
 //! The RocksDB database of the log. This is the only file that uses RocksDB.
 //!
-//! The log entries have a column family of their own. Its table files then contain only consecutive entries, so RocksDB
-//! moves them to the lowest level without rewriting them, and deletes whole files after a purge.
+//! Log entries are stored in a separate column family, whose SST files therefore contain only consecutive entries. This
+//! lets RocksDB move the files to the lowest level without rewriting them, and delete whole files after a purge.
 
 use std::{
     ops::Range,
@@ -15,27 +15,28 @@ use rocksdb::{
 };
 
 use super::{
-    encoding::{self, RawEntry, START_KEY},
+    encoding::{self, RawEntry, START_INDEX_KEY},
     error::{Context as _, Corruption, OpenError, StorageError, is_disk_full_message},
     wal,
 };
 
-const LOG: &str = "log";
-const MARKERS: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
+const LOG_COLUMN_FAMILY: &str = "log";
+const MARKER_COLUMN_FAMILY: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
 /// The size of the block cache. It is small because blocks are usually read once, in sequence.
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
-/// The size of the write buffer for markers. They are a few hundred bytes that are overwritten often, so a small buffer
-/// saves memory, and its flushes write little.
+/// The size of the write buffer for markers. Markers are tiny and frequently overwritten, so a larger buffer would only
+/// waste memory.
 const MARKERS_BUFFER_BYTES: usize = 1 << 20;
-/// The write-ahead log size limit, as a multiple of the write buffer size. It bounds the replay on open.
-const WAL_MAX_BUFFERS: u64 = 3;
+/// The maximum total size of the write-ahead logs, as a multiple of the write buffer size. It bounds the replay time at
+/// startup.
+const WAL_SIZE_FACTOR: u64 = 3;
 const READ_AHEAD_BYTES: usize = 1 << 20;
 const INFO_LOG_MAX_BYTES: usize = 4 << 20;
 const INFO_LOGS_MAX: usize = 4;
 const MANIFEST_MAX_BYTES: usize = 4 << 20;
 /// Table files are synced in increments of this many bytes. One large sync at the end would stall log fsyncs.
 const TABLE_BYTES_PER_SYNC: u64 = 1 << 20;
-/// The number of uncompacted table files at which RocksDB stalls writes. A full disk stops them long before that.
+/// The number of level-0 files at which RocksDB stalls writes. It is high enough to effectively disable write stalls.
 const LEVEL_ZERO_FILES_MAX: i32 = 1 << 20;
 
 pub(super) struct Database {
@@ -67,7 +68,7 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     options.set_max_background_jobs(2);
 
     // Unflushed markers would keep all old write-ahead logs alive. Above this size, RocksDB flushes the markers.
-    options.set_max_total_wal_size(write_buffer_bytes as u64 * WAL_MAX_BUFFERS);
+    options.set_max_total_wal_size(write_buffer_bytes as u64 * WAL_SIZE_FACTOR);
     options.set_bytes_per_sync(TABLE_BYTES_PER_SYNC);
     options.set_max_manifest_file_size(MANIFEST_MAX_BYTES);
 
@@ -90,8 +91,8 @@ fn column_family(name: &str, write_buffer_bytes: usize) -> ColumnFamilyDescripto
     options.set_max_write_buffer_number(3);
     // Make each flush produce one table file, which a purge can later delete whole.
     options.set_target_file_size_base(write_buffer_bytes as u64);
-    // Never make writes wait for compactions. On a nearly full disk, those keep failing, and the node would mistake the
-    // stalled write for a hung disk.
+    // Disable write stalls. On a nearly full disk, compactions keep failing, and the node would mistake a stalled write
+    // for a hung disk.
     options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
     options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
     options.set_soft_pending_compaction_bytes_limit(0);
@@ -117,8 +118,8 @@ impl Database {
         let mut options = database_options(write_buffer_bytes);
         options.create_if_missing(!must_exist);
         let families = [
-            column_family(MARKERS, MARKERS_BUFFER_BYTES),
-            column_family(LOG, write_buffer_bytes),
+            column_family(MARKER_COLUMN_FAMILY, MARKERS_BUFFER_BYTES),
+            column_family(LOG_COLUMN_FAMILY, write_buffer_bytes),
         ];
         let path = path.to_owned();
         match DB::open_cf_descriptors(&options, &path, families) {
@@ -128,23 +129,23 @@ impl Database {
     }
 
     pub(super) fn start_index(&self) -> Result<u64, StorageError> {
-        let Some(value) = self.marker(START_KEY)? else {
+        let Some(value) = self.marker(START_INDEX_KEY)? else {
             return Ok(0);
         };
-        encoding::log_index(&value).ok_or_else(|| self.corrupt_marker(START_KEY, "invalid log index"))
+        encoding::log_index(&value).ok_or_else(|| self.corrupt_marker(START_INDEX_KEY, "invalid log index"))
     }
 
     pub(super) fn marker(&self, key: [u8; 1]) -> Result<Option<Bytes>, StorageError> {
         let Some(value) = self.db.get(key).map_err(|error| self.error("read from", error))? else {
             return Ok(None);
         };
-        let bytes = encoding::decode(&key, &value).map_err(|problem| self.corrupt_marker(key, problem))?;
+        let bytes = encoding::decode(&key, &value).map_err(|reason| self.corrupt_marker(key, reason))?;
         Ok(Some(Bytes::copy_from_slice(bytes)))
     }
 
-    fn corrupt_marker(&self, key: [u8; 1], problem: &'static str) -> StorageError {
+    fn corrupt_marker(&self, key: [u8; 1], reason: &'static str) -> StorageError {
         let location = format!("{}, marker '{}'", self.path.display(), key.escape_ascii());
-        StorageError::Corrupt(Corruption::new(location, problem))
+        StorageError::Corrupt(Corruption::new(location, reason))
     }
 
     /// Returns a reader for a point-in-time view of the entries in `range`.
@@ -164,7 +165,7 @@ impl Database {
     }
 
     /// Returns the index of the first entry on disk, whether it was purged or not.
-    pub(super) fn first_on_disk(&self) -> Result<Option<u64>, StorageError> {
+    pub(super) fn first_index_on_disk(&self) -> Result<Option<u64>, StorageError> {
         let mut iterator = self.db.raw_iterator_cf(self.log());
         iterator.seek_to_first();
         iterator.status().map_err(|error| self.error("read from", error))?;
@@ -187,7 +188,8 @@ impl Database {
         result.map_err(|error| self.error("write to", error))
     }
 
-    /// Deletes the files that contain only entries before `end`. The purge of these entries must be durable.
+    /// Deletes the table files that contain only entries before `end`. The purge of those entries must already be
+    /// durable.
     pub(super) fn delete_files_before(&self, end: u64) -> Result<(), StorageError> {
         let Some(last) = end.checked_sub(1) else { return Ok(()) };
         // Unlike other ranges in RocksDB, this one includes its end.
@@ -202,7 +204,9 @@ impl Database {
     }
 
     fn log(&self) -> &ColumnFamily {
-        self.db.cf_handle(LOG).expect("`open` creates the column family")
+        self.db
+            .cf_handle(LOG_COLUMN_FAMILY)
+            .expect("`open` creates the column family")
     }
 
     fn error(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
@@ -261,15 +265,15 @@ impl EntryReader<'_> {
             Some(found) => return Err(self.corrupt(&format!("entry is missing; the next one is {found}"))),
             None => return Err(self.corrupt("found a key that isn't a log index")),
         }
-        let bytes = Bytes::copy_from_slice(encoding::decode(key, value).map_err(|problem| self.corrupt(problem))?);
+        let bytes = Bytes::copy_from_slice(encoding::decode(key, value).map_err(|reason| self.corrupt(reason))?);
         self.next_index += 1;
         Ok(Some(RawEntry { index, bytes }))
     }
 
     /// Returns a corruption error for the next entry.
-    pub(super) fn corrupt(&self, problem: &str) -> StorageError {
+    pub(super) fn corrupt(&self, reason: &str) -> StorageError {
         let location = format!("{}, log index {}", self.database.path.display(), self.next_index);
-        StorageError::Corrupt(Corruption::new(location, problem))
+        StorageError::Corrupt(Corruption::new(location, reason))
     }
 }
 
@@ -286,7 +290,7 @@ impl Batch<'_> {
     }
 
     pub(super) fn put_start_index(&mut self, start: u64) {
-        self.put_marker(START_KEY, &encoding::log_key(start));
+        self.put_marker(START_INDEX_KEY, &encoding::log_key(start));
     }
 
     pub(super) fn put_marker(&mut self, key: [u8; 1], bytes: &[u8]) {

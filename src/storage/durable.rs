@@ -11,7 +11,7 @@ use std::{
 use super::error::{Context as _, OpenError};
 
 /// The extension of incomplete files. They are never read, and a crash can leave them behind.
-pub(super) const PARTIAL: &str = "partial";
+pub(super) const PARTIAL_EXTENSION: &str = "partial";
 
 /// Makes the creation, renaming and removal of files in a directory durable.
 pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
@@ -30,7 +30,7 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
 
 /// Writes a small file atomically and durably. A crash leaves either the old file or the new one.
 pub(super) fn write_atomically(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let partial = directory.join(format!("{name}.{PARTIAL}"));
+    let partial = directory.join(format!("{name}.{PARTIAL_EXTENSION}"));
     remove_if_exists(&partial)?;
     let mut file = create_private(&partial)?;
     file.write_all(content)?;
@@ -55,12 +55,20 @@ pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>, OpenError> {
     }
 }
 
-/// Verifies a file's checksum, and checks that its first line is `title` followed by the format number `supported`.
-/// Returns the remaining lines.
-pub(super) fn parse<'a>(path: &Path, text: &'a str, title: &str, supported: u32) -> Result<Lines<'a>, OpenError> {
+/// Verifies a file's checksum, and checks that its first line is `header_prefix` followed by the format number
+/// `supported`. Returns the remaining lines.
+pub(super) fn parse<'a>(
+    path: &Path,
+    text: &'a str,
+    header_prefix: &str,
+    supported: u32,
+) -> Result<Lines<'a>, OpenError> {
     let body = without_checksum(text).ok_or_else(|| OpenError::corrupt(path.display(), "checksum mismatch"))?;
     let mut lines = body.lines();
-    match lines.next().and_then(|line| line.strip_prefix(title)?.parse().ok()) {
+    match lines
+        .next()
+        .and_then(|line| line.strip_prefix(header_prefix)?.parse().ok())
+    {
         Some(found) if found > supported => Err(OpenError::NewerFormat {
             path: path.to_owned(),
             found,

@@ -11,8 +11,8 @@
 //!                           value  as above
 //! ```
 //!
-//! The checksum is CRC-32C over format, key and bytes, so it also detects a value under the wrong key. RocksDB has its
-//! own checksums for blocks. This one also detects corruption that occurs before a block is written.
+//! The checksum is a CRC-32C of the format, the key and the bytes, so it also detects a value stored under the wrong
+//! key. Unlike RocksDB's block checksums, it detects corruption that occurs before a block is written.
 
 use bytes::Bytes;
 
@@ -27,7 +27,8 @@ pub struct RawEntry {
     pub bytes: Bytes,
 }
 
-/// A small value that is stored alongside the log. Markers are written in order with the entries.
+/// A small metadata value that is stored alongside the log. Writes of markers and entries reach the disk in submission
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marker {
     Vote,
@@ -53,7 +54,7 @@ impl Marker {
     }
 }
 
-pub(super) const START_KEY: [u8; 1] = *b"s";
+pub(super) const START_INDEX_KEY: [u8; 1] = *b"s";
 
 pub(super) fn log_key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
@@ -72,7 +73,7 @@ pub(super) fn encode(buffer: &mut Vec<u8>, key: &[u8], bytes: &[u8]) {
     buffer.extend_from_slice(bytes);
 }
 
-/// Verifies a value, and returns its bytes or a description of the damage.
+/// Verifies a value's checksum and format. Returns the payload, or a description of the corruption.
 pub(super) fn decode<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], &'static str> {
     let Some((&[format, a, b, c, d], bytes)) = value.split_first_chunk::<HEADER_BYTES>() else {
         return Err("value is shorter than its header");

@@ -2,23 +2,23 @@
 
 use std::{error::Error, fmt, io, path::Path, path::PathBuf, sync::Arc};
 
-/// Stored data that differs from what was written.
+/// An error that describes corrupt data on disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{location} is corrupt: {problem}. Nothing was changed. Keep this node stopped, and \
+    "{location} is corrupt: {reason}. Nothing was changed. Keep this node stopped, and \
      keep its data directory for analysis; this version cannot replace a member"
 )]
 pub struct Corruption {
     /// The file and, if known, the byte offset or log index.
     location: String,
-    problem: String,
+    reason: String,
 }
 
 impl Corruption {
-    pub(super) fn new(location: impl fmt::Display, problem: impl fmt::Display) -> Self {
+    pub(super) fn new(location: impl fmt::Display, reason: impl fmt::Display) -> Self {
         Self {
             location: location.to_string(),
-            problem: problem.to_string(),
+            reason: reason.to_string(),
         }
     }
 }
@@ -46,8 +46,8 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    pub(super) fn corrupt(location: impl fmt::Display, problem: impl fmt::Display) -> Self {
-        Self::Corrupt(Corruption::new(location, problem))
+    pub(super) fn corrupt(location: impl fmt::Display, reason: impl fmt::Display) -> Self {
+        Self::Corrupt(Corruption::new(location, reason))
     }
 }
 
@@ -69,25 +69,25 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     fn context(self, action: &'static str, path: &Path) -> Result<T, OpenError> {
         self.map_err(|error| {
             let (name, source): (_, io::Error) = (path.display(), error.into());
-            let problem = match source.kind() {
+            let reason = match source.kind() {
                 io::ErrorKind::PermissionDenied => {
                     format!("cannot {action} {name}: permission denied; grant access to the user that runs this node")
                 }
                 io::ErrorKind::ReadOnlyFilesystem => {
-                    format!("{name} is on a read-only file system: remount it for writing")
+                    format!("{name} is on a read-only file system: remount it read-write")
                 }
                 io::ErrorKind::NotADirectory => return OpenError::NotADirectory(path.to_owned()),
                 _ if is_disk_full(&source) => return OpenError::DiskFull(path.to_owned(), source.into()),
                 _ => return StorageError::failed(action, path, source).into(),
             };
-            OpenError::AccessDenied(problem, source)
+            OpenError::AccessDenied(reason, source)
         })
     }
 }
 
-/// An error from an open store. The node must stop afterwards, because in-flight writes may or may not be on
-/// disk. The exceptions are [`StorageError::OutOfOrder`], [`StorageError::InvalidOperation`] and
-/// [`StorageError::DamagedSnapshot`].
+/// An error from an operation on an open store. The node must then stop, because in-flight writes may or may not be on
+/// disk. Only [`StorageError::OutOfOrder`], [`StorageError::InvalidOperation`] and [`StorageError::DamagedSnapshot`]
+/// are recoverable.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     /// The file system or the database failed.

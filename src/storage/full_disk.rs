@@ -52,7 +52,7 @@ impl LogWriter {
     /// after an earlier recovery.
     ///
     /// # Errors
-    /// `cause` if the store is closed meanwhile; otherwise, the reason why the database can't be opened.
+    /// Returns `cause` if the store is closed while waiting, or another error if the database can't be reopened.
     pub(super) fn recover_from_full_disk(&self, cause: &StorageError, mut is_retry: bool) -> Result<(), StorageError> {
         let config = &self.config;
         if !is_retry {
@@ -71,7 +71,8 @@ impl LogWriter {
             }
         };
         let mut state = self.state.lock();
-        // If a retry has failed, the reported free space is unreliable. Keep the flag set until a write succeeds.
+        // A failed retry shows that the reported free space is unreliable, so keep `is_disk_full` set until a write
+        // succeeds.
         state.is_disk_full = is_retry && result.is_ok();
         state.resumed_at = Some(Instant::now());
         drop(state);
@@ -89,8 +90,8 @@ impl LogWriter {
         tracing::info!("log writes resumed");
     }
 
-    /// Waits until the file system reports space. Retries always sleep first, because the last attempt failed even
-    /// though space was reported. Returns false if the store is closed first.
+    /// Waits until the file system reports enough free space. If `is_retry` is set, sleeps at least once, because the
+    /// last attempt failed despite the reported space. Returns false if the store is closed in the meantime.
     fn wait_for_space(&self, mut is_retry: bool) -> bool {
         while std::mem::take(&mut is_retry) || !self.config.has_space() {
             let mut state = self.state.lock();

@@ -13,7 +13,7 @@ use std::path::Path;
 use super::{durable, error::OpenError};
 use crate::model::{ClusterId, NodeId, NodeName};
 
-const TITLE: &str = "roster identity ";
+const HEADER_PREFIX: &str = "roster identity ";
 /// The newest supported format.
 const FORMAT: u32 = 1;
 
@@ -28,14 +28,14 @@ pub struct Identity {
 impl Identity {
     pub(super) fn to_text(&self) -> String {
         durable::with_checksum(format!(
-            "{TITLE}{FORMAT}\ncluster {}\nnode {}\nname {}\n",
+            "{HEADER_PREFIX}{FORMAT}\ncluster {}\nnode {}\nname {}\n",
             self.cluster_id, self.node_id, self.name
         ))
     }
 
     /// Parses the contents of the identity file at `path`.
     pub(super) fn from_text(path: &Path, text: &str) -> Result<Self, OpenError> {
-        let mut lines = durable::parse(path, text, TITLE, FORMAT)?;
+        let mut lines = durable::parse(path, text, HEADER_PREFIX, FORMAT)?;
         let mut field = |prefix: &str| lines.next()?.strip_prefix(prefix);
         let invalid = || OpenError::corrupt(path.display(), "a line is missing or invalid");
         Ok(Self {
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_format_is_not_damage() {
+    fn newer_format_is_not_reported_as_corruption() {
         let newer = durable::with_checksum("roster identity 2\nanything\n".to_owned());
         assert!(matches!(parse(&newer), Err(OpenError::NewerFormat { found: 2, .. })));
         let damaged = identity().to_text().replace("node 3", "node 4");

@@ -6,8 +6,8 @@
 //!          ├──────────────────┼────────────────┼─────────────┤
 //! ```
 //!
-//! Entries before `tail_start` are on disk, and no pending write changes them except a purge. A database iterator
-//! created under the state lock is therefore guaranteed to see all of them.
+//! Entries before `tail_start` are on disk, and only a purge can affect them. A database iterator created under the
+//! state lock is therefore guaranteed to see all of them.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -18,7 +18,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 #[derive(Debug)]
 struct TailEntry {
     entry: RawEntry,
-    /// The sequence number of the write that puts the entry on disk.
+    /// The sequence number of the queued write that contains this entry.
     sequence: u64,
 }
 
@@ -59,8 +59,8 @@ impl LogState {
         self.start..self.next
     }
 
-    /// Returns true if entries before the start were purged. If so, the next append must be contiguous with them, even
-    /// if the log is empty.
+    /// Returns true if the log has ever been purged. If so, the next append must not leave a gap after the purged
+    /// entries, even if the log is empty.
     pub(super) fn is_purged(&self) -> bool {
         self.is_purged
     }
@@ -70,8 +70,8 @@ impl LogState {
         self.durable_end
     }
 
-    /// Appends the entries of write number `sequence`. Returns true if this moved the start of the log. An empty log
-    /// that has never been purged may start at any index.
+    /// Appends entries that belong to the write with the given `sequence` number. Returns true if the log's first index
+    /// changed, which happens because an empty log that has never been purged may start at any index.
     ///
     /// # Errors
     /// [`StorageError::OutOfOrder`] if the entries would leave a gap or overlap. Nothing is appended in that case.
@@ -135,8 +135,9 @@ impl LogState {
         self.evict();
     }
 
-    /// Locates the entries of a range. Includes at most `max_bytes` from the tail, but at least one entry in total.
-    pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> EntryLocations {
+    /// Splits a range into entries that must be read from disk and entries cached in memory. Returns at most
+    /// `max_bytes` of cached entries, but always covers at least one entry.
+    pub(super) fn locate(&self, range: &Range<u64>, max_bytes: usize) -> EntryLocations {
         let range = range.start.max(self.start)..range.end.min(self.next);
         let tail_start = self.tail_start();
         let disk = range.start..range.end.min(tail_start);
@@ -199,7 +200,7 @@ mod tests {
         let mut log = LogState::new(0, false, usize::MAX);
         assert!(matches!(log.append(&entries(0..3), 1), Ok(false)));
         assert_eq!((log.range(), log.durable_end()), (0..3, 0));
-        assert_eq!(indexes(&log.find(&(0..9), usize::MAX)), [0, 1, 2]);
+        assert_eq!(indexes(&log.locate(&(0..9), usize::MAX)), [0, 1, 2]);
         log.mark_durable(1);
         assert_eq!(log.durable_end(), 3);
     }
@@ -209,34 +210,34 @@ mod tests {
         let mut log = LogState::new(0, false, 0);
         log.append(&entries(0..3), 1).unwrap();
         log.append(&entries(3..5), 2).unwrap();
-        assert!(log.find(&(0..5), usize::MAX).disk.is_empty());
+        assert!(log.locate(&(0..5), usize::MAX).disk.is_empty());
         log.mark_durable(1);
-        let locations = log.find(&(0..5), usize::MAX);
+        let locations = log.locate(&(0..5), usize::MAX);
         assert_eq!((locations.disk.clone(), indexes(&locations)), (0..3, vec![3, 4]));
     }
 
     #[test]
-    fn sync_of_truncated_entries_does_not_cover_replacements() {
+    fn earlier_sync_does_not_mark_replaced_entries_durable() {
         let mut log = LogState::new(0, false, 0);
         log.append(&entries(0..5), 1).unwrap();
         assert_eq!(log.truncate_from(2), 2..5);
         log.append(&entries(2..4), 3).unwrap();
         log.mark_durable(1);
         assert_eq!(log.durable_end(), 2);
-        assert_eq!(indexes(&log.find(&(2..9), usize::MAX)), [2, 3]);
+        assert_eq!(indexes(&log.locate(&(2..9), usize::MAX)), [2, 3]);
         log.mark_durable(3);
         assert_eq!(log.durable_end(), 4);
     }
 
     #[test]
-    fn truncation_below_tail_empties_tail() {
+    fn truncating_below_cached_entries_clears_cache() {
         let mut log = LogState::new(0, false, 0);
         log.append(&entries(0..5), 1).unwrap();
         log.mark_durable(1);
         assert_eq!(log.truncate_from(2), 2..5);
-        assert_eq!(log.find(&(0..9), usize::MAX).disk, 0..2);
+        assert_eq!(log.locate(&(0..9), usize::MAX).disk, 0..2);
         log.append(&entries(2..3), 3).unwrap();
-        let locations = log.find(&(0..9), usize::MAX);
+        let locations = log.locate(&(0..9), usize::MAX);
         assert_eq!((locations.disk.clone(), indexes(&locations)), (0..2, vec![2]));
     }
 
@@ -283,8 +284,8 @@ mod tests {
     fn limited_read_returns_at_least_one_entry() {
         let mut log = LogState::new(0, false, usize::MAX);
         log.append(&entries(0..5), 1).unwrap();
-        assert_eq!(indexes(&log.find(&(1..5), 1)), [1]);
-        assert_eq!(indexes(&log.find(&(1..5), 16)), [1, 2]);
-        assert_eq!(indexes(&log.find(&(5..9), 16)), [0_u64; 0]);
+        assert_eq!(indexes(&log.locate(&(1..5), 1)), [1]);
+        assert_eq!(indexes(&log.locate(&(1..5), 16)), [1, 2]);
+        assert_eq!(indexes(&log.locate(&(5..9), 16)), [0_u64; 0]);
     }
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
-    data_dir::{self, DataDir, LOG_FORMAT},
+    data_dir::{self, DataDir, LOG_FORMAT_FILE},
     database::EntryReader,
     durable,
     encoding::{Marker, RawEntry},
@@ -26,7 +26,7 @@ use super::{
 };
 
 /// The prefix of the `log-format` file's first line. [`FORMAT`] follows it.
-const FORMAT_TITLE: &str = "roster log ";
+const FORMAT_HEADER_PREFIX: &str = "roster log ";
 const FORMAT: u32 = 1;
 
 /// A log of opaque entries, with markers. Writes are readable immediately, and reach the disk in submission order.
@@ -59,7 +59,7 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError>;
 
     /// Like [`LogStorage::read`], but never blocks. Returns `None` if the entries aren't in memory.
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError>;
+    fn read_cached(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError>;
 
     /// Returns the indexes of the first and the last entry, whether they are on disk or not.
     fn bounds(&self) -> (Option<u64>, Option<u64>);
@@ -135,23 +135,24 @@ impl LogStore {
         limits: LogLimits,
         on_fatal: impl Fn(StorageError) + Send + Sync + 'static,
     ) -> Result<Self, OpenError> {
-        let format_path = data_dir.path().join(LOG_FORMAT);
+        let format_path = data_dir.path().join(LOG_FORMAT_FILE);
         let format = durable::read_if_exists(&format_path)?;
         if let Some(text) = &format {
-            durable::parse(&format_path, text, FORMAT_TITLE, FORMAT).map(drop)?;
+            durable::parse(&format_path, text, FORMAT_HEADER_PREFIX, FORMAT).map(drop)?;
         }
-        // The format file and the identity are written after the log is created, so either one implies that a log
-        // existed. A lost log must not be recreated, because it may have contained a vote.
+        // The format file and the identity file are written after the log is created, so if either exists, the log must
+        // exist too. Never recreate a lost log, because it may have contained a vote.
         let must_exist = format.is_some() || data_dir.identity().is_some();
         let config = DatabaseConfig {
             data_dir: data_dir.clone(),
-            path: data_dir.path().join(data_dir::LOG),
+            path: data_dir.path().join(data_dir::LOG_DIR),
             write_buffer_bytes: limits.write_buffer_bytes,
         };
         let state = State::load(config.open(must_exist)?, limits.tail_max_bytes)?;
         if !must_exist {
-            let text = durable::with_checksum(format!("{FORMAT_TITLE}{FORMAT}\n"));
-            durable::write_atomically(data_dir.path(), LOG_FORMAT, text.as_bytes()).context("write", &format_path)?;
+            let text = durable::with_checksum(format!("{FORMAT_HEADER_PREFIX}{FORMAT}\n"));
+            durable::write_atomically(data_dir.path(), LOG_FORMAT_FILE, text.as_bytes())
+                .context("write", &format_path)?;
         }
 
         let writer = Arc::new(LogWriter::new(state, config, Box::new(on_fatal)));
@@ -172,11 +173,11 @@ impl LogStore {
         self.0.writer.state.lock().stats()
     }
 
-    /// Writes and syncs all queued writes, and closes the database. Blocks. Afterwards, all handles return
-    /// [`StorageError::Closed`], and the log can be opened again unless another thread is still reading from it.
+    /// Syncs all queued writes and closes the database. Blocks until done. Afterwards, all handles return
+    /// [`StorageError::Closed`]. The log can be reopened once no other thread is reading from it.
     ///
     /// # Errors
-    /// The failure that stopped the store, now or earlier.
+    /// Returns the failure that stopped the store, even if it occurred before this call.
     pub fn flush_and_close(&self) -> Result<(), StorageError> {
         self.0.close();
         self.0.writer.state.lock().failure.clone().map_or(Ok(()), Err)
@@ -238,21 +239,22 @@ impl LogStorage for LogStore {
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError> {
         let state = self.0.writer.lock_for_read();
         state.check_running()?;
-        let locations = state.log.find(&range, max_bytes);
+        let locations = state.log.locate(&range, max_bytes);
         if locations.disk.is_empty() {
             return Ok(locations.tail);
         }
         let database = state.database.clone().ok_or(StorageError::Closed)?;
-        // The view of the database must match the entries in memory, so it is created under the same lock.
+        // Create the iterator while holding the lock, so that its view of the database is consistent with the entries
+        // in memory.
         let reader = database.entries(locations.disk.clone());
         drop(state);
         read_entries(reader, locations, max_bytes).inspect_err(|error| self.0.writer.fail(error))
     }
 
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
+    fn read_cached(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
         let state = self.0.writer.state.lock();
         state.check_running()?;
-        let locations = state.log.find(&range, max_bytes);
+        let locations = state.log.locate(&range, max_bytes);
         Ok(locations.disk.is_empty().then_some(locations.tail))
     }
 

@@ -20,7 +20,7 @@ use super::{
     log_state::LogState,
 };
 
-// Callers block while the queue is at one of these limits.
+// Callers block while the queue is at its maximum length or size.
 const QUEUE_MAX_WRITES: usize = 65_536;
 const QUEUE_MAX_BYTES: usize = 64 << 20;
 const BATCH_MAX_WRITES: usize = 4_096;
@@ -30,10 +30,11 @@ const BATCH_MAX_BYTES: usize = 8 << 20;
 const OVERHEAD_BYTES: usize = 64;
 /// The queue length at which a batch is written even if no write needs a sync.
 const DEFERRED_MAX_WRITES: usize = 64;
-/// The maximum delay of writes that need no sync. After a `kill -9`, the commit marker must be at most 50 ms stale.
+/// The maximum delay for writes that don't need a sync. It ensures that the stored commit index is at most 50 ms out of
+/// date after a `kill -9`.
 const DEFERRED_MAX_DELAY: Duration = Duration::from_millis(40);
-// Every range tombstone slows down reads a little, so deletion of purged entries is batched until this many entries
-// have accumulated, or this many bytes have been written since the last deletion.
+// Each range tombstone slows down reads, so purged entries are deleted in batches. A deletion is issued after
+// `DELETE_AFTER_ENTRIES` entries have been purged or `DELETE_AFTER_BYTES` have been written.
 const DELETE_AFTER_ENTRIES: u64 = 8_192;
 const DELETE_AFTER_BYTES: usize = 16 << 20;
 
@@ -71,7 +72,7 @@ impl QueuedWrite {
         self.done.is_some() || matches!(self.operation, Operation::Purge { .. })
     }
 
-    /// Returns the marker if this write sets one and needs no sync.
+    /// Returns the marker that this write sets, unless the write needs a sync.
     fn deferred_marker(&self) -> Option<Marker> {
         match self.operation {
             Operation::SetMarker(marker, _) if self.done.is_none() => Some(marker),
@@ -100,7 +101,8 @@ pub(super) struct State {
     queued_bytes: usize,
     /// The time the in-flight batch was queued, used for `oldest_write_age`.
     batch_queued_at: Option<Instant>,
-    /// True while the writer thread sleeps without a timeout, and must be woken even for a write that needs no sync.
+    /// True while the writer thread is waiting without a timeout. Every new write must then wake it, even one that
+    /// doesn't need a sync.
     is_writer_idle: bool,
     syncs: u64,
 }
@@ -119,7 +121,7 @@ impl State {
             state.log.load(entry);
         }
         drop(reader);
-        state.deleted_before = database.first_on_disk()?.unwrap_or(start).min(start);
+        state.deleted_before = database.first_index_on_disk()?.unwrap_or(start).min(start);
         if !state.log.range().is_empty() {
             // An existing log may contain purged entries that haven't been deleted.
             state.bytes_since_deletion = DELETE_AFTER_BYTES;
@@ -218,7 +220,7 @@ pub(super) struct LogWriter {
     pub(super) wake_writer: Condvar,
     /// Signals that there may be space in the queue, or that the database is open again.
     pub(super) wake_callers: Condvar,
-    /// The settings for reopening the database. Holding them also keeps the data directory locked.
+    /// The settings for reopening the database. The `DataDir` inside also keeps the data directory locked.
     pub(super) config: DatabaseConfig,
     /// Receives the first failure.
     on_fatal: Box<dyn Fn(StorageError) + Send + Sync>,
@@ -317,7 +319,8 @@ impl LogWriter {
     /// Waits until a batch is ready. Returns `None` if the store is closing and the queue is empty.
     fn wait_for_batch(&self) -> Option<MutexGuard<'_, State>> {
         let mut state = self.state.lock();
-        // A commit marker usually follows an append. A timed wait picks it up without an explicit wakeup.
+        // An append is usually followed by a write of the commit index. Wait with a timeout first, so that this write
+        // doesn't have to wake the thread.
         if state.queue.is_empty() && !state.is_closing {
             self.wake_writer.wait_for(&mut state, DEFERRED_MAX_DELAY);
         }

@@ -13,10 +13,10 @@
 //! Writes take effect in the order in which they are submitted. A write is acknowledged after it has been synced, and
 //! then survives `kill -9` and power loss.
 //!
-//! Every entry, marker and file has a checksum. Damage is reported as an error with its location; nothing is repaired
-//! or dropped. The only exception is the torn tail of the write-ahead log, which contains no acknowledged writes. There
-//! is deliberately no way to salvage a damaged log, because the node could then vote without entries that it has
-//! acknowledged.
+//! Every entry, marker and file has a checksum. Corruption is reported as an error with its location; nothing is
+//! repaired or dropped. The only exception is the torn tail of the write-ahead log, which contains no acknowledged
+//! writes. There is deliberately no way to salvage a corrupt log: the node could lose entries that it has acknowledged,
+//! and still vote.
 //!
 //! After a failed write or sync, all further writes are rejected. A full disk is the exception: the log waits for
 //! space, reopens its database and retries the unacknowledged writes.
@@ -52,7 +52,7 @@ pub fn verify_no_gap(log: &LogStore, snapshots: &SnapshotStore) -> Result<(), Op
     let Some(last_purged) = log.purged_through() else {
         return Ok(());
     };
-    let problem = match snapshots.latest() {
+    let reason = match snapshots.latest() {
         Some(latest) if latest.index >= last_purged => return Ok(()),
         Some(latest) => format!(
             "the log was purged through index {last_purged}, but the latest snapshot ends at index {}",
@@ -60,5 +60,5 @@ pub fn verify_no_gap(log: &LogStore, snapshots: &SnapshotStore) -> Result<(), Op
         ),
         None => format!("the log was purged through index {last_purged}, but there is no snapshot"),
     };
-    Err(OpenError::corrupt(snapshots.directory().display(), problem))
+    Err(OpenError::corrupt(snapshots.directory().display(), reason))
 }

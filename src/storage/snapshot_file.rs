@@ -82,7 +82,7 @@ impl Footer {
 pub struct SnapshotFile {
     /// The last log index that the snapshot covers.
     pub index: u64,
-    /// The file may have been deleted since it was opened.
+    /// The path of the file, which may have been deleted since it was opened.
     pub path: PathBuf,
     /// The size of the whole file, including the footer.
     pub size_bytes: u64,
@@ -102,8 +102,8 @@ impl SnapshotFile {
         BufReader::with_capacity(READ_BUFFER_BYTES, reader)
     }
 
-    /// Returns a blocking reader for the whole file, including the footer, to send it to another node. The checksum is
-    /// left for that node to verify.
+    /// Returns a blocking reader for the whole file, including the footer, for sending the snapshot to another node.
+    /// The receiver verifies the checksum.
     pub fn bytes(&self) -> impl Read + Send + use<> {
         FileReader {
             file: Arc::clone(&self.file),

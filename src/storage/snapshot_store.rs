@@ -1,5 +1,5 @@
-//! The snapshots of a node. Only the one with the greatest log index is used. Older ones are deleted once it is
-//! durable.
+//! Stores a node's snapshots. Only the snapshot with the highest log index is used. Older snapshots are deleted once it
+//! is durable.
 //!
 //! ```text
 //! snapshots/00000000000000004711-state.snapshot   complete; renamed to this after its fsync
@@ -23,18 +23,18 @@ use parking_lot::Mutex;
 
 use super::{
     data_dir::{self, DataDir},
-    durable::{self, PARTIAL},
+    durable::{self, PARTIAL_EXTENSION},
     error::{Context as _, OpenError, StorageError},
     snapshot_file::{FOOTER_BYTES, Footer, SnapshotFile},
 };
 
-const EXTENSION: &str = "snapshot";
+const SNAPSHOT_EXTENSION: &str = "snapshot";
 /// The number of decimal digits of the log index in a file name. It is padded with zeros, so that names sort by index.
 const INDEX_DIGITS: usize = 20;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// A deleted file is truncated in increments of this many bytes.
-const FREE_STEP_BYTES: u64 = 4 << 20;
-const FREE_STEP_PAUSE: Duration = Duration::from_millis(5);
+const TRUNCATE_STEP_BYTES: u64 = 4 << 20;
+const TRUNCATE_STEP_PAUSE: Duration = Duration::from_millis(5);
 const RENAME_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The snapshots in a data directory. Clones are handles to the same store. All methods block on disk I/O.
@@ -53,19 +53,19 @@ struct Inner {
 }
 
 impl SnapshotStore {
-    /// Opens the snapshot directory, or creates an empty one. Deletes partial files and, if the latest snapshot has a
-    /// valid footer, older snapshots.
+    /// Opens or creates the snapshot directory, and deletes partial files. Also deletes older snapshots if the latest
+    /// one has a valid footer.
     ///
     /// # Errors
     /// [`OpenError::Corrupt`] if the latest snapshot's footer is missing or doesn't match the file size. The checksum
     /// is verified when the snapshot is read.
     pub fn open(data_dir: &DataDir) -> Result<Self, OpenError> {
-        let directory = data_dir.path().join(data_dir::SNAPSHOTS);
+        let directory = data_dir.path().join(data_dir::SNAPSHOT_DIR);
         data_dir::create_directory(&directory)?;
         let mut snapshots = Vec::new();
         for entry in fs::read_dir(&directory).context("list", &directory)? {
             let path = entry.context("list", &directory)?.path();
-            if path.extension().is_some_and(|extension| extension == PARTIAL) {
+            if path.extension().is_some_and(|extension| extension == PARTIAL_EXTENSION) {
                 durable::remove_if_exists(&path).context("remove", &path)?;
             } else if let Some(index) = parse_index(&path) {
                 snapshots.push((index, path));
@@ -97,9 +97,9 @@ impl SnapshotStore {
         self.0.data_dir.free_bytes()
     }
 
-    /// Returns the available bytes if a snapshot of `size_bytes` doesn't fit, or `None` if it does. Deletes the reserve
-    /// file if that makes the snapshot fit. The space is regained when the snapshot lets the log be purged.
-    pub fn shortage(&self, size_bytes: u64) -> Option<u64> {
+    /// Returns the available bytes if a snapshot of `size_bytes` doesn't fit, or `None` if it does. If the snapshot
+    /// only fits without the reserve file, deletes that file. Purging the log after the snapshot frees the space again.
+    pub fn insufficient_space(&self, size_bytes: u64) -> Option<u64> {
         let data_dir = &self.0.data_dir;
         // If the free space is unknown, try to take the snapshot.
         let free_bytes = data_dir.free_bytes().ok()?;
@@ -121,7 +121,7 @@ impl SnapshotStore {
     /// Starts a snapshot of the state at log index `index`.
     pub fn create(&self, index: u64) -> Result<SnapshotWriter, StorageError> {
         let number = self.0.next_file_number.fetch_add(1, Ordering::Relaxed);
-        let name = format!("{index:0INDEX_DIGITS$}-{number}.{PARTIAL}");
+        let name = format!("{index:0INDEX_DIGITS$}-{number}.{PARTIAL_EXTENSION}");
         let path = self.directory().join(name);
         let file = durable::create_private(&path).map_err(|error| StorageError::failed("create", &path, error))?;
         Ok(SnapshotWriter {
@@ -152,7 +152,7 @@ impl SnapshotStore {
     fn commit(&self, partial: &SnapshotFile) -> Result<SnapshotFile, StorageError> {
         let directory = self.directory();
         let snapshot = SnapshotFile {
-            path: directory.join(format!("{:0INDEX_DIGITS$}-state.{EXTENSION}", partial.index)),
+            path: directory.join(format!("{:0INDEX_DIGITS$}-state.{SNAPSHOT_EXTENSION}", partial.index)),
             ..partial.clone()
         };
         let _guard = self.0.commit_lock.lock();
@@ -180,9 +180,9 @@ fn delete(snapshot: SnapshotFile) -> Result<(), StorageError> {
         let file = file?;
         // A snapshot that still has readers must stay intact.
         if Arc::into_inner(snapshot.file).is_some() {
-            for step in (0..snapshot.size_bytes.div_ceil(FREE_STEP_BYTES)).rev() {
-                file.set_len(step * FREE_STEP_BYTES)?;
-                thread::sleep(FREE_STEP_PAUSE);
+            for step in (0..snapshot.size_bytes.div_ceil(TRUNCATE_STEP_BYTES)).rev() {
+                file.set_len(step * TRUNCATE_STEP_BYTES)?;
+                thread::sleep(TRUNCATE_STEP_PAUSE);
             }
         }
         Ok(())
@@ -204,17 +204,17 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Syncs everything that has been written so far. Many small syncs delay the log less than a large one at the end.
+    /// Syncs the data written so far. Frequent small syncs delay the log's fsyncs less than one large sync at the end.
     ///
     /// # Errors
-    /// The file can't be written or synced. Its contents are then unknown, so the snapshot must be abandoned.
-    pub fn sync_so_far(&mut self) -> io::Result<()> {
+    /// Fails if the file can't be written or synced. Its contents are then unknown, so the snapshot must be abandoned.
+    pub fn sync_data(&mut self) -> io::Result<()> {
         self.file.flush()?;
         self.file.get_ref().sync_data()
     }
 
     /// Makes the snapshot durable and deletes the previous one. If the store already has a newer snapshot, this one is
-    /// only readable through the returned handle.
+    /// discarded, but remains readable through the returned handle.
     ///
     /// # Errors
     /// [`StorageError::Failed`] if the snapshot can't be written. The previous snapshot is left intact. After a failed
@@ -269,7 +269,7 @@ impl Drop for SnapshotWriter {
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
     writer: SnapshotWriter,
-    /// The size of the body that the sender has announced.
+    /// The expected size of the body, as announced by the sender.
     body_bytes: u64,
     footer: Vec<u8>,
     /// The partial file, once it has been verified and synced.
@@ -277,7 +277,7 @@ pub struct ReceivedSnapshot {
 }
 
 impl ReceivedSnapshot {
-    /// Verifies and syncs the snapshot, and returns it, so that it can be read before it is committed.
+    /// Verifies and syncs the snapshot. The returned file can be read before the snapshot is committed.
     pub fn verify_and_sync(&mut self) -> Result<SnapshotFile, StorageError> {
         if let Some(file) = &self.file {
             return Ok(file.clone());
@@ -321,8 +321,8 @@ impl Write for ReceivedSnapshot {
             return self.writer.write(&bytes[..remaining.min(bytes.len())]);
         }
         if self.footer.len() + bytes.len() > FOOTER_BYTES {
-            let problem = "received more bytes than the announced size of the snapshot";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+            let reason = "received more bytes than the announced size of the snapshot";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         self.footer.write(bytes)
     }
@@ -332,13 +332,17 @@ impl Write for ReceivedSnapshot {
     }
 }
 
-fn damaged(problem: String) -> StorageError {
-    StorageError::DamagedSnapshot(problem)
+fn damaged(reason: String) -> StorageError {
+    StorageError::DamagedSnapshot(reason)
 }
 
 /// Parses the log index in the file name of a complete snapshot. The label after the index is ignored.
 fn parse_index(path: &Path) -> Option<u64> {
-    let name = path.file_name()?.to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?;
+    let name = path
+        .file_name()?
+        .to_str()?
+        .strip_suffix(SNAPSHOT_EXTENSION)?
+        .strip_suffix('.')?;
     let (index, _label) = name.split_once('-').filter(|(index, _)| index.len() == INDEX_DIGITS)?;
     index.parse().ok()
 }

@@ -1,11 +1,11 @@
 //! Checks RocksDB's write-ahead logs before RocksDB replays them.
 //!
-//! RocksDB rejects most damage itself, but doesn't report its location. In the last 32 KiB of a file, it also misses
-//! two kinds of damage: a record length that points beyond the end, and zeros where a record should start. It treats
-//! both as the end of the file, and silently drops everything after them.
+//! RocksDB detects most corruption itself, but doesn't report its location. In the last 32 KiB of a file, it also
+//! misses two kinds of corruption: a record length that points past the end of the file, and zeros where a record
+//! should start. It treats both as the end of the file, and silently drops everything after them.
 //!
-//! So this module reads the files first. An incomplete record at the end was never acknowledged, and RocksDB drops it.
-//! A damaged record followed by a valid one is an error that names the file and the offset.
+//! This module therefore scans the files first. An incomplete record at the end is harmless: it was never acknowledged,
+//! and RocksDB drops it. A corrupt record followed by a valid one is reported with its file and offset.
 //!
 //! ```text
 //! file    blocks of 32 KiB that contain physical records; a block trailer of fewer than 7 bytes is zero-filled
@@ -44,19 +44,19 @@ pub(super) fn verify(directory: &Path, must_exist: bool) -> Result<Option<String
     }
     // RocksDB creates a new write-ahead log before it removes the old one, so a database always has at least one.
     if must_exist && files.is_empty() {
-        let problem = "the write-ahead log is missing: there is no *.log file";
-        return Err(OpenError::corrupt(directory.display(), problem));
+        let reason = "the write-ahead log is missing: there is no *.log file";
+        return Err(OpenError::corrupt(directory.display(), reason));
     }
     files.sort();
     let mut torn_tail = None;
     for (_, path) in files {
         let location = |offset| format!("{}, offset {offset}", path.display());
-        torn_tail = match File::open(&path).and_then(read).context("read", &path)? {
-            Verdict::Intact => None,
-            Verdict::Torn { offset } => Some(location(offset)),
-            Verdict::Damaged { offset, next_valid } => {
-                let problem = format!("damaged write-ahead log record, followed by a valid one at offset {next_valid}");
-                return Err(OpenError::corrupt(location(offset), problem));
+        torn_tail = match File::open(&path).and_then(scan).context("read", &path)? {
+            ScanResult::Intact => None,
+            ScanResult::Torn { offset } => Some(location(offset)),
+            ScanResult::Damaged { offset, next_valid } => {
+                let reason = format!("damaged write-ahead log record, followed by a valid one at offset {next_valid}");
+                return Err(OpenError::corrupt(location(offset), reason));
             }
         };
     }
@@ -64,7 +64,7 @@ pub(super) fn verify(directory: &Path, must_exist: bool) -> Result<Option<String
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ScanResult {
     Intact,
     /// The first unreadable record starts at `offset`, and no readable one starts after it.
     Torn {
@@ -78,7 +78,7 @@ pub(super) enum Verdict {
 }
 
 /// Checks one write-ahead log.
-pub(super) fn read(mut file: impl Read) -> io::Result<Verdict> {
+pub(super) fn scan(mut file: impl Read) -> io::Result<ScanResult> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     let mut block_offset = 0_u64;
     let mut first_invalid: Option<u64> = None;
@@ -86,10 +86,11 @@ pub(super) fn read(mut file: impl Read) -> io::Result<Verdict> {
         block.clear();
         file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
         if block.is_empty() {
-            return Ok(first_invalid.map_or(Verdict::Intact, |offset| Verdict::Torn { offset }));
+            return Ok(first_invalid.map_or(ScanResult::Intact, |offset| ScanResult::Torn { offset }));
         }
         let record_start = match first_invalid {
-            // Record boundaries may be lost in the damaged block, but every later block starts on one.
+            // Record boundaries are unknown in the rest of a corrupt block, but each later block starts at a record
+            // boundary.
             Some(_) => scan_block(&block).0,
             None => match scan_block(&block) {
                 (_, None) => None,
@@ -100,7 +101,7 @@ pub(super) fn read(mut file: impl Read) -> io::Result<Verdict> {
             },
         };
         if let (Some(offset), Some(next_valid)) = (first_invalid, record_start) {
-            return Ok(Verdict::Damaged {
+            return Ok(ScanResult::Damaged {
                 offset,
                 next_valid: block_offset + next_valid as u64,
             });
@@ -109,8 +110,8 @@ pub(super) fn read(mut file: impl Read) -> io::Result<Verdict> {
     }
 }
 
-/// Walks through the records of a block. Returns the position at which the first logical record starts, and the
-/// position of the first data that isn't a valid record.
+/// Scans the records of a block. Returns the offset of the first logical record and the offset of the first invalid
+/// record, if any.
 fn scan_block(block: &[u8]) -> (Option<usize>, Option<usize>) {
     let mut record_start = None;
     let mut position = 0;
@@ -153,7 +154,7 @@ fn is_record_start(bytes: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn put(log: &mut Vec<u8>, kind: u8, payload: &[u8]) {
+    fn append_record(log: &mut Vec<u8>, kind: u8, payload: &[u8]) {
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
         let masked_checksum = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK);
         log.extend_from_slice(&masked_checksum.to_le_bytes());
@@ -166,14 +167,14 @@ mod tests {
     fn log() -> Vec<u8> {
         let mut log = Vec::new();
         for i in 0..10 {
-            put(&mut log, 1, &[i; 100]);
+            append_record(&mut log, 1, &[i; 100]);
         }
         let space = BLOCK_BYTES - log.len() - HEADER_BYTES;
-        put(&mut log, 2, &vec![20; space]);
-        put(&mut log, 3, &vec![21; BLOCK_BYTES - HEADER_BYTES]);
-        put(&mut log, 4, &[22; 100]);
+        append_record(&mut log, 2, &vec![20; space]);
+        append_record(&mut log, 3, &vec![21; BLOCK_BYTES - HEADER_BYTES]);
+        append_record(&mut log, 4, &[22; 100]);
         for i in 30..40 {
-            put(&mut log, 1, &[i; 100]);
+            append_record(&mut log, 1, &[i; 100]);
         }
         log
     }
@@ -181,10 +182,13 @@ mod tests {
     #[test]
     fn valid_log_and_torn_tails_are_accepted() {
         let log = log();
-        assert_eq!(read(&log[..]).unwrap(), Verdict::Intact);
+        assert_eq!(scan(&log[..]).unwrap(), ScanResult::Intact);
         for cut in (0..log.len()).step_by(41) {
-            let verdict = read(&log[..cut]).unwrap();
-            assert!(!matches!(verdict, Verdict::Damaged { .. }), "cut at {cut}: {verdict:?}");
+            let result = scan(&log[..cut]).unwrap();
+            assert!(
+                !matches!(result, ScanResult::Damaged { .. }),
+                "cut at {cut}: {result:?}"
+            );
         }
     }
 
@@ -196,7 +200,7 @@ mod tests {
             for bit in [0, 7] {
                 let mut damaged = log.clone();
                 damaged[position] ^= 1 << bit;
-                let Verdict::Damaged { offset, next_valid } = read(&damaged[..]).unwrap() else {
+                let ScanResult::Damaged { offset, next_valid } = scan(&damaged[..]).unwrap() else {
                     panic!("the flip of bit {bit} in byte {position} was not detected");
                 };
                 assert!(
@@ -208,14 +212,14 @@ mod tests {
     }
 
     #[test]
-    fn zeros_before_a_record_are_damage() {
+    fn zeros_before_valid_record_are_reported_as_corruption() {
         let mut log = log();
         let second = HEADER_BYTES + 100;
         log[second..second + 50].fill(0);
-        let verdict = read(&log[..]).unwrap();
+        let result = scan(&log[..]).unwrap();
         assert!(
-            matches!(verdict, Verdict::Damaged { offset, .. } if offset == second as u64),
-            "{verdict:?}"
+            matches!(result, ScanResult::Damaged { offset, .. } if offset == second as u64),
+            "{result:?}"
         );
     }
 
@@ -224,6 +228,6 @@ mod tests {
         let mut log = log();
         let offset = log.len() as u64;
         log.extend_from_slice(&[0; 5_000]);
-        assert_eq!(read(&log[..]).unwrap(), Verdict::Torn { offset });
+        assert_eq!(scan(&log[..]).unwrap(), ScanResult::Torn { offset });
     }
 }

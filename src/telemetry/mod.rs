@@ -18,12 +18,12 @@ use tracing_subscriber::{
 
 use self::output::LogOutput;
 
-/// The default filter. It suppresses noise from dependencies. For example, openraft warns many times a second that a
-/// node is unreachable, and h2 warns of every invalid frame that a client sends. openraft's heartbeat module logs
-/// errors only during shutdown.
+/// The default log filter, which suppresses noise from dependencies. For example, openraft warns about an unreachable
+/// node many times per second, and h2 warns about every invalid frame from a client. The heartbeat module of openraft
+/// is disabled entirely, because it logs spurious errors during shutdown.
 const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::core::heartbeat=off";
 
-/// The log output of this process, once logging has started.
+/// The process-wide log writer. Set by [`start`].
 static OUTPUT: OnceLock<LogOutput> = OnceLock::new();
 
 /// Returns the default filter, extended with directives such as `info,roster=debug`.

@@ -1,7 +1,7 @@
 //! Writes log lines to stderr without blocking the threads that log.
 //!
-//! If stderr is a pipe that isn't being read, a write to it blocks forever. So a separate thread writes the lines.
-//! If that thread falls behind, lines are dropped and counted.
+//! A write to stderr blocks forever if stderr is a pipe that nobody reads. Log lines are therefore buffered and written
+//! by a dedicated thread. If that thread falls behind, new lines are dropped and counted.
 
 use std::{
     io::{self, Write},
@@ -17,23 +17,23 @@ use parking_lot::{Condvar, Mutex};
 
 /// The size limit for buffered log lines.
 const BUFFER_MAX_BYTES: usize = 1 << 20;
-/// The maximum duration of a flush.
+/// The maximum time that `flush` waits for buffered lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A writer that never blocks. Clones write to the same output.
 #[derive(Clone)]
-pub(super) struct LogOutput(Arc<Shared>);
+pub(super) struct LogOutput(Arc<SharedState>);
 
 #[derive(Default)]
-struct Shared {
-    lines: Mutex<Lines>,
+struct SharedState {
+    lines: Mutex<LineBuffer>,
     not_empty: Condvar,
     write_finished: Condvar,
     dropped_lines: AtomicU64,
 }
 
 #[derive(Default)]
-struct Lines {
+struct LineBuffer {
     buffer: Vec<u8>,
     is_writing: bool,
 }
@@ -41,7 +41,7 @@ struct Lines {
 impl LogOutput {
     /// Starts the thread that writes to `out`.
     pub(super) fn start(out: impl Write + Send + 'static) -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SharedState::default());
         let output = Self(Arc::clone(&shared));
         let thread = thread::Builder::new().name("log-output".to_owned());
         thread.spawn(move || shared.run(out)).map(|_| output)
@@ -52,7 +52,7 @@ impl LogOutput {
     }
 }
 
-/// Each write is one line, because the subscriber formats a whole event before it writes.
+/// Treats each `write` call as one log line, because `tracing_subscriber` formats a whole event before writing it.
 impl Write for LogOutput {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut lines = self.0.lines.lock();
@@ -68,7 +68,7 @@ impl Write for LogOutput {
 
     /// Waits up to [`FLUSH_TIMEOUT`] for buffered lines to be written.
     fn flush(&mut self) -> io::Result<()> {
-        let is_busy = |lines: &mut Lines| lines.is_writing || !lines.buffer.is_empty();
+        let is_busy = |lines: &mut LineBuffer| lines.is_writing || !lines.buffer.is_empty();
         let mut lines = self.0.lines.lock();
         let result = self.0.write_finished.wait_while_for(&mut lines, is_busy, FLUSH_TIMEOUT);
         if result.timed_out() {
@@ -78,9 +78,9 @@ impl Write for LogOutput {
     }
 }
 
-impl Shared {
+impl SharedState {
     fn run(&self, mut out: impl Write) {
-        let mut reported_lines = 0;
+        let mut reported_drops = 0;
         loop {
             let lines = self.next_lines();
             if out.write_all(&lines).and_then(|()| out.flush()).is_err() {
@@ -89,12 +89,12 @@ impl Shared {
                 continue;
             }
             let dropped_lines = self.dropped_lines.load(Ordering::Relaxed);
-            if dropped_lines > reported_lines {
+            if dropped_lines > reported_drops {
                 tracing::warn!(
-                    lines = dropped_lines - reported_lines,
+                    lines = dropped_lines - reported_drops,
                     "log lines were dropped: stderr was not read in time"
                 );
-                reported_lines = dropped_lines;
+                reported_drops = dropped_lines;
             }
         }
     }
@@ -127,7 +127,7 @@ mod tests {
         output.flush().unwrap_err();
         let dropped_lines = output.dropped_lines();
         assert!(dropped_lines > 0);
-        // All other lines arrive once the pipe is read.
+        // Every line that wasn't dropped arrives once the pipe is read.
         let read = BufReader::new(reader)
             .lines()
             .take(lines - usize::try_from(dropped_lines).unwrap());

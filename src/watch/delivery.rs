@@ -1,4 +1,4 @@
-//! The types of the watch API: starting points, deliveries and errors.
+//! The public types of the `watch` module: start options, deliveries and errors.
 
 use std::{
     ops::Deref,
@@ -21,7 +21,8 @@ pub enum Start {
     After(Revision),
     /// Start with the next change.
     Now,
-    /// Start with a snapshot and a reset, because the watcher's position belongs to another cluster.
+    /// Start with a snapshot and [`ResetReason::OtherCluster`], because the client tried to resume a watch from a
+    /// different cluster.
     OtherCluster,
 }
 
@@ -34,14 +35,14 @@ pub enum Start {
 pub enum Delivery {
     /// A snapshot. The matching instances in `state` replace the watcher's view.
     Snapshot {
-        /// The state, whose revision becomes the watch's position. The caller must send all matching instances before
-        /// calling [`Watch::next`](super::Watch::next) again.
+        /// The state to send. The watch continues after this state's revision. The caller must send all matching
+        /// instances before calling [`Watch::next`](super::Watch::next) again.
         state: State,
         /// The reason for resetting the watcher's view, or `None` for the initial snapshot.
         reset: Option<ResetReason>,
     },
-    /// A watch step: all changes from one or more consecutive revisions or, after a catch-up, the latest change to each
-    /// instance. Never empty.
+    /// A non-empty batch of changes from one or more whole revisions. If the watcher had fallen behind, the batch
+    /// contains only the latest change to each instance.
     Changes {
         /// The changes in revision order, then by key. No key occurs twice.
         changes: Changes,
@@ -50,7 +51,7 @@ pub enum Delivery {
     },
 }
 
-/// The changes of one step, shared by all watchers that receive the step.
+/// A batch of changes that is shared by all watchers that receive it.
 #[derive(Clone, Debug)]
 pub struct Changes(Arc<Inner>);
 
@@ -61,7 +62,7 @@ struct Inner {
 }
 
 impl Changes {
-    /// Returns true if other watchers have received the same changes, or may still receive them.
+    /// Returns true if other watchers may also send these changes.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
@@ -87,7 +88,7 @@ impl Deref for Changes {
     }
 }
 
-/// A change of one instance, as a watcher sees it.
+/// A change to one instance, as it is reported to a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchChange {
     /// The revision of the change. If the change came from an installed snapshot, this is the snapshot's revision.
@@ -98,14 +99,14 @@ pub struct WatchChange {
 /// The effect of a change on the watcher's view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// The instance is new in the view, or has changed.
+    /// The instance was added to the watcher's view, or was modified.
     Put(Arc<Instance>),
-    /// The instance has left the view. The reason is `None` if several changes were coalesced, or if the change came
-    /// from an installed snapshot.
+    /// The instance was removed from the watcher's view. The reason is `None` if several changes were coalesced, or if
+    /// the change came from an installed snapshot.
     Remove(InstanceKey, Option<RemovalReason>),
 }
 
-/// The reason why an instance has left a watcher's view.
+/// The reason why an instance was removed from a watcher's view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemovalReason {
     Deregistered,
@@ -135,11 +136,11 @@ pub enum ResetReason {
     OtherCluster,
 }
 
-/// The reason why a watch wasn't opened.
+/// The reason why a watch couldn't be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     #[error("this node has reached its limit of {limit} watches")]
-    TooMany { limit: usize },
+    TooManyWatches { limit: usize },
     #[error("revision {requested} is in the future: this node is at revision {current}")]
     RevisionInFuture { requested: Revision, current: Revision },
 }

@@ -15,7 +15,8 @@ pub(super) enum Effect {
     Remove,
 }
 
-/// Returns the effect of replacing `before` with `after`, if any. The selector must cover the instance's key.
+/// Returns the effect on a watcher's view when the record `before` is replaced by `after`, or `None` if neither matches
+/// the selector. The instance must be within the selector's namespace and scope.
 pub(super) fn effect(selector: &Selector, before: Option<&Instance>, after: Option<&Instance>) -> Option<Effect> {
     let has_conditions = selector.serving || !selector.matches.is_empty();
     let selects = |instance| !has_conditions || selector.selects(instance);
@@ -69,10 +70,10 @@ mod tests {
     use crate::{
         model::Revision,
         registry::RemoveReason,
-        watch::sample::{self, all, in_zone, put, removed, replaced},
+        watch::fixture::{self, in_zone, put, removed, replaced, select_all},
     };
 
-    fn kinds(changes: &[WatchChange]) -> Vec<String> {
+    fn format_changes(changes: &[WatchChange]) -> Vec<String> {
         changes
             .iter()
             .map(|change| match &change.kind {
@@ -82,8 +83,8 @@ mod tests {
             .collect()
     }
 
-    /// Converts each change separately.
-    fn convert(selector: &Selector, changes: &[Change]) -> Vec<WatchChange> {
+    /// Converts changes to watch changes one by one, without coalescing them.
+    fn to_watch_changes(selector: &Selector, changes: &[Change]) -> Vec<WatchChange> {
         changes.iter().flat_map(|change| coalesce(selector, [change])).collect()
     }
 
@@ -98,14 +99,14 @@ mod tests {
             removed(5, "web", "a", "z2", RemoveReason::Expired),
         ];
         assert_eq!(
-            kinds(&convert(&selector, &changes)),
+            format_changes(&to_watch_changes(&selector, &changes)),
             ["2 put a", "3 put a", "4 remove a Some(LeftSelector)"]
         );
     }
 
     #[test]
-    fn removal_contains_reason() {
-        let selector = all();
+    fn removal_includes_its_reason() {
+        let selector = select_all();
         for (reason, name) in [
             (RemoveReason::Deregistered, "Deregistered"),
             (RemoveReason::Expired, "Expired"),
@@ -113,7 +114,7 @@ mod tests {
         ] {
             let changes = [removed(5, "web", "a", "z", reason)];
             assert_eq!(
-                kinds(&convert(&selector, &changes)),
+                format_changes(&to_watch_changes(&selector, &changes)),
                 [format!("5 remove a Some({name})")]
             );
         }
@@ -121,62 +122,65 @@ mod tests {
 
     #[test]
     fn coalescing_keeps_latest_change_of_each_instance() {
-        let selector = all();
+        let selector = select_all();
         let changes = [
             put(1, "web", "b", "z"),
             put(2, "web", "a", "z"),
             replaced(3, "web", "b", "z", "y"),
             put(4, "web", "c", "z"),
         ];
-        assert_eq!(kinds(&coalesce(&selector, &changes)), ["2 put a", "3 put b", "4 put c"]);
+        assert_eq!(
+            format_changes(&coalesce(&selector, &changes)),
+            ["2 put a", "3 put b", "4 put c"]
+        );
     }
 
     #[test]
     fn add_then_remove_coalesces_to_nothing() {
-        let selector = all();
+        let selector = select_all();
         let changes = [
             put(1, "web", "a", "z"),
             removed(2, "web", "a", "z", RemoveReason::Expired),
         ];
-        assert!(kinds(&coalesce(&selector, &changes)).is_empty());
+        assert!(format_changes(&coalesce(&selector, &changes)).is_empty());
     }
 
     #[test]
-    fn instance_that_matched_only_briefly_is_left_out() {
+    fn coalescing_omits_transient_matches() {
         let selector = in_zone("z1");
         let changes = [replaced(1, "web", "a", "z2", "z1"), replaced(2, "web", "a", "z1", "z3")];
-        assert!(kinds(&coalesce(&selector, &changes)).is_empty());
+        assert!(format_changes(&coalesce(&selector, &changes)).is_empty());
     }
 
     #[test]
     fn only_coalesced_removals_lose_their_reason() {
-        let selector = all();
+        let selector = select_all();
         let changes = [
             replaced(1, "web", "a", "z", "y"),
             removed(2, "web", "a", "y", RemoveReason::Expired),
             removed(3, "web", "b", "y", RemoveReason::Revoked),
         ];
         assert_eq!(
-            kinds(&coalesce(&selector, &changes)),
+            format_changes(&coalesce(&selector, &changes)),
             ["2 remove a None", "3 remove b Some(Revoked)"]
         );
     }
 
     #[test]
     fn remove_then_add_coalesces_to_put() {
-        let selector = all();
+        let selector = select_all();
         let changes = [
             removed(1, "web", "a", "z", RemoveReason::Expired),
             put(2, "web", "a", "y"),
         ];
-        assert_eq!(kinds(&coalesce(&selector, &changes)), ["2 put a"]);
+        assert_eq!(format_changes(&coalesce(&selector, &changes)), ["2 put a"]);
     }
 
     #[test]
-    fn other_services_are_not_covered() {
-        let selector = sample::services(&["web"]);
+    fn changes_to_other_services_are_ignored() {
+        let selector = fixture::services(&["web"]);
         let changes = [put(1, "api", "a", "z"), put(2, "web", "a", "z")];
-        let matches = convert(&selector, &changes);
+        let matches = to_watch_changes(&selector, &changes);
         assert_eq!(matches.len(), 1);
         assert_eq!(matches[0].revision, Revision(2));
     }

@@ -21,8 +21,8 @@ use crate::{
     registry::Change,
 };
 
-/// Once drained, the unread queue shrinks to this capacity to release memory after a burst.
-const IDLE_CAPACITY: usize = 64;
+/// The capacity that the `unread` queue shrinks to when it is empty, to release memory after a burst.
+const IDLE_QUEUE_CAPACITY: usize = 64;
 
 /// The id of a watcher within its group.
 pub(super) type WatcherId = usize;
@@ -34,7 +34,8 @@ pub(super) struct WatcherGroup {
     pub(super) notify: Arc<Notify>,
     watchers: Slab<WatcherState>,
     cursors: BTreeMap<Offset, Cursor>,
-    /// References to all matching changes, starting at the oldest cursor. Each pins its change in the history.
+    /// The matching changes that at least one watcher hasn't read yet. They are pinned in the history, so compaction
+    /// keeps them.
     unread: VecDeque<ChangeRef>,
     pub(super) unread_bytes: usize,
 }
@@ -43,7 +44,7 @@ pub(super) struct WatcherGroup {
 pub(super) enum WatcherState {
     /// The watcher has received all matching changes before this offset.
     Active(Offset),
-    /// The watcher had too many unread changes and lost its cursor.
+    /// The watcher fell too far behind, so its unread changes are no longer tracked.
     Lagged(ResumePoint),
 }
 
@@ -51,7 +52,8 @@ pub(super) enum WatcherState {
 #[derive(Clone, Debug)]
 pub(super) struct ResumePoint {
     pub(super) revision: Revision,
-    /// The state at `revision`. Set only if the next change comes from an installed snapshot.
+    /// The state at `revision`, against which a diff can be computed. Set only if the watcher's next change came from
+    /// an installed snapshot.
     pub(super) diff_base: Option<Arc<View>>,
 }
 
@@ -74,7 +76,8 @@ pub(super) struct ChangeRef {
 }
 
 impl ChangeRef {
-    /// Returns `None` if the change doesn't affect the selector's view. The selector must cover the change's key.
+    /// Returns `None` if the instance matches the selector neither before nor after the change. The instance must be
+    /// within the selector's namespace and scope.
     pub(super) fn new(selector: &Selector, offset: Offset, change: &Change, key_hash: u64) -> Option<Self> {
         let effect = filter::effect(selector, change.before.as_deref(), change.after.as_deref())?;
         let bytes = match (&change.after, effect) {
@@ -95,15 +98,16 @@ pub(super) fn key_hash(change: &Change) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(change.key())
 }
 
-/// The changes of one or more whole revisions.
+/// A batch of changes that a watcher receives together. It consists of one or more whole revisions.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     pub(super) changes: Changes,
     pub(super) revision: Revision,
-    /// True if the watcher has caught up with its group after this step.
-    pub(super) is_last: bool,
+    /// True if this step includes the group's newest change.
+    pub(super) reaches_end: bool,
     last_offset: Offset,
-    /// Keeps the old state alive until the hub's lock is released, because dropping a state can take seconds.
+    /// Keeps the pre-snapshot state alive, so that it isn't dropped while the hub is locked. Dropping a large state can
+    /// take seconds.
     _diff_base: Option<Arc<View>>,
 }
 
@@ -128,7 +132,7 @@ impl WatcherGroup {
         !self.cursors.is_empty()
     }
 
-    /// Indexes a newly published change. The group must have a cursor.
+    /// Adds a newly published change to the unread queue. The group must have at least one cursor.
     pub(super) fn push(&mut self, change: ChangeRef, history: &mut History) {
         history.pin(change.offset);
         self.unread_bytes += change.bytes as usize;
@@ -153,8 +157,8 @@ impl WatcherGroup {
             WatcherState::Lagged(point) => return Err(point.clone()),
         };
         let step = match &self.cursors[&offset].cached_step {
-            // A cached step is outdated if newer changes could extend it.
-            Some(step) if !(step.is_last && self.has_changes_from(step.last_offset + 1)) => step.clone(),
+            // Reuse the cached step, unless it ended at the newest change and more changes have arrived since.
+            Some(step) if !(step.reaches_end && self.has_changes_from(step.last_offset + 1)) => step.clone(),
             _ => {
                 let step = self.build_step(offset, history, limits);
                 self.cursors.entry(offset).or_default().cached_step = Some(step.clone());
@@ -174,21 +178,21 @@ impl WatcherGroup {
         Step {
             changes: changes.into(),
             revision: history.get(last.offset).revision,
-            is_last: end == self.unread.len(),
+            reaches_end: end == self.unread.len(),
             last_offset: last.offset,
             _diff_base: last.diff_base.clone(),
         }
     }
 
-    /// Returns the exclusive end index in `unread` of the watch step that begins at `start`. Adds whole revisions until
-    /// the step is full or would contain the same instance twice. The diff from installing a snapshot is always a
-    /// separate step.
+    /// Returns the end (exclusive) of the step that begins at index `start` of `unread`. A step grows by whole
+    /// revisions until it is full or would contain the same instance twice. Changes from an installed snapshot always
+    /// form a separate step.
     fn step_end(&self, start: usize, history: &History, limits: &HubLimits) -> usize {
         let len = self.unread.len();
         let revision = |index: usize| history.get(self.unread[index].offset).revision;
         let revision_end = |first| (first + 1..len).find(|&index| revision(index) != revision(first));
         let Some(mut end) = revision_end(start) else { return len };
-        // A hash collision only makes the step shorter.
+        // Comparing key hashes instead of keys is safe, because a collision only ends the step early.
         let mut keys = HashSet::with_capacity(limits.step_changes.min(len - start));
         let mut can_merge = |change: &ChangeRef| change.diff_base.is_none() && keys.insert(change.key_hash);
         if !self.unread.range(start..end).all(&mut can_merge) {
@@ -270,7 +274,8 @@ impl WatcherGroup {
         count
     }
 
-    /// Removes one watcher from a cursor, and unpins the changes that all remaining watchers have read.
+    /// Decrements the watcher count of the cursor at `offset`, and unpins the changes that all remaining watchers have
+    /// read.
     fn release_cursor(&mut self, offset: Offset, history: &mut History) {
         let cursor = self.cursors.get_mut(&offset).expect("an active watcher has a cursor");
         cursor.watchers -= 1;
@@ -284,7 +289,7 @@ impl WatcherGroup {
             self.unread_bytes -= change.bytes as usize;
         }
         if self.unread.is_empty() {
-            self.unread.shrink_to(IDLE_CAPACITY);
+            self.unread.shrink_to(IDLE_QUEUE_CAPACITY);
         }
     }
 
@@ -297,23 +302,26 @@ impl WatcherGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::sample::{all, put};
+    use crate::watch::fixture::{put, select_all};
 
     #[test]
     fn idle_group_releases_memory_after_burst() {
-        let (mut group, mut history) = (WatcherGroup::new(all().into()), History::default());
+        let (mut group, mut history) = (WatcherGroup::new(select_all().into()), History::default());
         let id = group.join(Vec::new(), &mut history);
         let change = put(7, "web", "a", "z");
         for offset in 0..1_000 {
             history.append([change.clone().into()].into_iter());
-            group.push(ChangeRef::new(&all(), offset, &change, offset).unwrap(), &mut history);
+            group.push(
+                ChangeRef::new(&select_all(), offset, &change, offset).unwrap(),
+                &mut history,
+            );
         }
         let step = group
             .next_step(id, &mut history, &HubLimits::default())
             .unwrap()
             .unwrap();
         assert_eq!(step.changes.len(), 1_000);
-        assert!(!step.changes.is_shared(), "the step is still cached");
-        assert!(group.unread.capacity() <= IDLE_CAPACITY);
+        assert!(!step.changes.is_shared(), "the group must not keep the step cached");
+        assert!(group.unread.capacity() <= IDLE_QUEUE_CAPACITY);
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 /// The number of entries in a segment. Memory is allocated and freed in whole segments.
 const SEGMENT_LEN: usize = 128;
 /// The estimated encoded size of the numeric fields of a change.
-const OVERHEAD_BYTES: usize = 64;
+const CHANGE_OVERHEAD_BYTES: usize = 64;
 
 /// The sequence number of a change in the history.
 pub(super) type Offset = u64;
@@ -33,7 +33,7 @@ pub(super) struct Entry {
 impl From<Change> for Entry {
     fn from(change: Change) -> Self {
         let records = change.before.iter().chain(&change.after);
-        let bytes = OVERHEAD_BYTES + records.map(|record| put_bytes(record)).sum::<usize>();
+        let bytes = CHANGE_OVERHEAD_BYTES + records.map(|record| put_bytes(record)).sum::<usize>();
         Self {
             change,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
@@ -46,17 +46,18 @@ impl From<Change> for Entry {
 pub(super) fn put_bytes(instance: &Instance) -> usize {
     match instance.encoded.get() {
         Some(encoded) => encoded.len(),
-        None => OVERHEAD_BYTES + instance.spec.encoded_bytes(),
+        None => CHANGE_OVERHEAD_BYTES + instance.spec.encoded_bytes(),
     }
 }
 
 /// Estimates the encoded size of a change that is delivered as a removal.
 pub(super) fn removal_bytes(change: &Change) -> usize {
     let key = change.key();
-    OVERHEAD_BYTES + key.namespace.as_str().len() + key.service.as_str().len() + key.id.as_str().len()
+    CHANGE_OVERHEAD_BYTES + key.namespace.as_str().len() + key.service.as_str().len() + key.id.as_str().len()
 }
 
-/// A log of changes in revision order. Pinned changes survive compaction, so unrelated writes can't reset a watch.
+/// A log of changes in revision order. Unread changes are pinned and survive compaction, so a burst of unrelated writes
+/// can't force a watcher to resync.
 #[derive(Debug, Default)]
 pub(super) struct History {
     /// All segments except the last are full.
@@ -71,7 +72,7 @@ pub(super) struct History {
     pub(super) len: usize,
     /// The encoded size of the changes that haven't been compacted.
     pub(super) bytes: usize,
-    /// The oldest revision after which a watch can resume.
+    /// The compaction revision. A watch can only resume from this revision or a later one.
     pub(super) compacted_revision: Revision,
 }
 
@@ -93,7 +94,7 @@ impl History {
     }
 
     /// Marks the entire history as compacted. `revision` must be the current revision.
-    pub(super) fn restart(&mut self, revision: Revision) {
+    pub(super) fn compact_all(&mut self, revision: Revision) {
         (self.len, self.bytes, self.compacted_revision) = (0, 0, revision);
     }
 
@@ -194,13 +195,13 @@ impl HistoryRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::sample::{instance, put, spec};
+    use crate::watch::fixture::{instance, put, spec};
 
     fn entry(revision: u64) -> Entry {
         put(revision, "web", "a", "z").into()
     }
 
-    /// Appends one change per revision, and compacts the history to `history_changes`.
+    /// Appends one change for each element of `revisions`, and compacts the history to `history_changes` entries.
     fn append(history: &mut History, history_changes: usize, revisions: &[u64]) {
         history.append(revisions.iter().copied().map(entry));
         history.compact(&HubLimits {
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_do_not_affect_results() {
+    fn history_reads_span_segment_boundaries() {
         let mut history = History::default();
         for revision in 1..=1_000 {
             append(&mut history, 600, &[revision; 3]);
@@ -285,10 +286,10 @@ mod tests {
     }
 
     #[test]
-    fn restart_compacts_all_changes() {
+    fn compact_all_empties_the_history() {
         let mut history = History::default();
         append(&mut history, 100, &[1, 2, 3]);
-        history.restart(Revision(40));
+        history.compact_all(Revision(40));
         assert_eq!((since(&history, 39), since(&history, 40)), (None, Some(vec![])));
         append(&mut history, 100, &[41]);
         assert_eq!((since(&history, 40), history.len), (Some(vec![41]), 1));

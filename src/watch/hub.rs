@@ -34,7 +34,7 @@ pub struct HubLimits {
     pub queue_changes: usize,
     /// The maximum size of the unread changes per watcher.
     pub queue_bytes: usize,
-    /// The soft limit on the number of changes in a watch step. A revision is never split.
+    /// The maximum number of changes per delivery. This is a soft limit, because a revision is never split.
     pub step_changes: usize,
     pub watches: usize,
 }
@@ -64,11 +64,11 @@ pub struct HubStats {
     pub history_changes: usize,
     /// The encoded size of the history.
     pub history_bytes: usize,
-    /// The oldest revision after which a watch can resume.
+    /// The compaction revision. A watch can only resume from this revision or a later one.
     pub compacted_revision: Revision,
 }
 
-/// A published state of the registry.
+/// The registry's state as published to readers, with the log index that it reflects.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     pub state: State,
@@ -86,7 +86,8 @@ pub struct Hub {
     view: ArcSwap<View>,
     /// The number of open watches. Written only while `inner` is locked.
     watch_count: AtomicUsize,
-    /// Publishing takes this lock, so history scans, diffs and encoding must run without it.
+    /// Holding this lock blocks publishing, so slow work (history scans, diffs and encoding) must be done outside of
+    /// it.
     inner: Mutex<Inner>,
     applied_tx: tokio::sync::watch::Sender<LogIndex>,
 }
@@ -108,7 +109,7 @@ impl Hub {
         })
     }
 
-    /// Publishes a state, and wakes the affected watches in [`Watch::next`].
+    /// Publishes a state, and wakes the affected watchers that are waiting in [`Watch::next`].
     ///
     /// `changes` must be all changes since the last published state, in revision order.
     pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>) {
@@ -121,10 +122,11 @@ impl Hub {
 
     /// Starts the history at the revision of a restored snapshot. Must be called before anything is published.
     pub fn start_history_at(&self, revision: Revision) {
-        self.inner.lock().history.restart(revision);
+        self.inner.lock().history.compact_all(revision);
     }
 
-    /// Publishes an installed snapshot. Resets the history and delivers the diff to open watches as one watch step.
+    /// Publishes the state from an installed snapshot. Clears the history, and delivers the diff from the previous
+    /// state to open watches in a single batch.
     pub fn replace(&self, state: State, applied: LogIndex) {
         let previous = self.view();
         let mut diff = Vec::new();
@@ -137,7 +139,7 @@ impl Hub {
         let start = inner.history.end;
         inner.history.append(diff.into_iter());
         let to_wake = inner.index_changes(start, Some(&previous), &self.limits);
-        inner.history.restart(state.revision());
+        inner.history.compact_all(state.revision());
         self.finish_publish(inner, View { state, applied }, to_wake);
     }
 
@@ -155,7 +157,7 @@ impl Hub {
         drop((previous, segments));
     }
 
-    /// Returns the current view. The caller may keep it indefinitely.
+    /// Returns the most recently published state. The caller may keep it indefinitely.
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
     }
@@ -195,7 +197,8 @@ impl Hub {
         Ok(watch)
     }
 
-    /// Resumes a watch after revision `after`. `backlog` holds the matching changes up to and including `scanned`.
+    /// Resumes a watch after revision `after`. `backlog` holds the matching changes up to and including revision
+    /// `scanned`, or is `None` if there were too many.
     fn resume(
         self: &Arc<Self>,
         selector: Selector,
@@ -214,7 +217,8 @@ impl Hub {
         Ok(self.add_watch(inner, selector, after, backlog))
     }
 
-    /// Appends the matching changes of `range` to `backlog`. Returns `None` if there are too many.
+    /// Appends the matching changes in `range` to `backlog`. Returns `None` if the backlog exceeds the per-watcher
+    /// limit.
     fn scan(&self, selector: &Selector, range: &HistoryRange, mut backlog: Vec<ChangeRef>) -> Option<Vec<ChangeRef>> {
         for (offset, change) in range.iter().filter(|(_, change)| selector.covers(change.key())) {
             backlog.extend(ChangeRef::new(selector, offset, change, key_hash(change)));
@@ -225,7 +229,8 @@ impl Hub {
         Some(backlog)
     }
 
-    /// Adds a watch to the group of its selector. If `backlog` is `None`, the watch starts out lagged at `position`.
+    /// Adds a watch to the group for its selector. If `backlog` is `None`, the watcher is marked as lagged and will
+    /// catch up from `position`.
     fn add_watch(
         self: &Arc<Self>,
         mut inner: MutexGuard<'_, Inner>,
@@ -290,7 +295,7 @@ impl Hub {
     fn lock_for_new_watch(&self) -> Result<MutexGuard<'_, Inner>, WatchError> {
         let (inner, limit) = (self.inner.lock(), self.limits.watches);
         if self.watches() >= limit {
-            return Err(WatchError::TooMany { limit });
+            return Err(WatchError::TooManyWatches { limit });
         }
         Ok(inner)
     }
@@ -346,15 +351,14 @@ pub struct Watch {
     /// The revision of the last delivery, or the start revision.
     position: Revision,
     initial_snapshot: Option<(Arc<View>, Option<ResetReason>)>,
-    /// The state that the watcher reaches once the current snapshot or catch-up has been sent. If the history is
-    /// compacted in the meantime, the watcher receives a diff against this state instead of another snapshot.
+    /// The state that the last snapshot or catch-up was built from. If the history is compacted while that delivery is
+    /// being sent, the watcher receives a diff against this state instead of another snapshot.
     diff_base: Option<Arc<View>>,
     is_drained: bool,
 }
 
 impl Watch {
-    /// Waits for the next delivery, which `service/watch.rs` encodes and sends. Call this only after
-    /// sending the previous delivery to the client. Cancel-safe.
+    /// Waits for the next delivery. Call this only after sending the previous delivery to the client. Cancel-safe.
     pub async fn next(&mut self) -> Delivery {
         let notify = Arc::clone(&self.notify);
         loop {
@@ -383,14 +387,15 @@ impl Watch {
             Err(point) => return self.catch_up(point.revision, point.diff_base.or(diff_base)),
         };
         self.position = step.revision;
-        self.is_drained = step.is_last;
+        self.is_drained = step.reaches_end;
         Some(Delivery::Changes {
             changes: step.changes,
             revision: step.revision,
         })
     }
 
-    /// Moves a lagged watch to the current state. Returns `None` if the net effect on its view is empty.
+    /// Brings a lagged watcher up to date, using coalesced changes if possible and a snapshot otherwise. Returns `None`
+    /// if the watcher's view is unchanged.
     fn catch_up(&mut self, after: Revision, diff_base: Option<Arc<View>>) -> Option<Delivery> {
         let (view, range) = {
             let Inner { groups, history, .. } = &mut *self.hub.inner.lock();
@@ -423,8 +428,8 @@ impl Watch {
         Delivery::Snapshot { state, reset }
     }
 
-    /// Returns the revision through which the watcher has received all matching changes, or 0 before its first
-    /// snapshot. The position also advances with unrelated writes, and never decreases.
+    /// Returns the revision up to which the watcher has received all matching changes, or 0 before its first snapshot.
+    /// Writes that don't match the selector advance it, too. It never decreases.
     pub fn position(&self) -> Revision {
         if self.initial_snapshot.is_some() {
             return self.position;
@@ -482,7 +487,7 @@ impl fmt::Debug for Watch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::sample::{all, put};
+    use crate::watch::fixture::{put, select_all};
 
     #[test]
     fn compaction_during_a_resume_resets_the_watch() {
@@ -496,10 +501,10 @@ mod tests {
         };
         publish(1..1_001);
         let range = hub.inner.lock().history.since(Revision(0)).unwrap();
-        let backlog = hub.scan(&all(), &range, Vec::new());
+        let backlog = hub.scan(&select_all(), &range, Vec::new());
         publish(1_001..1_500);
 
-        let mut watch = hub.resume(all(), Revision(0), backlog, Revision(1_000)).unwrap();
+        let mut watch = hub.resume(select_all(), Revision(0), backlog, Revision(1_000)).unwrap();
         let Some(Delivery::Snapshot { reset, .. }) = watch.try_next() else {
             panic!("expected a snapshot")
         };

@@ -41,7 +41,8 @@ impl GroupIndex {
         self.by_selector.remove(selector);
     }
 
-    /// Returns the groups that may cover `key`, without duplicates. The caller must check service prefixes.
+    /// Returns the groups whose selectors may match `key`, without duplicates. Service prefixes aren't indexed, so the
+    /// caller must check them.
     pub(super) fn candidates(&self, key: &InstanceKey) -> impl Iterator<Item = GroupId> {
         [Some(&key.namespace), None]
             .into_iter()
@@ -68,20 +69,20 @@ fn topics(selector: &Selector) -> Vec<Topic> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::sample::{all, services, spec};
+    use crate::watch::fixture::{select_all, services, spec};
 
     fn selectors() -> [Selector; 6] {
         [
             services(&["web", "api"]),
             services(&["api"]),
-            all(),
+            select_all(),
             Selector {
                 scope: Scope::Prefix("we".into()),
                 ..services(&[])
             },
             Selector {
                 namespace: Namespace::parse("prod").ok(),
-                ..all()
+                ..select_all()
             },
             Selector {
                 namespace: None,

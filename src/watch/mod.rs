@@ -19,12 +19,12 @@
 
 mod delivery;
 mod filter;
+#[cfg(test)]
+mod fixture;
 mod group;
 mod history;
 mod hub;
 mod index;
-#[cfg(test)]
-mod sample;
 
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, WatchChange, WatchError};
 pub use hub::{Hub, HubLimits, HubStats, View, Watch};

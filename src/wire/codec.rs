@@ -1,6 +1,7 @@
 //! The server's gRPC codec. It rejects writes with unknown fields, and preallocates buffer space for each response.
 //!
-//! An unknown field in a write may be a condition or data from a newer release, so it must not be dropped (ADR 16).
+//! An unknown field in a write may be a precondition or data that a newer release added. Ignoring it would silently
+//! change the meaning of the write (ADR 16).
 //!
 //! tonic's own codec starts with 8 KiB for every response and grows the buffer while it writes. Large responses, such
 //! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of the 8 KiB.
@@ -22,10 +23,10 @@ use super::{ApiError, Reason, WriteOutcome, message_descriptor};
 
 /// The initial buffer size, large enough for most requests and responses.
 const INITIAL_BUFFER_BYTES: usize = 1024;
-/// The minimum number of bytes to reserve when the buffer grows, which leaves space for a stream's next responses.
-const GROWTH_BYTES: usize = 4 * 1024;
+/// The minimum amount by which the buffer grows, so that a stream doesn't reallocate for each small response.
+const MIN_BUFFER_GROWTH_BYTES: usize = 4 * 1024;
 /// The flush threshold for a stream's buffered responses. tonic's own codec uses the same value.
-const YIELD_BYTES: usize = 32 * 1024;
+const FLUSH_THRESHOLD_BYTES: usize = 32 * 1024;
 
 /// A codec that encodes `T` and decodes `U`.
 #[derive(Clone, Debug, Default)]
@@ -59,26 +60,27 @@ impl<T, U: Name + Default> Decoder for ServerCodec<T, U> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, FLUSH_THRESHOLD_BYTES)
     }
 }
 
 fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
     let request = U::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
-    // Dropped fields change the length. So do valid encodings that differ from prost's, which is why a scan follows.
+    // Fast path: prost drops unknown fields, so an unchanged length means that there were none. A different length
+    // isn't conclusive, because other libraries may encode the same message differently. In that case, scan the fields.
     if request.encoded_len() == bytes.len() {
         return Ok(request);
     }
     let descriptor = message_descriptor::<U>();
-    // Every write has a request id, and no other request has one.
+    // Only write requests have a `request_id` field.
     let is_write = descriptor.get_field_by_name("request_id").is_some();
     let Some((message, number)) = is_write.then(|| find_unknown_field(&descriptor, bytes)).flatten() else {
         return Ok(request);
     };
     let (name, version) = (message.full_name(), env!("CARGO_PKG_VERSION"));
-    let problem =
+    let description =
         format!("field {number} of {name} is unknown to version {version}: upgrade all nodes, or leave it unset");
-    let mut error = ApiError::new(Reason::FormatNotActive, problem);
+    let mut error = ApiError::new(Reason::FormatNotActive, description);
     error.outcome = Some(WriteOutcome::NotApplied);
     Err(error.into_status())
 }
@@ -107,14 +109,14 @@ impl<T: Message, U> Encoder for ServerCodec<T, U> {
     fn encode(&mut self, item: T, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
         let bytes = item.encoded_len();
         if buf.chunk_mut().len() < bytes {
-            buf.reserve(bytes.max(GROWTH_BYTES));
+            buf.reserve(bytes.max(MIN_BUFFER_GROWTH_BYTES));
         }
         item.encode_raw(buf);
         Ok(())
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, FLUSH_THRESHOLD_BYTES)
     }
 }
 
@@ -169,10 +171,10 @@ mod tests {
             INITIAL_BUFFER_BYTES,
             1_100,
             3,
-            GROWTH_BYTES,
+            MIN_BUFFER_GROWTH_BYTES,
             70_000,
             12,
-            YIELD_BYTES,
+            FLUSH_THRESHOLD_BYTES,
             5_000_000,
             7,
         ];
@@ -192,7 +194,7 @@ mod tests {
         }
     }
 
-    /// An instance key with the service "s", and field 15, which doesn't exist.
+    /// An encoded request whose instance key has the service "s" and the unknown field 15.
     const KEY_WITH_UNKNOWN_FIELD: [u8; 7] = [0x0a, 5, 0x12, 1, b's', 0x78, 1];
 
     #[test]

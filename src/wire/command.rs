@@ -1,4 +1,4 @@
-//! Commands and their outcomes: the encodings in `command.proto`, and the entries of the deduplication table.
+//! Encodes and decodes commands, their outcomes (see `command.proto`) and deduplication table entries.
 //!
 //! The log stores each write as its API request message. The receiving node validates and encodes the request once
 //! ([`Write::new`]). All other nodes decode it with the same functions ([`Write::decode`]), so they get the same
@@ -16,7 +16,7 @@ use prost::Message as _;
 pub use super::internal::command::Request as WriteRequest;
 use super::{
     DecodeError, FieldErrors,
-    decode::{decode_known, decode_ttl, missing_field},
+    decode::{decode_strict, decode_ttl, missing_field},
     field::{Path, Validator},
     instance::{encoded_uncached, instance_from_proto, instance_to_proto},
     internal,
@@ -26,24 +26,25 @@ use super::{
 };
 use crate::{
     model::{
-        Hold, Incarnation, Instance, InstanceId, LeaseId, LeaseInfo, LeaseTime, LogIndex, RequestId, Revision, Ttl,
-        limits::{BATCH_MAX, LABEL_MAX_BYTES, METADATA_MAX, REQUEST_ID_MAX_BYTES},
+        Incarnation, Instance, InstanceId, LeaseId, LeaseInfo, LeaseMode, LeaseTime, LogIndex, RequestId, Revision,
+        Ttl,
+        limits::{BATCH_SIZE_MAX, LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, REQUEST_ID_MAX_BYTES},
     },
     registry::{
-        BatchRegister, Command, CommandReply, DedupEntry, Deregister, FirstOutcome, Format, Outcome, Register,
+        BatchRegister, CachedOutcome, Command, CommandReply, DedupEntry, Deregister, Format, Outcome, Register,
         RegisterEffect, Request, Settings, Update,
     },
 };
 
-/// The encoded size of a request id and a checksum.
+/// The encoded size of the request id and checksum fields.
 const DEDUP_FIELDS_BYTES: usize = 18 + 5;
 
-/// A validated write, both decoded and encoded.
+/// A validated write request, in both decoded and encoded form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     /// The decoded write, for the state machine. Boxed because it passes through several futures and queues.
     pub request: Box<Request>,
-    /// The write as it is forwarded, logged and replicated: an encoded `roster.internal.v1.Command`.
+    /// The encoded `roster.internal.v1.Command`, which is forwarded to the leader and stored in the log.
     pub encoded: Bytes,
 }
 
@@ -54,8 +55,8 @@ impl Write {
         Validator::run(|validator| {
             let id = message.take_request_id();
             let id = validator.text(&Path::Root.field("request_id"), id, REQUEST_ID_MAX_BYTES);
-            let id = id.filter(|id| !id.is_empty()).map(|id| RequestId::of(&id));
-            for (index, instance) in message.instances().iter_mut().enumerate().take(BATCH_MAX) {
+            let id = id.filter(|id| !id.is_empty()).map(|id| RequestId::from_text(&id));
+            for (index, instance) in message.instances().iter_mut().enumerate().take(BATCH_SIZE_MAX) {
                 if let Some(key) = instance.key.as_mut().filter(|key| key.id.is_empty()) {
                     key.id = id.map_or_else(|| random_id().to_string(), |id| id.derive_instance_id(index));
                 }
@@ -87,7 +88,7 @@ pub(super) fn decode_request(encoded: Bytes) -> Result<Request, DecodeError> {
         request,
         request_id,
         request_checksum: checksum,
-    } = decode_known(encoded)?;
+    } = decode_strict(encoded)?;
     Ok(Validator::run_without_api_limits(|validator| {
         let id = validator.request_id(&Path::Root.field("request_id"), &request_id)?;
         let message = validator.required(&Path::Root.field("request"), request)?;
@@ -114,7 +115,7 @@ fn encode(message: &WriteRequest, id: Option<RequestId>) -> (Bytes, u32) {
 }
 
 impl WriteRequest {
-    /// Removes the `request_id`, because the log only contains its hash.
+    /// Takes the `request_id` out of the message. The log stores only a hash of the id.
     fn take_request_id(&mut self) -> String {
         std::mem::take(match self {
             Self::Register(request) => &mut request.request_id,
@@ -177,10 +178,12 @@ impl Validator {
             .required(&path, instance)
             .and_then(|instance| self.spec(&path, instance));
         let hold = match hold {
-            None | Some(Proto::OwnLease(v1::OwnLease { ttl: None })) => Some(Hold::Own { ttl: Ttl::DEFAULT }),
+            None | Some(Proto::OwnLease(v1::OwnLease { ttl: None })) => {
+                Some(LeaseMode::Dedicated { ttl: Ttl::DEFAULT })
+            }
             Some(Proto::OwnLease(v1::OwnLease { ttl: Some(ttl) })) => {
                 let ttl = self.ttl(&Path::Root.field("own_lease").field("ttl"), ttl);
-                ttl.map(|ttl| Hold::Own { ttl })
+                ttl.map(|ttl| LeaseMode::Dedicated { ttl })
             }
             Some(Proto::LeaseId(id)) => self.shared_lease(id),
             Some(Proto::Permanent(permanent)) => self.permanent(permanent),
@@ -204,7 +207,7 @@ impl Validator {
         if messages.is_empty() {
             self.reject::<()>(&path, "must not be empty");
         }
-        self.max_len(&path, messages.len(), BATCH_MAX)?;
+        self.check_max_len(&path, messages.len(), BATCH_SIZE_MAX)?;
         let mut instances = Vec::with_capacity(messages.len());
         let mut seen = BTreeMap::new();
         for (index, instance) in messages.into_iter().enumerate() {
@@ -254,7 +257,7 @@ impl Validator {
         let set_metadata = self.metadata(&root.field("set_metadata"), set_metadata);
         let remove_metadata = self.metadata_keys(&root.field("remove_metadata"), remove_metadata);
         let expected = self.expected_mod_revision(expected_mod_revision);
-        let incarnation = self.number(&root.field("incarnation"), incarnation);
+        let incarnation = self.non_negative(&root.field("incarnation"), incarnation);
         Some(Update {
             key: key?,
             status: status?,
@@ -280,8 +283,8 @@ impl Validator {
         let root = Path::Root;
         let key = self.key(&root.field("key"), key);
         let expected = self.expected_mod_revision(expected_mod_revision);
-        let incarnation = self.number(&root.field("incarnation"), incarnation);
-        let lease_id = self.number(&root.field("lease_id"), lease_id);
+        let incarnation = self.non_negative(&root.field("incarnation"), incarnation);
+        let lease_id = self.non_negative(&root.field("lease_id"), lease_id);
         Some(Deregister {
             key: key?,
             expected_mod_revision: expected?,
@@ -297,11 +300,11 @@ impl Validator {
             request_id: _,
         } = *request;
         let path = Path::Root.field("lease_id");
-        let lease_id = self.number(&path, lease_id).filter(|id| *id > 0).map(LeaseId);
+        let lease_id = self.non_negative(&path, lease_id).filter(|id| *id > 0).map(LeaseId);
         let first = LeaseId::FIRST_CALLER_CHOSEN;
         if lease_id.is_some_and(|id| id < first) {
-            let problem = format!("must be 0 (the server chooses an id) or at least {first} (2^62)");
-            self.reject::<()>(&path, problem);
+            let description = format!("must be 0 (the server chooses an id) or at least {first} (2^62)");
+            self.reject::<()>(&path, description);
         }
         let path = Path::Root.field("ttl");
         let ttl = self.required(&path, ttl).and_then(|ttl| self.ttl(&path, ttl))?;
@@ -317,24 +320,24 @@ impl Validator {
         }
     }
 
-    fn shared_lease(&mut self, id: i64) -> Option<Hold> {
+    fn shared_lease(&mut self, id: i64) -> Option<LeaseMode> {
         let lease_id = self.lease_id(&Path::Root.field("lease_id"), id)?;
-        Some(Hold::Shared { lease_id })
+        Some(LeaseMode::Shared { lease_id })
     }
 
-    fn permanent(&mut self, permanent: bool) -> Option<Hold> {
+    fn permanent(&mut self, permanent: bool) -> Option<LeaseMode> {
         self.must_be_true(&Path::Root.field("permanent"), permanent)?;
-        Some(Hold::Permanent)
+        Some(LeaseMode::Permanent)
     }
 
     fn expected_mod_revision(&mut self, revision: Option<i64>) -> Option<Option<Revision>> {
         let Some(revision) = revision else { return Some(None) };
-        let revision = self.number(&Path::Root.field("expected_mod_revision"), revision)?;
+        let revision = self.non_negative(&Path::Root.field("expected_mod_revision"), revision)?;
         Some(Some(Revision(revision)))
     }
 
     fn metadata_keys(&mut self, path: &Path<'_>, keys: Vec<String>) -> Option<BTreeSet<String>> {
-        self.max_len(path, keys.len(), METADATA_MAX)?;
+        self.check_max_len(path, keys.len(), METADATA_ENTRIES_MAX)?;
         for key in &keys {
             self.validate_metadata_key(path, key);
         }
@@ -342,7 +345,7 @@ impl Validator {
     }
 }
 
-/// Converts a command's reply for the follower that forwarded it. `index` is the log index at which it was applied.
+/// Encodes the reply to a command that a follower forwarded. `index` is the log index at which the command was applied.
 pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::CommandReply {
     use internal::command_reply::Result as Proto;
     let CommandReply { revision, result } = reply;
@@ -466,7 +469,7 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
         outcome,
     } = entry;
     let outcome = match outcome {
-        FirstOutcome::Registered {
+        CachedOutcome::Registered {
             effect,
             lease,
             create_revision,
@@ -483,12 +486,12 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
             registered_at_ms: *registered_at_ms,
             updated_at_ms: *updated_at_ms,
         }),
-        FirstOutcome::Updated { instance, changed } => Proto::Updated(internal::UpdatedItem {
+        CachedOutcome::Updated { instance, changed } => Proto::Updated(internal::UpdatedItem {
             revision: revision.0,
             changed: *changed,
             instance: instance.as_deref().map(instance_to_proto).map(Box::new),
         }),
-        FirstOutcome::Other(result) => Proto::Reply(reply_to_proto(
+        CachedOutcome::Other(result) => Proto::Reply(reply_to_proto(
             LogIndex(0),
             &CommandReply {
                 revision: *revision,
@@ -525,11 +528,11 @@ pub(super) fn dedup_entry_from_proto(item: internal::RequestItem) -> Result<Dedu
                 .map(|message| instance_from_proto(*message))
                 .transpose()?
                 .map(Arc::new);
-            (Revision(revision), FirstOutcome::Updated { instance, changed })
+            (Revision(revision), CachedOutcome::Updated { instance, changed })
         }
         Proto::Reply(reply) => {
             let (_, CommandReply { revision, result }) = reply_from_proto(reply)?;
-            (revision, FirstOutcome::Other(result))
+            (revision, CachedOutcome::Other(result))
         }
     };
     Ok(DedupEntry {
@@ -541,7 +544,7 @@ pub(super) fn dedup_entry_from_proto(item: internal::RequestItem) -> Result<Dedu
     })
 }
 
-fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revision, FirstOutcome), DecodeError> {
+fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revision, CachedOutcome), DecodeError> {
     let internal::RegisteredItem {
         revision,
         outcome,
@@ -556,7 +559,7 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
         0 => None,
         id => Some((LeaseId(id), decode_ttl("request.registered.ttl_ms", ttl_ms)?)),
     };
-    let outcome = FirstOutcome::Registered {
+    let outcome = CachedOutcome::Registered {
         effect: register_effect_from_proto(outcome)?,
         lease,
         create_revision: Revision(create_revision),

@@ -6,7 +6,7 @@ use prost::Message;
 use super::{FieldErrors, Path, field::Validator, v1};
 use crate::model::{InstanceKey, Ttl};
 
-/// An error in data from the disk or from another node.
+/// An error that occurred while decoding data from disk or from another node.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("not a protobuf message: {0}")]
@@ -21,14 +21,14 @@ pub enum DecodeError {
     Io(#[from] std::io::Error),
     /// The length prefix of an item exceeds the limit.
     #[error("invalid item length {claimed}: at most {limit} bytes are allowed")]
-    TooLong { claimed: u64, limit: usize },
+    ItemTooLong { claimed: u64, limit: usize },
     #[error(transparent)]
     InvalidSnapshot(#[from] crate::registry::InvalidSnapshot),
 }
 
-/// Decodes a message that affects the replicated state, and fails if it has fields that this version doesn't know.
-/// prost drops such fields, so a node that applied the rest would diverge from the others.
-pub fn decode_known<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeError> {
+/// Decodes a message that affects the replicated state, and fails if it has unknown fields. prost silently drops such
+/// fields, which would make this node diverge from nodes that understand them.
+pub fn decode_strict<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeError> {
     let length = bytes.remaining();
     let message = M::decode(bytes)?;
     // If prost dropped unknown fields, the re-encoded message is shorter than the input.
@@ -41,11 +41,11 @@ pub fn decode_known<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeEr
 
 /// Returns the error for an unset `oneof` or message field.
 pub(super) fn missing_field(field: &str) -> DecodeError {
-    invalid_field(field, "is missing, or has a type that this version does not know")
+    invalid_field(field, "is missing or has an unknown type")
 }
 
-pub(super) fn invalid_field(field: &str, problem: impl std::fmt::Display) -> DecodeError {
-    FieldErrors::one(&Path::Root.field(field), problem).into()
+pub(super) fn invalid_field(field: &str, description: impl std::fmt::Display) -> DecodeError {
+    FieldErrors::single(&Path::Root.field(field), description).into()
 }
 
 pub(super) fn decode_ttl(field: &str, ms: u64) -> Result<Ttl, DecodeError> {

@@ -1,5 +1,5 @@
-//! Delta encoding of lease ids: the first id, then the differences. The ids that a node renews are close together, so
-//! most differences take one or two bytes.
+//! Delta encoding of sorted lease ids: the first id, followed by the difference between each id and the previous one.
+//! Lease ids are usually close together, so most differences take one or two bytes.
 
 use super::{DecodeError, decode::invalid_field};
 use crate::model::LeaseId;
@@ -19,8 +19,8 @@ pub fn ids_from_deltas(deltas: &[u64]) -> Result<Vec<LeaseId>, DecodeError> {
     for (index, &delta) in deltas.iter().enumerate() {
         last = last.saturating_add(delta);
         if delta == 0 || i64::try_from(last).is_err() {
-            let problem = format!("decodes to an invalid lease id (delta {delta})");
-            return Err(invalid_field(&format!("renewals[{index}]"), problem));
+            let description = format!("decodes to an invalid lease id (delta {delta})");
+            return Err(invalid_field(&format!("renewals[{index}]"), description));
         }
         ids.push(LeaseId(last));
     }

@@ -9,12 +9,12 @@ use std::{fmt, net::IpAddr};
 use super::{ApiError, Reason};
 use crate::model::{LeaseId, limits::ADDRESS_MAX_BYTES};
 
-/// The maximum number of violations in an error. Any others are only counted.
+/// The maximum number of violations that an error lists. Further violations are counted but not listed.
 pub const VIOLATIONS_MAX: usize = 32;
 /// The size limit of the violations in one error. Violations are sent in a trailer, and some gRPC libraries limit
 /// trailers to 8 KiB.
 pub const VIOLATIONS_MAX_BYTES: usize = 4 << 10;
-/// The maximum number of characters that an error quotes from a value in the request.
+/// The maximum length of a request value that is quoted in an error message.
 const QUOTE_MAX_CHARS: usize = 64;
 
 /// The path of a field in a request, such as `instance.ports[2].number`.
@@ -66,11 +66,11 @@ pub(super) fn quote(text: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub path: String,
-    /// The description, such as "must not be empty".
-    pub problem: String,
+    /// The reason why the field is invalid, such as "must not be empty".
+    pub description: String,
 }
 
-/// The violations in a message. An error contains at least one.
+/// The validation errors of one message. Never empty when returned as an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldErrors {
     violations: Vec<Violation>,
@@ -79,9 +79,9 @@ pub struct FieldErrors {
 }
 
 impl FieldErrors {
-    pub fn one(path: &Path<'_>, problem: impl fmt::Display) -> Self {
+    pub fn single(path: &Path<'_>, description: impl fmt::Display) -> Self {
         let mut errors = Self::default();
-        errors.push(path, problem);
+        errors.push(path, description);
         errors
     }
 
@@ -90,7 +90,7 @@ impl FieldErrors {
         &self.violations
     }
 
-    fn push(&mut self, path: &Path<'_>, problem: impl fmt::Display) {
+    fn push(&mut self, path: &Path<'_>, description: impl fmt::Display) {
         // Check the limit first, so that a request with a million invalid fields doesn't format a million violations.
         if self.violations.len() >= VIOLATIONS_MAX || self.bytes >= VIOLATIONS_MAX_BYTES {
             self.omitted += 1;
@@ -98,9 +98,9 @@ impl FieldErrors {
         }
         let violation = Violation {
             path: path.to_string(),
-            problem: problem.to_string(),
+            description: description.to_string(),
         };
-        self.bytes += violation.path.len() + violation.problem.len();
+        self.bytes += violation.path.len() + violation.description.len();
         self.violations.push(violation);
     }
 }
@@ -110,7 +110,7 @@ impl fmt::Display for FieldErrors {
         let Some(first) = self.violations.first() else {
             return f.write_str("invalid field");
         };
-        write!(f, "{}: {}", first.path, first.problem)?;
+        write!(f, "{}: {}", first.path, first.description)?;
         match self.violations.len() - 1 + self.omitted {
             0 => Ok(()),
             others => write!(f, " (and {others} more)"),
@@ -124,7 +124,7 @@ impl From<FieldErrors> for ApiError {
     /// Returns an INVALID_FIELD error. For a write, the caller must set the outcome.
     fn from(errors: FieldErrors) -> Self {
         let mut detail = Self::new(Reason::InvalidField, errors.to_string());
-        let to_pair = |violation: &Violation| (violation.path.clone(), violation.problem.clone());
+        let to_pair = |violation: &Violation| (violation.path.clone(), violation.description.clone());
         detail.violations = errors.violations().iter().map(to_pair).collect();
         detail
     }
@@ -161,39 +161,39 @@ impl Validator {
         !self.skip_limits
     }
 
-    /// If the API limits apply, calls `problem` and records any violation that it returns.
+    /// Runs `check` and records the violation that it returns, if any. Does nothing if the API limits are disabled.
     pub(super) fn enforce_limit<P: fmt::Display>(
         &mut self,
         path: &Path<'_>,
-        problem: impl FnOnce() -> Option<P>,
+        check: impl FnOnce() -> Option<P>,
     ) -> Option<()> {
-        match self.enforces_limits().then(problem).flatten() {
+        match self.enforces_limits().then(check).flatten() {
             None => Some(()),
-            Some(problem) => self.reject(path, problem),
+            Some(description) => self.reject(path, description),
         }
     }
 
     /// Records a violation.
-    pub(super) fn reject<T>(&mut self, path: &Path<'_>, problem: impl fmt::Display) -> Option<T> {
-        self.errors.push(path, problem);
+    pub(super) fn reject<T>(&mut self, path: &Path<'_>, description: impl fmt::Display) -> Option<T> {
+        self.errors.push(path, description);
         None
     }
 
-    /// Returns the value, or records the error as a violation.
-    pub(super) fn accept<T, E: fmt::Display>(&mut self, path: &Path<'_>, value: Result<T, E>) -> Option<T> {
+    /// Returns the value if it is `Ok`. Otherwise, records the error as a violation at `path`.
+    pub(super) fn ok_or_reject<T, E: fmt::Display>(&mut self, path: &Path<'_>, value: Result<T, E>) -> Option<T> {
         match value {
             Ok(value) => Some(value),
-            Err(problem) => self.reject(path, problem),
+            Err(description) => self.reject(path, description),
         }
     }
 
     pub(super) fn required<T>(&mut self, path: &Path<'_>, value: Option<T>) -> Option<T> {
-        self.accept(path, value.ok_or("must be set"))
+        self.ok_or_reject(path, value.ok_or("must be set"))
     }
 
     /// Validates that a number isn't negative.
-    pub(super) fn number(&mut self, path: &Path<'_>, value: i64) -> Option<u64> {
-        self.accept(
+    pub(super) fn non_negative(&mut self, path: &Path<'_>, value: i64) -> Option<u64> {
+        self.ok_or_reject(
             path,
             u64::try_from(value).map_err(|_| format!("must not be negative, got {value}")),
         )
@@ -208,9 +208,9 @@ impl Validator {
     }
 
     /// Decodes an enum, rejecting values that this release doesn't know.
-    pub(super) fn enumeration<E: TryFrom<i32>>(&mut self, path: &Path<'_>, value: i32) -> Option<E> {
+    pub(super) fn enum_value<E: TryFrom<i32>>(&mut self, path: &Path<'_>, value: i32) -> Option<E> {
         let known = E::try_from(value).map_err(|_| format!("has unknown value {value}"));
-        self.accept(path, known)
+        self.ok_or_reject(path, known)
     }
 
     /// Validates the length and every element of a list. Returns `None` if any element is invalid.
@@ -222,7 +222,7 @@ impl Validator {
         validate: impl Fn(&mut Self, &Path<'_>, T) -> Option<U>,
     ) -> Option<Vec<U>> {
         let count = items.len();
-        self.max_len(path, count, limit)?;
+        self.check_max_len(path, count, limit)?;
         let mut valid = Vec::with_capacity(count);
         for (index, item) in items.into_iter().enumerate() {
             valid.extend(validate(self, &path.item(index), item));
@@ -232,10 +232,10 @@ impl Validator {
 
     /// Validates a `bool` in a `oneof`, which must be true if set.
     pub(super) fn must_be_true(&mut self, path: &Path<'_>, value: bool) -> Option<()> {
-        self.accept(path, value.then_some(()).ok_or("must be true if it is set"))
+        self.ok_or_reject(path, value.then_some(()).ok_or("must be true if it is set"))
     }
 
-    pub(super) fn max_len(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {
+    pub(super) fn check_max_len(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {
         self.enforce_limit(path, || {
             (count > limit).then(|| format!("has {count} elements; at most {limit} are allowed"))
         })
@@ -243,7 +243,7 @@ impl Validator {
 
     /// Validates free text. It must not contain control characters, but may be empty.
     pub(super) fn text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
-        self.enforce_limit(path, || text_problem(&text, max_bytes))?;
+        self.enforce_limit(path, || text_violation(&text, max_bytes))?;
         Some(text)
     }
 
@@ -257,12 +257,12 @@ impl Validator {
 
     /// Validates an IPv4 address, IPv6 address or host name.
     pub(super) fn address(&mut self, path: &Path<'_>, text: String) -> Option<String> {
-        self.enforce_limit(path, || address_problem(&text))?;
+        self.enforce_limit(path, || address_violation(&text))?;
         Some(text)
     }
 }
 
-pub(super) fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
+pub(super) fn text_violation(text: &str, max_bytes: usize) -> Option<String> {
     if text.len() > max_bytes {
         return Some(format!("is {} bytes long; at most {max_bytes} are allowed", text.len()));
     }
@@ -270,9 +270,9 @@ pub(super) fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
     Some(format!("contains the control character {control:?}"))
 }
 
-/// Describes the problem with an address, or returns `None` if it is valid. Host names follow RFC 1123, except that `_`
+/// Returns the reason why an address is invalid, or `None` if it is valid. Host names follow RFC 1123, except that `_`
 /// is allowed because container names use it.
-fn address_problem(text: &str) -> Option<&'static str> {
+fn address_violation(text: &str) -> Option<&'static str> {
     const INVALID_ADDRESS: &str = "must be an IPv4 address, an IPv6 address or a host name, without port or brackets";
     if text.is_empty() {
         return Some("must not be empty");
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_ips_or_host_names() {
+    fn address_must_be_ip_or_host_name() {
         for text in [
             "127.0.0.1",
             "::1",
@@ -338,7 +338,7 @@ mod tests {
             "a.b.c9",
             "9p.net",
         ] {
-            assert_eq!(address_problem(text), None, "{text}");
+            assert_eq!(address_violation(text), None, "{text}");
         }
         let long_label = format!("{}.org", "x".repeat(64));
         let long = "a.".repeat(126) + "ab";
@@ -364,12 +364,12 @@ mod tests {
             &long_label,
             &long,
         ] {
-            assert!(address_problem(text).is_some(), "{text:?}");
+            assert!(address_violation(text).is_some(), "{text:?}");
         }
     }
 
     #[test]
-    fn excess_violations_are_only_counted() {
+    fn violations_beyond_limit_are_omitted() {
         let errors = Validator::run::<()>(|validator| {
             for index in 0..10_000 {
                 validator.reject::<()>(&Path::Root.field("tags").item(index), "is wrong");

@@ -1,7 +1,7 @@
 //! Instance records: `roster.v1.Instance`.
 //!
-//! A record and the PUT change that caches it are the only messages that are encoded by hand. The generated types would
-//! first need a copy of each string. A property test compares the two encodings.
+//! Records, and the PUT changes that contain them, are encoded by hand, because building the generated types would copy
+//! every string. A property test checks that both encodings are identical.
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
@@ -13,7 +13,7 @@ use prost::{
 
 use super::{
     DecodeError,
-    field::{Path, Validator, text_problem},
+    field::{Path, Validator, text_violation},
     time::{duration_to_proto, timestamp_from_proto, timestamp_to_proto},
     v1,
 };
@@ -21,14 +21,16 @@ use crate::model::{
     Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Namespace, Port, Revision,
     ServiceName, Status,
     limits::{
-        LABEL_MAX_BYTES, METADATA_KEY_MAX_BYTES, METADATA_MAX, METADATA_VALUE_MAX_BYTES, PORT_NAME_MAX_BYTES,
+        LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES, PORT_NAME_MAX_BYTES,
         PORTS_MAX, RECORD_MAX_BYTES, TAG_MAX_BYTES, TAGS_MAX, WEIGHT_DEFAULT, WEIGHT_MAX,
     },
 };
 
-/// The maximum number of bytes that an encoded change adds to its `InstanceSpec`: lease, revisions and timestamps.
-const OVERHEAD_MAX_BYTES: usize = 96;
-/// The offset of the record's length in an encoded change. The change's kind and the record's tag precede it.
+/// An upper bound on the size of an encoded change minus the size of its `InstanceSpec`. It covers the lease, revisions
+/// and timestamps.
+const CHANGE_OVERHEAD_MAX_BYTES: usize = 96;
+/// The byte offset of the record's length prefix in an encoded change. It follows the `kind` field and the record's
+/// field tag.
 const RECORD_LENGTH_OFFSET: usize = 3;
 
 pub fn key_to_proto(key: &InstanceKey) -> v1::InstanceKey {
@@ -85,8 +87,8 @@ pub fn encoded_uncached(instance: &Instance) -> Bytes {
 }
 
 pub(super) fn encode_record(instance: &Instance) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);
-    Writer(&mut bytes).instance(instance);
+    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + CHANGE_OVERHEAD_MAX_BYTES);
+    FieldWriter(&mut bytes).instance(instance);
     bytes
 }
 
@@ -98,11 +100,11 @@ fn cached_put(instance: &Instance) -> &Bytes {
 
 /// Encodes a PUT change at `revision`, bypassing the cache.
 pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
-    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);
-    let mut change = Writer(&mut bytes);
-    change.enumeration(1, v1::change::Kind::Put.into());
+    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + CHANGE_OVERHEAD_MAX_BYTES);
+    let mut change = FieldWriter(&mut bytes);
+    change.enum_value(1, v1::change::Kind::Put.into());
     change.message(2, |record| record.instance(instance));
-    change.number(5, revision.0);
+    change.varint(5, revision.0);
     // The bytes may live as long as the record, so copy them to an allocation of the exact size.
     Bytes::copy_from_slice(&bytes)
 }
@@ -119,18 +121,18 @@ impl Validator {
     pub(super) fn key(&mut self, path: &Path<'_>, key: Option<v1::InstanceKey>) -> Option<InstanceKey> {
         let v1::InstanceKey { namespace, service, id } = self.required(path, key)?;
         let namespace = self.namespace(&path.field("namespace"), &namespace);
-        let service = self.accept(&path.field("service"), ServiceName::parse(&service));
-        let id = self.accept(&path.field("id"), InstanceId::parse(&id));
+        let service = self.ok_or_reject(&path.field("service"), ServiceName::parse(&service));
+        let id = self.ok_or_reject(&path.field("id"), InstanceId::parse(&id));
         Some(InstanceKey::new(namespace?, service?, id?))
     }
 
-    /// Decodes a namespace. An empty one means the default.
+    /// Decodes a namespace. An empty string means the default namespace.
     pub(super) fn namespace(&mut self, path: &Path<'_>, text: &str) -> Option<Namespace> {
         let default = Namespace::default();
         if text.is_empty() || text == default.as_str() {
             Some(default)
         } else {
-            self.accept(path, Namespace::parse(text))
+            self.ok_or_reject(path, Namespace::parse(text))
         }
     }
 
@@ -147,9 +149,9 @@ impl Validator {
         }
     }
 
-    /// Decodes a status, which must be known. Returns `None` if the field is invalid, and `Some(None)` if it is unset.
+    /// Decodes a status. Returns `None` if the value is unknown, and `Some(None)` if it is unset.
     pub(super) fn status(&mut self, path: &Path<'_>, status: i32) -> Option<Option<Status>> {
-        Some(match self.enumeration(path, status)? {
+        Some(match self.enum_value(path, status)? {
             v1::instance::Status::Unspecified => None,
             v1::instance::Status::Starting => Some(Status::Starting),
             v1::instance::Status::Up => Some(Status::Up),
@@ -167,7 +169,7 @@ impl Validator {
     }
 
     pub(super) fn tags<T: FromIterator<String>>(&mut self, path: &Path<'_>, tags: Vec<String>) -> Option<T> {
-        self.max_len(path, tags.len(), TAGS_MAX)?;
+        self.check_max_len(path, tags.len(), TAGS_MAX)?;
         let validate = |(index, tag)| self.non_empty_text(&path.item(index), tag, TAG_MAX_BYTES);
         Some(tags.into_iter().enumerate().filter_map(validate).collect())
     }
@@ -177,9 +179,9 @@ impl Validator {
         path: &Path<'_>,
         metadata: BTreeMap<String, String>,
     ) -> Option<BTreeMap<String, String>> {
-        self.max_len(path, metadata.len(), METADATA_MAX)?;
+        self.check_max_len(path, metadata.len(), METADATA_ENTRIES_MAX)?;
         for (key, value) in &metadata {
-            self.enforce_limit(&path.entry(key), || text_problem(value, METADATA_VALUE_MAX_BYTES));
+            self.enforce_limit(&path.entry(key), || text_violation(value, METADATA_VALUE_MAX_BYTES));
             self.validate_metadata_key(path, key);
         }
         Some(metadata)
@@ -187,7 +189,7 @@ impl Validator {
 
     /// Validates a metadata key. `path` is the path of the map or list that contains it.
     pub(super) fn validate_metadata_key(&mut self, path: &Path<'_>, key: &str) {
-        self.enforce_limit(&path.entry(key), || metadata_key_problem(key));
+        self.enforce_limit(&path.entry(key), || metadata_key_violation(key));
     }
 
     /// Decodes the client-settable fields of a record.
@@ -222,7 +224,7 @@ impl Validator {
         let tags = self.tags(&path.field("tags"), tags);
         let metadata = self.metadata(&path.field("metadata"), metadata);
         let status = self.status(&path.field("status"), status);
-        let incarnation = self.number(&path.field("incarnation"), incarnation);
+        let incarnation = self.non_negative(&path.field("incarnation"), incarnation);
         let spec = InstanceSpec {
             key: key?,
             address: address?.into(),
@@ -254,7 +256,7 @@ impl Validator {
             Ok(number) if number > 0 => Some(number),
             _ => self.reject(
                 &path.field("number"),
-                format_args!("must be from 1 to 65535, got {number}"),
+                format_args!("must be between 1 and 65535, got {number}"),
             ),
         };
         let name = self.text(&path.field("name"), name, PORT_NAME_MAX_BYTES);
@@ -273,16 +275,16 @@ impl Validator {
     }
 
     fn instance(&mut self, path: &Path<'_>, mut proto: v1::Instance) -> Option<Instance> {
-        let lease_id = self.number(&path.field("lease_id"), proto.lease_id);
+        let lease_id = self.non_negative(&path.field("lease_id"), proto.lease_id);
         let ttl = match proto.ttl.take() {
             None => Some(None),
             Some(ttl) => self.ttl(&path.field("ttl"), ttl).map(Some),
         };
-        let create_revision = self.number(&path.field("create_revision"), proto.create_revision);
-        let mod_revision = self.number(&path.field("mod_revision"), proto.mod_revision);
+        let create_revision = self.non_negative(&path.field("create_revision"), proto.create_revision);
+        let mod_revision = self.non_negative(&path.field("mod_revision"), proto.mod_revision);
         let mut timestamp_ms = |name, time: Option<prost_types::Timestamp>| {
             let ms = timestamp_from_proto(time.unwrap_or_default());
-            self.accept(&path.field(name), ms.ok_or("must be a valid time after 1970"))
+            self.ok_or_reject(&path.field(name), ms.ok_or("must be a valid time after 1970"))
         };
         let registered_at_ms = timestamp_ms("registered_at", proto.registered_at);
         let updated_at_ms = timestamp_ms("updated_at", proto.updated_at);
@@ -304,7 +306,7 @@ impl Validator {
     }
 }
 
-fn metadata_key_problem(key: &str) -> Option<String> {
+fn metadata_key_violation(key: &str) -> Option<String> {
     if key.is_empty() {
         Some("has an empty key".into())
     } else if key.len() > METADATA_KEY_MAX_BYTES {
@@ -320,18 +322,18 @@ fn metadata_key_problem(key: &str) -> Option<String> {
 }
 
 /// Appends fields to a buffer. Callers must write the fields in field number order.
-struct Writer<'a>(&'a mut Vec<u8>);
+struct FieldWriter<'a>(&'a mut Vec<u8>);
 
-impl Writer<'_> {
-    /// Writes a number, unless it is 0.
-    fn number(&mut self, tag: u32, value: u64) {
+impl FieldWriter<'_> {
+    /// Writes a varint field, unless its value is 0.
+    fn varint(&mut self, tag: u32, value: u64) {
         if value != 0 {
-            self.optional_number(tag, value);
+            self.optional_varint(tag, value);
         }
     }
 
-    /// Writes a number, even if it is 0. Optional fields need this.
-    fn optional_number(&mut self, tag: u32, value: u64) {
+    /// Writes a varint field even if its value is 0, as `optional` fields require.
+    fn optional_varint(&mut self, tag: u32, value: u64) {
         encode_key(tag, WireType::Varint, self.0);
         encode_varint(value, self.0);
     }
@@ -343,7 +345,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes an encoded message, a string or bytes, even if they are empty.
+    /// Writes a length-delimited field, even if it is empty.
     fn bytes(&mut self, tag: u32, bytes: &[u8]) {
         encode_key(tag, WireType::LengthDelimited, self.0);
         encode_varint(bytes.len() as u64, self.0);
@@ -367,8 +369,8 @@ impl Writer<'_> {
         }
     }
 
-    fn enumeration(&mut self, tag: u32, value: i32) {
-        self.number(tag, i64::from(value).cast_unsigned());
+    fn enum_value(&mut self, tag: u32, value: i32) {
+        self.varint(tag, i64::from(value).cast_unsigned());
     }
 
     /// Writes the client-settable fields of a `roster.v1.Instance`.
@@ -391,7 +393,7 @@ impl Writer<'_> {
         for port in ports {
             self.message(3, |message| message.port(port));
         }
-        self.optional_number(4, (*weight).into());
+        self.optional_varint(4, (*weight).into());
         self.text(5, region);
         self.text(6, zone);
         self.text(7, version);
@@ -404,8 +406,8 @@ impl Writer<'_> {
                 entry.text(2, value);
             });
         }
-        self.enumeration(10, status_to_proto(*status).into());
-        self.number(11, incarnation.0);
+        self.enum_value(10, status_to_proto(*status).into());
+        self.varint(11, incarnation.0);
     }
 
     fn key(&mut self, key: &InstanceKey) {
@@ -423,7 +425,7 @@ impl Writer<'_> {
             address,
         } = port;
         self.text(1, name);
-        self.number(2, (*number).into());
+        self.varint(2, (*number).into());
         self.text(3, protocol);
         self.text(4, address);
     }
@@ -440,11 +442,11 @@ impl Writer<'_> {
         } = instance;
         self.spec(spec);
         if let Some((lease_id, ttl)) = lease {
-            self.number(20, lease_id.0);
+            self.varint(20, lease_id.0);
             self.message(21, |message| duration_to_proto(ttl.as_duration()).encode_raw(message.0));
         }
-        self.number(22, create_revision.0);
-        self.number(23, mod_revision.0);
+        self.varint(22, create_revision.0);
+        self.varint(23, mod_revision.0);
         for (tag, unix_ms) in [(24, *registered_at_ms), (25, *updated_at_ms)] {
             self.message(tag, |message| timestamp_to_proto(unix_ms).encode_raw(message.0));
         }
@@ -494,7 +496,7 @@ mod tests {
         };
         for spec in [small, large] {
             let mut bytes = Vec::new();
-            Writer(&mut bytes).spec(&spec);
+            FieldWriter(&mut bytes).spec(&spec);
             assert_eq!(spec.encoded_bytes(), bytes.len());
         }
     }

@@ -1,4 +1,4 @@
-//! Leases and the results of renewals, for clients and for the followers that forward renewals.
+//! Converts leases and renewal results to and from protobuf, for both the client API and the peer protocol.
 
 use super::{DecodeError, decode::decode_ttl, internal, time::duration_to_proto, v1};
 use crate::{
@@ -16,7 +16,7 @@ pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
     }
 }
 
-/// Converts the result of a renewal for a client. `None` means that the renewal wasn't committed in time.
+/// Converts a renewal result to its API message. `None` means that the renewal wasn't committed in time.
 pub fn renewal_to_proto(lease_id: i64, renewal: Option<RenewalOutcome>) -> v1::RenewResult {
     use v1::renew_result::Outcome;
     let (outcome, ttl, instances) = match renewal {
@@ -32,7 +32,8 @@ pub fn renewal_to_proto(lease_id: i64, renewal: Option<RenewalOutcome>) -> v1::R
     }
 }
 
-/// Converts the results of renewals for a follower. `revision` is the revision after the renewals.
+/// Encodes the results of renewals that a follower forwarded. `revision` is the registry's revision after they were
+/// applied.
 pub fn renewals_to_proto(renewals: &[RenewalOutcome], revision: Revision) -> internal::RenewalReplies {
     let replies = renewals.iter().map(|renewal| match *renewal {
         RenewalOutcome::Renewed { ttl, instances } => internal::RenewalReply {
@@ -47,7 +48,7 @@ pub fn renewals_to_proto(renewals: &[RenewalOutcome], revision: Revision) -> int
     }
 }
 
-/// Decodes the results of renewals, and the revision after them.
+/// Decodes renewal results, and the registry's revision after the renewals were applied.
 pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<RenewalOutcome>, Revision), DecodeError> {
     let renewals = replies
         .replies
@@ -63,7 +64,7 @@ pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<Re
     Ok((renewals, Revision(replies.revision)))
 }
 
-/// Converts a count to a protobuf `int32`. All limits are below `i32::MAX`.
+/// Converts a count to a protobuf `int32`. The registry's limits keep all counts below `i32::MAX`.
 pub fn count_to_proto(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }

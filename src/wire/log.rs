@@ -21,7 +21,7 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Creates a proposal; see [`Entry`] for its parts. `renewals` must be ascending and unique.
+    /// Creates a proposal. The arguments correspond to the fields of [`Entry`]. `renewals` must be sorted and unique.
     pub fn new(stamp: LeaseTime, wall_ms: u64, renewals: Vec<LeaseId>, writes: Vec<Write>) -> Self {
         let (requests, commands) = writes.into_iter().map(|write| (*write.request, write.encoded)).unzip();
         let message = internal::Entry {

@@ -1,4 +1,4 @@
-//! Cluster members and watch positions.
+//! Converts cluster members and watch positions to and from protobuf.
 
 use std::collections::BTreeSet;
 
@@ -42,11 +42,11 @@ pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<
     Validator::run(|validator| {
         let path = Path::Root.field("members");
         if infos.len() > INITIAL_MEMBERS_MAX {
-            let problem = format!(
+            let description = format!(
                 "has {} members; a new cluster can have at most {INITIAL_MEMBERS_MAX}",
                 infos.len()
             );
-            return validator.reject(&path, problem);
+            return validator.reject(&path, description);
         }
         let mut names = BTreeSet::new();
         let mut members = Vec::with_capacity(infos.len());
@@ -74,7 +74,7 @@ pub fn position_to_proto(position: Position) -> v1::Position {
 
 impl Validator {
     fn member(&mut self, path: &Path<'_>, info: internal::NodeInfo) -> Option<Member> {
-        let name = self.accept(&path.field("name"), NodeName::parse(&info.name));
+        let name = self.ok_or_reject(&path.field("name"), NodeName::parse(&info.name));
         let peer_address = self.non_empty_text(&path.field("peer_address"), info.peer_address, HOST_PORT_MAX_BYTES);
         let client_address = self.text(&path.field("client_address"), info.client_address, HOST_PORT_MAX_BYTES);
         Some(Member {
@@ -87,9 +87,9 @@ impl Validator {
     }
 
     pub(super) fn position(&mut self, path: &Path<'_>, position: &v1::Position) -> Option<Position> {
-        let cluster_id = ClusterId::parse(&position.cluster_id).ok_or("must be a cluster id, which has 16 hex digits");
-        let cluster_id = self.accept(&path.field("cluster_id"), cluster_id);
-        let revision = self.number(&path.field("revision"), position.revision);
+        let cluster_id = ClusterId::parse(&position.cluster_id).ok_or("must be a cluster id of 16 hex digits");
+        let cluster_id = self.ok_or_reject(&path.field("cluster_id"), cluster_id);
+        let revision = self.non_negative(&path.field("revision"), position.revision);
         Some(Position {
             cluster_id: cluster_id?,
             revision: Revision(revision?),

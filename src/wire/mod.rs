@@ -39,10 +39,10 @@ use std::sync::LazyLock;
 
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 
-pub use decode::{DecodeError, decode_known};
+pub use decode::{DecodeError, decode_strict};
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
-pub use generated::{internal, served};
+pub use generated::{internal, server_stubs};
 pub use roster_api::{error, raw, v1};
 
 #[allow(missing_docs, unreachable_pub, reason = "generated; documented in proto/")]
@@ -54,27 +54,27 @@ pub use roster_api::{error, raw, v1};
     reason = "generated"
 )]
 mod generated {
-    /// The API's server stubs. The most frequent responses use the types of [`super::raw`].
-    pub mod served {
-        include!(concat!(env!("OUT_DIR"), "/served/roster.v1.rs"));
+    /// The API's server stubs. The most frequent responses use the pre-encoded types in [`super::raw`].
+    pub mod server_stubs {
+        include!(concat!(env!("OUT_DIR"), "/server/roster.v1.rs"));
     }
-    /// The contents of the log and the snapshots, and the messages between nodes.
+    /// The messages of the log, the snapshots and the peer protocol.
     pub mod internal {
-        include!(concat!(env!("OUT_DIR"), "/written/roster.internal.v1.rs"));
+        include!(concat!(env!("OUT_DIR"), "/internal/roster.internal.v1.rs"));
     }
 }
 
-/// The newest format of the log and the snapshots that this version supports.
+/// The newest log and snapshot format version that this release supports.
 ///
-/// Increase it with every change to
+/// Increment it when changing any of the following:
 /// - the contents, the encoding or the order of log entries and snapshot items, or of messages between peers other than
 ///   Hello;
 /// - a rule or a constant that [`Registry::apply`](crate::registry::Registry::apply) uses, such as the default
 ///   settings;
 /// - the default of a field in a write, such as the TTL, because the log contains requests as they were sent.
 ///
-/// Write and apply the new format only once [`State::format`](crate::registry::State::format) has reached it. Until
-/// then, reject calls that need it with [`Reason::FormatNotActive`]. See ADR 16.
+/// Don't use a new format until the cluster has upgraded to it (see [`State::format`](crate::registry::State::format)).
+/// Until then, reject calls that need it with [`Reason::FormatNotActive`]. See ADR 16.
 pub const FORMAT: u32 = 1;
 
 /// The descriptor set of the public API, for reflection and JSON.

@@ -12,24 +12,24 @@ use bytes::Buf as _;
 
 use crate::model::{ClusterId, InstanceId, InstanceKey, LeaseId, Namespace, NodeId, Revision, ServiceName};
 
-const VERSION: u8 = 1;
+const TOKEN_VERSION: u8 = 1;
 /// The maximum length of a token: three 253-byte names plus the fixed-size fields, hex-encoded.
-const TOKEN_MAX_BYTES: usize = 2 * (3 * 254 + 64);
+const PAGE_TOKEN_MAX_BYTES: usize = 2 * (3 * 254 + 64);
 
 /// The position in a list at which the next page starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageToken<C> {
-    /// The cluster that created the token. Other clusters reject it.
+    /// The cluster that issued the token. Other clusters reject it.
     pub cluster_id: ClusterId,
-    /// The node that has pinned the state being listed.
+    /// The node that served the first page and retains (pins) its state for the remaining pages.
     pub node_id: NodeId,
-    /// The id of the pinned state on that node.
+    /// Identifies the pinned state on the node `node_id`.
     pub pin_id: u64,
     /// The revision that all pages of the list reflect.
     pub revision: Revision,
     /// The [`request_hash`] of the request. The token is invalid for other requests.
     pub request_hash: u32,
-    /// The last element of the previous page.
+    /// The key of the last element of the previous page.
     pub after: C,
 }
 
@@ -94,7 +94,7 @@ pub fn request_hash(kind: &str, encoded: &[u8]) -> u32 {
 
 impl<C: Cursor> PageToken<C> {
     pub fn encode(&self) -> String {
-        let mut bytes = vec![VERSION];
+        let mut bytes = vec![TOKEN_VERSION];
         bytes.extend(self.cluster_id.as_u64().to_be_bytes());
         bytes.extend(self.node_id.0.to_be_bytes());
         bytes.extend(self.pin_id.to_be_bytes());
@@ -115,7 +115,7 @@ impl<C: Cursor> PageToken<C> {
     }
 
     fn from_payload(payload: &[u8]) -> Option<Self> {
-        let mut rest = payload.strip_prefix(&[VERSION])?;
+        let mut rest = payload.strip_prefix(&[TOKEN_VERSION])?;
         Some(Self {
             cluster_id: ClusterId::new(rest.try_get_u64().ok()?)?,
             node_id: NodeId(rest.try_get_u64().ok()?),
@@ -128,7 +128,7 @@ impl<C: Cursor> PageToken<C> {
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
-    if text.len() > TOKEN_MAX_BYTES || !text.len().is_multiple_of(2) {
+    if text.len() > PAGE_TOKEN_MAX_BYTES || !text.len().is_multiple_of(2) {
         return None;
     }
     let digit = |byte: u8| char::from(byte).to_digit(16);

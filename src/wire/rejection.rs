@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     model::{Incarnation, LeaseId, Revision},
-    registry::{FieldProblem, Rejection},
+    registry::{InvalidFieldReason, Rejection},
 };
 
 pub(super) fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
@@ -36,8 +36,8 @@ pub(super) fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
             lease_id: 0,
             limit: *limit,
         }),
-        Rejection::InvalidField { path, problem } => {
-            let (problem, value) = problem_to_proto(*problem);
+        Rejection::InvalidField { path, reason } => {
+            let (problem, value) = field_reason_to_proto(*reason);
             Proto::InvalidField(internal::InvalidField {
                 path: path.clone(),
                 problem: problem.into(),
@@ -72,40 +72,40 @@ pub(super) fn rejection_from_proto(rejection: internal::Rejection) -> Result<Rej
         Proto::TooManyLeases(internal::LimitReached { lease_id: _, limit }) => Rejection::TooManyLeases { limit },
         Proto::InvalidField(internal::InvalidField { path, problem, value }) => Rejection::InvalidField {
             path,
-            problem: problem_from_proto(problem, value)?,
+            reason: field_reason_from_proto(problem, value)?,
         },
     })
 }
 
-fn problem_to_proto(problem: FieldProblem) -> (Problem, u64) {
-    match problem {
-        FieldProblem::RequestIdReused => (Problem::RequestIdReused, 0),
-        FieldProblem::LeaseIdReserved => (Problem::LeaseIdReserved, 0),
-        FieldProblem::LeaseNotShared(lease_id) => (Problem::LeaseNotShared, lease_id.0),
-        FieldProblem::BatchWithOwnLease => (Problem::BatchWithOwnLease, 0),
-        FieldProblem::DuplicateKey => (Problem::DuplicateKey, 0),
-        FieldProblem::TooManyTags(tags) => (Problem::TooManyTags, tags),
-        FieldProblem::TooManyMetadataEntries(entries) => (Problem::TooManyMetadataEntries, entries),
-        FieldProblem::RecordTooLarge(bytes) => (Problem::RecordTooLarge, bytes),
-        FieldProblem::BelowCurrentUsage(number) => (Problem::BelowCurrentNumber, number),
-        FieldProblem::AboveFormatMax(max) => (Problem::AboveFormatMax, max),
-        FieldProblem::BelowFormatInUse(format) => (Problem::BelowFormatInUse, format),
+fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
+    match reason {
+        InvalidFieldReason::RequestIdReused => (Problem::RequestIdReused, 0),
+        InvalidFieldReason::LeaseIdReserved => (Problem::LeaseIdReserved, 0),
+        InvalidFieldReason::LeaseNotShared(lease_id) => (Problem::LeaseNotShared, lease_id.0),
+        InvalidFieldReason::BatchWithOwnLease => (Problem::BatchWithOwnLease, 0),
+        InvalidFieldReason::DuplicateKey => (Problem::DuplicateKey, 0),
+        InvalidFieldReason::TooManyTags(tags) => (Problem::TooManyTags, tags),
+        InvalidFieldReason::TooManyMetadataEntries(entries) => (Problem::TooManyMetadataEntries, entries),
+        InvalidFieldReason::RecordTooLarge(bytes) => (Problem::RecordTooLarge, bytes),
+        InvalidFieldReason::BelowCurrentUsage(number) => (Problem::BelowCurrentNumber, number),
+        InvalidFieldReason::AboveFormatMax(max) => (Problem::AboveFormatMax, max),
+        InvalidFieldReason::BelowFormatInUse(format) => (Problem::BelowFormatInUse, format),
     }
 }
 
-fn problem_from_proto(problem: i32, value: u64) -> Result<FieldProblem, DecodeError> {
+fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReason, DecodeError> {
     Ok(match Problem::try_from(problem) {
-        Ok(Problem::RequestIdReused) => FieldProblem::RequestIdReused,
-        Ok(Problem::LeaseIdReserved) => FieldProblem::LeaseIdReserved,
-        Ok(Problem::LeaseNotShared) => FieldProblem::LeaseNotShared(LeaseId(value)),
-        Ok(Problem::BatchWithOwnLease) => FieldProblem::BatchWithOwnLease,
-        Ok(Problem::DuplicateKey) => FieldProblem::DuplicateKey,
-        Ok(Problem::TooManyTags) => FieldProblem::TooManyTags(value),
-        Ok(Problem::TooManyMetadataEntries) => FieldProblem::TooManyMetadataEntries(value),
-        Ok(Problem::RecordTooLarge) => FieldProblem::RecordTooLarge(value),
-        Ok(Problem::BelowCurrentNumber) => FieldProblem::BelowCurrentUsage(value),
-        Ok(Problem::AboveFormatMax) => FieldProblem::AboveFormatMax(value),
-        Ok(Problem::BelowFormatInUse) => FieldProblem::BelowFormatInUse(value),
+        Ok(Problem::RequestIdReused) => InvalidFieldReason::RequestIdReused,
+        Ok(Problem::LeaseIdReserved) => InvalidFieldReason::LeaseIdReserved,
+        Ok(Problem::LeaseNotShared) => InvalidFieldReason::LeaseNotShared(LeaseId(value)),
+        Ok(Problem::BatchWithOwnLease) => InvalidFieldReason::BatchWithOwnLease,
+        Ok(Problem::DuplicateKey) => InvalidFieldReason::DuplicateKey,
+        Ok(Problem::TooManyTags) => InvalidFieldReason::TooManyTags(value),
+        Ok(Problem::TooManyMetadataEntries) => InvalidFieldReason::TooManyMetadataEntries(value),
+        Ok(Problem::RecordTooLarge) => InvalidFieldReason::RecordTooLarge(value),
+        Ok(Problem::BelowCurrentNumber) => InvalidFieldReason::BelowCurrentUsage(value),
+        Ok(Problem::AboveFormatMax) => InvalidFieldReason::AboveFormatMax(value),
+        Ok(Problem::BelowFormatInUse) => InvalidFieldReason::BelowFormatInUse(value),
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })
 }

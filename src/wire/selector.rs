@@ -105,7 +105,7 @@ impl Validator {
             Some(Proto::AllServices(all)) => self.must_be_true(&path.field("all_services"), all).map(|()| Scope::All),
             None => self.reject(
                 &path.field("scope"),
-                "must be services, service_prefix or all_services; this version supports no others",
+                "must be one of services, service_prefix or all_services",
             ),
         }
     }
@@ -115,7 +115,7 @@ impl Validator {
             return self.reject(path, "must not be empty");
         }
         let services = self.list(path, names, SELECTOR_SERVICES_MAX, |validator, path, name| {
-            validator.accept(path, ServiceName::parse(&name))
+            validator.ok_or_reject(path, ServiceName::parse(&name))
         })?;
         Some(Scope::Services(services.into_iter().collect()))
     }
@@ -123,7 +123,7 @@ impl Validator {
     fn condition(&mut self, path: &Path<'_>, condition: v1::Match) -> Option<Match> {
         use v1::r#match::Op;
         let field = self.match_field(&path.field("field"), &condition.field);
-        let op = match self.enumeration(&path.field("op"), condition.op) {
+        let op = match self.enum_value(&path.field("op"), condition.op) {
             Some(Op::Unspecified) => self.reject(&path.field("op"), "must be set"),
             op => op,
         };
@@ -171,6 +171,6 @@ impl Validator {
         }
         // Statuses are case-insensitive in requests, so store the canonical name.
         let name = Status::from_name(&value).map(|status| status.name().to_owned());
-        self.accept(path, name.ok_or("must be STARTING, UP, DRAINING or DOWN"))
+        self.ok_or_reject(path, name.ok_or("must be STARTING, UP, DRAINING or DOWN"))
     }
 }

@@ -1,4 +1,4 @@
-//! The replicated settings and the format in use.
+//! Converts the replicated settings and the format version to and from protobuf.
 
 use std::ops::RangeInclusive;
 
@@ -66,8 +66,8 @@ impl Validator {
             if range.contains(&value) {
                 return Some(value.unsigned_abs());
             }
-            let problem = format!("must be {} to {}, got {value}", range.start(), range.end());
-            self.reject(&path.field(field), problem)
+            let description = format!("must be between {} and {}, got {value}", range.start(), range.end());
+            self.reject(&path.field(field), description)
         };
         SettingsChange {
             max_instances: limit("max_instances", max_instances, INSTANCES_MAX_RANGE),
@@ -111,6 +111,9 @@ mod tests {
             .map(|violation| violation.path.as_str())
             .collect();
         assert_eq!(paths, ["settings.max_leases", "settings.max_remembered_requests"]);
-        assert_eq!(errors.violations()[1].problem, "must be 10000 to 1000000, got 1");
+        assert_eq!(
+            errors.violations()[1].description,
+            "must be between 10000 and 1000000, got 1"
+        );
     }
 }

@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use super::{
     DecodeError,
     command::{dedup_entry_from_proto, dedup_entry_to_proto},
-    decode::{decode_key, decode_known, decode_ttl, missing_field},
+    decode::{decode_key, decode_strict, decode_ttl, missing_field},
     instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     settings::{format_from_proto, format_to_proto},
@@ -32,8 +32,8 @@ use crate::{
 /// The maximum length of an item. It leaves headroom for later releases to raise the record size limit.
 const ITEM_MAX_BYTES: usize = 1 << 20;
 
-/// A `SnapshotItem` with a pre-encoded record, like the responses in [`raw`](super::raw). The generated type would need
-/// a copy of each of the record's strings.
+/// A `SnapshotItem` that holds a pre-encoded record, like the responses in [`raw`](super::raw). Unlike the generated
+/// type, it can be built without copying each of the record's strings.
 #[derive(prost::Message)]
 struct RawSnapshotItem {
     #[prost(message, optional, tag = "3")]
@@ -91,11 +91,11 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
         SnapshotItem::Fence {
             key,
             incarnation,
-            until,
+            expires_at,
         } => Item::Fence(internal::FenceItem {
             key: Some(key_to_proto(key)),
             incarnation: incarnation.0,
-            until_ns: until.0,
+            until_ns: expires_at.0,
         }),
         SnapshotItem::Request(request) => Item::Request(dedup_entry_to_proto(request)),
     };
@@ -152,7 +152,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
         })) => SnapshotItem::Fence {
             key: decode_key("fence.key", key)?,
             incarnation: Incarnation(incarnation),
-            until: LeaseTime(until_ns),
+            expires_at: LeaseTime(until_ns),
         },
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
@@ -208,7 +208,7 @@ impl<R: Read> ItemReader<R> {
 
     fn read_item(&mut self) -> Result<Option<SnapshotItem>, DecodeError> {
         self.read_bytes()?
-            .map(|bytes| item_from_proto(decode_known(bytes)?))
+            .map(|bytes| item_from_proto(decode_strict(bytes)?))
             .transpose()
     }
 
@@ -218,7 +218,7 @@ impl<R: Read> ItemReader<R> {
             return Ok(None);
         };
         let valid_length = usize::try_from(length).ok().filter(|&length| length <= ITEM_MAX_BYTES);
-        let length = valid_length.ok_or_else(|| too_long(length))?;
+        let length = valid_length.ok_or_else(|| item_too_long_error(length))?;
         self.buffer.resize(length, 0);
         self.body.read_exact(&mut self.buffer)?;
         Ok(Some(&self.buffer))
@@ -240,13 +240,13 @@ impl<R: Read> ItemReader<R> {
                 return Ok(Some(length));
             }
         }
-        Err(too_long(u64::MAX))
+        Err(item_too_long_error(u64::MAX))
     }
 }
 
-fn too_long(claimed: u64) -> DecodeError {
+fn item_too_long_error(claimed: u64) -> DecodeError {
     let limit = ITEM_MAX_BYTES;
-    DecodeError::TooLong { claimed, limit }
+    DecodeError::ItemTooLong { claimed, limit }
 }
 
 impl<R: Read> Iterator for ItemReader<R> {

@@ -1,4 +1,4 @@
-//! Decodes the TTLs and other durations of requests.
+//! Decodes TTLs and other durations in requests.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> {
 
 impl Validator {
     pub(super) fn ttl(&mut self, path: &Path<'_>, duration: prost_types::Duration) -> Option<Ttl> {
-        self.accept(path, ttl_from_proto(duration))
+        self.ok_or_reject(path, ttl_from_proto(duration))
     }
 
     /// Decodes an optional duration, which must not be negative. Returns `None` if the field is invalid, and

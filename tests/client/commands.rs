@@ -1,4 +1,4 @@
-//! Tests of the commands: their output in each format, and their exit codes.
+//! Tests the output and exit codes of the CLI commands.
 
 use roster::wire::{
     error::{Reason, WriteOutcome},
@@ -9,15 +9,15 @@ use rustix::process::Signal;
 use crate::{
     block_until, endpoints,
     node::{Mode, Node},
-    nodes, one_node,
     registry::Registry,
-    terminal::{RunningCommand, roster, run_with_closed_pipe},
+    start_nodes, start_single_node,
+    subprocess::{RunningCommand, run_roster, run_with_closed_pipe},
 };
 
 #[test]
 fn register_reports_expiry_and_renewal_command() {
-    let (registry, _node, address) = one_node();
-    let output = roster(
+    let (registry, _node, address) = start_single_node();
+    let output = run_roster(
         &address,
         &["register", "web", "--port", "http=8080", "--tag", "a", "--meta", "k=v"],
     )
@@ -36,7 +36,7 @@ fn register_reports_expiry_and_renewal_command() {
         .expect("the instance is registered");
     assert_eq!((instance.tags, instance.incarnation), (vec!["a".to_owned()], 0));
 
-    let output = roster(
+    let output = run_roster(
         &address,
         &[
             "register",
@@ -54,8 +54,8 @@ fn register_reports_expiry_and_renewal_command() {
 
 #[test]
 fn register_prints_json() {
-    let (_registry, _node, address) = one_node();
-    let output = roster(
+    let (_registry, _node, address) = start_single_node();
+    let output = run_roster(
         &address,
         &[
             "register",
@@ -82,12 +82,12 @@ fn register_prints_json() {
 
 #[test]
 fn list_fetches_all_pages_and_aligns_columns() {
-    let (registry, node, address) = one_node();
+    let (registry, node, address) = start_single_node();
     for id in ["1", "2", "3"] {
         registry.put("web", id);
     }
     node.set_page_size(2);
-    let output = roster(&address, &["list", "web"]).assert_success();
+    let output = run_roster(&address, &["list", "web"]).assert_success();
     assert_eq!(
         output.lines()[..2],
         [
@@ -97,19 +97,19 @@ fn list_fetches_all_pages_and_aligns_columns() {
     );
     assert_eq!(output.lines().len(), 4);
     assert!(output.out.lines().all(|line| !line.ends_with(' ')));
-    let json = roster(&address, &["list", "-o", "json"]).assert_success().json();
+    let json = run_roster(&address, &["list", "-o", "json"]).assert_success().json();
     assert_eq!(json["instances"].as_array().map(Vec::len), Some(3));
     assert_eq!(json["nextPageToken"], "");
 }
 
 #[test]
-fn list_rejects_position_of_another_cluster() {
-    let (registry, _node, address) = one_node();
+fn list_rejects_position_from_another_cluster() {
+    let (registry, _node, address) = start_single_node();
     registry.put("web", "1");
     for position in ["1", "00000000deadbeef:1"] {
-        roster(&address, &["list", "--after", position]).assert_success();
+        run_roster(&address, &["list", "--after", position]).assert_success();
     }
-    let output = roster(&address, &["list", "--after", "00000000cafecafe:1"]);
+    let output = run_roster(&address, &["list", "--after", "00000000cafecafe:1"]);
     assert_eq!((output.code, output.out.as_str()), (Some(1), ""));
     assert!(
         output.err.contains("this is cluster 00000000deadbeef"),
@@ -120,22 +120,22 @@ fn list_rejects_position_of_another_cluster() {
 
 #[test]
 fn list_of_unknown_service_is_empty() {
-    let (_registry, _node, address) = one_node();
-    let output = roster(&address, &["list", "nobody"]).assert_success();
-    assert_eq!(output.lines().len(), 1, "only the header");
+    let (_registry, _node, address) = start_single_node();
+    let output = run_roster(&address, &["list", "nobody"]).assert_success();
+    assert_eq!(output.lines().len(), 1, "expected only the header row");
 }
 
 #[test]
 fn instance_can_be_shown_updated_and_deregistered() {
-    let (registry, _node, address) = one_node();
+    let (registry, _node, address) = start_single_node();
     registry.put("web", "1");
     assert!(
-        roster(&address, &["get", "web/1"])
+        run_roster(&address, &["get", "web/1"])
             .assert_success()
             .out
             .contains("10.0.0.7:8080")
     );
-    let output = roster(
+    let output = run_roster(
         &address,
         &[
             "update", "web", "1", "--status", "draining", "--tag", "+x", "--tag", "-y",
@@ -149,33 +149,33 @@ fn instance_can_be_shown_updated_and_deregistered() {
         (v1::instance::Status::Draining, vec!["x".to_owned()])
     );
     assert_eq!(
-        roster(&address, &["deregister", "web/1"]).assert_success().out,
+        run_roster(&address, &["deregister", "web/1"]).assert_success().out,
         "deregistered default/web/1\n"
     );
     assert_eq!(
-        roster(&address, &["deregister", "web/1"]).assert_success().out,
+        run_roster(&address, &["deregister", "web/1"]).assert_success().out,
         "default/web/1 was not registered\n"
     );
-    let output = roster(&address, &["get", "web/1"]);
+    let output = run_roster(&address, &["get", "web/1"]);
     assert_eq!(output.code, Some(1));
     assert!(output.err.starts_with("error: INSTANCE_NOT_FOUND:"), "{}", output.err);
 }
 
 #[test]
 fn resolve_prints_endpoints() {
-    let (registry, _node, address) = one_node();
+    let (registry, _node, address) = start_single_node();
     registry.put("web", "1");
     assert_eq!(
-        roster(&address, &["resolve", "web"]).assert_success().out,
+        run_roster(&address, &["resolve", "web"]).assert_success().out,
         "10.0.0.7:8080\n"
     );
     assert_eq!(
-        roster(&address, &["resolve", "web", "--port", "http", "--one"])
+        run_roster(&address, &["resolve", "web", "--port", "http", "--one"])
             .assert_success()
             .out,
         "10.0.0.7:8080\n"
     );
-    let output = roster(&address, &["resolve", "web", "--port", "grpc"]);
+    let output = run_roster(&address, &["resolve", "web", "--port", "grpc"]);
     assert_eq!((output.code, output.out.as_str()), (Some(1), ""));
     assert!(
         output.err.contains("no serving instance of web has a port"),
@@ -186,10 +186,10 @@ fn resolve_prints_endpoints() {
 
 #[test]
 fn services_and_namespaces_print_tables() {
-    let (_registry, _node, address) = one_node();
-    let output = roster(&address, &["services"]).assert_success();
+    let (_registry, _node, address) = start_single_node();
+    let output = run_roster(&address, &["services"]).assert_success();
     assert_eq!(output.lines()[0], "SERVICE  UP  STARTING  DRAINING  DOWN");
-    let output = roster(&address, &["namespaces"]).assert_success();
+    let output = run_roster(&address, &["namespaces"]).assert_success();
     assert_eq!(
         output.lines(),
         ["NAMESPACE  SERVICES  INSTANCES", "default    1         2"]
@@ -198,9 +198,9 @@ fn services_and_namespaces_print_tables() {
 
 #[test]
 fn wait_succeeds_only_with_enough_instances() {
-    let (registry, _node, address) = one_node();
+    let (registry, _node, address) = start_single_node();
     registry.put("web", "1");
-    let output = roster(&address, &["wait", "web", "--count", "2", "--timeout", "300ms"]);
+    let output = run_roster(&address, &["wait", "web", "--count", "2", "--timeout", "300ms"]);
     assert_eq!(output.code, Some(1), "{output:?}");
     assert!(
         output.err.contains("after 300ms: found 1, expected 2"),
@@ -210,63 +210,66 @@ fn wait_succeeds_only_with_enough_instances() {
     let child = RunningCommand::start(&address, &["wait", "web", "--count", "2"]);
     registry.put("web", "2");
     assert_eq!(child.wait().assert_success().out, "2 serving instances of web\n");
-    // A timeout that overflows the clock must not break the command.
-    let output = roster(&address, &["wait", "web", "--count", "2", "--timeout", "580000000000y"]).assert_success();
+    // A timeout so large that the deadline overflows must still work.
+    let output = run_roster(&address, &["wait", "web", "--count", "2", "--timeout", "580000000000y"]).assert_success();
     assert_eq!(output.out, "2 serving instances of web\n");
 }
 
 #[test]
 fn leases_can_be_granted_renewed_shown_and_revoked() {
-    let (registry, node, address) = one_node();
-    let json = roster(&address, &["lease", "grant", "--ttl", "30s", "-o", "json"])
+    let (registry, node, address) = start_single_node();
+    let json = run_roster(&address, &["lease", "grant", "--ttl", "30s", "-o", "json"])
         .assert_success()
         .json();
     assert_eq!(json["lease"]["leaseId"], "1");
-    roster(
+    run_roster(
         &address,
         &["register", "web/1", "--address", "10.0.0.7", "--lease", "1"],
     )
     .assert_success();
-    let output = roster(&address, &["lease", "renew", "1"]).assert_success();
+    let output = run_roster(&address, &["lease", "renew", "1"]).assert_success();
     assert_eq!(output.lines()[1], "1      RENEWED  30s  1");
-    let output = roster(&address, &["lease", "show", "1"]).assert_success();
+    let output = run_roster(&address, &["lease", "show", "1"]).assert_success();
     assert!(output.out.ends_with("\n  default/web/1\n"), "{}", output.out);
-    assert_eq!(roster(&address, &["lease", "list"]).assert_success().lines().len(), 2);
+    assert_eq!(
+        run_roster(&address, &["lease", "list"]).assert_success().lines().len(),
+        2
+    );
 
-    let output = roster(&address, &["lease", "renew", "1", "77"]);
+    let output = run_roster(&address, &["lease", "renew", "1", "77"]);
     assert_eq!(output.code, Some(1));
     assert!(output.err.contains("lease 77 not found"), "{}", output.err);
     node.set_mode(Mode::Unconfirmed);
-    let output = roster(&address, &["lease", "renew", "1", "--timeout", "300ms"]);
+    let output = run_roster(&address, &["lease", "renew", "1", "--timeout", "300ms"]);
     assert_eq!(output.code, Some(4), "{output:?}");
     node.set_mode(Mode::Serving);
 
-    let output = roster(&address, &["lease", "revoke", "1"]).assert_success();
+    let output = run_roster(&address, &["lease", "revoke", "1"]).assert_success();
     assert_eq!(output.out, "revoked lease 1 (instances removed: 1)\n");
     assert!(registry.instance("web", "1").is_none());
     assert_eq!(
-        roster(&address, &["lease", "revoke", "1"]).assert_success().out,
+        run_roster(&address, &["lease", "revoke", "1"]).assert_success().out,
         "lease 1 did not exist\n"
     );
 }
 
 #[test]
 fn keep_alive_renews_until_interrupted() {
-    let (_registry, node, address) = one_node();
-    roster(&address, &["lease", "grant", "--ttl", "1s"]).assert_success();
+    let (_registry, node, address) = start_single_node();
+    run_roster(&address, &["lease", "grant", "--ttl", "1s"]).assert_success();
     let child = RunningCommand::start(&address, &["lease", "keep-alive", "1", "-o", "json"]);
     child.wait_for_output(r#""outcome":"RENEWED""#);
-    assert!(node.calls("renewal") >= 1);
-    child.send(Signal::INT);
+    assert!(node.call_count("renewal") >= 1);
+    child.send_signal(Signal::INT);
     child.wait().assert_success();
-    let output = roster(&address, &["lease", "keep-alive", "99"]);
+    let output = run_roster(&address, &["lease", "keep-alive", "99"]);
     assert_eq!(output.code, Some(1), "{output:?}");
 }
 
 #[test]
 fn cluster_status_shows_unreachable_nodes() {
     let registry = Registry::new();
-    let [first, mut second] = nodes(&registry);
+    let [first, mut second] = start_nodes(&registry);
     let member = |name: &str, node: &Node| v1::Member {
         name: name.into(),
         client_address: node.address.to_string(),
@@ -277,14 +280,14 @@ fn cluster_status_shows_unreachable_nodes() {
     first.set_members(vec![member("n1", &first), member("n2", &second)]);
     second.stop();
     let address = endpoints(&[&first]);
-    let output = roster(&address, &["cluster", "status"]).assert_success();
+    let output = run_roster(&address, &["cluster", "status"]).assert_success();
     let lines = output.lines();
     assert!(lines[1].starts_with("n1") && lines[1].contains("leader"), "{output:?}");
     assert!(
         lines[2].starts_with("n2") && lines[2].contains("unreachable"),
         "{output:?}"
     );
-    let output = roster(&address, &["cluster", "status", "-o", "json"]).assert_success();
+    let output = run_roster(&address, &["cluster", "status", "-o", "json"]).assert_success();
     let nodes: Vec<serde_json::Value> = output
         .lines()
         .iter()
@@ -293,28 +296,28 @@ fn cluster_status_shows_unreachable_nodes() {
     assert_eq!(nodes[0]["role"], "leader");
     assert_eq!(nodes[0]["error"], serde_json::Value::Null);
     assert_eq!(nodes[1]["error"]["code"], "UNAVAILABLE");
-    let output = roster(&address, &["cluster", "members"]).assert_success();
+    let output = run_roster(&address, &["cluster", "members"]).assert_success();
     assert_eq!(output.lines().len(), 3);
-    let output = roster(&endpoints(&[&second]), &["cluster", "status"]);
+    let output = run_roster(&endpoints(&[&second]), &["cluster", "status"]);
     assert_eq!(output.code, Some(3));
     assert!(output.out.contains("unreachable"), "{output:?}");
 }
 
 #[test]
-fn health_sets_exit_code() {
-    let (_registry, mut node, address) = one_node();
-    assert_eq!(roster(&address, &["health"]).assert_success().out, "SERVING\n");
-    let output = roster(&address, &["health", "--ready"]);
+fn health_exit_code_reflects_serving_status() {
+    let (_registry, mut node, address) = start_single_node();
+    assert_eq!(run_roster(&address, &["health"]).assert_success().out, "SERVING\n");
+    let output = run_roster(&address, &["health", "--ready"]);
     assert_eq!((output.code, output.out.as_str()), (Some(1), "NOT_SERVING\n"));
     node.stop();
-    assert_eq!(roster(&address, &["health"]).code, Some(3));
+    assert_eq!(run_roster(&address, &["health"]).code, Some(3));
 }
 
 #[test]
 fn errors_have_exit_codes_and_json_output() {
-    let (registry, mut node, address) = one_node();
+    let (registry, mut node, address) = start_single_node();
     registry.put("web", "1");
-    let output = roster(&address, &["register", "web/1", "--address", "", "-o", "json"]);
+    let output = run_roster(&address, &["register", "web/1", "--address", "", "-o", "json"]);
     assert_eq!((output.code, output.out.as_str()), (Some(1), ""));
     let error: serde_json::Value = serde_json::from_str(&output.err).expect("the output is JSON");
     assert_eq!(error["code"], "INVALID_ARGUMENT");
@@ -322,11 +325,11 @@ fn errors_have_exit_codes_and_json_output() {
     assert_eq!(error["outcome"], "not_applied");
     assert_eq!(error["details"]["fieldViolations"][0]["field"], "instance.address");
 
-    assert_eq!(roster(&address, &["get", "web"]).code, Some(2));
-    assert_eq!(roster(&address, &["list", "--max-age", "1s"]).code, Some(2));
+    assert_eq!(run_roster(&address, &["get", "web"]).code, Some(2));
+    assert_eq!(run_roster(&address, &["list", "--max-age", "1s"]).code, Some(2));
 
     node.set_mode(Mode::Rejecting(Reason::NoQuorum, Some(WriteOutcome::NotApplied)));
-    let output = roster(&address, &["update", "web/1", "--weight", "1", "--timeout", "300ms"]);
+    let output = run_roster(&address, &["update", "web/1", "--weight", "1", "--timeout", "300ms"]);
     assert_eq!(output.code, Some(3));
     assert!(
         output.err.contains("NO_QUORUM") && output.err.contains("roster cluster status"),
@@ -336,12 +339,12 @@ fn errors_have_exit_codes_and_json_output() {
     assert_eq!(output.err.lines().count(), 1);
 
     node.set_mode(Mode::UnknownOutcome);
-    let output = roster(&address, &["update", "web/1", "--weight", "1", "--timeout", "300ms"]);
+    let output = run_roster(&address, &["update", "web/1", "--weight", "1", "--timeout", "300ms"]);
     assert_eq!(output.code, Some(4));
     assert!(output.err.contains("may have been applied"), "{}", output.err);
 
     node.stop();
-    let output = roster(&address, &["list"]);
+    let output = run_roster(&address, &["list"]);
     assert_eq!(output.code, Some(3));
     assert!(
         output.err.contains("cannot connect") && output.err.contains("ROSTER_ENDPOINTS"),
@@ -352,15 +355,15 @@ fn errors_have_exit_codes_and_json_output() {
 
 #[test]
 fn watch_prints_changes_and_resume_position() {
-    let (registry, _node, address) = one_node();
+    let (registry, _node, address) = start_single_node();
     registry.put("web", "1");
     let child = RunningCommand::start(&address, &["watch", "web"]);
     child.wait_for_output("+  web  1  10.0.0.7:8080  UP  weight 100");
-    roster(&address, &["update", "web/1", "--weight", "5"]).assert_success();
+    run_roster(&address, &["update", "web/1", "--weight", "5"]).assert_success();
     child.wait_for_output("~  web  1  10.0.0.7:8080  UP  weight 5");
-    roster(&address, &["deregister", "web/1"]).assert_success();
+    run_roster(&address, &["deregister", "web/1"]).assert_success();
     child.wait_for_output("-  web  1  10.0.0.7:8080  deregistered");
-    child.send(Signal::INT);
+    child.send_signal(Signal::INT);
     let output = child.wait().assert_success();
     assert!(output.err.contains("with --after 00000000deadbeef:3"), "{}", output.err);
     let child = RunningCommand::start(
@@ -368,7 +371,7 @@ fn watch_prints_changes_and_resume_position() {
         &["watch", "web", "--after", "00000000deadbeef:1", "-o", "json"],
     );
     child.wait_for_output(r#""reason":"DEREGISTERED""#);
-    child.send(Signal::TERM);
+    child.send_signal(Signal::TERM);
     let first: serde_json::Value = child
         .wait()
         .assert_success()
@@ -380,9 +383,9 @@ fn watch_prints_changes_and_resume_position() {
 }
 
 #[test]
-fn watch_reports_switch_to_another_node() {
+fn watch_reports_failover() {
     let registry = Registry::new();
-    let [mut first, second] = nodes(&registry);
+    let [mut first, second] = start_nodes(&registry);
     let child = RunningCommand::start(&endpoints(&[&first, &second]), &["watch"]);
     registry.put("web", "1");
     child.wait_for_output("+  web  1");
@@ -397,14 +400,14 @@ fn watch_reports_switch_to_another_node() {
             .1
             .contains(&format!("watch resumed on {}", second.address))
     );
-    child.send(Signal::INT);
+    child.send_signal(Signal::INT);
     child.wait().assert_success();
 }
 
 #[test]
-fn resumed_watch_without_changes_switches_nodes() {
+fn idle_resumed_watch_fails_over() {
     let registry = Registry::new();
-    let [mut first, second] = nodes(&registry);
+    let [mut first, second] = start_nodes(&registry);
     registry.put("web", "1");
     let arguments = [
         "watch",
@@ -423,24 +426,24 @@ fn resumed_watch_without_changes_switches_nodes() {
     first.stop();
     registry.put("web", "2");
     child.wait_for_output(r#""id":"2""#);
-    child.send(Signal::INT);
+    child.send_signal(Signal::INT);
     child.wait().assert_success();
 }
 
 #[test]
-fn watch_that_never_starts_reports_node_error() {
+fn watch_reports_node_error_if_it_cannot_start() {
     let registry = Registry::new();
-    let [first, mut second] = nodes(&registry);
+    let [first, mut second] = start_nodes(&registry);
     first.set_mode(Mode::Rejecting(Reason::NoQuorum, None));
     second.stop();
-    let output = roster(&endpoints(&[&first, &second]), &["watch", "--timeout", "500ms"]);
+    let output = run_roster(&endpoints(&[&first, &second]), &["watch", "--timeout", "500ms"]);
     assert_eq!(output.code, Some(3), "{output:?}");
     assert!(output.err.contains("error: NO_QUORUM"), "{}", output.err);
 }
 
 #[test]
 fn command_exits_silently_on_closed_pipe() {
-    let (registry, _node, address) = one_node();
+    let (registry, _node, address) = start_single_node();
     registry.put("web", "1");
     let output = run_with_closed_pipe(&address, &["watch", "-o", "json"], || {
         registry.put("web", "2");
@@ -453,22 +456,22 @@ fn command_exits_silently_on_closed_pipe() {
 
 #[test]
 fn completion_and_help_are_printed() {
-    let output = roster("127.0.0.1:1", &["completion", "bash"]).assert_success();
+    let output = run_roster("127.0.0.1:1", &["completion", "bash"]).assert_success();
     assert!(output.out.contains("_roster()") && output.out.contains("keep-alive"));
-    let output = roster("127.0.0.1:1", &["list", "--help"]).assert_success();
+    let output = run_roster("127.0.0.1:1", &["list", "--help"]).assert_success();
     assert!(output.out.contains("Examples:"));
-    assert_eq!(roster("127.0.0.1:1", &["no-such-command"]).code, Some(2));
+    assert_eq!(run_roster("127.0.0.1:1", &["no-such-command"]).code, Some(2));
 }
 
 #[test]
 fn register_hold_renews_until_interrupted() {
-    let (registry, node, address) = one_node();
+    let (registry, node, address) = start_single_node();
     let args = ["register", "web/1", "--address", "10.0.0.7", "--ttl", "1s", "--hold"];
     let child = RunningCommand::start(&address, &args);
     child.wait_for_output("registered default/web/1");
     child.wait_for_output("press Ctrl-C to deregister");
-    block_until("three renewals", || node.calls("renewal") >= 3);
-    child.send(Signal::INT);
+    block_until("three renewals", || node.call_count("renewal") >= 3);
+    child.send_signal(Signal::INT);
     let output = child.wait().assert_success();
     assert!(output.err.contains("deregistered default/web/1"), "{}", output.err);
     assert!(registry.instance("web", "1").is_none());
@@ -476,18 +479,21 @@ fn register_hold_renews_until_interrupted() {
 
 #[test]
 fn suspended_process_registers_again_after_lease_expiry() {
-    let (_registry, node, address) = one_node();
+    let (_registry, node, address) = start_single_node();
     let args = ["register", "web/1", "--address", "10.0.0.7", "--ttl", "1s", "--hold"];
     let child = RunningCommand::start(&address, &args);
     child.wait_for_output("press Ctrl-C to deregister");
-    child.send(Signal::STOP);
-    let renewals = node.calls("renewal");
+    child.send_signal(Signal::STOP);
+    let renewals = node.call_count("renewal");
     // Keep the process suspended for longer than the TTL.
     std::thread::sleep(std::time::Duration::from_millis(1_300));
-    assert!(node.calls("renewal") <= renewals + 1, "the process was suspended");
-    child.send(Signal::CONT);
+    assert!(
+        node.call_count("renewal") <= renewals + 1,
+        "the suspended process kept sending renewals"
+    );
+    child.send_signal(Signal::CONT);
     child.wait_for_output("may have expired; registering again");
     child.wait_for_output("default/web/1 is registered");
-    child.send(Signal::INT);
+    child.send_signal(Signal::INT);
     child.wait().assert_success();
 }

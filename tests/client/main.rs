@@ -1,15 +1,15 @@
-//! Tests for the client library and the CLI. They run against scripted nodes: real gRPC servers with no cluster behind
-//! them, whose responses are controlled by the test.
+//! Tests the client library and the CLI against fake nodes. A fake node is a real gRPC server that returns responses
+//! controlled by the test, without running Raft.
 
-mod calls;
 mod commands;
-mod holding;
 #[path = "../harness/loopback.rs"]
 mod loopback;
 mod node;
+mod registration;
 mod registry;
-mod running;
-mod terminal;
+mod retries;
+mod run_command;
+mod subprocess;
 mod watching;
 
 use std::{future::Future, time::Duration};
@@ -22,14 +22,14 @@ use roster_client::{Client, Options};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts `N` nodes that share one registry.
-fn nodes<const N: usize>(registry: &Registry) -> [Node; N] {
+fn start_nodes<const N: usize>(registry: &Registry) -> [Node; N] {
     std::array::from_fn(|index| Node::start(&format!("n{}", index + 1), registry))
 }
 
 /// Starts one node, and returns it with its registry and its endpoint.
-fn one_node() -> (Registry, Node, String) {
+fn start_single_node() -> (Registry, Node, String) {
     let registry = Registry::new();
-    let [node] = nodes(&registry);
+    let [node] = start_nodes(&registry);
     let endpoint = endpoints(&[&node]);
     (registry, node, endpoint)
 }
@@ -41,12 +41,12 @@ fn endpoints(nodes: &[&Node]) -> String {
 }
 
 /// Returns a client with short timeouts that tries the nodes in order.
-fn client(nodes: &[&Node]) -> Client {
+fn new_client(nodes: &[&Node]) -> Client {
     let options = Options {
         timeout: Duration::from_secs(10),
         unavailable_timeout: Duration::from_millis(1_500),
         unreachable_timeout: Duration::from_millis(500),
-        spread: false,
+        random_start: false,
         ..Options::default()
     };
     Client::new(endpoints(nodes).parse().expect("valid endpoints"), options)

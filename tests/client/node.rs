@@ -1,4 +1,4 @@
-//! A scripted node: a real gRPC server with no cluster behind it. The test controls its responses.
+//! A fake node: a real gRPC server whose responses are controlled by the test. It does not run Raft.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use prost::Message;
 use roster::wire::{
     error::{ApiError, Reason, WriteOutcome},
     raw,
-    served::{
+    server_stubs::{
         cluster_server::{Cluster, ClusterServer},
         leases_server::{Leases, LeasesServer},
         registry_server::{Registry as RegistryService, RegistryServer},
@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status, Streaming, transport::Server};
 
 use crate::{
     loopback::free_address,
-    registry::{CLUSTER_ID, Registry, invalid, rejection, selects},
+    registry::{CLUSTER_ID, Registry, invalid_field, matches_selector, rejection},
 };
 
 /// The behaviour of a node. A test can change it at any time.
@@ -42,7 +42,7 @@ pub(crate) enum Mode {
     /// Applies writes, but reports that their outcome is unknown.
     UnknownOutcome,
     /// Never responds.
-    Silent,
+    Unresponsive,
     /// Answers renewals with UNCONFIRMED.
     Unconfirmed,
 }
@@ -51,13 +51,13 @@ pub(crate) enum Mode {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WatchScript {
     /// Sends each change in a separate message.
-    pub(crate) split: bool,
+    pub(crate) split_changes: bool,
     /// Breaks the stream after this many messages.
     pub(crate) break_after: Option<usize>,
     /// Cancels the watch with the given reason after this many messages.
     pub(crate) cancel_after: Option<(usize, Reason)>,
     /// Sends no PROGRESS messages.
-    pub(crate) quiet: bool,
+    pub(crate) suppress_progress: bool,
 }
 
 #[derive(Clone)]
@@ -65,7 +65,7 @@ struct NodeService {
     name: String,
     registry: Registry,
     mode: Arc<Mutex<Mode>>,
-    watches: Arc<Mutex<WatchScript>>,
+    watch_script: Arc<Mutex<WatchScript>>,
     calls: Arc<Mutex<Vec<Call>>>,
     request_ids: Arc<Mutex<Vec<String>>>,
     register_responses: Arc<Mutex<BTreeMap<String, v1::RegisterResponse>>>,
@@ -88,7 +88,8 @@ pub(crate) struct Node {
     runtime: Option<Runtime>,
 }
 
-/// Converts a message to its wire-compatible server-side type, which holds pre-encoded records.
+/// Converts a message to the equivalent server-side type, which has the same wire format but stores records as encoded
+/// bytes.
 fn to_server_type<T: Message + Default>(message: &impl Message) -> T {
     T::decode(message.encode_to_vec().as_slice()).expect("both types have the same wire format")
 }
@@ -104,7 +105,7 @@ impl Node {
             name: name.into(),
             registry: registry.clone(),
             mode: Arc::new(Mutex::new(Mode::Serving)),
-            watches: Arc::default(),
+            watch_script: Arc::default(),
             calls: Arc::default(),
             request_ids: Arc::default(),
             register_responses: Arc::default(),
@@ -155,7 +156,7 @@ impl Node {
     /// Stops the node like `kill -9`: its connections are reset without notice.
     pub(crate) fn stop(&mut self) {
         let Some(runtime) = self.runtime.take() else { return };
-        // Use another thread, because an async test must not block on a runtime.
+        // Shut down on another thread, because tokio does not allow blocking in an async context.
         let thread = std::thread::spawn(move || runtime.shutdown_timeout(Duration::from_secs(5)));
         thread.join().expect("the runtime stops");
     }
@@ -165,7 +166,7 @@ impl Node {
     }
 
     pub(crate) fn set_watch_script(&self, script: WatchScript) {
-        *lock(&self.service.watches) = script;
+        *lock(&self.service.watch_script) = script;
     }
 
     pub(crate) fn set_members(&self, members: Vec<v1::Member>) {
@@ -176,12 +177,12 @@ impl Node {
         self.service.page_size.store(size, Ordering::SeqCst);
     }
 
-    /// Returns PAGE_EXPIRED for the next `count` requests that carry a page token.
+    /// Makes the next `count` requests with a page token fail with PAGE_EXPIRED.
     pub(crate) fn expire_pages(&self, count: usize) {
         self.service.expire_pages.store(count, Ordering::SeqCst);
     }
 
-    pub(crate) fn calls(&self, method: &str) -> usize {
+    pub(crate) fn call_count(&self, method: &str) -> usize {
         let calls = lock(&self.service.calls);
         calls.iter().filter(|call| call.method == method).count()
     }
@@ -218,7 +219,7 @@ fn bind_with_retry(address: SocketAddr) -> std::net::TcpListener {
 }
 
 impl NodeService {
-    /// Records a call and applies the node's mode. Returns `Ok` if the call is to be served.
+    /// Records the call, then fails or hangs if the node's [`Mode`] requires it.
     async fn begin_call<T>(&self, method: &'static str, request: &Request<T>) -> Result<(), Status> {
         let grpc_timeout = request
             .metadata()
@@ -231,10 +232,10 @@ impl NodeService {
             Mode::Serving | Mode::UnknownOutcome | Mode::Unconfirmed => Ok(()),
             Mode::Rejecting(reason, outcome) => Err(ApiError {
                 outcome,
-                ..ApiError::new(reason, "set by the test")
+                ..ApiError::new(reason, "injected error")
             }
             .into_status()),
-            Mode::Silent => std::future::pending().await,
+            Mode::Unresponsive => std::future::pending().await,
         }
     }
 
@@ -265,7 +266,7 @@ impl NodeService {
         }
     }
 
-    fn page<T: Clone>(&self, items: &[T], token: &str) -> Result<(Vec<T>, String), Status> {
+    fn paginate<T: Clone>(&self, items: &[T], token: &str) -> Result<(Vec<T>, String), Status> {
         let start = if token.is_empty() {
             0
         } else {
@@ -276,7 +277,7 @@ impl NodeService {
             }
             token
                 .parse::<usize>()
-                .map_err(|_| invalid("page_token", "invalid page token"))?
+                .map_err(|_| invalid_field("page_token", "invalid page token"))?
         };
         let end = items.len().min(start + self.page_size.load(Ordering::SeqCst));
         let next = if end < items.len() {
@@ -297,8 +298,8 @@ impl RegistryService for NodeService {
         let id = request.get_ref().request_id.clone();
         lock(&self.request_ids).push(id.clone());
         // Deduplicate retries by returning the original response.
-        let first = lock(&self.register_responses).get(&id).cloned();
-        let response = match first {
+        let cached = lock(&self.register_responses).get(&id).cloned();
+        let response = match cached {
             Some(response) => response,
             None => self.registry.register(request.into_inner())?,
         };
@@ -344,8 +345,8 @@ impl RegistryService for NodeService {
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<raw::ListResponse>, Status> {
         self.begin_call("list", &request).await?;
         let request = request.into_inner();
-        let selected = self.registry.selected(&request.selector.unwrap_or_default());
-        let (instances, next_page_token) = self.page(&selected, &request.page_token)?;
+        let selected = self.registry.matching_instances(&request.selector.unwrap_or_default());
+        let (instances, next_page_token) = self.paginate(&selected, &request.page_token)?;
         Ok(Response::new(to_server_type(&v1::ListResponse {
             header: self.header(),
             instances,
@@ -404,7 +405,7 @@ impl RegistryService for NodeService {
         &self,
         _: Request<Streaming<v1::WatchManyRequest>>,
     ) -> Result<Response<Self::WatchManyStream>, Status> {
-        Err(Status::unimplemented("no test uses this method"))
+        Err(Status::unimplemented("not implemented by the fake node"))
     }
 }
 
@@ -417,21 +418,24 @@ impl NodeService {
         let interval = interval.unwrap_or(Duration::from_secs(2));
         let mut revisions = self.registry.subscribe();
         let mut sent_count = 0;
-        let mut first = self.first_step(&request, &selector);
-        let mut position = first.last().and_then(|last| last.position.clone()).unwrap_or_default();
+        let mut pending = self.initial_step(&request, &selector);
+        let mut position = pending
+            .last()
+            .and_then(|last| last.position.clone())
+            .unwrap_or_default();
         loop {
-            for message in first.drain(..) {
-                let script = lock(&self.watches).clone();
+            for message in pending.drain(..) {
+                let script = lock(&self.watch_script).clone();
                 if let Some((count, reason)) = script.cancel_after
                     && sent_count >= count
                 {
-                    tx.send(Err(ApiError::new(reason, "set by the test").into_status()))
+                    tx.send(Err(ApiError::new(reason, "injected error").into_status()))
                         .await
                         .ok();
                     return;
                 }
                 if script.break_after.is_some_and(|count| sent_count >= count) {
-                    tx.send(Err(Status::unavailable("broken by the test"))).await.ok();
+                    tx.send(Err(Status::unavailable("injected stream failure"))).await.ok();
                     return;
                 }
                 if tx.send(Ok(to_server_type(&message))).await.is_err() {
@@ -440,12 +444,12 @@ impl NodeService {
                 sent_count += 1;
             }
             let result = tokio::time::timeout(interval, revisions.changed()).await;
-            let script = lock(&self.watches).clone();
-            first = self.later_step(position.revision, &selector, script.split);
-            if let Some(last) = first.last() {
+            let script = lock(&self.watch_script).clone();
+            pending = self.step_after(position.revision, &selector, script.split_changes);
+            if let Some(last) = pending.last() {
                 position = last.position.clone().unwrap_or_default();
-            } else if result.is_err() && !script.quiet {
-                first = vec![v1::WatchResponse {
+            } else if result.is_err() && !script.suppress_progress {
+                pending = vec![v1::WatchResponse {
                     header: self.header(),
                     kind: Kind::Progress.into(),
                     position: Some(position.clone()),
@@ -458,45 +462,49 @@ impl NodeService {
         }
     }
 
-    fn first_step(&self, request: &v1::WatchRequest, selector: &v1::Selector) -> Vec<v1::WatchResponse> {
-        let split = lock(&self.watches).split;
+    fn initial_step(&self, request: &v1::WatchRequest, selector: &v1::Selector) -> Vec<v1::WatchResponse> {
+        let split_changes = lock(&self.watch_script).split_changes;
         let reset = match &request.start {
             Some(Start::After(after)) => {
-                let compacted = self.registry.state().compacted;
+                let compacted_revision = self.registry.state().compacted_revision;
                 if after.cluster_id != CLUSTER_ID {
                     Some(v1::reset::Reason::OtherCluster)
-                } else if after.revision < compacted {
+                } else if after.revision < compacted_revision {
                     Some(v1::reset::Reason::Compacted)
                 } else {
-                    let mut step = self.later_step(after.revision, selector, split);
+                    let mut step = self.step_after(after.revision, selector, split_changes);
                     if step.is_empty() {
-                        step = self.step(Kind::Progress, Vec::new(), split);
+                        step = self.build_step(Kind::Progress, Vec::new(), split_changes);
                     }
                     return step;
                 }
             }
             _ => None,
         };
-        let puts = self.registry.selected(selector).into_iter().map(|instance| v1::Change {
-            kind: v1::change::Kind::Put.into(),
-            revision: instance.mod_revision,
-            instance: Some(instance),
-            ..Default::default()
-        });
-        let mut step = self.step(Kind::Snapshot, puts.collect(), split);
+        let puts = self
+            .registry
+            .matching_instances(selector)
+            .into_iter()
+            .map(|instance| v1::Change {
+                kind: v1::change::Kind::Put.into(),
+                revision: instance.mod_revision,
+                instance: Some(instance),
+                ..Default::default()
+            });
+        let mut step = self.build_step(Kind::Snapshot, puts.collect(), split_changes);
         if let (Some(first), Some(reason)) = (step.first_mut(), reset) {
             first.reset = Some(v1::Reset { reason: reason.into() });
         }
         step
     }
 
-    fn later_step(&self, after: i64, selector: &v1::Selector, split: bool) -> Vec<v1::WatchResponse> {
+    fn step_after(&self, after: i64, selector: &v1::Selector, split_changes: bool) -> Vec<v1::WatchResponse> {
         let changes: Vec<v1::Change> = {
             let state = self.registry.state();
-            let later = state.history.iter().filter(|change| change.revision > after);
-            later
+            let newer_changes = state.history.iter().filter(|change| change.revision > after);
+            newer_changes
                 .filter(|change| match (&change.instance, &change.removed) {
-                    (Some(instance), _) => selects(selector, instance),
+                    (Some(instance), _) => matches_selector(selector, instance),
                     (None, Some(_)) => true,
                     (None, None) => false,
                 })
@@ -506,15 +514,15 @@ impl NodeService {
         if changes.is_empty() {
             return Vec::new();
         }
-        self.step(Kind::Changes, changes, split)
+        self.build_step(Kind::Changes, changes, split_changes)
     }
 
-    fn step(&self, kind: Kind, changes: Vec<v1::Change>, split: bool) -> Vec<v1::WatchResponse> {
+    fn build_step(&self, kind: Kind, changes: Vec<v1::Change>, split_changes: bool) -> Vec<v1::WatchResponse> {
         let position = v1::Position {
             cluster_id: CLUSTER_ID.into(),
             revision: self.registry.state().revision,
         };
-        let groups: Vec<Vec<v1::Change>> = if split && !changes.is_empty() {
+        let groups: Vec<Vec<v1::Change>> = if split_changes && !changes.is_empty() {
             changes.into_iter().map(|change| vec![change]).collect()
         } else {
             vec![changes]
@@ -621,8 +629,8 @@ impl Leases for NodeService {
                 });
                 let mode = lock(&node.mode).clone();
                 let response = match mode {
-                    Mode::Silent => continue,
-                    Mode::Rejecting(reason, _) => Err(rejection(reason, "set by the test")),
+                    Mode::Unresponsive => continue,
+                    Mode::Rejecting(reason, _) => Err(rejection(reason, "injected error")),
                     _ => Ok(to_server_type(&node.registry.renew(&request, node.renewal_outcome()))),
                 };
                 if tx.send(response).await.is_err() {
@@ -666,20 +674,20 @@ impl Cluster for NodeService {
         &self,
         _: Request<v1::GetSettingsRequest>,
     ) -> Result<Response<v1::GetSettingsResponse>, Status> {
-        Err(Status::unimplemented("no test uses this method"))
+        Err(Status::unimplemented("not implemented by the fake node"))
     }
 
     async fn change_settings(
         &self,
         _: Request<v1::ChangeSettingsRequest>,
     ) -> Result<Response<v1::ChangeSettingsResponse>, Status> {
-        Err(Status::unimplemented("no test uses this method"))
+        Err(Status::unimplemented("not implemented by the fake node"))
     }
 
     async fn get_state_hash(
         &self,
         _: Request<v1::GetStateHashRequest>,
     ) -> Result<Response<v1::GetStateHashResponse>, Status> {
-        Err(Status::unimplemented("no test uses this method"))
+        Err(Status::unimplemented("not implemented by the fake node"))
     }
 }

@@ -1,4 +1,4 @@
-//! A minimal fake registry that backs the scripted nodes. It has no Raft and no clock.
+//! A minimal in-memory registry shared by the fake nodes. It has no Raft log and no clock.
 
 use std::{
     collections::BTreeMap,
@@ -30,9 +30,9 @@ pub(crate) struct State {
     pub(crate) leases: BTreeMap<i64, v1::Lease>,
     pub(crate) history: Vec<v1::Change>,
     /// The revision through which the history is compacted.
-    pub(crate) compacted: i64,
+    pub(crate) compacted_revision: i64,
     fences: BTreeMap<Key, i64>,
-    next_lease: i64,
+    last_lease_id: i64,
 }
 
 pub(crate) fn rejection(reason: Reason, message: &str) -> Status {
@@ -43,7 +43,7 @@ pub(crate) fn rejection(reason: Reason, message: &str) -> Status {
     .into_status()
 }
 
-fn key_of(key: &v1::InstanceKey) -> Key {
+fn to_map_key(key: &v1::InstanceKey) -> Key {
     let namespace = if key.namespace.is_empty() {
         "default"
     } else {
@@ -69,7 +69,7 @@ impl Registry {
         self.revision.subscribe()
     }
 
-    fn publish(&self) {
+    fn notify_subscribers(&self) {
         let revision = self.state().revision;
         self.revision.send_replace(revision);
     }
@@ -100,7 +100,7 @@ impl Registry {
     /// Expires a lease and removes its instances.
     pub(crate) fn expire(&self, lease_id: i64) -> i32 {
         let removed = self.state().remove_lease(lease_id, change::Reason::Expired);
-        self.publish();
+        self.notify_subscribers();
         removed
     }
 
@@ -150,7 +150,7 @@ impl Registry {
     pub(crate) fn register(&self, request: v1::RegisterRequest) -> Result<v1::RegisterResponse, Status> {
         let mut instance = request.instance.unwrap_or_default();
         if instance.address.is_empty() {
-            return Err(invalid("instance.address", "must not be empty"));
+            return Err(invalid_field("instance.address", "must not be empty"));
         }
         let response = {
             let mut state = self.state();
@@ -158,7 +158,7 @@ impl Registry {
             if key.id.is_empty() {
                 key.id = format!("generated-{}", state.revision + 1);
             }
-            let map_key = key_of(&key);
+            let map_key = to_map_key(&key);
             key.namespace.clone_from(&map_key.0);
             instance.key = Some(key);
             if state.fences.get(&map_key).copied().unwrap_or_default() > instance.incarnation {
@@ -166,7 +166,7 @@ impl Registry {
             }
             state.register(map_key, instance, request.hold)
         };
-        self.publish();
+        self.notify_subscribers();
         Ok(v1::RegisterResponse {
             header: Some(self.header()),
             ..response
@@ -177,7 +177,7 @@ impl Registry {
         let key = request.key.clone().unwrap_or_default();
         let existed = {
             let mut state = self.state();
-            let map_key = key_of(&key);
+            let map_key = to_map_key(&key);
             let fence = state.fences.get(&map_key).copied().unwrap_or_default();
             if request.incarnation != 0 && fence > request.incarnation {
                 return Err(rejection(Reason::Fenced, "the record has a greater incarnation"));
@@ -190,7 +190,7 @@ impl Registry {
             }
             instance.is_some()
         };
-        self.publish();
+        self.notify_subscribers();
         Ok(v1::DeregisterResponse {
             header: Some(self.header()),
             existed,
@@ -198,7 +198,7 @@ impl Registry {
     }
 
     pub(crate) fn update(&self, request: v1::UpdateRequest) -> Result<v1::UpdateResponse, Status> {
-        let map_key = key_of(&request.key.clone().unwrap_or_default());
+        let map_key = to_map_key(&request.key.clone().unwrap_or_default());
         let instance = {
             let mut state = self.state();
             let Some(mut instance) = state.instances.get(&map_key).cloned() else {
@@ -216,7 +216,7 @@ impl Registry {
             }
             state.record_put(map_key, instance)
         };
-        self.publish();
+        self.notify_subscribers();
         Ok(v1::UpdateResponse {
             header: Some(self.header()),
             instance: Some(instance),
@@ -233,7 +233,7 @@ impl Registry {
     pub(crate) fn revoke(&self, lease_id: i64) -> (bool, i32) {
         let existed = self.state().leases.contains_key(&lease_id);
         let removed = self.state().remove_lease(lease_id, change::Reason::Revoked);
-        self.publish();
+        self.notify_subscribers();
         (existed, removed)
     }
 
@@ -260,26 +260,26 @@ impl Registry {
         }
     }
 
-    pub(crate) fn selected(&self, selector: &v1::Selector) -> Vec<v1::Instance> {
+    pub(crate) fn matching_instances(&self, selector: &v1::Selector) -> Vec<v1::Instance> {
         let state = self.state();
         let instances = state.instances.values();
         instances
-            .filter(|instance| selects(selector, instance))
+            .filter(|instance| matches_selector(selector, instance))
             .cloned()
             .collect()
     }
 }
 
-pub(crate) fn invalid(field: &str, problem: &str) -> Status {
+pub(crate) fn invalid_field(field: &str, description: &str) -> Status {
     ApiError {
         outcome: Some(WriteOutcome::NotApplied),
-        violations: vec![(field.into(), problem.into())],
+        violations: vec![(field.into(), description.into())],
         ..ApiError::new(Reason::InvalidField, "1 field is invalid")
     }
     .into_status()
 }
 
-pub(crate) fn selects(selector: &v1::Selector, instance: &v1::Instance) -> bool {
+pub(crate) fn matches_selector(selector: &v1::Selector, instance: &v1::Instance) -> bool {
     let key = instance.key.clone().unwrap_or_default();
     let namespace = if selector.namespace.is_empty() {
         "default"
@@ -291,11 +291,11 @@ pub(crate) fn selects(selector: &v1::Selector, instance: &v1::Instance) -> bool 
         Some(Scope::ServicePrefix(prefix)) => key.service.starts_with(prefix.as_str()),
         Some(Scope::AllServices(_)) | None => true,
     };
-    let serves = instance.status() == v1::instance::Status::Up && instance.weight.unwrap_or(100) > 0;
-    (selector.all_namespaces || key.namespace == namespace) && in_scope && (!selector.serving || serves)
+    let is_serving = instance.status() == v1::instance::Status::Up && instance.weight.unwrap_or(100) > 0;
+    (selector.all_namespaces || key.namespace == namespace) && in_scope && (!selector.serving || is_serving)
 }
 
-fn ttl_of(hold: Hold) -> Option<prost_types::Duration> {
+fn requested_ttl(hold: Hold) -> Option<prost_types::Duration> {
     match hold {
         Hold::OwnLease(own) => own.ttl,
         Hold::LeaseId(_) | Hold::Permanent(_) => None,
@@ -317,7 +317,7 @@ impl State {
             Some(Hold::LeaseId(lease_id)) => lease_id,
             Some(Hold::OwnLease(_)) | None => match &existing {
                 Some(existing) if same_incarnation && self.leases.contains_key(&existing.lease_id) => existing.lease_id,
-                _ => self.grant(hold.and_then(ttl_of), true),
+                _ => self.grant(hold.and_then(requested_ttl), true),
             },
         };
         instance.ttl = self.leases.get(&instance.lease_id).and_then(|lease| lease.ttl);
@@ -376,17 +376,17 @@ impl State {
     }
 
     fn grant(&mut self, ttl: Option<prost_types::Duration>, own: bool) -> i64 {
-        self.next_lease += 1;
+        self.last_lease_id += 1;
         let ttl = Some(ttl.unwrap_or(prost_types::Duration { seconds: 15, nanos: 0 }));
         let lease = v1::Lease {
-            lease_id: self.next_lease,
+            lease_id: self.last_lease_id,
             ttl,
             remaining: ttl,
             instances: 0,
             own,
         };
-        self.leases.insert(self.next_lease, lease);
-        self.next_lease
+        self.leases.insert(self.last_lease_id, lease);
+        self.last_lease_id
     }
 
     pub(crate) fn instance_count(&self, lease_id: i64) -> i32 {

@@ -1,4 +1,5 @@
-//! Tests for watch failover: no change may be lost or duplicated, and no partial watch step may be exposed.
+//! Tests watch failover. The client must not lose or duplicate changes, or expose a partially received batch of
+//! changes.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +11,13 @@ use roster::wire::{
 use roster_client::{ErrorKind, WatchEvent, Watcher};
 
 use crate::{
-    client,
+    new_client,
     node::{Mode, Node, WatchScript},
-    nodes,
     registry::{CLUSTER_ID, Registry},
-    with_timeout,
+    start_nodes, with_timeout,
 };
 
-fn watch_all(start: Option<Start>) -> v1::WatchRequest {
+fn watch_all_request(start: Option<Start>) -> v1::WatchRequest {
     v1::WatchRequest {
         selector: Some(v1::Selector {
             scope: Some(Scope::AllServices(true)),
@@ -29,22 +29,22 @@ fn watch_all(start: Option<Start>) -> v1::WatchRequest {
     }
 }
 
-fn watcher(nodes: &[&Node], start: Option<Start>) -> Watcher {
-    Watcher::new(client(nodes), watch_all(start))
+fn new_watcher(nodes: &[&Node], start: Option<Start>) -> Watcher {
+    Watcher::new(new_client(nodes), watch_all_request(start))
 }
 
-fn ids(watcher: &Watcher) -> Vec<String> {
+fn instance_ids(watcher: &Watcher) -> Vec<String> {
     let instances = watcher.view().instances();
     instances
         .filter_map(|instance| Some(instance.key.as_ref()?.id.clone()))
         .collect()
 }
 
-/// Returns the next watch step and the events that preceded it.
-async fn step(watcher: &mut Watcher) -> (roster_client::Step, Vec<WatchEvent>) {
+/// Returns the next snapshot or batch of changes, along with any other events received before it.
+async fn next_step(watcher: &mut Watcher) -> (roster_client::Step, Vec<WatchEvent>) {
     let mut events = Vec::new();
     loop {
-        match with_timeout("a step", watcher.next())
+        match with_timeout("a snapshot or changes", watcher.next())
             .await
             .expect("the watch continues")
         {
@@ -61,26 +61,26 @@ fn revisions(step: &roster_client::Step) -> Vec<i64> {
 #[tokio::test]
 async fn watch_sends_snapshot_then_changes() {
     let registry = Registry::new();
-    let [node] = nodes(&registry);
+    let [node] = start_nodes(&registry);
     registry.put("web", "1");
-    let mut watcher = watcher(&[&node], None);
-    let (first, _) = step(&mut watcher).await;
+    let mut watcher = new_watcher(&[&node], None);
+    let (first, _) = next_step(&mut watcher).await;
     assert!(first.snapshot && first.reset.is_none());
-    assert_eq!(ids(&watcher), ["1"]);
+    assert_eq!(instance_ids(&watcher), ["1"]);
     let revision = registry.put("web", "2");
-    let (second, _) = step(&mut watcher).await;
+    let (second, _) = next_step(&mut watcher).await;
     assert!(!second.snapshot);
     assert_eq!(revisions(&second), [revision]);
-    assert_eq!(ids(&watcher), ["1", "2"]);
+    assert_eq!(instance_ids(&watcher), ["1", "2"]);
     assert_eq!(watcher.position().map(|position| position.revision), Some(revision));
 }
 
 #[tokio::test]
 async fn idle_watch_reports_progress() {
     let registry = Registry::new();
-    let [node] = nodes(&registry);
-    let mut watcher = watcher(&[&node], None);
-    step(&mut watcher).await;
+    let [node] = start_nodes(&registry);
+    let mut watcher = new_watcher(&[&node], None);
+    next_step(&mut watcher).await;
     let event = with_timeout("progress", watcher.next())
         .await
         .expect("the watch continues");
@@ -88,15 +88,15 @@ async fn idle_watch_reports_progress() {
 }
 
 #[tokio::test]
-async fn watch_resumes_at_another_node() {
+async fn watch_resumes_on_another_node() {
     let registry = Registry::new();
-    let [mut first, second] = nodes(&registry);
+    let [mut first, second] = start_nodes(&registry);
     registry.put("web", "1");
-    let mut watcher = watcher(&[&first, &second], None);
-    step(&mut watcher).await;
+    let mut watcher = new_watcher(&[&first, &second], None);
+    next_step(&mut watcher).await;
     first.stop();
     let revision = registry.put("web", "2");
-    let (next, events) = step(&mut watcher).await;
+    let (next, events) = next_step(&mut watcher).await;
     assert!(!next.snapshot, "the watch resumes without a snapshot");
     assert_eq!(revisions(&next), [revision], "no change is repeated or missing");
     assert!(
@@ -111,48 +111,48 @@ async fn watch_resumes_at_another_node() {
 }
 
 #[tokio::test]
-async fn incomplete_step_is_never_returned() {
+async fn partial_snapshot_is_never_returned() {
     let registry = Registry::new();
-    let [first, second] = nodes(&registry);
+    let [first, second] = start_nodes(&registry);
     for id in ["1", "2", "3"] {
         registry.put("web", id);
     }
     first.set_watch_script(WatchScript {
-        split: true,
+        split_changes: true,
         break_after: Some(2),
         ..WatchScript::default()
     });
     second.set_watch_script(WatchScript {
-        split: true,
+        split_changes: true,
         ..WatchScript::default()
     });
-    let mut watcher = watcher(&[&first, &second], None);
+    let mut watcher = new_watcher(&[&first, &second], None);
     let event = with_timeout("the interruption", watcher.next())
         .await
         .expect("the watch continues");
     assert!(matches!(event, WatchEvent::Interrupted(_)), "{event:?}");
     assert!(watcher.view().is_empty() && watcher.position().is_none());
-    let (snapshot, _) = step(&mut watcher).await;
+    let (snapshot, _) = next_step(&mut watcher).await;
     assert!(snapshot.snapshot);
     assert_eq!(snapshot.messages.len(), 3);
-    assert_eq!(ids(&watcher), ["1", "2", "3"]);
+    assert_eq!(instance_ids(&watcher), ["1", "2", "3"]);
 }
 
 #[tokio::test]
 async fn old_view_remains_until_snapshot_is_complete() {
     let registry = Registry::new();
-    let [mut first, second, third] = nodes(&registry);
+    let [mut first, second, third] = start_nodes(&registry);
     registry.put("web", "1");
-    let mut watcher = watcher(&[&first, &second, &third], None);
-    step(&mut watcher).await;
+    let mut watcher = new_watcher(&[&first, &second, &third], None);
+    next_step(&mut watcher).await;
     first.stop();
     // Compact the history so that the second node has to send a snapshot, and break its stream partway through.
     registry.put("web", "2");
     registry.put("web", "3");
     let newest = registry.state().revision;
-    registry.state().compacted = newest;
+    registry.state().compacted_revision = newest;
     second.set_watch_script(WatchScript {
-        split: true,
+        split_changes: true,
         break_after: Some(2),
         ..WatchScript::default()
     });
@@ -165,58 +165,58 @@ async fn old_view_remains_until_snapshot_is_complete() {
             WatchEvent::Step(step) => break step,
             WatchEvent::Interrupted(_) => {
                 interruptions += 1;
-                assert_eq!(ids(&watcher), ["1"], "the old view is still served");
+                assert_eq!(instance_ids(&watcher), ["1"], "the old view is still served");
             }
             WatchEvent::Progress(_) | WatchEvent::Resumed(_) => {}
         }
     };
-    assert_eq!(interruptions, 2, "once for the first node, once for the second");
+    assert_eq!(interruptions, 2, "expected one interruption per failed node");
     assert!(reset.snapshot);
     assert_eq!(reset.reset, Some(v1::reset::Reason::Compacted));
-    assert_eq!(ids(&watcher), ["1", "2", "3"]);
+    assert_eq!(instance_ids(&watcher), ["1", "2", "3"]);
 }
 
 #[tokio::test]
-async fn position_of_another_cluster_causes_reset() {
+async fn position_from_another_cluster_causes_reset() {
     let registry = Registry::new();
-    let [node] = nodes(&registry);
+    let [node] = start_nodes(&registry);
     registry.put("web", "1");
     let position = v1::Position {
         cluster_id: "00000000cafecafe".into(),
         revision: 9_999,
     };
-    let mut watcher = watcher(&[&node], Some(Start::After(position)));
-    let (first, _) = step(&mut watcher).await;
+    let mut watcher = new_watcher(&[&node], Some(Start::After(position)));
+    let (first, _) = next_step(&mut watcher).await;
     assert_eq!(first.reset, Some(v1::reset::Reason::OtherCluster));
-    assert_eq!(ids(&watcher), ["1"]);
+    assert_eq!(instance_ids(&watcher), ["1"]);
 }
 
 #[tokio::test]
 async fn watch_after_position_returns_later_changes() {
     let registry = Registry::new();
-    let [node] = nodes(&registry);
+    let [node] = start_nodes(&registry);
     let revision = registry.put("web", "1");
     let later = registry.put("web", "2");
     let after = v1::Position {
         cluster_id: CLUSTER_ID.into(),
         revision,
     };
-    let mut watcher = watcher(&[&node], Some(Start::After(after)));
-    let (first, _) = step(&mut watcher).await;
+    let mut watcher = new_watcher(&[&node], Some(Start::After(after)));
+    let (first, _) = next_step(&mut watcher).await;
     assert!(!first.snapshot);
     assert_eq!(revisions(&first), [later]);
 }
 
 #[tokio::test]
-async fn watcher_leaves_unresponsive_node() {
+async fn watcher_fails_over_from_unresponsive_node() {
     let registry = Registry::new();
-    let [first, second] = nodes(&registry);
+    let [first, second] = start_nodes(&registry);
     first.set_watch_script(WatchScript {
-        quiet: true,
+        suppress_progress: true,
         ..WatchScript::default()
     });
-    let mut watcher = watcher(&[&first, &second], None);
-    step(&mut watcher).await;
+    let mut watcher = new_watcher(&[&first, &second], None);
+    next_step(&mut watcher).await;
     let event = with_timeout("the interruption", watcher.next())
         .await
         .expect("the watch continues");
@@ -226,23 +226,23 @@ async fn watcher_leaves_unresponsive_node() {
     );
     let (next, _) = {
         registry.put("web", "1");
-        step(&mut watcher).await
+        next_step(&mut watcher).await
     };
     assert_eq!(next.changes().count(), 1);
 }
 
 #[tokio::test]
-async fn watcher_leaves_node_without_quorum() {
+async fn watcher_fails_over_from_node_without_quorum() {
     let registry = Registry::new();
-    let [first, second] = nodes(&registry);
+    let [first, second] = start_nodes(&registry);
     first.set_watch_script(WatchScript {
         cancel_after: Some((1, Reason::NoQuorum)),
         ..WatchScript::default()
     });
-    let mut watcher = watcher(&[&first, &second], None);
-    step(&mut watcher).await;
+    let mut watcher = new_watcher(&[&first, &second], None);
+    next_step(&mut watcher).await;
     let event = loop {
-        match with_timeout("the end", watcher.next())
+        match with_timeout("the interruption", watcher.next())
             .await
             .expect("the watch continues")
         {
@@ -254,7 +254,7 @@ async fn watcher_leaves_node_without_quorum() {
         panic!("{event:?}");
     };
     assert_eq!(error.reason(), Some(Reason::NoQuorum));
-    let event = with_timeout("the other node", watcher.next())
+    let event = with_timeout("the watch to resume", watcher.next())
         .await
         .expect("the watch continues");
     assert!(matches!(event, WatchEvent::Resumed(_)), "{event:?}");
@@ -263,36 +263,36 @@ async fn watcher_leaves_node_without_quorum() {
 #[tokio::test]
 async fn watcher_backs_off_after_short_lived_streams() {
     let registry = Registry::new();
-    let [first, second] = nodes(&registry);
+    let [first, second] = start_nodes(&registry);
     registry.put("web", "1");
     registry.put("web", "2");
     for node in [&first, &second] {
         node.set_watch_script(WatchScript {
-            split: true,
+            split_changes: true,
             break_after: Some(1),
             ..WatchScript::default()
         });
     }
-    let mut watcher = watcher(&[&first, &second], None);
+    let mut watcher = new_watcher(&[&first, &second], None);
     let started_at = Instant::now();
-    while first.calls("watch") < 7 {
+    while first.call_count("watch") < 7 {
         with_timeout("an event", watcher.next())
             .await
             .expect("the watch continues");
     }
-    // Six rounds have failed, with backoffs of at least 25, 50, … 800 ms.
+    // The client has tried both nodes six times, with a backoff that starts at 25 ms or more and doubles each time.
     assert!(started_at.elapsed() >= Duration::from_millis(1_500));
 }
 
 #[tokio::test]
 async fn rejected_watch_returns_error() {
     let registry = Registry::new();
-    let [first, second] = nodes(&registry);
+    let [first, second] = start_nodes(&registry);
     first.set_mode(Mode::Rejecting(Reason::RevisionInFuture, None));
-    let mut watcher = watcher(&[&first, &second], None);
+    let mut watcher = new_watcher(&[&first, &second], None);
     let error = with_timeout("the error", watcher.next())
         .await
         .expect_err("the request is rejected");
     assert_eq!(error.reason(), Some(Reason::RevisionInFuture));
-    assert_eq!(second.calls("watch"), 0);
+    assert_eq!(second.call_count("watch"), 0);
 }

@@ -17,105 +17,105 @@ use roster::{
 
 use crate::{
     harness::in_process::{Cluster, Settings, TIMEOUT, eventually},
-    writes::checked,
+    writes::validated_write,
 };
 
-const NEWER: u32 = FORMAT + 1;
-const FORMAT_DELAY: Duration = Duration::from_millis(300);
+const NEWER_FORMAT: u32 = FORMAT + 1;
+const FORMAT_UPGRADE_DELAY: Duration = Duration::from_millis(300);
 
 fn entry(write: Write) -> Proposal {
     Proposal::new(LeaseTime(0), 0, vec![], vec![write])
 }
 
-fn set_format() -> Proposal {
+fn set_format_entry() -> Proposal {
     entry(Write::set_format(Format {
-        number: NEWER,
+        number: NEWER_FORMAT,
         version: "9.8.7".into(),
     }))
 }
 
-/// Returns the error of a node that can't read the newer format.
-fn format_error() -> String {
-    let own = env!("CARGO_PKG_VERSION");
+/// Returns the error message expected from a node that can't read the newer format.
+fn expected_format_error() -> String {
+    let own_version = env!("CARGO_PKG_VERSION");
     format!(
-        "cannot read format {NEWER}, introduced in 9.8.7: this is version {own}. Start 9.8.7 or newer; \
-         the data is intact"
+        "cannot read format {NEWER_FORMAT}, introduced in 9.8.7: this is version {own_version}. \
+         Start 9.8.7 or newer; the data is intact"
     )
 }
 
 /// Starts three nodes that support the newer format.
-async fn newer_cluster() -> Cluster {
+async fn start_cluster_with_newer_format() -> Cluster {
     let settings = Settings {
-        format: NEWER,
+        format: NEWER_FORMAT,
         ..Settings::short_log(10)
     };
     Cluster::with_settings(3, settings).await
 }
 
 /// Starts a node that supports only the current format, and returns its fatal error.
-async fn older_node_error(cluster: &mut Cluster, at: usize) -> String {
+async fn older_node_error(cluster: &mut Cluster, node_index: usize) -> String {
     cluster.settings.format = FORMAT;
-    match cluster.try_start(at).await {
+    match cluster.try_start(node_index).await {
         Err(StartError::Fatal(reason)) => return reason,
         Err(error) => panic!("{error}"),
         Ok(()) => {}
     }
-    let mut fatal = cluster.node(at).raft.fatal();
+    let mut fatal = cluster.node(node_index).raft.fatal();
     let reason = tokio::time::timeout(TIMEOUT, fatal.wait_for(Option::is_some)).await;
     reason.expect("the node stops").unwrap().clone().unwrap()
 }
 
-async fn snapshot(cluster: &Cluster, at: usize, index: LogIndex) {
-    cluster.provoke_snapshot(at).await;
-    cluster.node(at).wait_until_purged(index).await;
+async fn snapshot_and_purge(cluster: &Cluster, node_index: usize, index: LogIndex) {
+    cluster.trigger_snapshot(node_index).await;
+    cluster.node(node_index).wait_until_purged(index).await;
 }
 
 #[tokio::test]
-async fn older_node_stops_at_newer_format_from_leader() {
-    let mut cluster = newer_cluster().await;
+async fn older_node_stops_on_newer_format_from_leader() {
+    let mut cluster = start_cluster_with_newer_format().await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
-    cluster.commit(set_format()).await;
+    cluster.commit(set_format_entry()).await;
     cluster.register(0..5).await;
-    assert_eq!(older_node_error(&mut cluster, follower).await, format_error());
+    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
     assert_eq!(cluster.node(follower).hub.view().state.instance_count(), 0);
 
     cluster.kill(follower);
-    cluster.settings.format = NEWER;
+    cluster.settings.format = NEWER_FORMAT;
     cluster.start(follower).await;
     let last = cluster.register(5..10).await;
     cluster.assert_equal_states_at(last).await;
 }
 
 #[tokio::test]
-async fn older_node_stops_at_newer_format_in_its_log() {
-    let mut cluster = newer_cluster().await;
-    cluster.commit(set_format()).await;
+async fn older_node_stops_on_newer_format_in_local_log() {
+    let mut cluster = start_cluster_with_newer_format().await;
+    cluster.commit(set_format_entry()).await;
     let last = cluster.register(0..5).await;
     cluster.assert_equal_states_at(last).await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
-    assert_eq!(older_node_error(&mut cluster, follower).await, format_error());
+    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
 }
 
 #[tokio::test]
-async fn older_node_stops_at_newer_format_in_its_snapshot() {
-    let mut cluster = newer_cluster().await;
-    let index = cluster.commit(set_format()).await.index;
+async fn older_node_stops_on_newer_format_in_local_snapshot() {
+    let mut cluster = start_cluster_with_newer_format().await;
+    let index = cluster.commit(set_format_entry()).await.index;
     let last = cluster.register(0..100).await;
     cluster.assert_equal_states_at(last).await;
     let follower = cluster.follower().await;
-    snapshot(&cluster, follower, index).await;
+    snapshot_and_purge(&cluster, follower, index).await;
     cluster.kill(follower);
-    assert_eq!(older_node_error(&mut cluster, follower).await, format_error());
+    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
 
-    // The server prints the same error.
+    // `roster server` must exit with the same error.
     let mut server = tokio::process::Command::new(env!("CARGO_BIN_EXE_roster"));
     server.args(["server", "--client-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"]);
     server.args(["--name", cluster.members()[follower].name.as_str()]);
     server
         .arg("--data-dir")
-        .arg(cluster.folder(follower))
+        .arg(cluster.data_dir_path(follower))
         .kill_on_drop(true);
     let stderr = eventually("the data directory is released", async || {
         let result = tokio::time::timeout(TIMEOUT, server.output()).await;
@@ -125,22 +125,23 @@ async fn older_node_stops_at_newer_format_in_its_snapshot() {
         (!stderr.contains("in use by")).then_some(stderr)
     })
     .await;
-    assert!(stderr.contains(&format_error()), "{stderr}");
+    assert!(stderr.contains(&expected_format_error()), "{stderr}");
 }
 
 #[tokio::test]
-async fn older_node_stops_at_newer_format_in_leaders_snapshot() {
-    let mut cluster = newer_cluster().await;
+async fn older_node_stops_on_newer_format_in_received_snapshot() {
+    let mut cluster = start_cluster_with_newer_format().await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
-    let index = cluster.commit(set_format()).await.index;
+    let index = cluster.commit(set_format_entry()).await.index;
     cluster.register(0..100).await;
     let (leader, _) = cluster.leader().await;
-    snapshot(&cluster, leader, index).await;
-    assert_eq!(older_node_error(&mut cluster, follower).await, format_error());
+    snapshot_and_purge(&cluster, leader, index).await;
+    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
 }
 
-/// Waits for enough rounds of format polling that the leader would have upgraded by now if it were allowed to.
+/// Waits until the leader has polled the nodes' supported formats many times, long enough for any upgrade to have
+/// happened.
 async fn wait_for_format_checks(cluster: &Cluster) {
     let before = cluster.hello_count.load(Ordering::Relaxed);
     eventually("the nodes are asked for their formats", async || {
@@ -149,46 +150,58 @@ async fn wait_for_format_checks(cluster: &Cluster) {
     .await;
 }
 
-fn in_use(cluster: &Cluster, at: usize) -> u32 {
-    cluster.node(at).hub.view().state.format().number
+fn active_format(cluster: &Cluster, node_index: usize) -> u32 {
+    cluster.node(node_index).hub.view().state.format().number
 }
 
-fn format_max(format: u32) -> Proposal {
+fn format_max_entry(format: u32) -> Proposal {
     let settings = Some(v1::Settings {
         format_max: Some(format),
         ..Default::default()
     });
-    entry(checked(WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
-        settings,
-        ..Default::default()
-    })))
+    entry(validated_write(WriteRequest::ChangeSettings(
+        v1::ChangeSettingsRequest {
+            settings,
+            ..Default::default()
+        },
+    )))
 }
 
 #[tokio::test]
 async fn format_is_upgraded_once_all_nodes_support_it() {
-    let mut cluster = newer_cluster().await;
+    let mut cluster = start_cluster_with_newer_format().await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
     cluster.settings.format = FORMAT;
     cluster.start(follower).await;
-    let mut nodes: Vec<Node> = (0..3).map(|at| cluster.registry_node(at, FORMAT_DELAY)).collect();
+    let mut nodes: Vec<Node> = (0..3)
+        .map(|node_index| cluster.start_registry_node(node_index, FORMAT_UPGRADE_DELAY))
+        .collect();
     wait_for_format_checks(&cluster).await;
-    assert_eq!(in_use(&cluster, 0), FORMAT, "one node doesn't support the newer format");
+    assert_eq!(
+        active_format(&cluster, 0),
+        FORMAT,
+        "one node doesn't support the newer format"
+    );
 
-    cluster.commit(format_max(FORMAT)).await;
+    cluster.commit(format_max_entry(FORMAT)).await;
     nodes.remove(follower).shut_down().await;
     cluster.kill(follower);
-    cluster.settings.format = NEWER;
+    cluster.settings.format = NEWER_FORMAT;
     cluster.start(follower).await;
-    nodes.push(cluster.registry_node(follower, FORMAT_DELAY));
-    // The leader doesn't poll while the format is pinned, so there is no event to wait for.
-    tokio::time::sleep(3 * FORMAT_DELAY).await;
-    assert_eq!(in_use(&cluster, 0), FORMAT, "the settings don't allow the newer format");
+    nodes.push(cluster.start_registry_node(follower, FORMAT_UPGRADE_DELAY));
+    // The leader doesn't poll the nodes while `format_max` blocks the upgrade. There is no event to wait for, so sleep.
+    tokio::time::sleep(3 * FORMAT_UPGRADE_DELAY).await;
+    assert_eq!(
+        active_format(&cluster, 0),
+        FORMAT,
+        "the settings don't allow the newer format"
+    );
 
-    cluster.commit(format_max(0)).await;
-    for at in 0..3 {
+    cluster.commit(format_max_entry(0)).await;
+    for node_index in 0..3 {
         eventually("the node uses the newer format", async || {
-            (in_use(&cluster, at) == NEWER).then_some(())
+            (active_format(&cluster, node_index) == NEWER_FORMAT).then_some(())
         })
         .await;
     }

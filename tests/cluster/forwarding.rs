@@ -3,7 +3,7 @@
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "the output helps to debug failures"
+    reason = "the output helps debug failures"
 )]
 
 use std::{
@@ -39,27 +39,27 @@ use crate::harness::loopback;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TERM: Term = Term(3);
 
-/// A fake leader that echoes each request's term (or lease id, for renewals) once a permit is available. Records the
-/// request order and the senders of greetings (the messages that nodes send to their peers on startup).
+/// A fake leader that waits for a permit before answering each request. The response echoes the request's term, or the
+/// first lease id of a renewal. Records the requests in arrival order, and the peers that announced their startup.
 #[derive(Clone)]
-struct Leader {
+struct FakeLeader {
     permits: Arc<Semaphore>,
     requests: Arc<Mutex<Vec<u64>>>,
-    greetings: Arc<Mutex<Vec<NodeId>>>,
+    started_peers: Arc<Mutex<Vec<NodeId>>>,
 }
 
-impl Leader {
+impl FakeLeader {
     fn new(permits: usize) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(permits)),
             requests: Arc::default(),
-            greetings: Arc::default(),
+            started_peers: Arc::default(),
         }
     }
 }
 
-impl ForwardHandler for Leader {
-    fn forwarded(&self, _from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
+impl ForwardHandler for FakeLeader {
+    fn handle_request(&self, _from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
         let number = match &request.request {
             Some(Request::Renewals(renewals)) => renewals.lease_id_deltas[0],
             _ => request.term,
@@ -102,10 +102,10 @@ impl BootstrapHandler for HelloHandler {
     }
 }
 
-/// Records greetings. Forwarding needs nothing else from Raft.
-struct NoRaft(Arc<Mutex<Vec<NodeId>>>);
+/// A Raft stub that only records which peers have announced their startup.
+struct RaftStub(Arc<Mutex<Vec<NodeId>>>);
 
-impl Consensus for NoRaft {
+impl Consensus for RaftStub {
     fn vote(&self, _from: NodeId, _request: VoteRequest) -> BoxFuture<'static, Result<VoteResponse, Status>> {
         async { Err(Status::unimplemented("")) }.boxed()
     }
@@ -136,18 +136,18 @@ impl Consensus for NoRaft {
     }
 }
 
-fn cluster() -> ClusterId {
+fn test_cluster_id() -> ClusterId {
     ClusterId::new(7).unwrap()
 }
 
 /// The peer server of node 2. Dropping it closes the listener and all connections.
-struct Port {
+struct PeerServer {
     address: String,
     runtime: Option<Runtime>,
 }
 
-impl Port {
-    fn open(address: &str, leader: &Leader, has_cluster: bool) -> Self {
+impl PeerServer {
+    fn open(address: &str, leader: &FakeLeader, has_joined: bool) -> Self {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -164,11 +164,11 @@ impl Port {
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let service = PeerService::new(Arc::new(HelloHandler));
-        if has_cluster {
+        if has_joined {
             service.set_handlers(PeerHandlers {
-                cluster_id: cluster(),
+                cluster_id: test_cluster_id(),
                 node_id: NodeId(2),
-                consensus: Arc::new(NoRaft(Arc::clone(&leader.greetings))),
+                consensus: Arc::new(RaftStub(Arc::clone(&leader.started_peers))),
                 forwards: Arc::new(leader.clone()),
             });
         }
@@ -183,7 +183,7 @@ impl Port {
     }
 }
 
-impl Drop for Port {
+impl Drop for PeerServer {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -191,8 +191,8 @@ impl Drop for Port {
     }
 }
 
-/// Returns the connections from node 1 to node 2.
-fn peers(address: &str, cluster_id: ClusterId) -> Arc<Peers> {
+/// Returns the peer client of node 1, configured to reach node 2 at `address`.
+fn new_peers(address: &str, cluster_id: ClusterId) -> Arc<Peers> {
     let peers = Peers::new(NodeName::parse("n1").unwrap(), Handle::current(), Connector::default());
     peers.set_identity(cluster_id, NodeId(1));
     peers.set_members(&[Member {
@@ -205,31 +205,31 @@ fn peers(address: &str, cluster_id: ClusterId) -> Arc<Peers> {
     peers
 }
 
-fn numbered(number: u64) -> Request {
+fn renewal_request(number: u64) -> Request {
     Request::Renewals(ForwardRenewals {
         lease_id_deltas: vec![number],
         propose_by_ns: u64::MAX,
     })
 }
 
-fn read_index() -> Request {
+fn read_index_request() -> Request {
     Request::ReadIndex(ReadIndexRequest::default())
 }
 
-/// Returns an address without a listener.
+/// Returns an address that nothing listens on.
 fn unused_address() -> String {
     loopback::free_address().to_string()
 }
 
 #[tokio::test]
 async fn requests_arrive_in_call_order() {
-    let leader = Leader::new(1_000);
-    let port = Port::open("127.0.0.1:0", &leader, true);
-    let peers = peers(&port.address, cluster());
+    let leader = FakeLeader::new(1_000);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let peers = new_peers(&server.address, test_cluster_id());
     let pending: Vec<_> = (0..500)
-        .map(|number| peers.forward(NodeId(2), TERM, numbered(number), TIMEOUT))
+        .map(|number| peers.forward(NodeId(2), TERM, renewal_request(number), TIMEOUT))
         .collect();
-    // The order of polling must not matter.
+    // Poll the futures in reverse, to check that requests are sent in call order rather than poll order.
     let responses = join_all(pending.into_iter().rev()).await;
     for (number, reply) in (0..500).rev().zip(responses) {
         assert_eq!(reply.unwrap().response, Response::ReadIndex(number));
@@ -239,25 +239,25 @@ async fn requests_arrive_in_call_order() {
 
 #[tokio::test]
 async fn broken_connection_makes_outcome_unknown() {
-    let leader = Leader::new(0);
-    let port = Port::open("127.0.0.1:0", &leader, true);
-    let address = port.address.clone();
-    let peers = peers(&address, cluster());
-    let pending = tokio::spawn(peers.forward(NodeId(2), TERM, read_index(), TIMEOUT));
+    let leader = FakeLeader::new(0);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let address = server.address.clone();
+    let peers = new_peers(&address, test_cluster_id());
+    let pending = tokio::spawn(peers.forward(NodeId(2), TERM, read_index_request(), TIMEOUT));
     let start = Instant::now();
     while leader.requests.lock().unwrap().is_empty() {
         assert!(start.elapsed() < TIMEOUT);
         tokio::task::yield_now().await;
     }
-    drop(port);
+    drop(server);
     let error = pending.await.unwrap().unwrap_err();
     assert!(matches!(error, PeerError::Broken), "{error:?}");
 
-    let leader = Leader::new(10);
-    let _port = Port::open(&address, &leader, true);
+    let leader = FakeLeader::new(10);
+    let _server = PeerServer::open(&address, &leader, true);
     let start = Instant::now();
     let reply = loop {
-        match peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await {
+        match peers.forward(NodeId(2), TERM, read_index_request(), TIMEOUT).await {
             Ok(reply) => break reply,
             Err(error) => assert!(
                 matches!(error, PeerError::NotSent(_) | PeerError::Remote(_)) && start.elapsed() < TIMEOUT,
@@ -270,39 +270,48 @@ async fn broken_connection_makes_outcome_unknown() {
 
 #[tokio::test]
 async fn request_without_connection_is_not_sent() {
-    let peers = peers(&unused_address(), cluster());
-    let error = peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await.unwrap_err();
+    let peers = new_peers(&unused_address(), test_cluster_id());
+    let error = peers
+        .forward(NodeId(2), TERM, read_index_request(), TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
-    let error = peers.forward(NodeId(9), TERM, read_index(), TIMEOUT).await.unwrap_err();
+    let error = peers
+        .forward(NodeId(9), TERM, read_index_request(), TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "unknown member: {error:?}");
 }
 
 #[tokio::test]
 async fn timed_out_request_has_unknown_outcome() {
-    let leader = Leader::new(0);
-    let port = Port::open("127.0.0.1:0", &leader, true);
-    let peers = peers(&port.address, cluster());
+    let leader = FakeLeader::new(0);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let peers = new_peers(&server.address, test_cluster_id());
     let error = peers
-        .forward(NodeId(2), TERM, read_index(), Duration::from_secs(1))
+        .forward(NodeId(2), TERM, read_index_request(), Duration::from_secs(1))
         .await
         .unwrap_err();
     assert!(matches!(error, PeerError::TimedOut), "{error:?}");
 }
 
 #[tokio::test]
-async fn only_members_of_the_cluster_accept_requests() {
-    let leader = Leader::new(10);
-    let port = Port::open("127.0.0.1:0", &leader, true);
+async fn node_outside_cluster_rejects_forwarded_requests() {
+    let leader = FakeLeader::new(10);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
     let other = ClusterId::new(8).unwrap();
-    let error = peers(&port.address, other)
-        .forward(NodeId(2), TERM, read_index(), TIMEOUT)
+    let error = new_peers(&server.address, other)
+        .forward(NodeId(2), TERM, read_index_request(), TIMEOUT)
         .await
         .unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
 
-    let unjoined = Port::open("127.0.0.1:0", &leader, false);
-    let peers = peers(&unjoined.address, cluster());
-    let error = peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await.unwrap_err();
+    let unjoined = PeerServer::open("127.0.0.1:0", &leader, false);
+    let peers = new_peers(&unjoined.address, test_cluster_id());
+    let error = peers
+        .forward(NodeId(2), TERM, read_index_request(), TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
     assert!(leader.requests.lock().unwrap().is_empty());
     // A node that hasn't joined a cluster still serves Hello and Bootstrap.
@@ -314,47 +323,53 @@ async fn only_members_of_the_cluster_accept_requests() {
 }
 
 #[tokio::test]
-async fn only_members_of_the_cluster_can_greet() {
-    let leader = Leader::new(0);
-    let port = Port::open("127.0.0.1:0", &leader, true);
-    let member = peers(&port.address, cluster());
-    member.hello(&port.address).await.unwrap();
-    let stranger = peers(&port.address, ClusterId::new(8).unwrap());
-    // A greeting from another cluster gets a response but is otherwise ignored.
-    stranger.greet(NodeId(2)).await.unwrap();
-    assert_eq!(*leader.greetings.lock().unwrap(), []);
-    member.greet(NodeId(2)).await.unwrap();
-    assert_eq!(*leader.greetings.lock().unwrap(), [NodeId(1)]);
-    assert!(matches!(member.greet(NodeId(3)).await, Err(PeerError::NotSent(_))));
+async fn startup_announcement_from_another_cluster_is_ignored() {
+    let leader = FakeLeader::new(0);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let member = new_peers(&server.address, test_cluster_id());
+    member.hello(&server.address).await.unwrap();
+    let non_member = new_peers(&server.address, ClusterId::new(8).unwrap());
+    // A startup announcement from another cluster gets a response, but is otherwise ignored.
+    non_member.announce_start(NodeId(2)).await.unwrap();
+    assert_eq!(*leader.started_peers.lock().unwrap(), []);
+    member.announce_start(NodeId(2)).await.unwrap();
+    assert_eq!(*leader.started_peers.lock().unwrap(), [NodeId(1)]);
+    assert!(matches!(
+        member.announce_start(NodeId(3)).await,
+        Err(PeerError::NotSent(_))
+    ));
 
-    // A node without a cluster ignores greetings.
-    let unjoined = Port::open("127.0.0.1:0", &leader, false);
-    peers(&unjoined.address, cluster()).greet(NodeId(2)).await.unwrap();
-    assert_eq!(leader.greetings.lock().unwrap().len(), 1);
+    // A node that hasn't joined a cluster ignores startup announcements.
+    let unjoined = PeerServer::open("127.0.0.1:0", &leader, false);
+    new_peers(&unjoined.address, test_cluster_id())
+        .announce_start(NodeId(2))
+        .await
+        .unwrap();
+    assert_eq!(leader.started_peers.lock().unwrap().len(), 1);
 }
 
 #[tokio::test]
 async fn requests_beyond_the_queue_limit_fail_immediately() {
-    let leader = Leader::new(0);
-    let port = Port::open("127.0.0.1:0", &leader, true);
-    let peers = peers(&port.address, cluster());
+    let leader = FakeLeader::new(0);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let peers = new_peers(&server.address, test_cluster_id());
     let mut pending = Vec::new();
     let rejection = loop {
         assert!(pending.len() < 100_000, "the queue is unbounded");
-        let mut next = Box::pin(peers.forward(NodeId(2), TERM, read_index(), TIMEOUT));
+        let mut next = Box::pin(peers.forward(NodeId(2), TERM, read_index_request(), TIMEOUT));
         match (&mut next).now_or_never() {
             Some(rejection) => break rejection.unwrap_err(),
             None => pending.push(next),
         }
     };
-    assert!(matches!(rejection, PeerError::Full), "{rejection:?}");
+    assert!(matches!(rejection, PeerError::QueueFull), "{rejection:?}");
 }
 
 #[tokio::test]
-async fn pages_are_forwarded() {
-    let leader = Leader::new(0);
-    let port = Port::open("127.0.0.1:0", &leader, true);
-    let peers = peers(&port.address, cluster());
+async fn page_requests_are_forwarded() {
+    let leader = FakeLeader::new(0);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let peers = new_peers(&server.address, test_cluster_id());
     let request = ForwardPageRequest {
         method: "List".into(),
         request: b"page".as_slice().into(),

@@ -1,17 +1,17 @@
 //! Tests of clusters whose nodes run in this process, with real sockets and disks.
 #![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
-#![allow(clippy::print_stderr, reason = "the output helps to debug failures")]
+#![allow(clippy::print_stderr, reason = "the output helps debug failures")]
 
+mod delayed_acks;
 mod format_upgrade;
 mod forwarding;
 #[path = "../harness/mod.rs"]
 mod harness;
-mod late_acknowledgements;
 mod nodes;
 mod regressions;
 mod replication;
-#[allow(dead_code, reason = "the tests of `service` use the rest")]
+#[allow(dead_code, reason = "some helpers are only used by the `service` tests")]
 #[path = "../service/support.rs"]
 mod support;
 

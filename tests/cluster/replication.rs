@@ -2,7 +2,7 @@
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "the output helps to debug failures"
+    reason = "the output helps debug failures"
 )]
 
 use std::{
@@ -28,8 +28,8 @@ use crate::{
     writes::register_entry,
 };
 
-/// The number of samples taken to measure how quickly the leader reconnects after a greeting.
-const GREETINGS: usize = 21;
+/// The number of times the test measures how quickly the leader reconnects to a restarted peer.
+const RECONNECT_SAMPLES: usize = 21;
 
 #[tokio::test]
 async fn all_nodes_apply_the_same_entries() {
@@ -38,7 +38,7 @@ async fn all_nodes_apply_the_same_entries() {
     let last = cluster.register(0..1_000).await;
     println!("1,000 entries in {:?}", start.elapsed());
     cluster.assert_equal_states_at(last).await;
-    for node in cluster.running() {
+    for node in cluster.running_nodes() {
         assert_eq!(node.hub.view().state.instance_count(), 1_000);
         assert_eq!(node.hub.view().state.revision(), Revision(1_000));
         assert_eq!(node.raft.members(), cluster.members());
@@ -58,12 +58,12 @@ async fn restarted_follower_catches_up_from_log() {
     assert_eq!(
         cluster.node(follower).raft.status().snapshot_index,
         None,
-        "the follower needed no snapshot"
+        "the follower should have caught up without a snapshot"
     );
 }
 
-/// openraft backs off between request retries. A stream that connected eagerly, without waiting for a request, would
-/// bypass the backoff and reconnect in a busy loop.
+/// openraft only backs off between requests. If the replication stream reconnected on its own, without waiting for a
+/// request, it would bypass that backoff and spin.
 #[tokio::test]
 async fn unreachable_node_is_retried_with_backoff() {
     let mut cluster = Cluster::with_size(3).await;
@@ -74,7 +74,8 @@ async fn unreachable_node_is_retried_with_backoff() {
     let before = cluster.connection_attempts.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(2)).await;
     let attempts = cluster.connection_attempts.load(Ordering::Relaxed) - before;
-    // Heartbeats connect every 100 ms and the log stream every 200 ms; forwarding and elections add a few attempts.
+    // Expect a connection attempt every 100 ms for heartbeats and every 200 ms for replication, plus a few for
+    // forwarding and elections.
     assert!(attempts < 100, "{attempts} connection attempts within two seconds");
     cluster.start(follower).await;
     let last = cluster.register(20..30).await;
@@ -82,31 +83,35 @@ async fn unreachable_node_is_retried_with_backoff() {
 }
 
 #[tokio::test]
-async fn greeting_makes_leader_reconnect_immediately() {
+async fn leader_reconnects_immediately_when_peer_starts() {
     let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
     cluster.register(10..20).await;
     let (leader, _) = cluster.leader().await;
-    let (leader, greeting) = (&cluster.node(leader).raft, cluster.members()[follower].node_id);
-    let mut duration = Vec::new();
-    for _ in 0..GREETINGS {
+    let (leader, follower_id) = (&cluster.node(leader).raft, cluster.members()[follower].node_id);
+    let mut latencies = Vec::new();
+    for _ in 0..RECONNECT_SAMPLES {
         let (before, started_at) = (cluster.connection_attempts.load(Ordering::Relaxed), Instant::now());
-        leader.peer_started(greeting).await;
+        leader.peer_started(follower_id).await;
         eventually("heartbeats and the log stream connect", async || {
             (cluster.connection_attempts.load(Ordering::Relaxed) >= before + 2).then_some(())
         })
         .await;
-        duration.push(started_at.elapsed());
+        latencies.push(started_at.elapsed());
     }
-    // Without the greeting, reconnecting would take up to 100 ms for heartbeats and 50 to 200 ms for the log stream.
-    duration.sort();
-    assert!(duration[GREETINGS / 2] < Duration::from_millis(30), "{duration:?}");
+    // If the leader ignored `peer_started`, it would take up to 100 ms to reconnect for heartbeats, and 50 to 200 ms
+    // for replication.
+    latencies.sort();
+    assert!(
+        latencies[RECONNECT_SAMPLES / 2] < Duration::from_millis(30),
+        "{latencies:?}"
+    );
 }
 
 #[tokio::test]
-async fn greeting_starts_election_without_leader() {
+async fn peer_startup_triggers_election_if_leaderless() {
     let mut settings = Settings::default();
     // No election timeout expires during the test.
     settings.timings.election_min = Duration::from_secs(3_600);
@@ -114,21 +119,21 @@ async fn greeting_starts_election_without_leader() {
     let mut cluster = Cluster::with_settings(3, settings).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
-    for at in 0..3 {
-        cluster.kill(at);
+    for node_index in 0..3 {
+        cluster.kill(node_index);
     }
-    for at in [2, 1] {
-        cluster.start(at).await;
+    for node_index in [2, 1] {
+        cluster.start(node_index).await;
     }
     assert_eq!(cluster.node(2).raft.leadership().borrow().leader, None);
     cluster.node(2).raft.peer_started(NodeId(2)).await;
     let (leader, term) = cluster.leader().await;
     assert_eq!(leader, 2);
 
-    // A greeting must not trigger an election while there is a leader.
+    // `peer_started` must not trigger an election while there is a leader.
     cluster.start(0).await;
-    for at in [0, 1, 2] {
-        cluster.node(at).raft.peer_started(NodeId(1)).await;
+    for node_index in [0, 1, 2] {
+        cluster.node(node_index).raft.peer_started(NodeId(1)).await;
     }
     let last = cluster.register(10..20).await;
     cluster.assert_equal_states_at(last).await;
@@ -145,7 +150,7 @@ async fn follower_behind_purged_log_receives_snapshot() {
 
     cluster.register(100..1_000).await;
     let (leader, _) = cluster.leader().await;
-    let last = cluster.provoke_snapshot(leader).await;
+    let last = cluster.trigger_snapshot(leader).await;
     cluster.node(leader).wait_until_purged(before).await;
     cluster.start(follower).await;
     cluster.assert_equal_states_at(last).await;
@@ -166,14 +171,14 @@ async fn follower_behind_purged_log_receives_snapshot() {
     cluster.assert_equal_states_at(last).await;
 
     // A leaked file descriptor would keep a replaced snapshot's disk space from being freed.
-    cluster.provoke_snapshot(follower).await;
+    cluster.trigger_snapshot(follower).await;
     eventually("a newer snapshot", async || {
         let newest = cluster.node(follower).raft.status().snapshot_index;
         newest.filter(|newest| *newest >= last)
     })
     .await;
     eventually("deleted snapshots are closed", async || {
-        deleted_but_open(&cluster.folder(follower).join("snapshots"))
+        open_deleted_files(&cluster.data_dir_path(follower).join("snapshots"))
             .is_empty()
             .then_some(())
     })
@@ -181,7 +186,7 @@ async fn follower_behind_purged_log_receives_snapshot() {
 }
 
 /// Returns the deleted files under `directory` that this process still has open.
-fn deleted_but_open(directory: &Path) -> Vec<PathBuf> {
+fn open_deleted_files(directory: &Path) -> Vec<PathBuf> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
     // Skip descriptors that are closed while we iterate.
     let files = open.filter_map(|descriptor| std::fs::read_link(descriptor.ok()?.path()).ok());
@@ -191,12 +196,12 @@ fn deleted_but_open(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn acknowledged_writes_survive_kill_of_all_nodes() {
+async fn acknowledged_writes_survive_killing_all_nodes() {
     let mut cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..200).await;
-    (0..3).for_each(|at| cluster.kill(at));
-    for at in 0..3 {
-        cluster.start(at).await;
+    (0..3).for_each(|node_index| cluster.kill(node_index));
+    for node_index in 0..3 {
+        cluster.start(node_index).await;
     }
     cluster.leader().await;
     cluster.assert_equal_states_at(last).await;
@@ -216,7 +221,7 @@ async fn killed_leader_is_replaced_quickly() {
     let duration = killed.elapsed();
     println!("elected a new leader after {duration:?}");
     assert!(next > term);
-    // Failover takes about half a second on an idle machine.
+    // Failover takes about half a second on an idle machine. The limit allows for a heavily loaded one.
     assert!(duration < Duration::from_secs(5), "{duration:?}");
     let last = cluster.register(50..60).await;
     cluster.assert_equal_states_at(last).await;
@@ -290,8 +295,8 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
     let raft = cluster.node(leader).raft.clone();
     let index = raft.read_index().await.unwrap();
     assert!(index >= LogIndex(10));
-    for at in (0..3).filter(|&at| at != leader) {
-        cluster.kill(at);
+    for node_index in (0..3).filter(|&node_index| node_index != leader) {
+        cluster.kill(node_index);
     }
     eventually("the last quorum acknowledgement is stale", async || {
         raft.last_quorum_ack()
@@ -310,8 +315,8 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
         "{rejected:?}"
     );
 
-    for at in (0..3).filter(|&at| at != leader) {
-        cluster.start(at).await;
+    for node_index in (0..3).filter(|&node_index| node_index != leader) {
+        cluster.start(node_index).await;
     }
     let last = cluster.register(10..20).await;
     cluster.assert_equal_states_at(last).await;
@@ -323,9 +328,9 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
 }
 
 #[tokio::test]
-async fn confirming_follower_completes_the_read_quorum() {
+async fn requesting_follower_counts_towards_read_quorum() {
     let mut cluster = Cluster::with_size(3).await;
-    // Write two rounds, so that the leader has seen every follower acknowledge the first.
+    // Write two batches. By the end of the second, the leader has received every acknowledgement of the first.
     for numbers in [0..10, 10..20] {
         let last = cluster.register(numbers).await;
         cluster.assert_equal_states_at(last).await;
@@ -346,9 +351,10 @@ async fn confirming_follower_completes_the_read_quorum() {
     assert_eq!(other.confirm_leader(Term(term.0 - 1), id), None);
     assert_eq!(other.confirm_leader(Term(term.0 + 1), id), None);
 
-    // The request itself carries the follower's confirmation, so the read succeeds with both followers down.
-    for at in (0..3).filter(|&at| at != leader) {
-        cluster.kill(at);
+    // A follower's read index request doubles as its confirmation of the leader. Together they form a quorum, so the
+    // leader doesn't need to contact the killed followers.
+    for node_index in (0..3).filter(|&node_index| node_index != leader) {
+        cluster.kill(node_index);
     }
     assert!(raft.read_index_for(other_id, term, last).await.unwrap() >= last);
     for (term, voter) in [
@@ -360,10 +366,11 @@ async fn confirming_follower_completes_the_read_quorum() {
         let rejected = raft.read_index_for(voter, term, last).await.unwrap_err();
         assert!(
             matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader),
-            "{term} by {voter}: {rejected:?}"
+            "term {term}, voter {voter}: {rejected:?}"
         );
     }
-    // If a follower's log lacks an entry that it acknowledged, it has lost data, so its confirmation is ignored.
+    // A follower that is missing entries it had acknowledged has lost data. The leader must not count it towards the
+    // quorum.
     eventually("an incomplete log is rejected", async || {
         raft.read_index_for(other_id, term, LogIndex(1)).await.err()
     })
@@ -378,21 +385,21 @@ async fn confirming_follower_completes_the_read_quorum() {
 }
 
 #[tokio::test]
-async fn voters_of_new_leader_reject_the_old_one() {
+async fn voters_reject_old_leader_after_election() {
     let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
-    let (former, term) = cluster.leader().await;
-    let (raft, id) = (&cluster.node(former).raft, cluster.node(former).node_id);
+    let (old_leader, term) = cluster.leader().await;
+    let (raft, id) = (&cluster.node(old_leader).raft, cluster.node(old_leader).node_id);
     assert!(raft.transfer_leadership(Duration::from_secs(10)).await);
     let (_, later) = cluster.leader().await;
     assert!(later > term, "{later}");
     // The new leader needed two votes. The third node may not know the new term yet.
     let rejecting = cluster
-        .running()
+        .running_nodes()
         .filter(|node| node.raft.confirm_leader(term, id).is_none());
     assert!(rejecting.count() >= 2);
-    for voter in cluster.running().filter(|node| node.node_id != id) {
+    for voter in cluster.running_nodes().filter(|node| node.node_id != id) {
         match raft.read_index_for(voter.node_id, term, last).await {
             Err(rejected) => assert!(matches!(rejected, ReadIndexError::NotLeader), "{rejected:?}"),
             // On a busy machine, the former leader may have been elected again.
@@ -405,14 +412,14 @@ async fn voters_of_new_leader_reject_the_old_one() {
 }
 
 /// Returns the number in an instance's id.
-fn number_of(id: impl AsRef<str>) -> u64 {
+fn instance_number(id: impl AsRef<str>) -> u64 {
     id.as_ref().trim_start_matches('i').parse().unwrap()
 }
 
 /// The number of times nodes are killed mid-write and restarted.
-const STORM_ROUNDS: u64 = 12;
+const KILL_ROUNDS: u64 = 12;
 /// The number of entries that are proposed in each round.
-const STORM_WRITES: u64 = 60;
+const WRITES_PER_ROUND: u64 = 60;
 
 #[tokio::test]
 async fn acknowledged_writes_survive_random_kills() {
@@ -425,8 +432,8 @@ async fn acknowledged_writes_survive_random_kills() {
     let mut cluster = Cluster::with_settings(3, settings).await;
     let mut acknowledged = BTreeSet::new();
     let mut rejected = BTreeSet::new();
-    for round in 0..STORM_ROUNDS {
-        let numbers = round * STORM_WRITES..(round + 1) * STORM_WRITES;
+    for round in 0..KILL_ROUNDS {
+        let numbers = round * WRITES_PER_ROUND..(round + 1) * WRITES_PER_ROUND;
         let (leader, term) = cluster.leader().await;
         let raft = cluster.node(leader).raft.clone();
         let proposals: Vec<_> = numbers
@@ -436,8 +443,8 @@ async fn acknowledged_writes_survive_random_kills() {
         let wait = Duration::from_micros(rng.random_range(0..8_000));
         tokio::time::sleep(wait).await;
         drop(raft);
-        let dead = BTreeSet::from([rng.random_range(0..3), rng.random_range(0..3)]);
-        dead.iter().for_each(|&at| cluster.kill(at));
+        let killed_nodes = BTreeSet::from([rng.random_range(0..3), rng.random_range(0..3)]);
+        killed_nodes.iter().for_each(|&node_index| cluster.kill(node_index));
         for (number, proposal) in proposals {
             match tokio::time::timeout(Duration::from_millis(100), proposal).await {
                 Ok(Ok(_committed)) => drop(acknowledged.insert(number)),
@@ -445,14 +452,14 @@ async fn acknowledged_writes_survive_random_kills() {
                 Ok(Err(ProposeError::Unknown | ProposeError::ShuttingDown)) | Err(_) => {}
             }
         }
-        for at in dead {
-            cluster.start(at).await;
+        for node_index in killed_nodes {
+            cluster.start(node_index).await;
         }
     }
-    let end = STORM_ROUNDS * STORM_WRITES;
+    let end = KILL_ROUNDS * WRITES_PER_ROUND;
     let last = cluster.register(end..end + 1).await;
     cluster.assert_equal_states_at(last).await;
-    let registered: BTreeSet<u64> = cluster.node(0).instances().map(number_of).collect();
+    let registered: BTreeSet<u64> = cluster.node(0).instance_ids().map(instance_number).collect();
     println!(
         "{} acknowledged, {} rejected, {} registered",
         acknowledged.len(),
@@ -483,9 +490,9 @@ async fn leadership_is_transferred_on_request() {
             .transfer_leadership(Duration::from_secs(20))
             .await
     );
-    let (next, later) = eventually("another node leads", async || {
-        let (at, now) = cluster.leader().await;
-        (now > term).then_some((at, now))
+    let (next, later) = eventually("another node becomes leader", async || {
+        let (node_index, current_term) = cluster.leader().await;
+        (current_term > term).then_some((node_index, current_term))
     })
     .await;
     assert!(next != leader && later > term);
@@ -494,13 +501,13 @@ async fn leadership_is_transferred_on_request() {
 }
 
 #[tokio::test]
-async fn leader_knows_which_voters_have_space() {
+async fn leader_tracks_disk_space_of_voters() {
     let cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let (leader, _) = cluster.leader().await;
     let leader = &cluster.node(leader).raft;
     let followers: Vec<_> = cluster
-        .running()
+        .running_nodes()
         .filter(|node| node.raft.status().role != Role::Leader)
         .collect();
     assert!(leader.quorum_has_space());
@@ -514,14 +521,14 @@ async fn leader_knows_which_voters_have_space() {
     eventually("a quorum has space", async || leader.quorum_has_space().then_some(())).await;
 
     assert!(leader.transfer_leadership(Duration::from_secs(20)).await);
-    eventually("the voter with space leads", async || {
+    eventually("the voter with free disk space becomes leader", async || {
         (followers[0].raft.status().role == Role::Leader).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn exhausted_node_does_not_count_towards_quorum() {
+async fn node_without_disk_space_is_excluded_from_quorum() {
     let mut cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
@@ -541,7 +548,7 @@ async fn exhausted_node_does_not_count_towards_quorum() {
 }
 
 #[tokio::test]
-async fn leader_purges_its_log_while_follower_is_exhausted() {
+async fn follower_without_disk_space_does_not_block_log_purge() {
     let cluster = Cluster::with_settings(3, Settings::short_log(1)).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
@@ -556,7 +563,7 @@ async fn leader_purges_its_log_while_follower_is_exhausted() {
     exhausted.raft.set_disk_space(DiskSpace::Exhausted);
 
     cluster.register(20..100).await;
-    let last = cluster.provoke_snapshot(leader).await;
+    let last = cluster.trigger_snapshot(leader).await;
     cluster.node(leader).wait_until_purged(unconfirmed).await;
 
     exhausted.set_disk_full(false);
@@ -565,18 +572,18 @@ async fn leader_purges_its_log_while_follower_is_exhausted() {
 }
 
 #[tokio::test]
-async fn exhausted_leader_hands_over_to_voter_with_full_disk() {
+async fn leader_without_disk_space_steps_down_despite_full_followers() {
     let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
-    let (former, term) = cluster.leader().await;
-    for at in 0..3 {
-        cluster.node(at).raft.set_disk_space(DiskSpace::Full);
+    let (old_leader, term) = cluster.leader().await;
+    for node_index in 0..3 {
+        cluster.node(node_index).raft.set_disk_space(DiskSpace::Full);
     }
-    cluster.node(former).raft.set_disk_space(DiskSpace::Exhausted);
-    eventually("another node leads", async || {
+    cluster.node(old_leader).raft.set_disk_space(DiskSpace::Exhausted);
+    eventually("another node becomes leader", async || {
         let (leader, later) = cluster.leader().await;
-        (leader != former && later > term).then_some(())
+        (leader != old_leader && later > term).then_some(())
     })
     .await;
 }
@@ -586,11 +593,11 @@ async fn leader_with_full_disk_transfers_its_leadership() {
     let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
-    let (former, term) = cluster.leader().await;
-    cluster.node(former).raft.set_disk_space(DiskSpace::Full);
-    eventually("another node leads", async || {
+    let (old_leader, term) = cluster.leader().await;
+    cluster.node(old_leader).raft.set_disk_space(DiskSpace::Full);
+    eventually("another node becomes leader", async || {
         let (leader, later) = cluster.leader().await;
-        (leader != former && later > term).then_some(())
+        (leader != old_leader && later > term).then_some(())
     })
     .await;
     let last = cluster.register(10..20).await;
@@ -598,42 +605,42 @@ async fn leader_with_full_disk_transfers_its_leadership() {
 }
 
 #[tokio::test]
-async fn follower_with_lost_records_is_quarantined() {
+async fn follower_that_lost_entries_is_quarantined() {
     let mut cluster = Cluster::with_size(3).await;
-    let early = cluster.register(0..20).await;
-    cluster.assert_equal_states_at(early).await;
+    let backup_index = cluster.register(0..20).await;
+    cluster.assert_equal_states_at(backup_index).await;
     let (leader, term) = cluster.leader().await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
-    let backup = cluster.folder(follower).with_extension("backup");
+    let backup = cluster.data_dir_path(follower).with_extension("backup");
     drop(cluster.open_data_dir(follower).await);
-    copy_dir(&cluster.folder(follower), &backup).unwrap();
+    copy_dir(&cluster.data_dir_path(follower), &backup).unwrap();
     cluster.start(follower).await;
-    let late = cluster.register(20..200).await;
-    cluster.assert_equal_states_at(late).await;
+    let acknowledged_index = cluster.register(20..200).await;
+    cluster.assert_equal_states_at(acknowledged_index).await;
     // The follower may apply an entry before its acknowledgement reaches the leader.
     let id = cluster.node(follower).node_id;
     eventually("the leader receives the acknowledgement", async || {
         let (leader, _) = cluster.leader().await;
         let matched = cluster.node(leader).raft.status().matched_indexes.remove(&id);
-        (matched >= Some(late)).then_some(())
+        (matched >= Some(acknowledged_index)).then_some(())
     })
     .await;
 
     cluster.kill(follower);
     drop(cluster.open_data_dir(follower).await);
-    std::fs::remove_dir_all(cluster.folder(follower)).unwrap();
-    copy_dir(&backup, &cluster.folder(follower)).unwrap();
+    std::fs::remove_dir_all(cluster.data_dir_path(follower)).unwrap();
+    copy_dir(&backup, &cluster.data_dir_path(follower)).unwrap();
     cluster.start(follower).await;
     // The other nodes carry on, and the leader stops replicating to the follower.
     let last = cluster.register(200..300).await;
     let (current_leader, current_term) = cluster.leader().await;
-    for at in (0..3).filter(|&at| at != follower) {
-        cluster.node(at).wait_until_applied(last).await;
+    for node_index in (0..3).filter(|&node_index| node_index != follower) {
+        cluster.node(node_index).wait_until_applied(last).await;
     }
     if (current_leader, current_term) == (leader, term) {
         assert!(
-            cluster.node(follower).applied() <= early,
+            cluster.node(follower).applied_index() <= backup_index,
             "{:?}",
             cluster.node(follower).raft.status()
         );
@@ -643,8 +650,8 @@ async fn follower_with_lost_records_is_quarantined() {
 #[tokio::test]
 async fn member_that_missed_bootstrap_votes_once_reachable() {
     let mut cluster = Cluster::stopped(3);
-    for at in 0..2 {
-        cluster.start(at).await;
+    for node_index in 0..2 {
+        cluster.start(node_index).await;
     }
     let members = cluster.members().to_vec();
     cluster.node(0).raft.initialize(&members).await.unwrap();
@@ -657,7 +664,7 @@ async fn member_that_missed_bootstrap_votes_once_reachable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_early_election_is_repeated() {
+async fn failed_initial_election_is_retried() {
     let mut cluster = Cluster::stopped(3);
     cluster.settings.timings.election_min = Duration::from_secs(500);
     cluster.settings.timings.election_max = Duration::from_secs(600);

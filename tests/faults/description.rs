@@ -6,23 +6,23 @@ use crate::{
 };
 
 /// The maximum length of a line, in characters. Longer ones are truncated.
-const LINE_MAX: usize = 600;
+const MAX_LINE_CHARS: usize = 600;
 
 /// The description of a violation.
 #[derive(Clone, Debug)]
 pub struct Description {
     headline: String,
-    lines: Vec<(RunNanos, String)>,
+    timed_lines: Vec<(RunNanos, String)>,
     notes: Vec<String>,
 }
 
 impl Description {
-    /// Starts a description with one sentence that says what is wrong.
+    /// Creates a description whose headline summarizes the violation in one sentence.
     #[must_use]
     pub fn new(headline: impl Into<String>) -> Self {
         Self {
             headline: headline.into(),
-            lines: Vec::new(),
+            timed_lines: Vec::new(),
             notes: Vec::new(),
         }
     }
@@ -30,14 +30,14 @@ impl Description {
     /// Adds a call involved in the violation.
     #[must_use]
     pub fn call(mut self, call: &Call) -> Self {
-        self.lines.push((call.sent, call_line(call)));
+        self.timed_lines.push((call.sent, format_call(call)));
         self
     }
 
     /// Adds a watch step.
     #[must_use]
     pub fn step(mut self, stream: &WatchStream, step: &Step) -> Self {
-        self.lines.push((step.at, step_line(stream, step)));
+        self.timed_lines.push((step.at, format_step(stream, step)));
         self
     }
 
@@ -45,23 +45,23 @@ impl Description {
     #[must_use]
     pub fn event(mut self, replay: &LogReplay, position: Position) -> Self {
         if position > 0 {
-            self.notes.push(event_line(replay, position));
+            self.notes.push(format_event(replay, position));
         }
         self
     }
 
-    /// Adds a fault that was active at the time.
+    /// Adds a fault that was active when the violation occurred.
     #[must_use]
     pub fn fault(mut self, fault: &Fault) -> Self {
-        let until = fault.until.map_or("the end".to_owned(), time);
+        let until = fault.until.map_or("the end".to_owned(), format_time);
         let line = format!(
             "{} to {until}: {} {:?} {}",
-            time(fault.from),
+            format_time(fault.from),
             fault.kind,
             fault.nodes,
             fault.details
         );
-        self.lines.push((fault.from, line));
+        self.timed_lines.push((fault.from, line));
         self
     }
 
@@ -75,11 +75,11 @@ impl Description {
     /// Renders the description, including the seed and the command that reproduces the run.
     #[must_use]
     pub fn render(mut self, history: &History) -> String {
-        self.lines.sort();
+        self.timed_lines.sort();
         let mut text = self.headline;
-        for line in self.lines.iter().map(|(_, line)| line).chain(&self.notes) {
+        for line in self.timed_lines.iter().map(|(_, line)| line).chain(&self.notes) {
             text.push_str("\n    ");
-            text.extend(line.chars().take(LINE_MAX));
+            text.extend(line.chars().take(MAX_LINE_CHARS));
         }
         let run = &history.run;
         text.push_str(&format!(
@@ -92,11 +92,11 @@ impl Description {
 
 /// Formats a time on the recorder's clock, in seconds.
 #[must_use]
-pub fn time(at: RunNanos) -> String {
+pub fn format_time(at: RunNanos) -> String {
     format!("{}.{:06} s", at / 1_000_000_000, at / 1_000 % 1_000_000)
 }
 
-fn call_line(call: &Call) -> String {
+fn format_call(call: &Call) -> String {
     let node = call.node.as_deref().unwrap_or("an unknown node");
     let attempt = if call.attempt > 0 {
         format!(", attempt {}", call.attempt)
@@ -109,8 +109,8 @@ fn call_line(call: &Call) -> String {
         .map_or(String::new(), |id| format!(", request id {id}"));
     format!(
         "{} to {}: client {} calls {node} (call {}{attempt}{id}): {:?} => {:?}",
-        time(call.sent),
-        time(call.ended),
+        format_time(call.sent),
+        format_time(call.ended),
         call.client,
         call.id,
         call.request,
@@ -118,11 +118,11 @@ fn call_line(call: &Call) -> String {
     )
 }
 
-fn step_line(stream: &WatchStream, step: &Step) -> String {
+fn format_step(stream: &WatchStream, step: &Step) -> String {
     let node = stream.node.as_deref().unwrap_or("an unknown node");
     format!(
         "{}: watch {} (watcher {}, {node}, {:?}, from {:?}) receives {:?} up to revision {}{}: {:?}",
-        time(step.at),
+        format_time(step.at),
         stream.id,
         stream.watcher,
         stream.selector,
@@ -136,7 +136,7 @@ fn step_line(stream: &WatchStream, step: &Step) -> String {
     )
 }
 
-fn event_line(replay: &LogReplay, position: Position) -> String {
+fn format_event(replay: &LogReplay, position: Position) -> String {
     let event = replay.event(position);
     let summary = match &event.kind {
         EventKind::Renewals(renewals) => format!("{} renewals", renewals.len()),
@@ -160,6 +160,6 @@ fn event_line(replay: &LogReplay, position: Position) -> String {
         event.index,
         event.term,
         event.revision,
-        time(event.clock_ns)
+        format_time(event.clock_ns)
     )
 }

@@ -1,8 +1,8 @@
 //! Relays a connection's bytes, optionally delaying or dropping them.
 //!
 //! In each direction, a reader queues chunks with their delivery times, and a writer delivers them. Both react to
-//! changes in the [`Flow`]. The queue is bounded, so holding bytes applies backpressure to the sender, like a full TCP
-//! window.
+//! changes in the link's settings ([`Flow`]). The queue is bounded, so a blocked link applies backpressure to the
+//! sender, like a full TCP window.
 //!
 //! Used by both the TCP proxies and the simulated network.
 
@@ -18,9 +18,9 @@ use tokio::{
 
 const CHUNK_BYTES: usize = 16 << 10;
 /// The maximum number of chunks in flight. This allows about 10 MB/s at a delay of 100 ms.
-const CHUNKS_MAX: usize = 64;
-/// The pause between chunks when held bytes are released with [`Flow::in_pieces`] set.
-const PIECE_PAUSE: Duration = Duration::from_millis(2);
+const MAX_QUEUED_CHUNKS: usize = 64;
+/// The pause between chunks when a blocked link is released with [`Flow::paced_release`] set.
+const PACED_RELEASE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The delivery mode of a link, ordered from least to most disruptive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,7 +37,7 @@ pub(crate) enum Mode {
     Cut,
 }
 
-/// The state of a link, or of one direction of a connection.
+/// The traffic settings of a link, or of one direction of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Flow {
     /// The delivery mode.
@@ -49,25 +49,25 @@ pub(crate) struct Flow {
     /// The bandwidth limit, if any.
     pub(crate) bytes_per_s: Option<u64>,
     /// True if `mode` keeps toggling. A flapping link is treated as connected, because some bytes may get through.
-    pub(crate) flaps: bool,
-    /// True if held bytes are released chunk by chunk, as they were sent. If released all at once, a cancelled request
-    /// would arrive together with its cancellation and never take effect.
-    pub(crate) in_pieces: bool,
+    pub(crate) flapping: bool,
+    /// If true, bytes buffered in [`Mode::Held`] are released one chunk at a time. Otherwise a request and its later
+    /// cancellation would arrive together, and the request would never take effect.
+    pub(crate) paced_release: bool,
     /// Incrementing this counter resets all open connections.
     pub(crate) resets: u64,
 }
 
 impl Flow {
-    /// Returns a flow that holds all data and later releases it in pieces.
-    pub(crate) fn held_in_pieces() -> Self {
+    /// Returns a flow that buffers all data and later releases it one chunk at a time.
+    pub(crate) fn held_with_paced_release() -> Self {
         Self {
             mode: Mode::Held,
-            in_pieces: true,
+            paced_release: true,
             ..Self::default()
         }
     }
 
-    /// Copies another flow's state, except for the number of resets.
+    /// Copies all settings from `other`, except for the `resets` counter.
     pub(crate) fn copy_settings(&mut self, other: &Self) {
         *self = Self {
             resets: self.resets,
@@ -82,8 +82,8 @@ impl Flow {
             delay: self.delay.max(other.delay),
             jitter: self.jitter.max(other.jitter),
             bytes_per_s: self.bytes_per_s.into_iter().chain(other.bytes_per_s).min(),
-            flaps: self.flaps || other.flaps,
-            in_pieces: self.in_pieces || other.in_pieces,
+            flapping: self.flapping || other.flapping,
+            paced_release: self.paced_release || other.paced_release,
             resets: self.resets,
         }
     }
@@ -94,67 +94,68 @@ impl Flow {
     }
 }
 
-/// The reason why copying ended.
+/// The reason why relaying a connection stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CopyEnd {
+pub(crate) enum CopyOutcome {
     /// The sender closed its side, and the EOF was forwarded to the receiver.
     Closed,
-    /// The receiver is gone. Bytes that it sent earlier may still be in flight.
-    Gone,
+    /// Writing to the receiver failed. Bytes that the receiver sent earlier may still be in flight in the other
+    /// direction.
+    ReceiverGone,
     /// The whole connection must be reset.
     Reset,
 }
 
-/// One direction of a connection: its reader, its writer and its flow.
+/// One direction of a connection: the source, the destination and the traffic settings.
 pub(crate) type Direction<'a, R, W> = (&'a mut R, &'a mut W, watch::Receiver<Flow>);
 
 /// Copies bytes in both directions until both are closed or one is reset.
 pub(crate) async fn copy_bidirectional<R1, W1, R2, W2>(
     forward: Direction<'_, R1, W1>,
     back: Direction<'_, R2, W2>,
-) -> CopyEnd
+) -> CopyOutcome
 where
     R1: AsyncRead + Unpin,
     W1: AsyncWrite + Unpin,
     R2: AsyncRead + Unpin,
     W2: AsyncWrite + Unpin,
 {
-    let mut forward = Box::pin(pump(forward.0, forward.1, forward.2));
-    let mut back = Box::pin(pump(back.0, back.1, back.2));
+    let mut forward = Box::pin(copy_one_way(forward.0, forward.1, forward.2));
+    let mut back = Box::pin(copy_one_way(back.0, back.1, back.2));
     let (mut forward_open, mut back_open) = (true, true);
-    let mut outcome = CopyEnd::Closed;
+    let mut outcome = CopyOutcome::Closed;
     while forward_open || back_open {
         let ending = tokio::select! {
             ending = &mut forward, if forward_open => { forward_open = false; ending }
             ending = &mut back, if back_open => { back_open = false; ending }
         };
         match ending {
-            CopyEnd::Closed => {}
-            CopyEnd::Gone => outcome = CopyEnd::Reset,
-            CopyEnd::Reset => return ending,
+            CopyOutcome::Closed => {}
+            CopyOutcome::ReceiverGone => outcome = CopyOutcome::Reset,
+            CopyOutcome::Reset => return ending,
         }
     }
     outcome
 }
 
 /// Copies bytes in one direction until the sender closes, an error occurs, or the link is cut or reset.
-async fn pump(
+async fn copy_one_way(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
     flow: watch::Receiver<Flow>,
-) -> CopyEnd {
-    let (chunks, due) = mpsc::channel(CHUNKS_MAX);
+) -> CopyOutcome {
+    let (chunks, due) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let resets = flow.borrow().resets;
     tokio::select! {
-        () = cut_or_reset(flow.clone(), resets) => CopyEnd::Reset,
-        // Only the writer decides when copying ends. Chunks may still be queued when the reader finishes, and an idle
-        // reader can't tell that the receiver is gone.
-        ending = write(to, due, flow.clone()) => ending,
-        ending = async { read(from, chunks, flow.clone()).await; std::future::pending().await } => ending,
+        () = wait_for_cut_or_reset(flow.clone(), resets) => CopyOutcome::Reset,
+        // Only `write_chunks` may end the copy. When `read_chunks` finishes, chunks may still be queued, and while it
+        // is idle it can't detect that the receiver has disconnected.
+        ending = write_chunks(to, due, flow.clone()) => ending,
+        ending = async { read_chunks(from, chunks, flow.clone()).await; std::future::pending().await } => ending,
     }
 }
 
-async fn cut_or_reset(mut flow: watch::Receiver<Flow>, resets: u64) {
+async fn wait_for_cut_or_reset(mut flow: watch::Receiver<Flow>, resets: u64) {
     let changed = flow.wait_for(|flow| flow.mode == Mode::Cut || flow.resets != resets);
     if changed.await.is_err() {
         // The watch channel is closed, so this connection can no longer be cut or reset.
@@ -163,7 +164,7 @@ async fn cut_or_reset(mut flow: watch::Receiver<Flow>, resets: u64) {
 }
 
 /// Queues chunks until EOF or a read error. Dropping `chunks` signals the end of the stream to the writer.
-async fn read(
+async fn read_chunks(
     from: &mut (impl AsyncRead + Unpin),
     chunks: mpsc::Sender<(Instant, Bytes)>,
     flow: watch::Receiver<Flow>,
@@ -177,66 +178,66 @@ async fn read(
             Ok(_) => {}
         }
         // Keep delivery times monotonic, because TCP doesn't reorder bytes.
-        last = last.max(Instant::now() + delay(&flow.borrow()));
+        last = last.max(Instant::now() + delay_with_jitter(&flow.borrow()));
         if chunks.send((last, buffer.split().freeze())).await.is_err() {
             return;
         }
     }
 }
 
-fn delay(flow: &Flow) -> Duration {
+fn delay_with_jitter(flow: &Flow) -> Duration {
     if flow.jitter.is_zero() {
         return flow.delay;
     }
     flow.delay + flow.jitter.mul_f64(rand::rng().random::<f64>())
 }
 
-async fn write(
+async fn write_chunks(
     to: &mut (impl AsyncWrite + Unpin),
     mut due: mpsc::Receiver<(Instant, Bytes)>,
     mut flow: watch::Receiver<Flow>,
-) -> CopyEnd {
-    let mut lost = false;
-    // The time when held bytes were last released with `in_pieces` set. Chunks that were due by then are paced.
+) -> CopyOutcome {
+    let mut dropped_data = false;
+    // The time of the last paced release. Chunks that were due before then are sent with a pause in between.
     let mut released_at = None;
     loop {
         let next = tokio::select! {
             next = due.recv() => next,
             // A stream can't continue after it lost bytes.
-            () = wait_until_open(flow.clone()), if lost => return CopyEnd::Reset,
+            () = wait_until_open(flow.clone()), if dropped_data => return CopyOutcome::Reset,
         };
         if let Some((at, _)) = &next {
             tokio::time::sleep_until(*at).await;
         }
-        let in_pieces = {
+        let paced_release = {
             let flow = flow.borrow();
-            flow.in_pieces && flow.mode == Mode::Held
+            flow.paced_release && flow.mode == Mode::Held
         };
         if flow.wait_for(|flow| flow.mode != Mode::Held).await.is_err() {
-            return CopyEnd::Reset;
+            return CopyOutcome::Reset;
         }
-        if in_pieces {
+        if paced_release {
             released_at = Some(Instant::now());
         }
-        if lost || flow.borrow().mode == Mode::Dropped {
-            lost = true;
+        if dropped_data || flow.borrow().mode == Mode::Dropped {
+            dropped_data = true;
             if next.is_none() {
                 wait_until_open(flow.clone()).await;
-                return CopyEnd::Reset;
+                return CopyOutcome::Reset;
             }
             continue;
         }
         let Some((at, bytes)) = next else {
             return match to.shutdown().await {
-                Ok(()) => CopyEnd::Closed,
-                Err(_) => CopyEnd::Gone,
+                Ok(()) => CopyOutcome::Closed,
+                Err(_) => CopyOutcome::ReceiverGone,
             };
         };
-        if send(to, &bytes, &flow).await.is_err() {
-            return CopyEnd::Gone;
+        if write_throttled(to, &bytes, &flow).await.is_err() {
+            return CopyOutcome::ReceiverGone;
         }
         if released_at.is_some_and(|released_at| at <= released_at) {
-            tokio::time::sleep(PIECE_PAUSE).await;
+            tokio::time::sleep(PACED_RELEASE_INTERVAL).await;
         }
     }
 }
@@ -246,12 +247,16 @@ async fn wait_until_open(mut flow: watch::Receiver<Flow>) {
     let _open = flow.wait_for(|flow| flow.mode == Mode::Open).await;
 }
 
-async fn send(to: &mut (impl AsyncWrite + Unpin), bytes: &Bytes, flow: &watch::Receiver<Flow>) -> io::Result<()> {
+async fn write_throttled(
+    to: &mut (impl AsyncWrite + Unpin),
+    bytes: &Bytes,
+    flow: &watch::Receiver<Flow>,
+) -> io::Result<()> {
     let rate = flow.borrow().bytes_per_s;
     let Some(rate) = rate else {
         return to.write_all(bytes).await;
     };
-    // Twenty writes per second approximate a steady rate well enough.
+    // Split the data into 20 writes per second to approximate a steady rate.
     let piece = usize::try_from((rate / 20).max(1)).unwrap_or(CHUNK_BYTES);
     for part in bytes.chunks(piece) {
         to.write_all(part).await?;

@@ -4,8 +4,8 @@
 //! On disk, a history is one JSON [`Event`] per line, ordered by end time. If a run is interrupted, its history is
 //! readable up to the last complete line.
 //!
-//! A call is matched to its command in the log by `request_id`, if the client sent one. Otherwise it is matched by its
-//! contents, which the test clients keep unique:
+//! A call is matched to its command in the log by `request_id`, if the client sent one. Otherwise it is matched by the
+//! contents of the request, which the test clients keep unique:
 //!
 //! - Register, BatchRegister and Update store a [`Mark`] in the instance's metadata, under the key [`MARK`]. Retries
 //!   reuse the mark.
@@ -19,7 +19,7 @@ mod request_digest;
 
 use serde::{Deserialize, Serialize};
 
-pub use call::{Answer, Call, Hold, Overview, Record, RenewOutcome, Renewed, Reply, Request, Row, Selector};
+pub use call::{Answer, Call, Hold, Overview, Record, RenewOutcome, RenewResult, Reply, Request, Row, Selector};
 pub use digest::digest;
 pub use file::{History, write_event};
 pub use request_digest::{RequestField, command_digest, request_digest};
@@ -27,11 +27,11 @@ pub use request_digest::{RequestField, command_digest, request_digest};
 /// The name of the history file in a run's directory.
 pub const HISTORY_FILE: &str = "history.jsonl";
 
-/// The metadata key that holds the mark of the call that last wrote a record.
+/// The instance metadata key under which test clients store the [`Mark`] (unique tag) of each write.
 pub const MARK: &str = "mark";
 
-/// A unique tag for the contents of a write, of the form `CLIENT-NUMBER`. A Register that is resent to renew its lease
-/// keeps its mark.
+/// A unique tag, of the form `CLIENT-NUMBER`, that a test client attaches to a write so that the write can be found in
+/// the log. A Register that is resent to renew a lease reuses the original tag.
 pub type Mark = String;
 
 /// A time in nanoseconds since the run began, on the recorder's monotonic clock. All clients of a run share this clock.
@@ -50,22 +50,23 @@ pub fn hex(bytes: &[u8]) -> String {
 pub enum Event {
     /// The description of the run, always the first line.
     Run(Run),
-    /// One attempt of a call, whether it completed or the client gave up.
+    /// One attempt of a call. It may have completed, or been abandoned by the client.
     Call(Call),
     /// A watch stream that has ended, or was still open when the run ended.
     Watch(WatchStream),
-    /// A period in which the client library reported an instance's lease as held.
-    Held(HeldPeriod),
+    /// A period during which the client library considered an instance's lease valid.
+    #[serde(rename = "held")]
+    LeaseHeld(LeaseHeldPeriod),
     /// A fault that has ended, or was still active when the run ended.
     Fault(Fault),
     /// A sample of a node's status.
     Sample(Sample),
     /// An entry in a node's committed log.
-    Log(NodeLog),
+    Log(NodeLogEntry),
     /// A node's content hash at one log index.
     StateHash(NodeHash),
-    /// The part of a node's log that would survive a power cut. Only recorded with simulated disks.
-    Durable(Durable),
+    /// A change in how much of a node's log is durable. Only recorded with simulated disks.
+    Durable(DurabilityUpdate),
 }
 
 /// The description of a run.
@@ -94,7 +95,8 @@ pub type Key = String;
 pub struct WatchStream {
     /// The id of the stream, unique in the run.
     pub id: u64,
-    /// The watcher that owns the stream. Each of a watcher's streams resumes where the previous one ended.
+    /// The id of the watcher that owns the stream. When a watcher reconnects, its new stream resumes where the previous
+    /// one ended.
     pub watcher: u64,
     /// The node that serves the stream, if the client knows it.
     #[serde(default)]
@@ -105,7 +107,7 @@ pub struct WatchStream {
     pub selector: Selector,
     /// The start position.
     pub start: Start,
-    /// The maximum age of the view. `None` selects the default of 10 s, and 0 means unlimited.
+    /// The maximum staleness that the watcher accepts. `None` selects the default of 10 s, and 0 means unlimited.
     #[serde(default)]
     pub max_age_ns: Option<u64>,
     /// True if the client deliberately pauses reading. Delivery latency isn't checked for such streams.
@@ -115,7 +117,7 @@ pub struct WatchStream {
     pub steps: Vec<Step>,
     /// The time and reason the stream ended, or `None` if it was still open at the end of the run.
     #[serde(default)]
-    pub ended: Option<Ended>,
+    pub ended: Option<StreamEnd>,
 }
 
 /// The start position of a watch.
@@ -132,29 +134,29 @@ pub enum Start {
 
 /// The end of a watch stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct StreamEnd {
     /// The time the client saw the stream end.
     pub at: RunNanos,
     /// The API's reason code, or the transport's error.
     pub reason: String,
 }
 
-/// A watch step: a sequence of messages that ends with the first message whose `more` flag is unset.
+/// A group of watch messages that the client applies atomically. All messages but the last have the `more` flag set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Step {
     /// A timestamp taken just after the last message was read.
     pub at: RunNanos,
     /// The kind of step.
     pub kind: StepKind,
-    /// The position of the watch. The view contains every change up to this revision.
+    /// The watch's position: the watcher has received every change up to this revision.
     pub revision: i64,
-    /// An upper bound on the view's age, if the server sent one.
+    /// An upper bound on the staleness of the watcher's view, if the server sent one.
     #[serde(default)]
     pub age_ns: Option<u64>,
-    /// The reset reason. Only set on snapshots that the client didn't request.
+    /// The reason why the server reset the watch. Only set on snapshots that the client didn't request.
     #[serde(default)]
     pub reset: Option<String>,
-    /// The changes, in the order received. A snapshot has a put for each of its records.
+    /// The changes, in the order received. A snapshot is represented as one put per record.
     #[serde(default)]
     pub changes: Vec<Change>,
 }
@@ -163,7 +165,7 @@ pub struct Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepKind {
-    /// A complete view, which replaces the previous one.
+    /// A snapshot of all matching instances, which replaces the watcher's view.
     Snapshot,
     /// Incremental changes to the view.
     Changes,
@@ -188,7 +190,7 @@ pub struct Change {
 
 /// A period during which every poll of the client library reported the instance as registered and its lease as held.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct HeldPeriod {
+pub struct LeaseHeldPeriod {
     /// The client.
     pub client: u32,
     /// The instance's key.
@@ -201,8 +203,7 @@ pub struct HeldPeriod {
     pub ttl_ms: u64,
     /// A timestamp taken just after the first poll in the period.
     pub from: RunNanos,
-    /// A timestamp taken just before the last poll in the period. If any client saw the lease expire earlier, the
-    /// library was wrong.
+    /// A timestamp taken just before the last poll in the period. No client may see the lease expire before this time.
     pub until: RunNanos,
 }
 
@@ -264,13 +265,13 @@ pub struct Sample {
     /// The node's applied index.
     pub applied_index: i64,
     /// The number of times the node has been restarted.
-    #[serde(default)]
-    pub life: u32,
+    #[serde(default, rename = "life")]
+    pub restart_count: u32,
 }
 
 /// A committed entry in a node's log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct NodeLog {
+pub struct NodeLogEntry {
     /// The node.
     pub node: String,
     /// The log index. Indexes start at 1, or at 0 if the history includes the initial membership.
@@ -326,10 +327,10 @@ pub struct NodeHash {
     pub hash: String,
 }
 
-/// The part of a node's log that would survive a power cut. Recorded whenever it changes, before the node acts on the
+/// A change in how much of a node's log would survive a power cut. It is recorded before the node can act on the
 /// change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Durable {
+pub struct DurabilityUpdate {
     /// The time of the change.
     pub at: RunNanos,
     /// The node.

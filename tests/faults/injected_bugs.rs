@@ -1,14 +1,14 @@
-//! Tests the checkers by injecting known bugs, one at a time. Each bug must be caught within its budget by one of the
-//! checkers listed for it, and the same harness must report nothing when no bug is enabled.
+//! Tests the checkers by injecting known bugs, one at a time. Each bug must be caught by one of its expected checkers
+//! within a limited time or number of seeds. With no bug enabled, the same tests must report no violations.
 //!
-//! `injected-bugs.patch` contains the bugs, and the *crash points* where `crash.rs` aborts the process.
-//! `scripts/faults --injected-bugs` applies the patch to a copy of the tree. See `docs/reliability.md` for how to
-//! update it.
+//! The bugs live in `injected-bugs.patch`, along with the *crash points*: failpoints at which the tests in `crash.rs`
+//! abort the process. `scripts/faults --injected-bugs` applies the patch to a copy of the source tree.
+//! `docs/reliability.md` explains how to update the patch.
 
 mod crash;
 mod directed;
 mod harnesses;
-mod power;
+mod power_cut;
 mod run;
 mod single_node;
 mod table;
@@ -18,7 +18,7 @@ pub(crate) use run::{Arguments, run};
 pub(crate) use table::INJECTED_BUGS;
 
 /// The maximum number of lines to print from a violation or a child's output.
-const OUTPUT_LINES: usize = 14;
+const MAX_OUTPUT_LINES: usize = 14;
 
 /// An injected bug, and the checkers that must catch it.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct InjectedBug {
     pub(crate) caught_by: &'static [&'static str],
 }
 
-/// The harness used to catch a bug, and its budget.
+/// The test harness that is expected to catch a bug, and the limit on how long it may try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harness {
     /// A test that directly exercises the code enforcing one guarantee.
@@ -47,12 +47,12 @@ pub(crate) enum Harness {
     Simulation {
         /// The maximum number of seeds to simulate, one after another.
         seeds: u32,
-        /// The minimum number of rounds in the message delay phase.
-        delays: u32,
+        /// The minimum number of times that each simulation delays messages after its random faults have ended.
+        delay_rounds: u32,
     },
     /// Real processes, built with the `failpoints` feature.
     Processes {
-        /// The scenario, as in `run --only`.
+        /// The name of the scenario, as passed to `faults run --only`.
         scenario: &'static str,
         /// The time limit in seconds.
         seconds: u32,
@@ -65,11 +65,11 @@ mod tests {
 
     use super::*;
 
-    const PATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/injected-bugs.patch");
+    const PATCH_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/injected-bugs.patch");
 
     /// Returns the first argument of every call to the given macro in the lines that the patch adds.
     fn names_in_patch(macro_name: &str) -> BTreeSet<String> {
-        let patch = fs::read_to_string(PATCH).unwrap();
+        let patch = fs::read_to_string(PATCH_PATH).unwrap();
         let added = patch.lines().filter_map(|line| Some(line.strip_prefix('+')?.trim()));
         let code: String = added.filter(|line| !line.starts_with("//")).collect();
         let opening = format!("{macro_name}!(\"");
@@ -80,12 +80,12 @@ mod tests {
     }
 
     #[test]
-    fn patch_applies() {
+    fn patch_applies_cleanly() {
         let status = Command::new("git")
-            .args(["-C", "../..", "apply", "--check", PATCH])
+            .args(["-C", "../..", "apply", "--check", PATCH_PATH])
             .status()
             .unwrap();
-        assert!(status.success(), "update {PATCH} as docs/reliability.md describes");
+        assert!(status.success(), "update {PATCH_PATH} as docs/reliability.md describes");
     }
 
     #[test]
@@ -104,7 +104,7 @@ mod tests {
     fn table_references_existing_directed_tests() {
         for bug in INJECTED_BUGS {
             if let Harness::Directed { test } = bug.harness {
-                assert!(directed::named(test).is_some(), "{test}");
+                assert!(directed::find_test(test).is_some(), "{test}");
                 assert_eq!(bug.caught_by, [test]);
             }
             assert!(!bug.caught_by.is_empty(), "{}", bug.name);

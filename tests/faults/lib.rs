@@ -1,4 +1,5 @@
-//! Injects faults into clusters, records what clients see, and checks it against Roster's guarantees.
+//! Injects faults into clusters, records what clients observe, and checks the recorded history against Roster's
+//! guarantees.
 
 #![allow(unreachable_pub, reason = "the modules are private, and use `pub` for brevity")]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
@@ -27,7 +28,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Injects faults into clusters and checks what clients saw
+/// Injects faults into clusters and checks the recorded histories
 #[derive(Parser)]
 enum Command {
     /// Inject known bugs and verify that the checkers catch them

@@ -1,8 +1,8 @@
 //! The links between the endpoints of a network, and the connections that use them.
 //!
-//! A link is a one-way path between two endpoints. Its [`Flow`] can change at any time and applies to all connections
-//! on the link, whichever side opened them. The flow can also be overridden for one direction of a single connection,
-//! to delay it without affecting the others.
+//! A link is a one-way path between two endpoints. Its traffic settings ([`Flow`]) can change at any time, and apply to
+//! all connections on the link, regardless of which side opened them. The settings can also be overridden for one
+//! direction of a single connection, for example to delay only that connection.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::{
     flow::{Flow, Mode},
-    overlapping::Overlapping,
+    overlapping::OverlappingFaults,
 };
 
 /// A shared handle to the state of all links.
@@ -39,9 +39,9 @@ struct Link {
 struct Connection {
     /// True if this direction leads to the endpoint that opened the connection.
     carries_responses: bool,
-    /// Overrides of the link's flow.
-    overrides: Overlapping<Flow>,
-    /// The flow that currently applies to this direction.
+    /// Settings that override the link's settings for this connection only.
+    overrides: OverlappingFaults<Flow>,
+    /// Publishes the effective settings for this direction.
     flow: watch::Sender<Flow>,
 }
 
@@ -50,7 +50,7 @@ struct Connection {
 pub(crate) struct HalfConnection<E> {
     /// The connection id, shared by both directions.
     pub(crate) id: u64,
-    /// The link: the sender and the receiver.
+    /// The sending and receiving endpoints.
     pub(crate) link: (E, E),
     /// True if the receiver opened the connection, so that this direction carries responses.
     pub(crate) carries_responses: bool,
@@ -81,7 +81,7 @@ impl<E> Default for Links<E> {
 }
 
 impl<E: Clone + Ord> Links<E> {
-    /// Adds a connection, and returns the flows of its two directions.
+    /// Registers a new connection. Returns the traffic settings for its outgoing and incoming directions.
     pub(crate) fn open(&self, from: &E, to: &E) -> (watch::Receiver<Flow>, watch::Receiver<Flow>) {
         let mut state = self.lock();
         let id = state.next_id;
@@ -92,7 +92,7 @@ impl<E: Clone + Ord> Links<E> {
             let (sender, flow) = watch::channel(link.flow.clone());
             let connection = Connection {
                 carries_responses,
-                overrides: Overlapping::default(),
+                overrides: OverlappingFaults::default(),
                 flow: sender,
             };
             link.connections.insert(id, connection);
@@ -131,7 +131,7 @@ impl<E: Clone + Ord> Links<E> {
     fn change_overrides<T>(
         &self,
         half: &HalfConnection<E>,
-        change: impl FnOnce(&mut Overlapping<Flow>) -> T,
+        change: impl FnOnce(&mut OverlappingFaults<Flow>) -> T,
     ) -> Option<T> {
         let mut state = self.lock();
         let link = state.links.get_mut(&half.link)?;
@@ -146,10 +146,10 @@ impl<E: Clone + Ord> Links<E> {
         self.lock().links.entry(link).or_default().change(change);
     }
 
-    /// Returns true if bytes pass from one endpoint to the other, even if only slowly or intermittently.
-    pub(crate) fn passes(&self, from: E, to: E) -> bool {
-        let passes = |link: &Link| link.flow.mode == Mode::Open || link.flow.flaps;
-        self.lock().links.get(&(from, to)).is_none_or(passes)
+    /// Returns true if `from` can send data to `to`, even if only slowly or intermittently.
+    pub(crate) fn is_connected(&self, from: E, to: E) -> bool {
+        let is_open = |link: &Link| link.flow.mode == Mode::Open || link.flow.flapping;
+        self.lock().links.get(&(from, to)).is_none_or(is_open)
     }
 
     /// Removes all restrictions from all links and connections.
@@ -184,8 +184,8 @@ impl Connection {
     /// Recomputes the effective flow. Link cuts and resets take precedence over the connection's overrides.
     fn update(&self, link: &Flow) {
         let mut flow = link.clone();
-        if let Some(own_flow) = self.overrides.current().filter(|_| link.mode != Mode::Cut) {
-            flow.copy_settings(own_flow);
+        if let Some(override_flow) = self.overrides.current().filter(|_| link.mode != Mode::Cut) {
+            flow.copy_settings(override_flow);
         }
         self.flow.send_replace(flow);
     }
@@ -195,7 +195,7 @@ impl Connection {
 mod tests {
     use super::*;
 
-    fn held() -> Flow {
+    fn held_flow() -> Flow {
         Flow {
             mode: Mode::Held,
             ..Flow::default()
@@ -207,8 +207,8 @@ mod tests {
         let links = Links::default();
         let (flow, _back) = links.open(&"a", &"b");
         let half = links.half_connections(|from, _| *from == "a").remove(0);
-        let first = links.override_flow(half.clone(), held());
-        let second = links.override_flow(half, held());
+        let first = links.override_flow(half.clone(), held_flow());
+        let second = links.override_flow(half, held_flow());
         drop(first);
         assert_eq!(flow.borrow().mode, Mode::Held);
         drop(second);
@@ -216,14 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn override_replaces_flow_of_link() {
+    fn connection_override_takes_precedence_over_link() {
         let links = Links::default();
         let (one, _back) = links.open(&"a", &"b");
         let (other, _back) = links.open(&"a", &"b");
         let halves = links.half_connections(|from, _| *from == "a");
         assert_eq!(halves.len(), 2);
         assert!(halves.iter().all(|half_connection| !half_connection.carries_responses));
-        let _guard = links.override_flow(halves[0].clone(), held());
+        let _guard = links.override_flow(halves[0].clone(), held_flow());
         assert_eq!((one.borrow().mode, other.borrow().mode), (Mode::Held, Mode::Open));
         links.change(("a", "b"), |flow| flow.mode = Mode::Held);
         let _guard = links.override_flow(halves[0].clone(), Flow::default());

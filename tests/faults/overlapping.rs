@@ -2,12 +2,12 @@
 
 /// The active faults, in the order in which they began.
 #[derive(Clone, Debug)]
-pub(crate) struct Overlapping<T> {
+pub(crate) struct OverlappingFaults<T> {
     last_id: u64,
     active: Vec<(u64, T)>,
 }
 
-impl<T> Default for Overlapping<T> {
+impl<T> Default for OverlappingFaults<T> {
     fn default() -> Self {
         Self {
             last_id: 0,
@@ -16,8 +16,8 @@ impl<T> Default for Overlapping<T> {
     }
 }
 
-impl<T> Overlapping<T> {
-    /// Begins a fault. Returns an id for [`Overlapping::end`].
+impl<T> OverlappingFaults<T> {
+    /// Begins a fault. Returns an id for [`OverlappingFaults::end`].
     pub(crate) fn begin(&mut self, fault: T) -> u64 {
         self.last_id += 1;
         self.active.push((self.last_id, fault));
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn latest_active_fault_applies() {
-        let mut overlap = Overlapping::default();
+        let mut overlap = OverlappingFaults::default();
         let (one, two) = (overlap.begin("one"), overlap.begin("two"));
         assert_eq!(overlap.current(), Some(&"two"));
         overlap.end(two);

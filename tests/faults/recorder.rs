@@ -1,4 +1,5 @@
-//! Records the history of a run. The whole harness shares the recorder's clock and id sequence.
+//! Records the history of a run. The recorder also provides the clock and the unique ids that all clients and faults
+//! use.
 
 use std::{
     fs::File,
@@ -25,8 +26,8 @@ pub struct Recorder(Arc<Inner>);
 struct Inner {
     clock: Box<Clock>,
     /// The highest timestamp returned so far. Keeps `now` monotonic even if `clock` goes backwards.
-    latest: AtomicU64,
-    ids: AtomicU64,
+    latest_time: AtomicU64,
+    next_id: AtomicU64,
     sink: Mutex<Sink>,
 }
 
@@ -69,8 +70,8 @@ impl Recorder {
     fn with_sink(history: History, file: Option<BufWriter<File>>, clock: Box<Clock>) -> Self {
         Self(Arc::new(Inner {
             clock,
-            latest: AtomicU64::new(0),
-            ids: AtomicU64::new(1),
+            latest_time: AtomicU64::new(0),
+            next_id: AtomicU64::new(1),
             sink: Mutex::new(Sink {
                 history,
                 file,
@@ -83,13 +84,13 @@ impl Recorder {
     #[must_use]
     pub fn now(&self) -> RunNanos {
         let now = (self.0.clock)().unwrap_or(0);
-        self.0.latest.fetch_max(now, Ordering::SeqCst).max(now)
+        self.0.latest_time.fetch_max(now, Ordering::SeqCst).max(now)
     }
 
     /// Returns an id that is unique in the run and greater than all earlier ones.
     #[must_use]
     pub fn next_id(&self) -> u64 {
-        self.0.ids.fetch_add(1, Ordering::SeqCst)
+        self.0.next_id.fetch_add(1, Ordering::SeqCst)
     }
 
     /// Records an event. I/O errors are deferred to [`Recorder::finish`].
@@ -105,7 +106,7 @@ impl Recorder {
         }
     }
 
-    /// Calls a function with the history so far. Harnesses use it to print their progress.
+    /// Calls `inspect` with the events recorded so far. Harnesses use this to report progress.
     pub fn with_history<T>(&self, inspect: impl FnOnce(&History) -> T) -> T {
         inspect(&self.sink().history)
     }
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
     use crate::history::{Answer, Call, Request};
 
-    fn run() -> Run {
+    fn test_run() -> Run {
         Run {
             harness: "test".into(),
             seed: 1,
@@ -154,7 +155,7 @@ mod tests {
         }
     }
 
-    fn grant(recorder: &Recorder) -> Event {
+    fn grant_event(recorder: &Recorder) -> Event {
         Event::Call(Call {
             id: recorder.next_id(),
             attempt: 0,
@@ -171,12 +172,12 @@ mod tests {
     }
 
     #[test]
-    fn events_are_in_file_and_memory() {
+    fn events_are_recorded_in_file_and_memory() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("history.jsonl");
-        let recorder = Recorder::to_file(run(), &path).unwrap();
+        let recorder = Recorder::to_file(test_run(), &path).unwrap();
         for _ in 0..3 {
-            recorder.record(grant(&recorder));
+            recorder.record(grant_event(&recorder));
         }
         assert_eq!(recorder.with_history(|history| history.calls.len()), 3);
         let history = recorder.finish().unwrap();
@@ -186,16 +187,16 @@ mod tests {
     }
 
     #[test]
-    fn recorder_clock_never_goes_back() {
+    fn recorder_clock_is_monotonic() {
         let times = Mutex::new(vec![Some(7), None, Some(3), Some(5)]);
-        let recorder = Recorder::with_clock(run(), move || times.lock().unwrap().pop().flatten());
+        let recorder = Recorder::with_clock(test_run(), move || times.lock().unwrap().pop().flatten());
         let timestamps: Vec<RunNanos> = (0..4).map(|_| recorder.now()).collect();
         assert_eq!(timestamps, [5, 5, 5, 7]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn recorder_follows_paused_tokio_clock() {
-        let recorder = Recorder::new(run());
+        let recorder = Recorder::new(test_run());
         tokio::time::sleep(Duration::from_millis(3)).await;
         assert_eq!(recorder.now(), 3_000_000);
     }

@@ -1,4 +1,5 @@
-//! The `faults simulate` command. Picks the seeds, prints progress and results, and updates the ledger.
+//! The `faults simulate` command. Chooses the seeds, prints progress and results, and optionally records the run in
+//! `docs/faults-ledger.md`.
 
 #![allow(
     clippy::print_stdout,
@@ -12,7 +13,7 @@ use clap::Args;
 use rand::Rng as _;
 
 use crate::{
-    processes::ledger::{Line, other_campaigns},
+    processes::ledger::{LedgerRow, count_other_campaigns},
     simulate::{Campaign, Seed, child, run},
 };
 
@@ -40,7 +41,7 @@ pub(crate) struct Arguments {
     /// Directory in which to keep the histories of failed seeds
     #[arg(long)]
     keep: Option<PathBuf>,
-    /// Append a line to docs/faults-ledger.md
+    /// Append a summary of this run to docs/faults-ledger.md
     #[arg(long)]
     ledger: bool,
 }
@@ -76,7 +77,7 @@ fn print_error(error: &io::Error) -> ExitCode {
 }
 
 fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
-    let (started_at, others) = (Instant::now(), other_campaigns());
+    let (started_at, others) = (Instant::now(), count_other_campaigns());
     let Some(first) = campaign.seeds.first() else {
         return Err(io::Error::other("no seeds to simulate: --seeds must be at least 1"));
     };
@@ -87,20 +88,20 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
     );
     let summary = run(campaign, |summary| {
         if summary.seeds % 10 == 0 || summary.seeds == total {
-            println!("[{}/{total}] {}", summary.seeds, summary.line());
+            println!("[{}/{total}] {}", summary.seeds, summary.short_report());
         }
     });
     let interrupted = child::is_interrupted();
-    println!("{}", summary.text());
+    println!("{}", summary.full_report());
     if ledger && let Some((min, max)) = summary.seed_range {
-        let line = Line {
+        let line = LedgerRow {
             harness: "simulation",
             seeds: format!("{min}–{max} ({} runs)", summary.seeds),
             elapsed: started_at.elapsed(),
             calls: summary.total.calls.values().sum(),
             faults: summary.total.faults.values().sum(),
             skipped: "nothing".to_owned(),
-            other_campaigns: others.max(other_campaigns()),
+            other_campaigns: others.max(count_other_campaigns()),
             violations: summary.failed.len() + summary.campaign_violations().len(),
         };
         line.append()?;

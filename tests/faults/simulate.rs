@@ -31,9 +31,9 @@ use crate::{
 /// The timeout for one simulation, which normally takes a few seconds on an idle machine.
 const SEED_TIMEOUT: Duration = Duration::from_secs(900);
 /// The maximum number of lines printed per violation.
-const DESCRIPTION_LINES: usize = 60;
+const MAX_DESCRIPTION_LINES: usize = 60;
 /// The exit code for a simulation that couldn't be set up. This is a harness failure, not a violation.
-pub const SETUP_FAILED: i32 = 2;
+pub const SETUP_FAILED_EXIT_CODE: i32 = 2;
 
 /// The result of one seed, which its process prints as a line of JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,9 +42,9 @@ pub struct Report {
     pub seed: u64,
     /// The number of nodes.
     pub nodes: usize,
-    /// A hash of everything that happened. Two runs of the same seed have the same hash.
+    /// A hash of the simulation's event trace. Two runs with the same seed have the same hash.
     pub trace: String,
-    /// The number of events: messages delivered, faults, elections.
+    /// The number of trace events, such as message deliveries, faults and elections.
     pub events: u64,
     /// The simulated time in milliseconds.
     pub simulated_ms: u64,
@@ -56,7 +56,7 @@ pub struct Report {
     pub snapshots_sent: u64,
     /// The total number of disk syncs.
     pub syncs: u64,
-    /// The time it took a healthy majority to commit a command after the faults, in milliseconds.
+    /// The time from the end of the faults until a healthy majority committed a command, in milliseconds.
     pub recovered_ms: Option<u64>,
     /// The number of faults of each kind.
     pub faults: BTreeMap<String, u64>,
@@ -64,8 +64,10 @@ pub struct Report {
     pub calls: BTreeMap<String, u64>,
     /// The number of checks performed by each checker.
     pub checked: BTreeMap<String, u64>,
-    /// Coverage counters. Each event must occur in at least one seed of a campaign.
-    pub seen: BTreeMap<String, u64>,
+    /// The number of occurrences of each notable event, such as a lease expiry. Across a large set of seeds, every such
+    /// event must occur at least once.
+    #[serde(rename = "seen")]
+    pub coverage: BTreeMap<String, u64>,
     /// True if a violation aborted the run, leaving an incomplete history that can't be checked.
     pub aborted: bool,
     /// The violations: the name of the checker and a description.
@@ -101,12 +103,12 @@ pub struct Campaign {
 impl Seed {
     /// Returns the command that simulates this seed again.
     #[must_use]
-    pub fn replay(&self) -> String {
+    pub fn replay_command(&self) -> String {
         format!("scripts/simulate --seed {} --nodes {}", self.number, self.nodes)
     }
 }
 
-/// Simulates every seed and calls `progress` after each.
+/// Simulates every seed, and calls `progress` after each one finishes.
 pub fn run(campaign: &Campaign, progress: impl Fn(&Summary) + Sync) -> Summary {
     let (next, summary) = (AtomicUsize::new(0), Mutex::new(Summary::default()));
     let work = || {
@@ -120,7 +122,7 @@ pub fn run(campaign: &Campaign, progress: impl Fn(&Summary) + Sync) -> Summary {
             for (checker, description) in &report.violations {
                 println!(
                     "{} failed: {checker}: {}",
-                    seed.replay(),
+                    seed.replay_command(),
                     description.lines().next().unwrap_or_default()
                 );
             }
@@ -138,7 +140,7 @@ pub fn run(campaign: &Campaign, progress: impl Fn(&Summary) + Sync) -> Summary {
 
 /// Simulates one seed in its own process and checks its history.
 fn simulate_and_check(campaign: &Campaign, seed: Seed) -> io::Result<Report> {
-    // Pass `FAILPOINTS` through, so that a developer can run a whole campaign with injected bugs.
+    // Pass `FAILPOINTS` on to the child, so that a developer can simulate many seeds with injected bugs enabled.
     let injected_bugs = std::env::var(FAILPOINTS_VAR).ok();
     let seed_run = run_seed(
         &campaign.program,
@@ -166,9 +168,9 @@ fn simulate_and_check(campaign: &Campaign, seed: Seed) -> io::Result<Report> {
 /// The result of one simulation process.
 #[derive(Debug)]
 pub struct SeedRun {
-    /// The report of the process, without the results of the checkers.
+    /// The report that the process printed. The history checkers haven't run yet.
     pub report: Report,
-    /// The recorded history, if the run got that far.
+    /// The path of the history file, or `None` if the process exited before writing it.
     pub history: Option<PathBuf>,
     /// Keeps the history's temporary directory alive.
     _dir: TempDir,
@@ -177,7 +179,7 @@ pub struct SeedRun {
 /// Simulates one seed with exactly the bugs in `injected_bugs` enabled. Doesn't check the history.
 ///
 /// # Errors
-/// The simulation couldn't be set up, or this process was interrupted. Neither means that the seed failed.
+/// The simulation couldn't be set up, or this process was interrupted. Neither error indicates a violation.
 pub fn run_seed(
     program: &Path,
     seed: Seed,
@@ -200,9 +202,9 @@ pub fn run_seed(
         .arg(memory.path())
         .env_remove(FAILPOINTS_VAR)
         .envs(injected_bugs.map(|bugs| (FAILPOINTS_VAR, bugs)));
-    let program_output = child::run_to_end(&mut command, dir.path(), SEED_TIMEOUT)?;
+    let program_output = child::run_with_timeout(&mut command, dir.path(), SEED_TIMEOUT)?;
     let reported = program_output
-        .output
+        .stdout
         .lines()
         .find_map(|line| serde_json::from_str::<Report>(line).ok());
     let report = match (reported, program_output.status.map(|status| status.code())) {
@@ -211,14 +213,14 @@ pub fn run_seed(
             seed,
             "hang",
             &format!(
-                "after {SEED_TIMEOUT:?}: {}",
-                program_output.describe_exit(DESCRIPTION_LINES)
+                "timed out after {SEED_TIMEOUT:?}: {}",
+                program_output.describe_exit(MAX_DESCRIPTION_LINES)
             ),
         ),
-        (None, Some(Some(SETUP_FAILED))) => {
-            return Err(io::Error::other(program_output.describe_exit(DESCRIPTION_LINES)));
+        (None, Some(Some(SETUP_FAILED_EXIT_CODE))) => {
+            return Err(io::Error::other(program_output.describe_exit(MAX_DESCRIPTION_LINES)));
         }
-        (None, Some(_)) => failed_report(seed, "panic", &program_output.describe_exit(DESCRIPTION_LINES)),
+        (None, Some(_)) => failed_report(seed, "panic", &program_output.describe_exit(MAX_DESCRIPTION_LINES)),
     };
     Ok(SeedRun {
         report,
@@ -230,10 +232,10 @@ pub fn run_seed(
 /// Runs every checker on the history and adds the results to the report.
 fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
     let history = History::read(history).map_err(io::Error::other)?;
-    let checked = match std::panic::catch_unwind(|| check(&history, &CheckOptions::in_simulated_time())) {
+    let checked = match std::panic::catch_unwind(|| check(&history, &CheckOptions::for_simulation())) {
         Ok(checked) => checked,
-        // Fail the seed, because a real violation may have caused the panic. The panic hook has already printed the
-        // location.
+        // Treat a checker panic as a violation, because a corrupt history may have caused it. The panic hook has
+        // already printed the location.
         Err(_panicked) => {
             let description = "a checker panicked".to_owned();
             report.violations.push(("check".to_owned(), description));
@@ -245,7 +247,7 @@ fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
         .iter()
         .map(|(checker, count)| ((*checker).to_owned(), *count as u64));
     report.checked.extend(counts);
-    report.seen.extend(required_events(&checked.coverage));
+    report.coverage.extend(coverage_counters(&checked.coverage));
     let reported = checked.violations.into_iter();
     report
         .violations
@@ -254,17 +256,17 @@ fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
 }
 
 /// Returns the coverage counters, under the names that `summary.rs` expects.
-fn required_events(coverage: &Coverage) -> [(String, u64); 9] {
+fn coverage_counters(coverage: &Coverage) -> [(String, u64); 9] {
     [
         ("expired leases", coverage.expiries),
-        ("compacted watches", coverage.compacted),
+        ("compacted watches", coverage.compaction_resets),
         ("installed snapshots", coverage.snapshots_installed),
         ("resumed watches", coverage.resumes),
-        ("unknown writes applied", coverage.unknown_found),
-        ("unknown writes not applied", coverage.unknown_not_found),
+        ("unknown writes applied", coverage.unknown_committed),
+        ("unknown writes not applied", coverage.unknown_uncommitted),
         ("faults that hit the leader", coverage.leader_hit),
         ("faults without a majority", coverage.majority_lost),
-        ("repeated attempts", coverage.repeated),
+        ("repeated attempts", coverage.deduplicated_retries),
     ]
     .map(|(name, count)| (name.to_owned(), count as u64))
 }

@@ -8,7 +8,7 @@ use clap::Parser;
 
 use crate::{
     sim,
-    simulate::{self, child::Scratch},
+    simulate::{self, child::ScratchSpace},
 };
 
 /// Simulates one cluster under faults and prints a report
@@ -36,16 +36,16 @@ struct Arguments {
     #[arg(long)]
     trace: Option<PathBuf>,
     /// Directory for the nodes' snapshots; not removed on exit (default: a temporary directory)
-    #[arg(long)]
-    folder: Option<PathBuf>,
+    #[arg(long = "folder")]
+    dir: Option<PathBuf>,
 }
 
 /// The stack size of the simulation thread, matching the main thread's default.
 const STACK_BYTES: usize = 8 << 20;
 
-/// Runs the program. `simulate_process` receives the seed, and must simulate randomness and time for the whole process
-/// until the guard that it returns is dropped.
-pub fn main<Guard>(simulate_process: impl FnOnce(u64) -> Guard) -> ExitCode {
+/// Runs the program. `make_deterministic` is called with the seed. It must replace the process's sources of randomness
+/// and time with simulated ones until the returned guard is dropped.
+pub fn main<Guard>(make_deterministic: impl FnOnce(u64) -> Guard) -> ExitCode {
     let arguments = Arguments::parse();
     if std::env::var_os("RUST_LOG").is_some() {
         tracing_subscriber::fmt()
@@ -53,19 +53,19 @@ pub fn main<Guard>(simulate_process: impl FnOnce(u64) -> Guard) -> ExitCode {
             .with_writer(std::io::stderr)
             .init();
     }
-    // Create the directory before seeding the RNG, so that a run is the same with and without `--folder`.
-    let scratch = arguments.folder.is_none().then(Scratch::new).transpose();
+    // Create the temporary directory before seeding the RNG, so that `--folder` doesn't affect the random sequence.
+    let scratch = arguments.dir.is_none().then(ScratchSpace::new).transpose();
     let scratch = match scratch {
         Ok(scratch) => scratch,
         Err(error) => return setup_failed(&error.to_string()),
     };
     let temp_dir = scratch.as_ref().map(|scratch| scratch.dirs().memory);
-    let dir = arguments.folder.clone().or(temp_dir).unwrap_or_default();
+    let dir = arguments.dir.clone().or(temp_dir).unwrap_or_default();
     // With the `failpoints` feature, this enables the bugs listed in `FAILPOINTS`.
     let _scenario = fail::FailScenario::setup();
-    let _guard = simulate_process(arguments.seed);
-    // Hash map keys are initialized once per thread. The main thread already got its keys from the OS, so run the
-    // simulation on a new thread, whose keys come from the seed.
+    let _guard = make_deterministic(arguments.seed);
+    // `HashMap` seeds its hasher once per thread, and the main thread has already been seeded by the OS. Run the
+    // simulation on a new thread, so that hashing depends only on the simulation seed.
     let builder = thread::Builder::new().stack_size(STACK_BYTES);
     let handle = builder.spawn(move || simulate_seed(&arguments, dir));
     let result = handle.map(thread::JoinHandle::join);
@@ -81,34 +81,34 @@ pub fn main<Guard>(simulate_process: impl FnOnce(u64) -> Guard) -> ExitCode {
                 ExitCode::FAILURE
             }
         }
-        Ok(Ok(Err(problem))) => setup_failed(&problem),
+        Ok(Ok(Err(reason))) => setup_failed(&reason),
         // The panic hook has printed the reason.
-        Ok(Err(_panicked)) => ExitCode::from(PANICKED),
+        Ok(Err(_panicked)) => ExitCode::from(PANIC_EXIT_CODE),
         Err(error) => setup_failed(&error.to_string()),
     }
 }
 
 /// The exit code of a Rust program whose main thread panics.
-const PANICKED: u8 = 101;
+const PANIC_EXIT_CODE: u8 = 101;
 
-fn setup_failed(problem: &str) -> ExitCode {
-    println!("{problem}");
-    u8::try_from(simulate::SETUP_FAILED).map_or(ExitCode::FAILURE, ExitCode::from)
+fn setup_failed(reason: &str) -> ExitCode {
+    println!("{reason}");
+    u8::try_from(simulate::SETUP_FAILED_EXIT_CODE).map_or(ExitCode::FAILURE, ExitCode::from)
 }
 
 /// Simulates the seed on the current thread.
 fn simulate_seed(arguments: &Arguments, dir: PathBuf) -> Result<simulate::Report, String> {
-    let plan = sim::Plan {
+    let config = sim::SimulationConfig {
         seed: arguments.seed,
         nodes: arguments.nodes,
         clients: arguments.clients,
-        safety: Duration::from_secs(arguments.seconds),
-        delays: arguments.delays,
+        random_faults_duration: Duration::from_secs(arguments.seconds),
+        delay_rounds: arguments.delays,
         trace: arguments.trace.clone(),
         dir,
     };
-    let outcome = sim::simulate(&plan)?;
-    let report = outcome.report(&plan);
+    let outcome = sim::simulate(&config)?;
+    let report = outcome.report(&config);
     if let Some(path) = &arguments.history {
         outcome.history.write(path).map_err(|error| error.to_string())?;
     }

@@ -1,8 +1,9 @@
-//! Delivers old messages to an isolated leader, to test whether a deposed leader mistakes stale responses for current
-//! ones.
+//! A fault that delivers delayed messages (stragglers) to an isolated leader. It tests whether a deposed leader
+//! mistakes stale responses for current ones.
 //!
-//! The fault first holds the leader's incoming traffic, and shortly afterwards its outgoing traffic. The other nodes
-//! elect a new leader. The old connections are then released one direction at a time, while new ones stay held.
+//! The fault first blocks the leader's incoming traffic, and shortly afterwards its outgoing traffic. The other nodes
+//! elect a new leader. Existing connections are then unblocked one direction at a time, while new connections stay
+//! blocked.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -13,21 +14,24 @@ use crate::{
     links::{FlowOverride, HalfConnection, Links},
 };
 
-/// The duration of the fault, just under the 2.5 s of silence after which a node closes a connection.
+/// The duration of the fault. It is just under 2.5 s, because nodes close connections that are silent for that long.
 pub(crate) const DURATION: Duration = Duration::from_millis(2_450);
-/// The delay before outgoing traffic is held too. Until then, peers keep responding, and their responses pile up.
+/// The delay before the leader's outgoing traffic is blocked too. Until then, peers still receive its requests, and
+/// their responses pile up.
 const HOLD_OUTGOING_AT_MS: std::ops::Range<u64> = 30..100;
-/// The delay before the held responses are released, which is around or after the election of a new leader.
+/// The delay before the buffered responses reach the old leader. It is chosen to end during or after the election of a
+/// new leader.
 const RELEASE_RESPONSES_AT_MS: std::ops::Range<u64> = 700..2_300;
-/// The delay before all other held traffic is released. It comes last because it reveals the new leader.
+/// The delay before the remaining traffic is released. This happens last, because that traffic tells the old leader
+/// that it has been deposed.
 const RELEASE_REST_AT_MS: std::ops::Range<u64> = 2_200..2_400;
 
 /// An active straggler fault. Dropping it ends the fault.
 #[derive(Debug)]
-pub(crate) struct Stragglers<E: Clone + Ord> {
+pub(crate) struct StragglerFault<E: Clone + Ord> {
     links: Links<E>,
     /// The node's incoming and outgoing links.
-    held: [Vec<(E, E)>; 2],
+    held_links: [Vec<(E, E)>; 2],
     /// The remaining steps, with their offsets from the start of the fault.
     steps: VecDeque<(Duration, Step<E>)>,
     released: Vec<FlowOverride<E>>,
@@ -39,8 +43,8 @@ enum Step<E> {
     Release(HalfConnection<E>),
 }
 
-impl<E: Clone + Ord> Stragglers<E> {
-    /// Starts the fault: the node receives nothing from now on.
+impl<E: Clone + Ord> StragglerFault<E> {
+    /// Starts the fault by blocking all traffic from `others` to `node`.
     pub(crate) fn begin(links: &Links<E>, node: &E, others: &[E], rng: &mut StdRng) -> Self {
         let to = others.iter().map(|other| (other.clone(), node.clone())).collect();
         let from = others.iter().map(|other| (node.clone(), other.clone())).collect();
@@ -59,7 +63,7 @@ impl<E: Clone + Ord> Stragglers<E> {
         steps.sort_by_key(|(at, _)| *at);
         let stragglers = Self {
             links: links.clone(),
-            held: [to, from],
+            held_links: [to, from],
             steps: steps.into(),
             released: Vec::new(),
         };
@@ -68,7 +72,7 @@ impl<E: Clone + Ord> Stragglers<E> {
     }
 
     /// Returns the offset of the next step from the start of the fault.
-    pub(crate) fn next_at(&self) -> Option<Duration> {
+    pub(crate) fn next_step_at(&self) -> Option<Duration> {
         self.steps.front().map(|(at, _)| *at)
     }
 
@@ -85,16 +89,16 @@ impl<E: Clone + Ord> Stragglers<E> {
     }
 
     fn hold(&self, direction: usize) {
-        for link in &self.held[direction] {
+        for link in &self.held_links[direction] {
             self.links.change(link.clone(), |flow| flow.mode = Mode::Held);
         }
     }
 }
 
-impl<E: Clone + Ord> Drop for Stragglers<E> {
+impl<E: Clone + Ord> Drop for StragglerFault<E> {
     fn drop(&mut self) {
         self.released.clear();
-        for link in self.held.iter().flatten() {
+        for link in self.held_links.iter().flatten() {
             self.links.change(link.clone(), |flow| flow.mode = Mode::Open);
         }
     }

@@ -4,13 +4,13 @@ mod targets;
 
 use std::{fs, io, path::Path};
 
-// The files that the targets include from `src/` expect these modules in the crate's root.
+// The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
 use roster::{model, registry, wire};
 use targets::raft;
 
 /// Runs a target with an input. Panics if it finds a bug.
 pub fn run(target: &str, bytes: &[u8]) {
-    targets::by_name(target).run(bytes);
+    targets::find_by_name(target).run(bytes);
 }
 
 /// Writes a target's seed inputs to `dir`.
@@ -19,7 +19,7 @@ pub fn run(target: &str, bytes: &[u8]) {
 /// Returns an error if the directory or a seed file can't be written.
 pub fn write_seeds(target: &str, dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    for (number, seed) in targets::by_name(target).seeds().iter().enumerate() {
+    for (number, seed) in targets::find_by_name(target).seeds().iter().enumerate() {
         fs::write(dir.join(format!("seed-{number}")), seed)?;
     }
     Ok(())

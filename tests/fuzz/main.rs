@@ -13,18 +13,18 @@ use std::{
 };
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
-// The files that the targets include from `src/` expect these modules in the crate's root.
+// The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
 use roster::{model, registry, wire};
 
 use targets::{TARGETS, Target, Verdict, raft};
 
 /// The maximum number of mutations for each target.
-const MUTATIONS: usize = 4_000;
+const MUTATIONS_MAX: usize = 4_000;
 /// The time budget for mutations, per target.
 const MUTATION_TIME_MAX: Duration = Duration::from_secs(3);
 /// The maximum size of a mutated input.
 const INPUT_MAX_BYTES: usize = 8 << 10;
-const SEED_DEFAULT: u64 = 20_261_121;
+const DEFAULT_RNG_SEED: u64 = 20_261_121;
 
 /// Returns the stored corpus of a target.
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
@@ -62,7 +62,7 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
         2 if offset < input.len() => input[offset] = BOUNDARY_BYTES[rng.random_range(0..BOUNDARY_BYTES.len())],
         3 => input.truncate(offset),
         4 => input.insert(offset, rng.random()),
-        // The largest varint.
+        // Insert the Protobuf varint encoding of `u64::MAX`.
         5 => drop(input.splice(
             offset..offset,
             [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1],
@@ -83,7 +83,7 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
 
 #[test]
 fn fuzz_targets_find_no_bugs() {
-    let seed = std::env::var("FUZZ_SEED").map_or(SEED_DEFAULT, |text| text.parse().expect("FUZZ_SEED is a number"));
+    let seed = std::env::var("FUZZ_SEED").map_or(DEFAULT_RNG_SEED, |text| text.parse().expect("FUZZ_SEED is a number"));
     for target in TARGETS {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut inputs = target.seeds();
@@ -102,7 +102,7 @@ fn fuzz_targets_find_no_bugs() {
         inputs.extend(corpus_inputs);
         let started_at = Instant::now();
         let (mut mutations, mut accepted_count) = (0, 0);
-        while mutations < MUTATIONS && started_at.elapsed() < MUTATION_TIME_MAX {
+        while mutations < MUTATIONS_MAX && started_at.elapsed() < MUTATION_TIME_MAX {
             let mut input = inputs[rng.random_range(0..inputs.len())].clone();
             let other = &inputs[rng.random_range(0..inputs.len())];
             for _ in 0..rng.random_range(1..5) {
@@ -128,7 +128,7 @@ fn every_target_has_a_binary() {
         .skip(1)
         .filter_map(|section| section.split('"').nth(1))
         .collect();
-    let targets: Vec<&str> = binaries.iter().map(|name| targets::by_name(name).name).collect();
+    let targets: Vec<&str> = binaries.iter().map(|name| targets::find_by_name(name).name).collect();
     let known: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
     assert_eq!(targets, known);
 }

@@ -1,6 +1,6 @@
-// This program is a small service in Go that uses stubs generated from proto/ by Debian's protoc. It registers an
-// instance, keeps its lease alive and lists it. Then it stops renewing. A watch must show that the instance was added,
-// and that it was removed when the lease expired.
+// Command go-client tests Roster from Go, using stubs generated from proto/ by Debian's protoc. It registers an
+// instance, keeps the lease alive for a while, and checks that List returns the instance. It then lets the lease
+// expire. A watch must report both the registration and the removal.
 //
 // The program prints one line per step. If a step fails, it exits with an error.
 package main
@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	service = "go-client"
-	ttl     = 2 * time.Second
+	serviceName = "go-client"
+	ttl         = 2 * time.Second
 	// Timeout for the whole run, which renews the lease for three TTLs and then waits for it to expire.
 	runTimeout = 45 * time.Second
 )
@@ -46,7 +46,7 @@ func run(endpoint string) error {
 	registry := rosterv1.NewRegistryClient(connection)
 	leases := rosterv1.NewLeasesClient(connection)
 
-	changes, err := watch(ctx, registry)
+	changes, err := startWatch(ctx, registry)
 	if err != nil {
 		return err
 	}
@@ -54,32 +54,32 @@ func run(endpoint string) error {
 	if err != nil {
 		return err
 	}
-	if err := await(ctx, changes, rosterv1.Change_PUT); err != nil {
+	if err := waitForChange(ctx, changes, rosterv1.Change_PUT); err != nil {
 		return err
 	}
-	fmt.Println("watched: added")
+	fmt.Println("watch reported the registration")
 
 	if err := keepAlive(ctx, leases, instance.GetLeaseId(), 3*ttl); err != nil {
 		return err
 	}
-	if err := list(ctx, registry, instance.GetKey().GetId()); err != nil {
+	if err := checkListed(ctx, registry, instance.GetKey().GetId()); err != nil {
 		return err
 	}
-	if err := await(ctx, changes, rosterv1.Change_REMOVE); err != nil {
+	if err := waitForChange(ctx, changes, rosterv1.Change_REMOVE); err != nil {
 		return err
 	}
-	fmt.Println("watched: removed")
+	fmt.Println("watch reported the removal")
 	return nil
 }
 
 func selector() *rosterv1.Selector {
 	return &rosterv1.Selector{
-		Scope: &rosterv1.Selector_Services{Services: &rosterv1.Services{Names: []string{service}}},
+		Scope: &rosterv1.Selector_Services{Services: &rosterv1.Services{Names: []string{serviceName}}},
 	}
 }
 
-// watch opens a watch, and returns its changes once the first snapshot is complete.
-func watch(ctx context.Context, registry rosterv1.RegistryClient) (<-chan *rosterv1.Change, error) {
+// startWatch opens a watch, waits for the initial snapshot, and returns a channel of subsequent changes.
+func startWatch(ctx context.Context, registry rosterv1.RegistryClient) (<-chan *rosterv1.Change, error) {
 	stream, err := registry.Watch(ctx, &rosterv1.WatchRequest{Selector: selector()})
 	if err != nil {
 		return nil, fmt.Errorf("open the watch: %w", err)
@@ -90,7 +90,7 @@ func watch(ctx context.Context, registry rosterv1.RegistryClient) (<-chan *roste
 			return nil, fmt.Errorf("receive the snapshot: %w", err)
 		}
 		if message.GetKind() != rosterv1.WatchResponse_SNAPSHOT {
-			return nil, fmt.Errorf("the watch began with %v instead of a snapshot", message.GetKind())
+			return nil, fmt.Errorf("unexpected first watch message: got %v, want SNAPSHOT", message.GetKind())
 		}
 		if !message.GetMore() {
 			fmt.Println("watching after revision", message.GetPosition().GetRevision())
@@ -116,7 +116,7 @@ func watch(ctx context.Context, registry rosterv1.RegistryClient) (<-chan *roste
 func register(ctx context.Context, registry rosterv1.RegistryClient) (*rosterv1.Instance, error) {
 	response, err := registry.Register(ctx, &rosterv1.RegisterRequest{
 		Instance: &rosterv1.Instance{
-			Key:     &rosterv1.InstanceKey{Service: service},
+			Key:     &rosterv1.InstanceKey{Service: serviceName},
 			Address: "127.0.0.1",
 			Ports:   []*rosterv1.Port{{Name: "http", Number: 8080, Protocol: "http"}},
 			Tags:    []string{"go"},
@@ -163,7 +163,7 @@ func keepAlive(ctx context.Context, leases rosterv1.LeasesClient, lease int64, d
 	return nil
 }
 
-func list(ctx context.Context, registry rosterv1.RegistryClient, id string) error {
+func checkListed(ctx context.Context, registry rosterv1.RegistryClient, id string) error {
 	response, err := registry.List(ctx, &rosterv1.ListRequest{Selector: selector()})
 	if err != nil {
 		return fmt.Errorf("list: %w", err)
@@ -177,19 +177,19 @@ func list(ctx context.Context, registry rosterv1.RegistryClient, id string) erro
 	return fmt.Errorf("list at revision %d doesn't contain %s", response.GetHeader().GetRevision(), id)
 }
 
-// await receives changes until one has the given kind.
-func await(ctx context.Context, changes <-chan *rosterv1.Change, kind rosterv1.Change_Kind) error {
+// waitForChange receives changes until one has the given kind.
+func waitForChange(ctx context.Context, changes <-chan *rosterv1.Change, kind rosterv1.Change_Kind) error {
 	for {
 		select {
 		case change, open := <-changes:
 			if !open {
-				return fmt.Errorf("the watch ended before it received a %v", kind)
+				return fmt.Errorf("watch ended while waiting for a %v change", kind)
 			}
 			if change.GetKind() == kind {
 				return nil
 			}
 		case <-ctx.Done():
-			return fmt.Errorf("received no %v: %w", kind, ctx.Err())
+			return fmt.Errorf("wait for a %v change: %w", kind, ctx.Err())
 		}
 	}
 }

@@ -3,7 +3,8 @@
 //! - [`in_process`] assembles a node from the library. The caller can replace its disk, clock and network.
 //! - [`processes`] runs `roster server`.
 //!
-//! Both also have a `Cluster` for ordinary tests, which uses free ports and a temporary directory and panics on errors.
+//! Each module also provides a `Cluster` type for tests. It uses free ports and a temporary directory, and panics on
+//! errors.
 #![allow(dead_code, unused_imports, reason = "each binary uses only a part of the harness")]
 
 pub(crate) mod in_process;

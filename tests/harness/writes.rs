@@ -1,4 +1,4 @@
-//! Writes and entries for tests that call a node or its Raft directly.
+//! Builds writes and log entries for tests that call a node or its Raft layer directly.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use roster::{
     },
 };
 
-/// Returns instance `number` of the service `web`.
+/// Returns a test instance of the service `web`, with an id derived from `number`.
 pub(crate) fn instance(number: u64) -> v1::Instance {
     v1::Instance {
         key: Some(v1::InstanceKey {
@@ -26,13 +26,13 @@ pub(crate) fn instance(number: u64) -> v1::Instance {
     }
 }
 
-pub(crate) fn checked(request: WriteRequest) -> Write {
+pub(crate) fn validated_write(request: WriteRequest) -> Write {
     Write::new(request, || unreachable!("each instance has an id")).expect("the request is valid")
 }
 
 /// Returns a write that registers a permanent instance.
 pub(crate) fn register(instance: v1::Instance, request_id: &str) -> Write {
-    checked(WriteRequest::Register(v1::RegisterRequest {
+    validated_write(WriteRequest::Register(v1::RegisterRequest {
         instance: Some(instance),
         hold: Some(v1::register_request::Hold::Permanent(true)),
         expected_mod_revision: None,
@@ -42,14 +42,14 @@ pub(crate) fn register(instance: v1::Instance, request_id: &str) -> Write {
 
 /// Returns a write that grants a lease with a 60 s TTL.
 pub(crate) fn grant(lease_id: i64) -> Write {
-    checked(WriteRequest::GrantLease(v1::GrantLeaseRequest {
+    validated_write(WriteRequest::GrantLease(v1::GrantLeaseRequest {
         lease_id,
         ttl: Some(duration_to_proto(Duration::from_secs(60))),
         request_id: String::new(),
     }))
 }
 
-/// Returns an entry that registers instance `number`.
+/// Returns a log entry that registers the test instance with the given number.
 pub(crate) fn register_entry(number: u64) -> Proposal {
     Proposal::new(LeaseTime(number), number, vec![], vec![register(instance(number), "")])
 }
@@ -66,6 +66,6 @@ pub(crate) fn padding_entry(bytes: u64) -> Proposal {
         expected_mod_revision: Some(i64::MAX),
         request_id: String::new(),
     };
-    let writes = (0..=bytes / VALUE_BYTES as u64).map(|_| checked(WriteRequest::Register(request.clone())));
+    let writes = (0..=bytes / VALUE_BYTES as u64).map(|_| validated_write(WriteRequest::Register(request.clone())));
     Proposal::new(LeaseTime(0), 0, vec![], writes.collect())
 }

@@ -1,9 +1,9 @@
-"""Tests Roster's promises against real processes.
+"""End-to-end checks of Roster's guarantees, run against real processes.
 
 `runner` runs the checks registered by the modules in `CHECK_MODULES`. The checks share these modules:
 
 - `cluster`: server processes
-- `links`: a proxy for every peer connection
+- `peer_proxy`: a TCP proxy that cuts and delays traffic between nodes
 - `client`: API stubs and error parsing
 - `view`: validation of watch streams
 - `load`: background clients that write or renew, and track what was acknowledged
@@ -14,22 +14,22 @@ import importlib
 
 CHECK_MODULES = (
     "semantics",
-    "api_walk",
-    "error_rows",
+    "rpc_coverage",
+    "error_codes",
     "bad_input",
-    "bad_start",
+    "misconfiguration",
     "failures",
-    "late",
-    "endings",
+    "delayed_messages",
+    "expiry_and_shutdown",
     "disk",
     "full_disk",
     "hung_disk",
-    "blocked",
+    "blocked_nodes",
     "tools",
 )
 
 
-def load_all() -> None:
+def import_check_modules() -> None:
     """Imports every check module. Checks run in import order."""
     for module in CHECK_MODULES:
         importlib.import_module(f"{__name__}.{module}")

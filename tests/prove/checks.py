@@ -8,65 +8,65 @@ from dataclasses import dataclass
 from typing import Callable
 
 
-class Failed(AssertionError):
+class CheckFailed(AssertionError):
     """Raised when a check fails."""
 
 
-class Skipped(Exception):
+class CheckSkipped(Exception):
     """Raised when a check can't run on this machine."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """A registered check. `run` takes the `World` and returns a summary to print. `logs` allowlists warnings and
-    errors: it maps a substring of the log line to the reason it is expected."""
+    """A registered check. `run` takes the `Harness` and returns a summary to print. `expected_logs` allowlists warnings
+    and errors: it maps a substring of the log line to the reason it is expected."""
 
     name: str
     run: Callable
-    limit_s: int
-    logs: dict
+    timeout_s: int
+    expected_logs: dict
 
 
 CHECKS: list[Check] = []
 
 
-def check(name: str, limit_s: int = 120, logs: dict | None = None):
+def check(name: str, timeout_s: int = 120, expected_logs: dict | None = None):
     """Registers the decorated function as a check. Checks run in registration order."""
 
-    def add(function):
-        CHECKS.append(Check(name, function, limit_s, logs or {}))
+    def decorator(function):
+        CHECKS.append(Check(name, function, timeout_s, expected_logs or {}))
         return function
 
-    return add
+    return decorator
 
 
 def require(condition, text: str) -> None:
     """Fails the check with the message `text` if `condition` is false."""
     if not condition:
-        raise Failed(text)
+        raise CheckFailed(text)
 
 
-def equal(seen, wanted, what: str) -> None:
+def assert_equal(actual, expected, description: str) -> None:
     """Fails the check if the values differ, reporting both."""
-    if seen != wanted:
-        raise Failed(f"{what}: {seen!r} instead of {wanted!r}")
+    if actual != expected:
+        raise CheckFailed(f"{description}: got {actual!r}, want {expected!r}")
 
 
-def poll(what: str, probe: Callable, within_s: float, every_s: float = 0.05):
-    """Polls `probe` until it returns a truthy value, and returns that value. Also retries if `probe` raises `Failed`.
-    On timeout, fails the check with the most recent failure message."""
-    deadline = time.monotonic() + within_s
-    last = ""
+def poll(description: str, probe: Callable, timeout_s: float, interval_s: float = 0.05):
+    """Polls `probe` until it returns a truthy value, and returns that value. Also retries if `probe` raises
+    `CheckFailed`. On timeout, fails the check with the most recent failure message."""
+    deadline = time.monotonic() + timeout_s
+    last_error = ""
     while True:
         try:
             result = probe()
             if result:
                 return result
-        except Failed as failed:
-            last = f" ({failed})"
+        except CheckFailed as failed:
+            last_error = f" ({failed})"
         if time.monotonic() >= deadline:
-            raise Failed(f"timed out after {within_s:g} s: {what}{last}")
-        time.sleep(every_s)
+            raise CheckFailed(f"timed out after {timeout_s:g} s: {description}{last_error}")
+        time.sleep(interval_s)
 
 
 def http_get(url: str):

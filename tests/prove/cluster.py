@@ -17,21 +17,21 @@ from pathlib import Path
 
 import grpc
 
-from .checks import Failed, equal, http_get, poll, require
-from .client import Node, Refusal, list_all, record, refusal_of, register
-from .links import Links
+from .checks import CheckFailed, assert_equal, http_get, poll, require
+from .client import ApiError, NodeClient, list_all, new_instance, parse_error, register
+from .peer_proxy import PeerProxy
 from .stubs import pb
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0
 # Stay below the ephemeral port range, so that an outgoing connection can't take a killed node's port.
-PORTS = range(15_000, 30_000)
+PORT_RANGE = range(15_000, 30_000)
 _used_ports: set = set()
 
 
 def free_port() -> int:
     """Returns a free loopback TCP port. No port is returned twice."""
-    for port in random.SystemRandom().sample(PORTS, 500):
+    for port in random.SystemRandom().sample(PORT_RANGE, 500):
         if port in _used_ports:
             continue
         with socket.socket() as probe:
@@ -41,10 +41,10 @@ def free_port() -> int:
                 continue
         _used_ports.add(port)
         return port
-    raise Failed("no free port")
+    raise CheckFailed("no free port")
 
 
-def environment(**extra) -> dict:
+def child_env(**extra) -> dict:
     """Returns the environment for a child process, with inherited ROSTER_* variables removed."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ROSTER_")}
     return {**clean, "RUST_BACKTRACE": "1", **extra}
@@ -55,7 +55,7 @@ class Process:
 
     def __init__(self, log: Path):
         self.log = log
-        self.stderr: int = subprocess.STDOUT  # or a file descriptor
+        self.stderr: int = subprocess.STDOUT  # a check may replace this with a file descriptor
         self.popen: subprocess.Popen | None = None
 
     def spawn(self, command: list, env: dict | None = None, preexec=None, cwd=None) -> None:
@@ -67,7 +67,7 @@ class Process:
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=self.stderr,
-                env=environment() if env is None else env,
+                env=child_env() if env is None else env,
                 start_new_session=True,
                 preexec_fn=preexec,
                 cwd=cwd,
@@ -75,7 +75,6 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """Returns the process id."""
         return self.popen.pid
 
     @property
@@ -94,15 +93,15 @@ class Process:
             self.signal(signal.SIGKILL)
             self.popen.wait(10)
 
-    def wait(self, within_s: float) -> int:
+    def wait(self, timeout_s: float) -> int:
         """Waits for the process to exit and returns its exit code, or -N if signal N killed it."""
         try:
-            return self.popen.wait(within_s)
+            return self.popen.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            raise Failed(f"{self.log.stem} is still running after {within_s:g} s") from None
+            raise CheckFailed(f"{self.log.stem} is still running after {timeout_s:g} s") from None
 
     def output(self) -> str:
-        """Returns the whole output."""
+        """Returns everything that the process has written to its log file."""
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
 
@@ -113,15 +112,15 @@ class Server(Process):
         super().__init__(cluster.root / "logs" / f"{name}.log")
         self.cluster = cluster
         self.name = name
-        self.data = cluster.root / name
+        self.data_dir = cluster.root / name
         self.client_port = free_port()
         self.peer_port = free_port()
         self.advertised_port = free_port() if cluster.proxied else self.peer_port
-        self.node: Node | None = None
+        self.node: NodeClient | None = None
 
     @property
     def client_address(self) -> str:
-        """Returns the address for clients."""
+        """Returns the host:port on which the node serves clients."""
         return f"127.0.0.1:{self.client_port}"
 
     def metric(self, name: str) -> int:
@@ -134,7 +133,7 @@ class Server(Process):
         flag."""
         flags = {
             "name": self.name,
-            "data_dir": self.data,
+            "data_dir": self.data_dir,
             "client_addr": self.client_address,
             "peer_addr": f"127.0.0.1:{self.peer_port}",
             "peer_advertise_addr": f"127.0.0.1:{self.advertised_port}" if self.cluster.proxied else None,
@@ -151,27 +150,27 @@ class Server(Process):
 
     def start(self, **overrides) -> "Server":
         """Starts the node, and creates a client for it."""
-        self.spawn(self.command(**overrides), environment(ROSTER_LOG=self.cluster.log_level))
+        self.spawn(self.command(**overrides), child_env(ROSTER_LOG=self.cluster.log_level))
         if self.node is None:
-            self.node = Node(self.name, self.client_address)
+            self.node = NodeClient(self.name, self.client_address)
         return self
 
-    def expect_start_failure(self, *keywords: str, within_s: float = 20.0, **overrides) -> str:
+    def expect_start_failure(self, *keywords: str, timeout_s: float = 20.0, **overrides) -> str:
         """Starts the node and asserts that it exits with an error. Returns the last output line that contains one of
         `keywords`, ignoring case."""
         before = len(self.output())
         self.start(**overrides)
         try:
-            code = self.wait(within_s)
+            code = self.wait(timeout_s)
         finally:
             self.kill()
         text = self.output()[before:]
-        require(code > 0, f"exited with {code} instead of an error: {text[-300:]!r}")
+        require(code > 0, f"got exit code {code}, want a positive one: {text[-300:]!r}")
         require("panicked at" not in text, f"panicked: {text[-300:]!r}")
         for line in reversed(text.splitlines()):
             if any(keyword.lower() in line.lower() for keyword in keywords):
                 return line.strip()
-        raise Failed(f"exited with {code}, but {text[-300:]!r} contains none of {keywords}")
+        raise CheckFailed(f"node exited with {code}, but its output contains none of {keywords}: {text[-300:]!r}")
 
     def terminate(self) -> tuple:
         """Stops the node with SIGTERM. Returns the exit code and the duration in seconds."""
@@ -190,7 +189,7 @@ class Server(Process):
 
 
 class Cluster:
-    """A cluster of the nodes n1, n2, …"""
+    """A cluster of nodes named n1, n2, and so on."""
 
     def __init__(self, binary: str, root: Path, size: int = 3, proxied: bool = False, log_level: str = "info"):
         self.binary = binary
@@ -199,11 +198,11 @@ class Cluster:
         self.log_level = log_level
         self.servers = {f"n{i}": Server(self, f"n{i}") for i in range(1, size + 1)}
         self.initial_cluster = ",".join(f"{s.name}=127.0.0.1:{s.advertised_port}" for s in self.servers.values())
-        self.links: Links | None = None
+        self.proxy: PeerProxy | None = None
         if proxied:
-            self.links = Links(lambda: {s.name: s.pid for s in self.servers.values() if s.alive})
+            self.proxy = PeerProxy(lambda: {s.name: s.pid for s in self.servers.values() if s.alive})
             for server in self.servers.values():
-                self.links.add(server.name, server.advertised_port, server.peer_port)
+                self.proxy.add(server.name, server.advertised_port, server.peer_port)
 
     def __getitem__(self, name: str) -> Server:
         return self.servers[name]
@@ -222,7 +221,7 @@ class Cluster:
         return ",".join(server.client_address for server in self)
 
     def others(self, name: str) -> list:
-        """Returns all other servers."""
+        """Returns all servers except the one called `name`."""
         return [server for server in self if server.name != name]
 
     def start(self) -> "Cluster":
@@ -234,37 +233,37 @@ class Cluster:
 
     def heal(self) -> None:
         """Reconnects, resumes or restarts all nodes, and waits until each serves linearizable reads."""
-        if self.links:
-            self.links.heal()
+        if self.proxy:
+            self.proxy.heal()
         for server in self:
             server.resume()
             if not server.alive:
                 server.start()
         self.wait_ready()
 
-    def wait_ready(self, names=None, within_s: float = START_TIMEOUT_S) -> float:
-        """Waits until these nodes serve linearizable reads. Returns how long that took."""
+    def wait_ready(self, names=None, timeout_s: float = START_TIMEOUT_S) -> float:
+        """Waits until the named nodes (default: all) serve linearizable reads. Returns the elapsed seconds."""
         started_at = time.monotonic()
         for server in self:
             if names is None or server.name in names:
-                poll(f"{server.name} serves a linearizable read", lambda s=server: self._serves_reads(s), within_s)
+                poll(f"{server.name} serves a linearizable read", lambda s=server: self._serves_reads(s), timeout_s)
         return time.monotonic() - started_at
 
     @staticmethod
     def _serves_reads(server: Server) -> bool:
         if not server.alive:
-            raise Failed(f"{server.name} has exited: {server.output()[-300:]!r}")
+            raise CheckFailed(f"{server.name} has exited: {server.output()[-300:]!r}")
         try:
             server.node.registry.ListNamespaces(pb.ListNamespacesRequest(page_size=1), timeout=2)
         except grpc.RpcError as error:
-            raise Failed(str(refusal_of(error))) from None
+            raise CheckFailed(str(parse_error(error))) from None
         return True
 
-    def leader(self, among=None, within_s: float = 10.0) -> Server:
+    def leader(self, among=None, timeout_s: float = 10.0) -> Server:
         """Waits until a majority, including the leader itself, agrees on the leader and term. Returns the leader."""
 
         def agreed_leader():
-            votes: dict = {}
+            reports: dict = {}
             for server in self:
                 if (among is None or server.name in among) and server.alive:
                     try:
@@ -272,23 +271,23 @@ class Cluster:
                     except grpc.RpcError as error:
                         if among is None:
                             continue
-                        raise Failed(str(refusal_of(error))) from None
-                    votes.setdefault((status.header.term, status.leader), set()).add(server.name)
-            for (_, leader), voters in sorted(votes.items(), reverse=True):
-                if leader in voters and len(voters) * 2 > len(self.servers):
+                        raise CheckFailed(str(parse_error(error))) from None
+                    reports.setdefault((status.header.term, status.leader), set()).add(server.name)
+            for (_, leader), reporters in sorted(reports.items(), reverse=True):
+                if leader in reporters and len(reporters) * 2 > len(self.servers):
                     return self[leader]
-            raise Failed(f"the nodes report {votes}")
+            raise CheckFailed(f"nodes by reported (term, leader): {reports}")
 
-        return poll("the nodes agree on a leader", agreed_leader, within_s)
+        return poll("the nodes agree on a leader", agreed_leader, timeout_s)
 
     def follower(self) -> Server:
         """Returns any follower."""
         return self.others(self.leader().name)[0]
 
-    def assert_same_state(self, within_s: float = 20.0) -> int:
-        """Asserts that all nodes have the same state hash at the same log index, and returns that index. Issues small
-        writes to advance the log to it."""
-        deadline = time.monotonic() + within_s
+    def assert_same_state(self, timeout_s: float = 20.0) -> int:
+        """Asserts that all nodes have the same state hash at the same log index, and returns that index. The index is
+        chosen slightly ahead of the log, and small writes are issued until it is reached."""
+        deadline = time.monotonic() + timeout_s
         last_error = "no attempt"
         for attempt in range(100):
             index = max(server.node.status().applied_index for server in self) + 4
@@ -301,22 +300,22 @@ class Cluster:
             while not all(call.done() for call in calls):
                 count += 1
                 fields = {"metadata": {"count": f"{attempt}.{count}"}}
-                register(writer, record("prove-hash", "mover", "prove", **fields), permanent=True)
+                register(writer, new_instance("prove-hash", "filler", "prove", **fields), permanent=True)
                 time.sleep(0.02)
             try:
                 responses = [call.result() for call in calls]
             except grpc.RpcError as error:
-                last_error = str(refusal_of(error))
+                last_error = str(parse_error(error))
             else:
                 for response in responses:
-                    equal(response.applied_index, index, f"applied_index of {response.header.node}")
+                    assert_equal(response.applied_index, index, f"applied_index of {response.header.node}")
                 hashes = {response.header.node: response.hash.hex()[:16] for response in responses}
                 require(len(set(hashes.values())) == 1, f"state hashes at index {index} differ: {hashes}")
                 require(responses[0].hash, "the state hash is empty")
                 return index
             if time.monotonic() > deadline:
                 break
-        raise Failed(f"no common state hash within {within_s:g} s ({last_error})")
+        raise CheckFailed(f"failed to get state hashes at a common index within {timeout_s:g} s ({last_error})")
 
     def assert_same_lists(self) -> tuple:
         """Verifies that all nodes return the same list at one revision. Returns the revision and the records."""
@@ -334,13 +333,13 @@ class Cluster:
                 server.node.close()
                 server.node = None
             server.kill()
-        if self.links:
-            self.links.close()
-            self.links = None
+        if self.proxy:
+            self.proxy.close()
+            self.proxy = None
 
 
-def call_all(servers, call) -> list:
-    """Calls `call(server)` for all servers in parallel. Errors are returned as Refusal or Failed values."""
+def call_in_parallel(servers, call) -> list:
+    """Calls `call(server)` for all servers in parallel. Errors are returned, not raised."""
     servers = list(servers)
     results: list = [None] * len(servers)
 
@@ -348,8 +347,8 @@ def call_all(servers, call) -> list:
         try:
             results[index] = call(server)
         except grpc.RpcError as error:
-            results[index] = refusal_of(error)
-        except Failed as failed:
+            results[index] = parse_error(error)
+        except CheckFailed as failed:
             results[index] = failed
 
     threads = [threading.Thread(target=worker, args=(i, s), daemon=True) for i, s in enumerate(servers)]
@@ -361,5 +360,5 @@ def call_all(servers, call) -> list:
 
 
 def is_unavailable(response, *reasons: str) -> bool:
-    """Returns True if a result of `call_all` is UNAVAILABLE with one of these reasons."""
-    return isinstance(response, Refusal) and response.code == "UNAVAILABLE" and response.reason in reasons
+    """Returns True if `response` is an UNAVAILABLE error with one of the given reasons."""
+    return isinstance(response, ApiError) and response.code == "UNAVAILABLE" and response.reason in reasons

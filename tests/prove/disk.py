@@ -1,4 +1,4 @@
-"""Damaged, swapped and empty data directories, power cuts, and delayed syncs."""
+"""Checks for disk faults: corrupt, swapped and wiped data directories, power cuts, and slow fsyncs."""
 
 from __future__ import annotations
 
@@ -11,66 +11,67 @@ from pathlib import Path
 
 import grpc
 
-from .checks import Failed, Skipped, check, equal, poll, require
-from .client import list_all, record, refusal_of, register, select, stale
-from .cluster import call_all, is_unavailable
-from .load import Registrar, register_many
+from .checks import CheckFailed, CheckSkipped, assert_equal, check, poll, require
+from .client import list_all, new_instance, parse_error, register, select_services, stale_read
+from .cluster import call_in_parallel, is_unavailable
+from .load import BackgroundWriter, register_many
 
-# RocksDB's log: blocks of 32 KiB, records with a header of checksum (4), length (2), type (1).
-BLOCK_BYTES = 32 << 10
-HEADER_BYTES = 7
-FULL_RECORD = 1
-IMAGE_MIB = 160
+# RocksDB's WAL consists of 32 KiB blocks. Each record starts with a 4-byte checksum, a 2-byte length and a 1-byte type.
+WAL_BLOCK_BYTES = 32 << 10
+WAL_HEADER_BYTES = 7
+WAL_FULL_RECORD_TYPE = 1
+DISK_IMAGE_MIB = 160
 SYNC_SYSCALLS = "fsync,fdatasync"
-# The delay injected into each fsync on the leader, and the maximum time between killing and restarting the leader.
+# The delay injected into each fsync on the leader.
 SYNC_DELAY_S = 1.5
+# The maximum time between killing the leader and restarting it.
 MAX_RESTART_DELAY_S = 0.1
 
 
-def disk_cluster(world):
+def disk_cluster(harness):
     """Heals and returns the cluster shared by the disk fault checks."""
-    cluster = world.shared("disk", lambda: world.cluster("disk").start())
+    cluster = harness.fixture("disk", lambda: harness.new_cluster("disk").start())
     cluster.heal()
     return cluster
 
 
-def log_files(data: Path) -> list:
+def wal_files(data_dir: Path) -> list:
     """Returns RocksDB's write-ahead logs in a data directory, oldest first."""
-    found = [path for path in data.rglob("*.log") if path.stem.isdigit()]
-    require(found, f"no write-ahead log under {data}: {[str(p) for p in data.rglob('*')][:20]}")
+    found = [path for path in data_dir.rglob("*.log") if path.stem.isdigit()]
+    require(found, f"no write-ahead log under {data_dir}: {[str(p) for p in data_dir.rglob('*')][:20]}")
     return sorted(found, key=lambda path: int(path.stem))
 
 
 def populate_and_kill_follower(cluster, service: str, count: int):
     """Registers `count` instances, waits until a follower has them, and kills it."""
     follower = cluster.follower()
-    register_many(cluster.leader().node, [record(service, f"{i}") for i in range(count)])
-    list_all(follower.node, select(service))
+    register_many(cluster.leader().node, [new_instance(service, f"{i}") for i in range(count)])
+    list_all(follower.node, select_services(service))
     follower.kill()
     return follower
 
 
 @check("flipped-byte-in-log-is-detected")
-def flipped_byte_in_log_is_detected(world):
+def flipped_byte_in_log_is_detected(harness):
     """A node doesn't start with a flipped byte in the middle of its log. The error names the file or the directory."""
-    cluster = disk_cluster(world)
+    cluster = disk_cluster(harness)
     server = populate_and_kill_follower(cluster, "flipped", 1500)
-    log = max(log_files(server.data), key=lambda path: path.stat().st_size)
+    log = max(wal_files(server.data_dir), key=lambda path: path.stat().st_size)
     size = log.stat().st_size
     require(size > 20_000, f"the log has only {size} bytes")
     offset = size // 2
-    flip(log, offset)
+    flip_byte(log, offset)
     line = server.expect_start_failure("corrupt", "checksum")
-    mentions_path = str(server.data) in server.output() or log.name in server.output()
+    mentions_path = str(server.data_dir) in server.output() or log.name in server.output()
     require(mentions_path, f"the error mentions neither the directory nor {log.name}: {line}")
-    flip(log, offset)
+    flip_byte(log, offset)
     server.start()
     cluster.wait_ready()
     cluster.assert_same_state()
     return f"byte {offset} of {size}: {line}"
 
 
-def flip(path: Path, offset: int) -> None:
+def flip_byte(path: Path, offset: int) -> None:
     """Flips all bits of one byte."""
     with open(path, "r+b") as file:
         file.seek(offset)
@@ -82,108 +83,115 @@ def flip(path: Path, offset: int) -> None:
 
 
 @check("torn-tail-of-log-is-recovered")
-def torn_tail_of_log_is_recovered(world):
+def torn_tail_of_log_is_recovered(harness):
     """A node recovers from a torn write at the end of its log without losing any instances."""
-    cluster = disk_cluster(world)
+    cluster = disk_cluster(harness)
     server = populate_and_kill_follower(cluster, "torn", 300)
-    log = log_files(server.data)[-1]
-    torn_bytes = tear(log)
+    log = wal_files(server.data_dir)[-1]
+    torn_bytes = append_torn_record(log)
     server.start()
     cluster.wait_ready()
-    equal(len(list_all(server.node, select("torn"))[1]), 300, "instances on the restarted node")
+    assert_equal(len(list_all(server.node, select_services("torn"))[1]), 300, "instances on the restarted node")
     cluster.assert_same_state()
     return f"{torn_bytes} bytes of a 1,000-byte record at the end of {log.name}: recovered"
 
 
-def tear(log: Path) -> int:
-    """Appends an incomplete record, like a crash during a write. Returns the number of bytes."""
-    remaining = BLOCK_BYTES - log.stat().st_size % BLOCK_BYTES
-    # Like RocksDB, this fills the rest of a block with zeros if no header fits.
-    padding = b"\0" * remaining if remaining < HEADER_BYTES else b""
-    header = b"\x12\x34\x56\x78" + (1000).to_bytes(2, "little") + bytes([FULL_RECORD])
+def append_torn_record(log: Path) -> int:
+    """Simulates a torn write by appending an incomplete record. Returns the number of record bytes written."""
+    remaining = WAL_BLOCK_BYTES - log.stat().st_size % WAL_BLOCK_BYTES
+    # Like RocksDB, pad the block with zeros if it has no room left for a header.
+    padding = b"\0" * remaining if remaining < WAL_HEADER_BYTES else b""
+    header = b"\x12\x34\x56\x78" + (1000).to_bytes(2, "little") + bytes([WAL_FULL_RECORD_TYPE])
     with open(log, "ab") as file:
         file.write(padding + header + b"t" * 50)
         file.flush()
         os.fsync(file.fileno())
-    return HEADER_BYTES + 50
+    return WAL_HEADER_BYTES + 50
 
 
 @check("swapped-data-directory-is-rejected")
-def swapped_data_directory_is_rejected(world):
+def swapped_data_directory_is_rejected(harness):
     """A node doesn't start with another node's data directory, but recovers with its own."""
-    cluster = disk_cluster(world)
+    cluster = disk_cluster(harness)
     server, other = cluster.others(cluster.leader().name)
     server.kill()
     other.kill()
-    line = server.expect_start_failure("belongs to", "another node", "other node", other.name, data_dir=other.data)
+    line = server.expect_start_failure("belongs to", "another node", "other node", other.name, data_dir=other.data_dir)
     cluster.heal()
     cluster.assert_same_state()
     return line
 
 
-@check("wiped-node-casts-no-vote", limit_s=150)
-def wiped_node_casts_no_vote(world):
-    """A node that has lost its data exits, even if its vote would be needed. Two such nodes don't create a new
-    cluster."""
-    cluster = disk_cluster(world)
-    register(cluster.nodes[0], record("wiped", "x"), permanent=True)
+@check("wiped-node-casts-no-vote", timeout_s=150)
+def wiped_node_casts_no_vote(harness):
+    """A node that has lost its data exits, even if its vote is needed for a quorum. Two wiped nodes don't bootstrap a
+    new cluster."""
+    cluster = disk_cluster(harness)
+    register(cluster.nodes[0], new_instance("wiped", "x"), permanent=True)
     leader = cluster.leader()
     wiped, other = cluster.others(leader.name)
     cluster_id = other.node.status().header.cluster_id
     wiped.kill()
-    wiped_backup = wiped.data.with_name(f"{wiped.name}-kept")
-    wiped.data.rename(wiped_backup)
+    wiped_backup = wiped.data_dir.with_name(f"{wiped.name}-backup")
+    wiped.data_dir.rename(wiped_backup)
     leader.kill()  # now the wiped node's vote would make a quorum
-    line = wiped.expect_start_failure("can't replace a member", within_s=20)
-    responses = call_all([other], lambda s: register(s.node, record("wiped", "y"), timeout=6))
-    require(is_unavailable(responses[0], "NO_LEADER", "NO_QUORUM"), f"a write with a wiped voter: {responses[0]}")
+    line = wiped.expect_start_failure("can't replace a member", timeout_s=20)
+    responses = call_in_parallel([other], lambda s: register(s.node, new_instance("wiped", "y"), timeout=6))
+    require(
+        is_unavailable(responses[0], "NO_LEADER", "NO_QUORUM"),
+        f"expected UNAVAILABLE while a voter is wiped, got {responses[0]}",
+    )
 
-    # Two wiped nodes must not create a new cluster, neither alone nor with the third node.
+    # Two wiped nodes must not bootstrap a new cluster, with or without the third node.
     other.kill()
-    other_backup = other.data.with_name(f"{other.name}-kept")
-    other.data.rename(other_backup)
-    shutil.rmtree(wiped.data, ignore_errors=True)
+    other_backup = other.data_dir.with_name(f"{other.name}-backup")
+    other.data_dir.rename(other_backup)
+    shutil.rmtree(wiped.data_dir, ignore_errors=True)
     leader.start()
     started_at = time.monotonic()
     wiped.start()
     other.start()
 
-    def none_serves():
+    def wiped_nodes_exited():
         for server in (wiped, other, leader):
             if server.alive:
-                response = call_all([server], lambda s: register(s.node, record("wiped", "z"), timeout=2))[0]
+                response = call_in_parallel(
+                    [server], lambda s: register(s.node, new_instance("wiped", "z"), timeout=2)
+                )[0]
                 if hasattr(response, "header"):
                     raise RuntimeError(f"{server.name} serves cluster {response.header.cluster_id}")
         return not wiped.alive and not other.alive or time.monotonic() > started_at + 15
 
-    poll("the wiped nodes exit", none_serves, 30)
+    poll("the wiped nodes exit", wiped_nodes_exited, 30)
     exited = [server.name for server in (wiped, other) if not server.alive]
-    equal(sorted(exited), sorted([wiped.name, other.name]), "wiped nodes that exited")
+    assert_equal(sorted(exited), sorted([wiped.name, other.name]), "wiped nodes that exited")
     for server, backup in ((wiped, wiped_backup), (other, other_backup)):
-        shutil.rmtree(server.data, ignore_errors=True)
-        backup.rename(server.data)
+        shutil.rmtree(server.data_dir, ignore_errors=True)
+        backup.rename(server.data_dir)
     cluster.heal()
-    equal(cluster.nodes[0].status().header.cluster_id, cluster_id, "cluster id")
-    require(("default", "wiped", "x") in list_all(cluster.nodes[1], select("wiped"))[1], "the record is missing")
+    assert_equal(cluster.nodes[0].status().header.cluster_id, cluster_id, "cluster id")
+    require(
+        ("default", "wiped", "x") in list_all(cluster.nodes[1], select_services("wiped"))[1], "the record is missing"
+    )
     cluster.assert_same_state()
     return line
 
 
 @check("data-directory-is-locked")
-def data_directory_is_locked(world):
+def data_directory_is_locked(harness):
     """Two processes can't use the same data directory."""
-    cluster = disk_cluster(world)
+    cluster = disk_cluster(harness)
     server, other = cluster.others(cluster.leader().name)
     other.kill()
     advertised = f"127.0.0.1:{server.peer_port}"
     line = other.expect_start_failure(
-        "in use", "lock", data_dir=server.data, name=server.name, peer_advertise_addr=advertised
+        "in use", "lock", data_dir=server.data_dir, name=server.name, peer_advertise_addr=advertised
     )
     cluster.heal()
     return line
 
 
-class Image:
+class DiskImage:
     """A loop-mounted ext4 image that holds a node's data. Copying the image after `kill -9` simulates a power cut,
     because the copy contains only data that was synced."""
 
@@ -191,75 +199,75 @@ class Image:
         self.file, self.mountpoint = file, mountpoint
         self.device = ""
 
-    def make(self) -> "Image":
+    def create(self) -> "DiskImage":
         """Creates the file system and mounts it."""
         with open(self.file, "wb") as file:
-            file.truncate(IMAGE_MIB << 20)
-        command("mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", self.file)
+            file.truncate(DISK_IMAGE_MIB << 20)
+        run_command("mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", self.file)
         return self.mount()
 
-    def mount(self) -> "Image":
+    def mount(self) -> "DiskImage":
         """Mounts the file system. The kernel replays the journal, as after a power cut."""
         self.mountpoint.mkdir(parents=True, exist_ok=True)
-        self.device = command("losetup", "-f", "--show", self.file).strip()
-        command("mount", "-o", "commit=300", self.device, self.mountpoint)
+        self.device = run_command("losetup", "-f", "--show", self.file).strip()
+        run_command("mount", "-o", "commit=300", self.device, self.mountpoint)
         return self
 
-    def cut(self, copy: Path) -> "Image":
-        """Copies the image in its current state. The copy uses the same mount point."""
-        command("cp", "--sparse=always", self.file, copy)
+    def cut_power(self, copy: Path) -> "DiskImage":
+        """Copies the image as it is on disk and unmounts the original. Returns the copy, which isn't mounted yet."""
+        run_command("cp", "--sparse=always", self.file, copy)
         self.unmount()
-        return Image(copy, self.mountpoint)
+        return DiskImage(copy, self.mountpoint)
 
     def unmount(self) -> None:
         """Unmounts the file system."""
         if self.device:
-            command("umount", self.mountpoint)
-            command("losetup", "-d", self.device)
+            run_command("umount", self.mountpoint)
+            run_command("losetup", "-d", self.device)
             self.device = ""
 
 
-def command(*args) -> str:
+def run_command(*args) -> str:
     """Runs a program that must succeed, and returns its output."""
     result = subprocess.run([str(arg) for arg in args], capture_output=True, text=True, timeout=60, check=False)
     if result.returncode != 0:
-        raise Failed(f"{' '.join(str(arg) for arg in args)}: {result.stderr.strip()}")
+        raise CheckFailed(f"{' '.join(str(arg) for arg in args)}: {result.stderr.strip()}")
     return result.stdout
 
 
 class PowerCutCluster:
     """A cluster whose nodes store their data on disk images."""
 
-    def __init__(self, world):
+    def __init__(self, harness):
         needed = ["losetup", "mkfs.ext4", "mount", "umount"]
         if os.geteuid() != 0:
-            raise Skipped("needs root for loop-mounted file systems")
+            raise CheckSkipped("needs root for loop-mounted file systems")
         missing = [name for name in needed if not shutil.which(name)]
         if missing:
-            raise Skipped(f"needs {', '.join(missing)}")
-        self.cluster = world.cluster("power")
+            raise CheckSkipped(f"needs {', '.join(missing)}")
+        self.cluster = harness.new_cluster("power")
         self.images: dict = {}
-        self.cuts = 0
+        self.power_cut_count = 0
         try:
-            self._make_images()
+            self._create_images()
             self.cluster.start()
         except BaseException:
             self.close()
             raise
 
-    def _make_images(self) -> None:
+    def _create_images(self) -> None:
         try:
             for server in self.cluster:
-                image = Image(self.cluster.root / f"{server.name}.img", self.cluster.root / f"{server.name}-disk")
-                self.images[server.name] = image.make()
-                server.data = image.mountpoint / "data"
-        except Failed as failed:
-            raise Skipped(f"can't mount a file system from a file: {failed}") from None
+                image = DiskImage(self.cluster.root / f"{server.name}.img", self.cluster.root / f"{server.name}-disk")
+                self.images[server.name] = image.create()
+                server.data_dir = image.mountpoint / "data"
+        except CheckFailed as failed:
+            raise CheckSkipped(f"can't mount a file system from a file: {failed}") from None
 
-    def cut(self, server) -> None:
+    def cut_power(self, server) -> None:
         """Simulates a power cut on a killed node, discarding all unsynced data."""
-        self.cuts += 1
-        image = self.images[server.name].cut(self.cluster.root / f"{server.name}-cut{self.cuts}.img")
+        self.power_cut_count += 1
+        image = self.images[server.name].cut_power(self.cluster.root / f"{server.name}-cut{self.power_cut_count}.img")
         self.images[server.name] = image.mount()
 
     def close(self) -> None:
@@ -269,18 +277,18 @@ class PowerCutCluster:
             image.unmount()
 
 
-def power_cut_cluster(world) -> PowerCutCluster:
+def power_cut_cluster(harness) -> PowerCutCluster:
     """Heals and returns the cluster shared by the power cut checks."""
-    shared = world.shared("power", lambda: PowerCutCluster(world))
-    shared.cluster.heal()
-    return shared
+    fixture = harness.fixture("power", lambda: PowerCutCluster(harness))
+    fixture.cluster.heal()
+    return fixture
 
 
 @check("vote-survives-power-cut")
-def vote_survives_power_cut(world):
+def vote_survives_power_cut(harness):
     """A granted vote survives a power cut: restarted without its peers, the voter still reports that term."""
-    shared = power_cut_cluster(world)
-    cluster = shared.cluster
+    fixture = power_cut_cluster(harness)
+    cluster = fixture.cluster
     terms = []
     for _ in range(3):
         leader = cluster.leader()
@@ -288,42 +296,46 @@ def vote_survives_power_cut(world):
         survivors = [server.name for server in cluster.others(leader.name)]
         elected = cluster.leader(among=survivors)
         voter = next(server for server in cluster.others(leader.name) if server.name != elected.name)
-        # One of three nodes is down, so the new leader needed this vote.
+        # With one of three nodes down, `voter` must have voted for the new leader in this term.
         term = elected.node.status().header.term
         voter.kill()
-        shared.cut(voter)
+        fixture.cut_power(voter)
         elected.kill()
         voter.start()
         poll(
             "the voter reports its term",
-            lambda v=voter: hasattr(call_all([v], lambda s: s.node.status())[0], "header"),
+            lambda v=voter: hasattr(call_in_parallel([v], lambda s: s.node.status())[0], "header"),
             15,
         )
         status = voter.node.status()
-        require(status.header.term >= term, f"term {status.header.term} after a vote in term {term}")
+        require(status.header.term >= term, f"voter is in term {status.header.term} after voting in term {term}")
         terms.append(term)
         cluster.heal()
     cluster.assert_same_state()
     return f"3 power cuts right after votes in terms {'/'.join(map(str, terms))}"
 
 
-@check("writes-survive-power-cut-of-all-nodes", limit_s=150)
-def writes_survive_power_cut_of_all_nodes(world):
+@check("writes-survive-power-cut-of-all-nodes", timeout_s=150)
+def writes_survive_power_cut_of_all_nodes(harness):
     """After a power cut of all nodes under load, no acknowledged write is missing."""
-    shared = power_cut_cluster(world)
-    cluster = shared.cluster
+    fixture = power_cut_cluster(harness)
+    cluster = fixture.cluster
     max_revision = total = 0
     for iteration in range(3):
-        writers = [Registrar(cluster.nodes[i:], "power", f"{iteration}-{i}", pause_s=0) for i in range(3)]
+        writers = [BackgroundWriter(cluster.nodes[i:], "power", f"{iteration}-{i}", pause_s=0) for i in range(3)]
         for writer in writers:
             writer.start()
-        poll("load", lambda w=writers: sum(len(writer.acknowledged) for writer in w) >= 300, 30)
+        poll(
+            "the initial writes are acknowledged",
+            lambda w=writers: sum(len(writer.acknowledged) for writer in w) >= 300,
+            30,
+        )
         for server in cluster:
             server.signal(9)
         for server in cluster:
             server.kill()
         for server in cluster:
-            shared.cut(server)
+            fixture.cut_power(server)
         for writer in writers:
             writer.stop()
         max_revision = max(max_revision, *(writer.highest_revision for writer in writers))
@@ -336,28 +348,28 @@ def writes_survive_power_cut_of_all_nodes(world):
             writer.assert_none_missing(records)
         total += sum(len(writer.acknowledged) for writer in writers)
         cluster.assert_same_state()
-    world.forget("power")
-    return f"3 cuts, {total} acknowledged, 0 missing"
+    harness.close_fixture("power")
+    return f"3 power cuts, {total} acknowledged, 0 missing"
 
 
 @check("revisions-survive-kill-of-all-nodes")
-def revisions_survive_kill_of_all_nodes(world):
-    """All nodes are killed 100 ms after a write. Each must still have its revision when restarted without peers."""
-    cluster = disk_cluster(world)
+def revisions_survive_kill_of_all_nodes(harness):
+    """All nodes are killed 100 ms after a write. Restarted without its peers, each must still serve that revision."""
+    cluster = disk_cluster(harness)
 
     def revision_of(server) -> int:
         try:
-            return list_all(server.node, select("revisions"), stale())[0]
+            return list_all(server.node, select_services("revisions"), stale_read())[0]
         except grpc.RpcError as error:
-            raise Failed(str(refusal_of(error))) from None
+            raise CheckFailed(str(parse_error(error))) from None
 
     iterations = 3
     for iteration in range(iterations):
         revision = register(
-            cluster.nodes[iteration], record("revisions", f"{iteration}"), permanent=True
+            cluster.nodes[iteration], new_instance("revisions", f"{iteration}"), permanent=True
         ).header.revision
         poll("all nodes have the write", lambda r=revision: min(revision_of(server) for server in cluster) >= r, 10)
-        time.sleep(0.1)  # a node may forget the commits of the last 50 ms
+        time.sleep(0.1)  # a crash may lose the commit index updates of the last 50 ms
         for server in cluster:
             server.signal(9)
         for server in cluster:
@@ -365,24 +377,24 @@ def revisions_survive_kill_of_all_nodes(world):
         for server in cluster:
             server.start()
             (seen,) = poll(f"{server.name} responds", lambda s=server: [revision_of(s)], 15)
-            require(seen >= revision, f"{server.name} has revision {seen} instead of {revision}")
+            require(seen >= revision, f"{server.name} is at revision {seen}, want at least {revision}")
             server.kill()
         cluster.heal()
-    return f"{iterations} times, revision {revision}"
+    return f"{iterations} rounds, revision {revision}"
 
 
-@check("writes-survive-delayed-sync-of-leader", limit_s=150)
-def writes_survive_delayed_sync_of_leader(world):
+@check("writes-survive-delayed-sync-of-leader", timeout_s=150)
+def writes_survive_delayed_sync_of_leader(harness):
     """The leader's fsyncs are delayed, so writes commit on the followers' disks alone. The leader is then killed and
     restarted within 100 ms. No acknowledged write may be lost, and all nodes must end up with the same state."""
-    cluster = disk_cluster(world)
+    cluster = disk_cluster(harness)
     acknowledged: dict = {}
     restarts, acked_during_delay = [], 0
     for iteration in range(3):
         leader = cluster.leader()
-        register(leader.node, record("held", f"before-{iteration}"), permanent=True)
-        tracer = delay_syscalls(world, leader, SYNC_SYSCALLS, SYNC_DELAY_S)
-        writers = [Registrar(cluster.nodes, "held", f"{iteration}-{i}", pause_s=0) for i in range(4)]
+        register(leader.node, new_instance("slow-sync", f"before-{iteration}"), permanent=True)
+        tracer = delay_syscalls(harness, leader, SYNC_SYSCALLS, SYNC_DELAY_S)
+        writers = [BackgroundWriter(cluster.nodes, "slow-sync", f"{iteration}-{i}", pause_s=0) for i in range(4)]
         for writer in writers:
             writer.start()
         delayed_at = time.monotonic()
@@ -403,45 +415,47 @@ def writes_survive_delayed_sync_of_leader(world):
         )
         for writer in writers:
             writer.stop()
-            require(not writer.unexpected, f"unexpected errors: {writer.unexpected[:3]}")
+            require(not writer.unexpected_errors, f"unexpected errors: {writer.unexpected_errors[:3]}")
             acknowledged.update(writer.acknowledged)
         cluster.wait_ready()
-        records = list_all(leader.node, select("held"))[1]
+        records = list_all(leader.node, select_services("slow-sync"))[1]
         for instance_id, revision in acknowledged.items():
-            seen = records.get(("default", "held", instance_id))
+            seen = records.get(("default", "slow-sync", instance_id))
             require(seen is not None, f"{instance_id}, acknowledged at revision {revision}, is missing")
-            equal(seen.mod_revision, revision, f"revision of {instance_id}")
+            assert_equal(seen.mod_revision, revision, f"revision of {instance_id}")
         cluster.assert_same_lists()
         cluster.assert_same_state()
     require(acked_during_delay > 0, "inconclusive: no write was acknowledged while the leader's fsync was delayed")
-    require(max(restarts) <= MAX_RESTART_DELAY_S * 1000, f"the leader was restarted after {max(restarts):.0f} ms")
+    require(
+        max(restarts) <= MAX_RESTART_DELAY_S * 1000, f"inconclusive: restarting the leader took {max(restarts):.0f} ms"
+    )
     times = "/".join(f"{ms:.0f}" for ms in restarts)
     return (
-        f"{acked_during_delay} acknowledged without the leader's disk, "
+        f"{acked_during_delay} acknowledged while the leader's fsync was delayed, "
         f"restarted after {times} ms, 0 of {len(acknowledged)} lost"
     )
 
 
-def delay_syscalls(world, server, calls: str, delay_s: float, thread: str = ""):
+def delay_syscalls(harness, server, syscalls: str, delay_s: float, thread: str = ""):
     """Uses strace to delay the given system calls in a server, or only in its threads named `thread`. Returns the
     strace process once it has attached."""
     strace = shutil.which("strace")
     if not strace:
-        raise Skipped("needs strace")
+        raise CheckSkipped("needs strace")
     tasks = [task for task in Path(f"/proc/{server.pid}/task").iterdir() if thread in ("", thread_name(task))]
     require(tasks, f"{server.name} has no thread {thread!r}")
     traced = [arg for task in tasks for arg in ("-p", task.name)] if thread else ["-f", "-p", server.pid]
-    tracer = world.process("strace")
-    delay = f"inject={calls}:delay_enter={int(delay_s * 1_000_000)}"
-    tracer.spawn([strace, "-o", "/dev/null", "-e", f"trace={calls}", "-e", delay, *traced])
+    tracer = harness.new_process("strace")
+    delay = f"inject={syscalls}:delay_enter={int(delay_s * 1_000_000)}"
+    tracer.spawn([strace, "-o", "/dev/null", "-e", f"trace={syscalls}", "-e", delay, *traced])
 
-    def attached():
+    def is_attached():
         if not tracer.alive:
-            raise Skipped(f"strace cannot attach here: {tracer.output().strip()[-200:]}")
-        return {tracer_of(task) for task in tasks} - {None} == {tracer.pid}
+            raise CheckSkipped(f"strace cannot attach here: {tracer.output().strip()[-200:]}")
+        return {tracer_pid(task) for task in tasks} - {None} == {tracer.pid}
 
     try:
-        poll("strace is attached to the threads", attached, 10, every_s=0.01)
+        poll("strace is attached to the threads", is_attached, 10, interval_s=0.01)
     except BaseException:
         tracer.kill()
         raise
@@ -456,8 +470,8 @@ def thread_name(task: Path) -> str | None:
         return None
 
 
-def tracer_of(task: Path) -> int | None:
-    """Returns the id of the process that traces a thread: 0 if there is none, None if the thread has exited."""
+def tracer_pid(task: Path) -> int | None:
+    """Returns the pid of a thread's tracer, 0 if the thread isn't being traced, or None if it has exited."""
     try:
         return int(re.search(r"^TracerPid:\s*(\d+)", (task / "status").read_text(), re.MULTILINE).group(1))
     except OSError:

@@ -7,29 +7,29 @@ from pathlib import Path
 
 # Matches WARN and ERROR lines, and panics. Other output, such as a fatal error message, is verified by the check that
 # causes it.
-SUSPICIOUS = re.compile(r"^\d{4}-\d\d-\d\dT\S+Z +(WARN|ERROR) |panicked at")
+WARNING_OR_PANIC = re.compile(r"^\d{4}-\d\d-\d\dT\S+Z +(WARN|ERROR) |panicked at")
 MAX_REPORTED_LINES = 3
-# These lines are caused by the machine, not by the node.
-ALWAYS_EXPECTED = {"the disk is slow: a log write is still pending": "a sync takes seconds on a busy machine"}
+# Warnings that any check may see, because they depend on the load on the test machine.
+ALWAYS_EXPECTED_LOGS = {"the disk is slow: a log write is still pending": "fsync can take seconds on a busy machine"}
 
 
 def unexpected_lines(text: str, expected: dict) -> list:
     """Returns the unexpected lines of a log. The keys of `expected` are substrings of expected lines."""
-    suspicious = [line.strip() for line in text.splitlines() if SUSPICIOUS.search(line)]
+    suspicious = [line.strip() for line in text.splitlines() if WARNING_OR_PANIC.search(line)]
     return [line for line in suspicious if not any(part in line for part in expected)]
 
 
-class Logs:
+class LogScanner:
     """Reads the run's logs incrementally, so that each line is attributed to exactly one check."""
 
     def __init__(self):
         self._offsets: dict = {}
         self._expected_before: dict = {}
 
-    def look(self, files: list, expected_now: dict) -> list:
-        """Returns the unexpected lines since the last call, as `NAME: line`. Lines that the previous check expected may
-        come late, so they are still expected."""
-        expected = {**ALWAYS_EXPECTED, **self._expected_before, **expected_now}
+    def scan(self, files: list, expected_now: dict) -> list:
+        """Returns the unexpected lines since the last call, as `NAME: line`. The previous check's allowlist still
+        applies, because its lines may be written after it has finished."""
+        expected = {**ALWAYS_EXPECTED_LOGS, **self._expected_before, **expected_now}
         self._expected_before = expected_now
         found = []
         for file in files:
@@ -48,7 +48,7 @@ class Logs:
         return complete_lines.decode(errors="replace")
 
 
-def told(lines: list) -> str:
+def format_unexpected_lines(lines: list) -> str:
     """Formats unexpected log lines as a failure message."""
     more = f" and {len(lines) - MAX_REPORTED_LINES} more" if len(lines) > MAX_REPORTED_LINES else ""
     return "unexpected log lines: " + " | ".join(lines[:MAX_REPORTED_LINES]) + more

@@ -16,30 +16,30 @@ from pathlib import Path
 
 import grpc
 
-from .checks import CHECKS, Failed, Skipped
-from .client import refusal_of
-from .load import stop_leftovers
-from .logs import Logs, told
-from .stubs import generate
+from .checks import CHECKS, CheckFailed, CheckSkipped
+from .client import parse_error
+from .load import stop_background_clients
+from .logs import LogScanner, format_unexpected_lines
+from .stubs import generate_stubs
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+REPO_ROOT = Path(__file__).resolve().parents[2]
 
 
-class World:
+class Harness:
     """State shared by all checks: the binary, a working directory, the seed and reusable clusters."""
 
     def __init__(self, binary: str, root: Path, seed: int):
         self.binary = binary
         self.root = root
         self.seed = seed
-        self.checkout = CHECKOUT
+        self.repo_root = REPO_ROOT
         self.rng = random.Random(seed)
         self._clusters: list = []
         self._processes: list = []
-        self._shared: dict = {}
-        self._logs = Logs()
+        self._fixtures: dict = {}
+        self._log_scanner = LogScanner()
 
-    def folder(self, name: str) -> Path:
+    def new_dir(self, name: str) -> Path:
         """Creates a subdirectory for this run, adding a numeric suffix if `name` is taken."""
         path = self.root / name
         number = 1
@@ -49,20 +49,20 @@ class World:
         path.mkdir(parents=True)
         return path
 
-    def cluster(self, name: str, **options):
+    def new_cluster(self, name: str, **options):
         """Creates a cluster in its own directory, without starting it."""
         from .cluster import Cluster
 
-        cluster = Cluster(self.binary, self.folder(name), **options)
+        cluster = Cluster(self.binary, self.new_dir(name), **options)
         self._clusters.append(cluster)
         return cluster
 
-    def surprises(self, expected: dict) -> list:
+    def unexpected_logs(self, expected: dict) -> list:
         """Returns the unexpected log lines of all processes since the last call."""
         processes = [server for cluster in self._clusters for server in cluster] + self._processes
-        return self._logs.look([process.log for process in processes], expected)
+        return self._log_scanner.scan([process.log for process in processes], expected)
 
-    def process(self, name: str):
+    def new_process(self, name: str):
         """Creates a process without starting it. It is killed when the run finishes."""
         from .cluster import Process
 
@@ -70,30 +70,30 @@ class World:
         self._processes.append(process)
         return process
 
-    def shared(self, name: str, make):
-        """Returns the cached object called `name`, creating it with `make` if needed."""
-        if name not in self._shared:
-            self._shared[name] = make()
-        return self._shared[name]
+    def fixture(self, name: str, factory):
+        """Returns the fixture called `name`, which checks share. Creates it with `factory` on first use."""
+        if name not in self._fixtures:
+            self._fixtures[name] = factory()
+        return self._fixtures[name]
 
-    def forget(self, name: str) -> None:
-        """Closes a shared object, so that the next check gets a new one."""
-        shared = self._shared.pop(name, None)
-        if shared is not None:
-            shared.close()
+    def close_fixture(self, name: str) -> None:
+        """Closes a shared fixture, so that the next check gets a new one."""
+        fixture = self._fixtures.pop(name, None)
+        if fixture is not None:
+            fixture.close()
 
-    def healthy(self):
+    def healthy_cluster(self):
         """Returns the shared three-node cluster. Checks must not inject faults into it."""
-        cluster = self.shared("healthy", lambda: self.cluster("healthy").start())
+        cluster = self.fixture("healthy", lambda: self.new_cluster("healthy").start())
         cluster.heal()
         return cluster
 
     def close(self) -> None:
         """Stops all processes."""
-        for name in list(self._shared):
+        for name in list(self._fixtures):
             try:
-                self.forget(name)
-            except Exception:  # noqa: BLE001 - the other processes must still be stopped
+                self.close_fixture(name)
+            except Exception:  # noqa: BLE001 - keep going, so that the remaining processes are stopped
                 traceback.print_exc()
         for process in self._processes:
             process.kill()
@@ -102,7 +102,7 @@ class World:
 
 
 class TimeLimitExceeded(Exception):
-    """A check took longer than its time limit."""
+    """Raised when a check exceeds its timeout."""
 
 
 def _raise_time_limit_exceeded(*_):
@@ -110,11 +110,11 @@ def _raise_time_limit_exceeded(*_):
 
 
 def main() -> int:
-    """Runs the command, and returns its exit code."""
-    arguments = _arguments()
-    from . import load_all
+    """Runs the checks selected on the command line and returns the exit code."""
+    arguments = _parse_arguments()
+    from . import import_check_modules
 
-    load_all()
+    import_check_modules()
     if arguments.list:
         print("\n".join(check.name for check in CHECKS))
         return 0
@@ -126,31 +126,31 @@ def main() -> int:
 
         return self_test.main()
 
-    binary = os.environ.get("ROSTER_BIN") or str(CHECKOUT / "bin" / "roster")
+    binary = os.environ.get("ROSTER_BIN") or str(REPO_ROOT / "bin" / "roster")
     if not os.access(binary, os.X_OK):
-        print(f"prove: {binary} doesn't exist: run scripts/build, or set ROSTER_BIN", file=sys.stderr)
+        print(f"prove: {binary} not found; run scripts/build or set ROSTER_BIN", file=sys.stderr)
         return 2
     seed = arguments.seed if arguments.seed is not None else random.SystemRandom().randrange(10**6)
     root = Path(tempfile.mkdtemp(prefix="roster-prove-"))
     root.chmod(0o755)
-    generate(CHECKOUT / "proto", root / "stubs")
-    world = World(os.path.realpath(binary), root, seed)
-    atexit.register(world.close)
+    generate_stubs(REPO_ROOT / "proto", root / "stubs")
+    harness = Harness(os.path.realpath(binary), root, seed)
+    atexit.register(harness.close)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     signal.signal(signal.SIGALRM, _raise_time_limit_exceeded)
     print(f"# seed {seed}, binary {binary}", flush=True)
-    return _run_all(world, selected, arguments)
+    return _run_all(harness, selected, arguments)
 
 
-def _run_all(world: World, selected, arguments) -> int:
+def _run_all(harness: Harness, selected, arguments) -> int:
     started_at = time.monotonic()
     passed = failed = skipped = 0
     try:
         for check in selected:
-            verdict, summary = _run_check(world, check)
-            surprises = world.surprises(check.logs)
-            if verdict == "PASS" and surprises:
-                verdict, summary = "FAIL", _one_line(told(surprises))
+            verdict, summary = _run_check(harness, check)
+            unexpected_logs = harness.unexpected_logs(check.expected_logs)
+            if verdict == "PASS" and unexpected_logs:
+                verdict, summary = "FAIL", _one_line(format_unexpected_lines(unexpected_logs))
             passed += verdict == "PASS"
             failed += verdict == "FAIL"
             skipped += verdict == "SKIP"
@@ -158,47 +158,47 @@ def _run_all(world: World, selected, arguments) -> int:
     except KeyboardInterrupt:
         failed += 1
         print("FAIL interrupted", flush=True)
-    world.close()
+    harness.close()
     # Catch unexpected log lines written during shutdown.
-    surprises = world.surprises({})
-    if surprises:
+    unexpected_logs = harness.unexpected_logs({})
+    if unexpected_logs:
         failed += 1
-        print(f"FAIL logs-at-the-end {_one_line(told(surprises))}", flush=True)
+        print(f"FAIL logs-at-the-end {_one_line(format_unexpected_lines(unexpected_logs))}", flush=True)
     print(f"# {time.monotonic() - started_at:.0f} s")
     if arguments.keep or failed:
-        print(f"# data and logs: {world.root}")
+        print(f"# data and logs: {harness.root}")
     else:
-        shutil.rmtree(world.root, ignore_errors=True)
+        shutil.rmtree(harness.root, ignore_errors=True)
     print(f"{passed} passed, {failed} failed" + (f", {skipped} skipped" if skipped else ""))
     return 1 if failed or not passed else 0
 
 
-def _run_check(world: World, check) -> tuple:
+def _run_check(harness: Harness, check) -> tuple:
     started_at = time.monotonic()
     try:
-        signal.alarm(check.limit_s)
+        signal.alarm(check.timeout_s)
         try:
-            summary = check.run(world)
+            summary = check.run(harness)
         finally:
             signal.alarm(0)
-            stop_leftovers()
-    except Skipped as reason:
+            stop_background_clients()
+    except CheckSkipped as reason:
         return "SKIP", str(reason)
-    except Failed as failed:
-        _save_traceback(world, check.name)
+    except CheckFailed as failed:
+        _save_traceback(harness, check.name)
         return "FAIL", _one_line(str(failed))
     except grpc.RpcError as error:
-        _save_traceback(world, check.name)
+        _save_traceback(harness, check.name)
         try:
-            text = str(refusal_of(error))
-        except Failed as failed:
+            text = str(parse_error(error))
+        except CheckFailed as failed:
             text = str(failed)
-        return "FAIL", _one_line(f"a call failed: {text}")
+        return "FAIL", _one_line(f"RPC failed: {text}")
     except TimeLimitExceeded:
-        _save_traceback(world, check.name)
-        return "FAIL", f"not finished within {check.limit_s} s"
+        _save_traceback(harness, check.name)
+        return "FAIL", f"timed out after {check.timeout_s} s"
     except Exception as error:  # noqa: BLE001 - the other checks must still run
-        _save_traceback(world, check.name)
+        _save_traceback(harness, check.name)
         return "FAIL", _one_line(f"{type(error).__name__}: {error}")
     return "PASS", _one_line(f"{summary or 'ok'} [{time.monotonic() - started_at:.1f} s]")
 
@@ -209,9 +209,9 @@ def _one_line(text: str) -> str:
     return text if len(text) <= 400 else text[:397] + "..."
 
 
-def _save_traceback(world: World, name: str) -> None:
+def _save_traceback(harness: Harness, name: str) -> None:
     """Writes the traceback of a failure next to the logs."""
-    directory = world.root / "failures"
+    directory = harness.root / "failures"
     directory.mkdir(exist_ok=True)
     (directory / f"{name}.txt").write_text(traceback.format_exc())
 
@@ -223,17 +223,17 @@ def _select_checks(only) -> list | None:
     for pattern in only:
         matching = [check for check in CHECKS if check.name == pattern or check.name.startswith(pattern + "-")]
         if not matching:
-            print(f"prove: unknown check {pattern}; --list prints all", file=sys.stderr)
+            print(f"prove: unknown check {pattern}; use --list to see all checks", file=sys.stderr)
             return None
         selected += [check for check in matching if check not in selected]
     return [check for check in CHECKS if check in selected]
 
 
-def _arguments():
+def _parse_arguments():
     parser = argparse.ArgumentParser(prog="scripts/prove", description="Tests Roster against real processes.")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="run only these checks; NAME may also be a prefix")
     parser.add_argument("--list", action="store_true", help="print the names of all checks and exit")
-    parser.add_argument("--seed", type=int, help="seed of all random choices [default: a random one]")
+    parser.add_argument("--seed", type=int, help="random seed (default: chosen at random)")
     parser.add_argument("--keep", action="store_true", help="keep data and logs even if all checks pass")
-    parser.add_argument("--self-test", action="store_true", help="run the tests of this tool, without a server")
+    parser.add_argument("--self-test", action="store_true", help="test the harness itself; needs no server")
     return parser.parse_args()

@@ -1,4 +1,4 @@
-"""Tests this package without a server. The watch checker must accept what a correct server sends, and reject every
+"""Tests the harness without a server. The watch checker must accept what a correct server sends, and reject every
 injected violation. The proxy must cut and heal links. The other helpers must work as the checks expect.
 """
 
@@ -13,46 +13,46 @@ import traceback
 from pathlib import Path
 
 from . import disk, go_client
-from .bad_input import sized_record
-from .checks import Failed, Skipped, equal, poll, require
-from .client import duration, key, record
+from .bad_input import instance_of_size
+from .checks import CheckFailed, CheckSkipped, assert_equal, poll, require
+from .client import instance_key, new_instance, to_duration
 from .cluster import free_port
-from .links import Links
-from .logs import Logs
-from .runner import CHECKOUT
-from .stubs import generate, pb
-from .view import MAX_UNDO_STEPS, View, difference
+from .logs import LogScanner
+from .peer_proxy import PeerProxy
+from .runner import REPO_ROOT
+from .stubs import generate_stubs, pb
+from .view import MAX_UNDO_STEPS, View, describe_difference
 
-CLUSTER = "00000000000000aa"
+CLUSTER_ID = "00000000000000aa"
 TESTS = []
 
 
 def test(function):
-    """Adds a function to the list of tests."""
+    """Registers the decorated function as a test."""
     TESTS.append(function)
     return function
 
 
-def message(kind: str, *changes, at=None, more=False, reset=None):
+def watch_message(kind: str, *changes, revision=None, more=False, reset=None):
     """Returns a watch message."""
     response = pb.WatchResponse(kind=pb.WatchResponse.Kind.Value(kind), changes=changes, more=more)
-    if at is not None:
-        response.header.revision = at
-        response.position.CopyFrom(pb.Position(cluster_id=CLUSTER, revision=at))
+    if revision is not None:
+        response.header.revision = revision
+        response.position.CopyFrom(pb.Position(cluster_id=CLUSTER_ID, revision=revision))
     if reset:
         response.reset.reason = pb.Reset.Reason.Value(reset)
     return response
 
 
-def put(id: str, revision: int, created: int | None = None):
+def put_change(id: str, revision: int, created: int | None = None):
     """Returns the change that adds or updates an instance."""
-    instance = record("s", id, create_revision=revision if created is None else created, mod_revision=revision)
+    instance = new_instance("s", id, create_revision=revision if created is None else created, mod_revision=revision)
     return pb.Change(kind=pb.Change.PUT, instance=instance, revision=revision)
 
 
-def remove(id: str, revision: int):
+def remove_change(id: str, revision: int):
     """Returns the change that removes an instance."""
-    return pb.Change(kind=pb.Change.REMOVE, removed=key("s", id), revision=revision)
+    return pb.Change(kind=pb.Change.REMOVE, removed=instance_key("s", id), revision=revision)
 
 
 def view_after(*messages) -> View:
@@ -63,7 +63,7 @@ def view_after(*messages) -> View:
     return view
 
 
-def ids(records) -> list:
+def sorted_ids(records) -> list:
     """Returns the sorted ids of the records."""
     return sorted(name[2] for name in records)
 
@@ -71,109 +71,141 @@ def ids(records) -> list:
 @test
 def correct_history_is_accepted():
     view = view_after(
-        message("PROGRESS", at=1),
-        message("SNAPSHOT", put("a", 1), more=True),
-        message("SNAPSHOT", put("b", 2), at=2),
-        message("CHANGES", put("c", 3), at=3),
-        message("PROGRESS", at=3),
-        message("CHANGES", put("a", 4, created=1), more=True),
-        message("CHANGES", remove("b", 4), at=4),
-        message("PROGRESS", at=6),
-        message("CHANGES", remove("c", 7), at=7),
+        watch_message("PROGRESS", revision=1),
+        watch_message("SNAPSHOT", put_change("a", 1), more=True),
+        watch_message("SNAPSHOT", put_change("b", 2), revision=2),
+        watch_message("CHANGES", put_change("c", 3), revision=3),
+        watch_message("PROGRESS", revision=3),
+        watch_message("CHANGES", put_change("a", 4, created=1), more=True),
+        watch_message("CHANGES", remove_change("b", 4), revision=4),
+        watch_message("PROGRESS", revision=6),
+        watch_message("CHANGES", remove_change("c", 7), revision=7),
     )
     expected = {1: None, 2: ["a", "b"], 3: ["a", "b", "c"], 4: ["a", "c"], 5: None, 6: ["a", "c"], 7: ["a"], 8: None}
     for revision, expected_ids in expected.items():
         if revision == 5:
-            continue  # a PROGRESS message covers it, so it is the same as 4
-        seen = view.at(revision)
-        equal(None if seen is None else ids(seen), expected_ids, f"the view at {revision}")
-    equal(view.at(3)[("default", "s", "a")].mod_revision, 1, "the instance at revision 3")
-    equal(ids(view.at(5)), ["a", "c"], "the view at a revision that only PROGRESS covers")
+            continue  # checked below: nothing changed between revisions 4 and 6
+        seen = view.records_at(revision)
+        assert_equal(None if seen is None else sorted_ids(seen), expected_ids, f"the view at {revision}")
+    assert_equal(view.records_at(3)[("default", "s", "a")].mod_revision, 1, "the instance at revision 3")
+    assert_equal(sorted_ids(view.records_at(5)), ["a", "c"], "the view at a revision skipped by PROGRESS")
 
 
 @test
 def coalesced_step_is_accepted():
     view = view_after(
-        message("SNAPSHOT", put("a", 1), at=1),
-        message("CHANGES", remove("ghost", 3), put("b", 4), put("a", 5, created=5), at=6),
+        watch_message("SNAPSHOT", put_change("a", 1), revision=1),
+        watch_message(
+            "CHANGES", remove_change("unknown", 3), put_change("b", 4), put_change("a", 5, created=5), revision=6
+        ),
     )
-    equal(view.coalesced, 1, "coalesced steps")
-    equal([view.at(r) is not None for r in (1, 2, 5, 6)], [True, False, False, True], "known revisions")
+    assert_equal(view.coalesced_count, 1, "coalesced steps")
+    assert_equal([view.records_at(r) is not None for r in (1, 2, 5, 6)], [True, False, False, True], "known revisions")
 
 
 @test
 def reset_replaces_the_view():
     view = view_after(
-        message("SNAPSHOT", put("a", 1), at=1),
-        message("SNAPSHOT", put("b", 9), more=True, reset="COMPACTED"),
-        message("SNAPSHOT", put("c", 9), at=9),
+        watch_message("SNAPSHOT", put_change("a", 1), revision=1),
+        watch_message("SNAPSHOT", put_change("b", 9), more=True, reset="COMPACTED"),
+        watch_message("SNAPSHOT", put_change("c", 9), revision=9),
     )
-    equal((ids(view.records), view.resets), (["b", "c"], ["COMPACTED"]), "the view after the reset")
-    equal(view.at(1), None, "the view before the reset")
+    assert_equal((sorted_ids(view.records), view.resets), (["b", "c"], ["COMPACTED"]), "the view after the reset")
+    assert_equal(view.records_at(1), None, "the view before the reset")
 
 
 @test
 def new_stream_discards_incomplete_step():
-    view = view_after(message("SNAPSHOT", put("a", 1), at=1), message("CHANGES", put("b", 2), more=True))
+    view = view_after(
+        watch_message("SNAPSHOT", put_change("a", 1), revision=1),
+        watch_message("CHANGES", put_change("b", 2), more=True),
+    )
     view.begin_stream()
-    view.apply(message("CHANGES", at=1))  # the empty first message of a resumed watch
-    view.apply(message("CHANGES", put("b", 2), put("c", 2), at=2))
-    equal(ids(view.records), ["a", "b", "c"], "the view")
+    view.apply(watch_message("CHANGES", revision=1))  # the empty first message of a resumed watch
+    view.apply(watch_message("CHANGES", put_change("b", 2), put_change("c", 2), revision=2))
+    assert_equal(sorted_ids(view.records), ["a", "b", "c"], "the view")
 
 
 @test
 def every_injected_violation_is_found():
-    start = message("SNAPSHOT", put("a", 1), put("b", 2), at=2)
+    start = watch_message("SNAPSHOT", put_change("a", 1), put_change("b", 2), revision=2)
     violations = {
-        "a duplicate": [start, message("CHANGES", put("c", 3), at=3), message("CHANGES", put("c", 3), at=3)],
-        "a step that doesn't advance": [start, message("CHANGES", put("c", 2), at=2)],
-        "an older change after a newer": [start, message("CHANGES", put("c", 5), put("d", 4), at=5)],
-        "a change from before the position": [start, message("CHANGES", put("c", 1), at=3)],
-        "a change beyond the position": [start, message("CHANGES", put("c", 4), at=3)],
-        "a lost put": [start, message("CHANGES", put("c", 3, created=2), at=3)],
-        "a lost removal": [start, message("CHANGES", put("a", 3), at=3)],
-        "a removal of an unknown key": [start, message("CHANGES", remove("z", 3), at=3)],
-        "a key twice in a step": [start, message("CHANGES", put("c", 3), remove("c", 3), at=3)],
-        "a snapshot without reset": [start, message("SNAPSHOT", at=3)],
-        "a snapshot from the past": [start, message("SNAPSHOT", at=1, reset="LAGGED")],
-        "a removal in a snapshot": [message("SNAPSHOT", remove("a", 1), at=1)],
-        "a key twice in a snapshot": [message("SNAPSHOT", put("a", 1), put("a", 1), at=1)],
-        "a snapshot with a future revision": [message("SNAPSHOT", put("a", 5), at=1)],
-        "progress that goes backwards": [start, message("PROGRESS", at=1)],
-        "progress within a step": [start, message("CHANGES", put("c", 3), more=True), message("PROGRESS", at=3)],
-        "progress without a position": [start, message("PROGRESS")],
-        "a position before the end": [start, message("CHANGES", put("c", 3), more=True, at=3)],
-        "no position at the end": [start, message("CHANGES", put("c", 3))],
-        "mixed kinds": [start, message("CHANGES", put("c", 3), more=True), message("SNAPSHOT", at=3)],
-        "changes before a snapshot": [message("CHANGES", put("c", 3), at=3)],
-        "an unknown kind": [message("KIND_UNSPECIFIED", at=3)],
+        "a duplicate": [
+            start,
+            watch_message("CHANGES", put_change("c", 3), revision=3),
+            watch_message("CHANGES", put_change("c", 3), revision=3),
+        ],
+        "a step that doesn't advance": [start, watch_message("CHANGES", put_change("c", 2), revision=2)],
+        "an older change after a newer": [
+            start,
+            watch_message("CHANGES", put_change("c", 5), put_change("d", 4), revision=5),
+        ],
+        "a change from before the position": [start, watch_message("CHANGES", put_change("c", 1), revision=3)],
+        "a change beyond the position": [start, watch_message("CHANGES", put_change("c", 4), revision=3)],
+        "a lost put": [start, watch_message("CHANGES", put_change("c", 3, created=2), revision=3)],
+        "a lost removal": [start, watch_message("CHANGES", put_change("a", 3), revision=3)],
+        "a removal of an unknown key": [start, watch_message("CHANGES", remove_change("z", 3), revision=3)],
+        "a key twice in a step": [
+            start,
+            watch_message("CHANGES", put_change("c", 3), remove_change("c", 3), revision=3),
+        ],
+        "a snapshot without reset": [start, watch_message("SNAPSHOT", revision=3)],
+        "a snapshot from the past": [start, watch_message("SNAPSHOT", revision=1, reset="LAGGED")],
+        "a removal in a snapshot": [watch_message("SNAPSHOT", remove_change("a", 1), revision=1)],
+        "a key twice in a snapshot": [watch_message("SNAPSHOT", put_change("a", 1), put_change("a", 1), revision=1)],
+        "a snapshot with a future revision": [watch_message("SNAPSHOT", put_change("a", 5), revision=1)],
+        "progress that goes backwards": [start, watch_message("PROGRESS", revision=1)],
+        "progress within a step": [
+            start,
+            watch_message("CHANGES", put_change("c", 3), more=True),
+            watch_message("PROGRESS", revision=3),
+        ],
+        "progress without a position": [start, watch_message("PROGRESS")],
+        "a position before the end": [start, watch_message("CHANGES", put_change("c", 3), more=True, revision=3)],
+        "no position at the end": [start, watch_message("CHANGES", put_change("c", 3))],
+        "mixed kinds": [
+            start,
+            watch_message("CHANGES", put_change("c", 3), more=True),
+            watch_message("SNAPSHOT", revision=3),
+        ],
+        "changes before a snapshot": [watch_message("CHANGES", put_change("c", 3), revision=3)],
+        "an unknown kind": [watch_message("KIND_UNSPECIFIED", revision=3)],
     }
-    for what, messages in violations.items():
+    for description, messages in violations.items():
         try:
             view_after(*messages)
-        except Failed:
+        except CheckFailed:
             continue
-        raise Failed(f"{what} was not detected")
+        raise CheckFailed(f"{description} was not detected")
 
 
 @test
-def comparison_finds_hidden_gap():
-    view = view_after(message("SNAPSHOT", put("a", 1), at=1), message("CHANGES", put("c", 3), at=3))
-    expected = {("default", "s", i): put(i, r).instance for i, r in (("a", 1), ("b", 2), ("c", 3))}
-    require("1 missing, first default/s/b" in difference(view.at(3), expected), "the gap was not detected")
-    equal(difference(expected, dict(expected)), "", "difference of equal records")
+def list_comparison_detects_missed_change():
+    view = view_after(
+        watch_message("SNAPSHOT", put_change("a", 1), revision=1),
+        watch_message("CHANGES", put_change("c", 3), revision=3),
+    )
+    expected = {("default", "s", i): put_change(i, r).instance for i, r in (("a", 1), ("b", 2), ("c", 3))}
+    require(
+        "1 missing, first default/s/b" in describe_difference(view.records_at(3), expected), "the gap was not detected"
+    )
+    assert_equal(describe_difference(expected, dict(expected)), "", "difference of equal records")
 
 
 @test
-def long_history_drops_its_oldest_steps():
-    view = view_after(message("SNAPSHOT", at=0))
+def full_undo_log_drops_oldest_steps():
+    view = view_after(watch_message("SNAPSHOT", revision=0))
     for revision in range(1, MAX_UNDO_STEPS + 11):
-        view.apply(message("CHANGES", put("a", revision, created=1), at=revision))
-    require(view.at(5) is None, "the view returns a revision whose steps were dropped")
-    equal(view.at(MAX_UNDO_STEPS)[("default", "s", "a")].mod_revision, MAX_UNDO_STEPS, "a kept revision")
+        view.apply(watch_message("CHANGES", put_change("a", revision, created=1), revision=revision))
+    require(view.records_at(5) is None, "the view returned a revision older than its undo log")
+    assert_equal(
+        view.records_at(MAX_UNDO_STEPS)[("default", "s", "a")].mod_revision,
+        MAX_UNDO_STEPS,
+        "a revision that is still in the undo log",
+    )
 
 
-ECHO = """
+ECHO_SERVER_SCRIPT = """
 import socket, sys, threading
 def serve(connection):
     while data := connection.recv(1000):
@@ -186,17 +218,17 @@ while True:
 
 
 @test
-def proxy_cuts_and_heals_single_links():
+def proxy_cuts_and_heals_individual_links():
     import os
 
     target, listen = free_port(), free_port()
-    echo = subprocess.Popen([sys.executable, "-c", ECHO, str(target)])
+    echo = subprocess.Popen([sys.executable, "-c", ECHO_SERVER_SCRIPT, str(target)])
     # This process is n1, the echo server is n2, and there is no n3.
-    links = Links(lambda: {"n1": os.getpid(), "n2": echo.pid})
+    proxy = PeerProxy(lambda: {"n1": os.getpid(), "n2": echo.pid})
     try:
-        links.add("n2", listen, target)
+        proxy.add("n2", listen, target)
 
-        def connected():
+        def try_connect():
             try:
                 connection = socket.create_connection(("127.0.0.1", listen), timeout=2)
                 connection.sendall(b"hello")
@@ -204,68 +236,76 @@ def proxy_cuts_and_heals_single_links():
             except OSError:
                 return None
 
-        connection = poll("the proxy forwards bytes", connected, 10)
-        links.cut("n2", "n3")
+        connection = poll("the proxy forwards bytes", try_connect, 10)
+        proxy.cut("n2", "n3")
         connection.sendall(b"other link")
-        equal(connection.recv(100), b"other link", "bytes while another link is cut")
-        links.cut("n1", "n2")
+        assert_equal(connection.recv(100), b"other link", "bytes while another link is cut")
+        proxy.cut("n1", "n2")
         connection.sendall(b"held")
         connection.settimeout(0.3)
         try:
-            raise Failed(f"a cut link passed {connection.recv(100)!r}")
+            raise CheckFailed(f"a cut link forwarded {connection.recv(100)!r}")
         except TimeoutError:
             pass
         connection.sendall(b" back")
-        poll("the proxy returns all delayed bytes", lambda: b"held back" in links.waiting("n1", "n2").values(), 5)
+        poll(
+            "the proxy has buffered the delayed bytes",
+            lambda: b"held back" in proxy.delayed_bytes("n1", "n2").values(),
+            5,
+        )
         second = socket.create_connection(("127.0.0.1", listen), timeout=2)
         second.sendall(b"new")
         second.settimeout(0.3)
         try:
-            raise Failed(f"a cut link passed {second.recv(100)!r} of a new connection")
+            raise CheckFailed(f"a cut link forwarded {second.recv(100)!r} on a new connection")
         except TimeoutError:
             pass
-        links.heal()
+        proxy.heal()
         for sock, sent in ((connection, b"held back"), (second, b"new")):
             sock.settimeout(5)
-            equal(sock.recv(100), sent, "bytes that were delayed while the link was cut")
+            assert_equal(sock.recv(100), sent, "bytes that were delayed while the link was cut")
         echo.kill()
         echo.wait()
-        equal(connection.recv(100), b"", "EOF after the server exits")
+        assert_equal(connection.recv(100), b"", "EOF after the server exits")
     finally:
         echo.kill()
         echo.wait()
-        links.close()
-    equal([t.name for t in threading.enumerate() if t.name == "links"], [], "threads of the proxy")
+        proxy.close()
+    assert_equal([t.name for t in threading.enumerate() if t.name == "peer-proxy"], [], "leaked proxy threads")
 
 
 @test
 def go_client_builds():
     with tempfile.TemporaryDirectory() as name:
-        program = go_client.build(CHECKOUT, Path(name))
+        program = go_client.build(REPO_ROOT, Path(name))
         result = subprocess.run([program], capture_output=True, text=True, check=False)
-        equal(result.returncode, 2, "exit code without arguments")
+        assert_equal(result.returncode, 2, "exit code without arguments")
 
 
 @test
-def instances_have_the_exact_size():
+def instance_of_size_matches_requested_size():
     for size in (64 << 10, (64 << 10) + 1):
-        equal(sized_record(size).ByteSize(), size, "size")
-    equal((duration(1.5).seconds, duration(1.5).nanos), (1, 500_000_000), "duration")
+        assert_equal(instance_of_size(size).ByteSize(), size, "size")
+    assert_equal((to_duration(1.5).seconds, to_duration(1.5).nanos), (1, 500_000_000), "duration")
 
 
 @test
 def torn_tail_is_an_incomplete_record():
     with tempfile.TemporaryDirectory() as name:
-        for size in (0, 100, disk.BLOCK_BYTES - 3, disk.BLOCK_BYTES - 100):
+        for size in (0, 100, disk.WAL_BLOCK_BYTES - 3, disk.WAL_BLOCK_BYTES - 100):
             log = Path(name) / "000004.log"
             log.write_bytes(b"x" * size)
-            disk.tear(log)
+            disk.append_torn_record(log)
             data = log.read_bytes()
-            at = size if disk.BLOCK_BYTES - size % disk.BLOCK_BYTES >= disk.HEADER_BYTES else disk.BLOCK_BYTES
-            equal(data[at + 4 : at + 7], b"\xe8\x03\x01", f"header after {size} bytes")
-        disk.flip(log, 5)
-        equal(log.read_bytes()[5], ord("x") ^ 0xFF, "a flipped byte")
-        equal(disk.log_files(Path(name)), [log], "log files")
+            offset = (
+                size
+                if disk.WAL_BLOCK_BYTES - size % disk.WAL_BLOCK_BYTES >= disk.WAL_HEADER_BYTES
+                else disk.WAL_BLOCK_BYTES
+            )
+            assert_equal(data[offset + 4 : offset + 7], b"\xe8\x03\x01", f"header after {size} bytes")
+        disk.flip_byte(log, 5)
+        assert_equal(log.read_bytes()[5], ord("x") ^ 0xFF, "a flipped byte")
+        assert_equal(disk.wal_files(Path(name)), [log], "log files")
 
 
 @test
@@ -274,13 +314,13 @@ def image_only_keeps_synced_data():
     import shutil
 
     if os.geteuid() != 0 or not shutil.which("losetup"):
-        raise Skipped("needs root and losetup")
+        raise CheckSkipped("needs root and losetup")
     with tempfile.TemporaryDirectory() as name:
-        image = disk.Image(Path(name) / "a.img", Path(name) / "disk")
+        image = disk.DiskImage(Path(name) / "a.img", Path(name) / "disk")
         try:
-            image.make()
-        except Failed as failed:
-            raise Skipped(f"can't mount a file system from a file: {failed}") from None
+            image.create()
+        except CheckFailed as failed:
+            raise CheckSkipped(f"can't mount a file system from a file: {failed}") from None
         try:
             for file_name in ("synced", "unsynced"):
                 with open(image.mountpoint / file_name, "w", encoding="ascii") as file:
@@ -288,10 +328,12 @@ def image_only_keeps_synced_data():
                     file.flush()
                     if file_name == "synced":
                         os.fsync(file.fileno())
-            image = image.cut(Path(name) / "cut.img").mount()
-            equal((image.mountpoint / "synced").read_text(), "x" * 1000, "synced data")
+            image = image.cut_power(Path(name) / "cut.img").mount()
+            assert_equal((image.mountpoint / "synced").read_text(), "x" * 1000, "synced data")
             unsynced = image.mountpoint / "unsynced"
-            require(not unsynced.exists() or not unsynced.read_text().strip("\0"), "data that wasn't synced survived")
+            require(
+                not unsynced.exists() or not unsynced.read_text().strip("\0"), "unsynced data survived the power cut"
+            )
         finally:
             image.unmount()
 
@@ -306,33 +348,34 @@ def unexpected_log_line_is_reported_once():
             with open(log, "a", encoding="utf-8") as file:
                 file.write("".join(lines))
 
-        logs = Logs()
+        logs = LogScanner()
         write(
             f"{timestamp}  INFO roster: an ERROR in text\n",
             f"{timestamp}  WARN roster: odd\n",
             "thread panicked at x\n",
         )
-        equal(len(logs.look([log], {})), 2, "unexpected lines")
-        equal(logs.look([log], {}), [], "lines that were already reported")
+        assert_equal(len(logs.scan([log], {})), 2, "unexpected lines")
+        assert_equal(logs.scan([log], {}), [], "lines that were already reported")
         write(f"{timestamp} ERROR roster: full\n")
-        equal(logs.look([log], {"full": "expected"}), [], "expected lines")
+        assert_equal(logs.scan([log], {"full": "expected"}), [], "expected lines")
         write(f"{timestamp} ERROR roster: full, still\n", f"{timestamp}  WARN half a line")
-        equal(logs.look([log], {}), [], "a late line of the previous check, and an incomplete one")
+        assert_equal(logs.scan([log], {}), [], "lines allowed by the previous check, or still incomplete")
         write("\n", f"{timestamp} ERROR roster: full\n")
         expected = [f"n1: {timestamp}  WARN half a line", f"n1: {timestamp} ERROR roster: full"]
-        equal(logs.look([log], {}), expected, "lines of the next check")
+        assert_equal(logs.scan([log], {}), expected, "lines after the allowlist has lapsed")
 
 
 def main() -> int:
     """Runs all tests, prints one line for each, and returns the exit code."""
-    failed = 0
+    failed = skipped = 0
     with tempfile.TemporaryDirectory() as name:
-        generate(CHECKOUT / "proto", Path(name))
+        generate_stubs(REPO_ROOT / "proto", Path(name))
         for function in TESTS:
             title = function.__name__.replace("_", " ")
             try:
                 function()
-            except Skipped as reason:
+            except CheckSkipped as reason:
+                skipped += 1
                 print(f"SKIP {title}: {reason}")
             except Exception:  # noqa: BLE001 - printed below
                 failed += 1
@@ -340,5 +383,5 @@ def main() -> int:
                 traceback.print_exc()
             else:
                 print(f"PASS {title}")
-    print(f"{len(TESTS) - failed} passed, {failed} failed")
+    print(f"{len(TESTS) - failed - skipped} passed, {failed} failed, {skipped} skipped")
     return 1 if failed else 0

@@ -1,6 +1,6 @@
 """Generates the Python stubs from `proto/` at run time.
 
-`pb` contains all messages, enums and stubs of `roster.v1`, across all its files. It is empty until `generate` has
+`pb` contains all messages, enums and stubs of `roster.v1`, across all its files. It is empty until `generate_stubs` has
 run.
 """
 
@@ -14,12 +14,12 @@ import grpc_tools
 from grpc_tools import protoc
 
 
-class Generated:
-    """The names in the package `roster.v1`."""
+class GeneratedPackage:
+    """Exposes the generated messages, enums and stubs of `roster.v1` as attributes."""
 
     def __init__(self):
         self._names = {}
-        self.files = []  # the descriptor of every file
+        self.files = []  # one FileDescriptor per .proto file
 
     def __getattr__(self, name):
         try:
@@ -36,12 +36,12 @@ class Generated:
                 self._names[name] = value
 
 
-pb = Generated()
+pb = GeneratedPackage()
 
 
-def generate(proto: Path, out: Path) -> None:
-    """Compiles `proto/roster/v1/*.proto` into `out` and fills `pb`. `google.rpc.Status` must come from the same package
-    as in other gRPC programs, so that error details can be parsed."""
+def generate_stubs(proto: Path, out: Path) -> None:
+    """Compiles `proto/roster/v1/*.proto` into `out` and populates `pb`. `google.rpc.Status` is not generated here:
+    it must come from the installed package, which `grpc_status` also uses to parse error details."""
     files = sorted(str(path.relative_to(proto)) for path in (proto / "roster" / "v1").glob("*.proto"))
     if not files:
         raise RuntimeError(f"no .proto files under {proto}/roster/v1")

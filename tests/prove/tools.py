@@ -1,4 +1,4 @@
-"""The command line, `roster dev`, `roster run`, clients in other languages, and Docker Compose."""
+"""Checks the CLI, `roster dev`, `roster run`, the Go client and the Docker Compose cluster."""
 
 from __future__ import annotations
 
@@ -12,46 +12,46 @@ import time
 from pathlib import Path
 
 from . import go_client
-from .checks import Failed, Skipped, check, equal, http_get, poll, require
-from .client import Node, key, list_all, record, register, select
-from .cluster import Process, environment, free_port
+from .checks import CheckFailed, CheckSkipped, assert_equal, check, http_get, poll, require
+from .client import NodeClient, instance_key, list_all, new_instance, register, select_services
+from .cluster import Process, child_env, free_port
 from .stubs import pb
 
-RUN_TTL_S = 15.0
+DEFAULT_TTL_S = 15.0
 COMPOSE_TIMEOUT_S = 600
 
-# The child of `roster run`. It listens on its port when the file `go` exists, exits with 7 when `stop` exists, and
-# aborts when `crash` exists. After SIGTERM, it creates the file `terminated`.
-CHILD = r"""
+# The program that `roster run` supervises in these checks. It is controlled through marker files: `listen` makes it
+# open its port, `stop` makes it exit with 7, and `crash` makes it abort. On SIGTERM, it creates `terminated` and exits.
+CHILD_SCRIPT = r"""
 import os, pathlib, signal, socket, sys, time
-port, folder = int(sys.argv[1]), pathlib.Path(sys.argv[2])
+port, work_dir = int(sys.argv[1]), pathlib.Path(sys.argv[2])
 def terminate(*_):
-    (folder / "terminated").touch()
+    (work_dir / "terminated").touch()
     sys.exit(0)
 signal.signal(signal.SIGTERM, terminate)
-(folder / "pid.new").write_text(str(os.getpid()))
-(folder / "pid.new").rename(folder / "pid")
+(work_dir / "pid.new").write_text(str(os.getpid()))
+(work_dir / "pid.new").rename(work_dir / "pid")
 listener = None
 while True:
-    if listener is None and (folder / "go").exists():
+    if listener is None and (work_dir / "listen").exists():
         listener = socket.create_server(("127.0.0.1", port))
-    if (folder / "stop").exists():
+    if (work_dir / "stop").exists():
         sys.exit(7)
-    if (folder / "crash").exists():
+    if (work_dir / "crash").exists():
         os.abort()
     time.sleep(0.02)
 """
 
 
-def roster(world, endpoints: str, *args, within_s: float = 20.0) -> subprocess.CompletedProcess:
-    """Runs a command and waits until it exits."""
+def run_cli(harness, endpoints: str, *args, timeout_s: float = 20.0) -> subprocess.CompletedProcess:
+    """Runs the `roster` CLI and waits for it to exit."""
     return subprocess.run(
-        [world.binary, *args],
-        env=environment(ROSTER_ENDPOINTS=endpoints),
+        [harness.binary, *args],
+        env=child_env(ROSTER_ENDPOINTS=endpoints),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=within_s,
+        timeout=timeout_s,
         check=False,
     )
 
@@ -59,17 +59,17 @@ def roster(world, endpoints: str, *args, within_s: float = 20.0) -> subprocess.C
 class DevCluster:
     """A running `roster dev --nodes 3`."""
 
-    def __init__(self, world):
-        self.process = world.process("dev")
-        self.process.spawn([world.binary, "dev", "--nodes", "3", "--data-dir", world.folder("dev")])
+    def __init__(self, harness):
+        self.process = harness.new_process("dev")
+        self.process.spawn([harness.binary, "dev", "--nodes", "3", "--data-dir", harness.new_dir("dev")])
 
         def printed_addresses():
             if not self.process.alive:
-                raise Failed(f"roster dev exited: {self.process.output()[-400:]!r}")
+                raise CheckFailed(f"roster dev exited: {self.process.output()[-400:]!r}")
             return self._addresses()
 
         self.addresses = poll("roster dev prints three endpoints", printed_addresses, 30)
-        self.nodes = [Node(f"dev{i}", address) for i, address in enumerate(self.addresses, 1)]
+        self.nodes = [NodeClient(f"dev{i}", address) for i, address in enumerate(self.addresses, 1)]
         for node in self.nodes:
             poll(f"{node.address} responds", lambda n=node: self._serves_reads(n), 30)
 
@@ -99,40 +99,40 @@ class DevCluster:
         self.process.kill()
 
 
-def dev(world) -> DevCluster:
-    """Returns the `roster dev` that the checks share."""
-    return world.shared("dev", lambda: DevCluster(world))
+def dev_cluster(harness) -> DevCluster:
+    """Returns the shared `roster dev` cluster, starting it on first use."""
+    return harness.fixture("dev", lambda: DevCluster(harness))
 
 
 @check("dev-runs-three-nodes")
-def dev_runs_three_nodes(world):
+def dev_runs_three_nodes(harness):
     """`roster dev --nodes 3` runs a full cluster in one process."""
-    cluster = dev(world)
+    cluster = dev_cluster(harness)
     n1, n2, n3 = cluster.nodes
-    response = register(n1, record("dev", "a"), permanent=True)
+    response = register(n1, new_instance("dev", "a"), permanent=True)
     for node in (n2, n3):
-        revision, records = list_all(node, select("dev"))
+        revision, records = list_all(node, select_services("dev"))
         require(revision >= response.header.revision and len(records) == 1, f"{node.address} doesn't list the instance")
     members = n2.cluster.ListMembers(pb.ListMembersRequest()).members
-    equal(len(members), 3, "members")
-    equal(len({node.status().header.node for node in cluster.nodes}), 3, "different nodes on the three ports")
-    result = roster(world, cluster.endpoints, "cluster", "status")
-    equal(result.returncode, 0, f"exit code of `roster cluster status` ({result.stderr.strip()})")
+    assert_equal(len(members), 3, "members")
+    assert_equal(len({node.status().header.node for node in cluster.nodes}), 3, "distinct nodes behind the three ports")
+    result = run_cli(harness, cluster.endpoints, "cluster", "status")
+    assert_equal(result.returncode, 0, f"exit code of `roster cluster status` ({result.stderr.strip()})")
     for member in members:
         require(member.name in result.stdout, f"`roster cluster status` doesn't show {member.name}: {result.stdout}")
     return f"3 members on {cluster.endpoints}"
 
 
 @check("commands-have-documented-output")
-def commands_have_documented_output(world):
+def commands_have_documented_output(harness):
     """The commands have the documented output and exit codes, and exit when their output pipe is closed."""
-    cluster = dev(world)
+    cluster = dev_cluster(harness)
 
     def run(code: int, *args, contains: str = ""):
-        result = roster(world, cluster.endpoints, *args)
+        result = run_cli(harness, cluster.endpoints, *args)
         description = f"`roster {' '.join(args)}`: {result.stdout.strip()[-150:]!r} {result.stderr.strip()[-150:]!r}"
-        equal(result.returncode, code, f"exit code of {description}")
-        require(contains in result.stdout, f"{description} lacks {contains!r}")
+        assert_equal(result.returncode, code, f"exit code of {description}")
+        require(contains in result.stdout, f"{description} doesn't contain {contains!r}")
         return result
 
     run(
@@ -155,13 +155,15 @@ def commands_have_documented_output(world):
     run(0, "list", "cli", "-o", "wide")
     response = json.loads(run(0, "list", "cli", "-o", "json").stdout)
     instance = response["instances"][0]
-    equal((instance["key"]["id"], instance["status"], instance["weight"]), ("a", "UP", 100), "JSON of an instance")
-    equal(type(response["header"]["revision"]), str, "type of a 64-bit number in JSON")
-    require("leaseId" in instance and "zone" in instance, "the JSON lacks a field with its default value")
+    assert_equal(
+        (instance["key"]["id"], instance["status"], instance["weight"]), ("a", "UP", 100), "JSON of an instance"
+    )
+    assert_equal(type(response["header"]["revision"]), str, "type of a 64-bit number in JSON")
+    require("leaseId" in instance and "zone" in instance, "the JSON output omits fields that have their default value")
     run(0, "get", "cli/a", contains="a")
     run(0, "update", "cli", "a", "--weight", "7", "--tag", "+y", "--tag", "-x", "--meta", "k-")
     updated = json.loads(run(0, "get", "cli", "a", "-o", "json").stdout)["instance"]
-    equal((updated["weight"], updated["tags"], updated["metadata"]), (7, ["y"], {}), "the updated instance")
+    assert_equal((updated["weight"], updated["tags"], updated["metadata"]), (7, ["y"], {}), "the updated instance")
     run(0, "resolve", "cli", contains="10.1.2.3:8080")
     run(0, "wait", "cli", "--count", "1")
     run(0, "services", contains="cli")
@@ -172,22 +174,22 @@ def commands_have_documented_output(world):
     run(1, "get", "cli", "a")
     run(2, "no-such-command")
     run(2, "register", "cli", "--ttl", "soon")
-    not_found = roster(world, cluster.endpoints, "get", "cli", "a", "-o", "json")
+    not_found = run_cli(harness, cluster.endpoints, "get", "cli", "a", "-o", "json")
     error = json.loads(not_found.stderr)
-    equal((error["code"], error["reason"]), ("NOT_FOUND", "INSTANCE_NOT_FOUND"), "the error as JSON")
-    require({"message", "outcome", "details"} <= error.keys(), f"the error object has {sorted(error)}")
-    unreachable = roster(world, f"127.0.0.1:{free_port()}", "list", "cli", "--timeout", "3s")
-    equal(unreachable.returncode, 3, f"exit code without a connection ({unreachable.stderr.strip()})")
-    check_closed_pipe(world, cluster)
+    assert_equal((error["code"], error["reason"]), ("NOT_FOUND", "INSTANCE_NOT_FOUND"), "the error as JSON")
+    require({"message", "outcome", "details"} <= error.keys(), f"the JSON error is missing keys; got {sorted(error)}")
+    unreachable = run_cli(harness, f"127.0.0.1:{free_port()}", "list", "cli", "--timeout", "3s")
+    assert_equal(unreachable.returncode, 3, f"exit code without a connection ({unreachable.stderr.strip()})")
+    check_closed_pipe(harness, cluster)
     return "15 commands, exit codes 0, 1, 2, 3"
 
 
-def check_closed_pipe(world, cluster) -> None:
-    """When the output pipe is closed, `roster watch` exits without an error as soon as it prints something."""
-    register(cluster.nodes[0], record("pipe", "0"), permanent=True)
+def check_closed_pipe(harness, cluster) -> None:
+    """When the output pipe is closed, `roster watch` exits silently the next time it writes to it."""
+    register(cluster.nodes[0], new_instance("pipe", "0"), permanent=True)
     pipe = subprocess.Popen(
-        ["sh", "-c", f"'{world.binary}' watch pipe | head -n 1 >/dev/null"],
-        env=environment(ROSTER_ENDPOINTS=cluster.endpoints),
+        ["sh", "-c", f"'{harness.binary}' watch pipe | head -n 1 >/dev/null"],
+        env=child_env(ROSTER_ENDPOINTS=cluster.endpoints),
         stdin=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         text=True,
@@ -196,105 +198,105 @@ def check_closed_pipe(world, cluster) -> None:
     count = iter(range(1, 10_000))
 
     def has_exited():
-        register(cluster.nodes[0], record("pipe", f"{next(count)}"), permanent=True)
+        register(cluster.nodes[0], new_instance("pipe", f"{next(count)}"), permanent=True)
         return pipe.poll() is not None
 
     try:
-        poll("`roster watch | head -n 1` ends", has_exited, 10)
-        equal(pipe.stderr.read(), "", "standard error after the pipe was closed")
+        poll("`roster watch | head -n 1` exits", has_exited, 10)
+        assert_equal(pipe.stderr.read(), "", "standard error after the pipe was closed")
     finally:
         if pipe.poll() is None:
             os.killpg(pipe.pid, signal.SIGKILL)
 
 
 @check("dev-exits-after-sigint")
-def dev_exits_after_sigint(world):
+def dev_exits_after_sigint(harness):
     """`roster dev` exits with 0 after Ctrl-C (SIGINT)."""
-    cluster = dev(world)
+    cluster = dev_cluster(harness)
     started_at = time.monotonic()
     cluster.process.signal(signal.SIGINT)
     code = cluster.process.wait(15)
     elapsed = time.monotonic() - started_at
     output = cluster.process.output()
-    world.forget("dev")
-    equal(code, 0, f"exit code ({output[-200:]!r})")
+    harness.close_fixture("dev")
+    assert_equal(code, 0, f"exit code ({output[-200:]!r})")
     require("panicked at" not in output, "the process panicked")
     return f"exit 0 after {elapsed:.2f} s"
 
 
 class RunProcess:
-    """A `roster run` process that supervises the `CHILD` script."""
+    """A `roster run` process that supervises the `CHILD_SCRIPT` script."""
 
-    def __init__(self, world, endpoints: str, name: str, *flags):
-        self.folder = world.folder(f"run-{name}")
+    def __init__(self, harness, endpoints: str, name: str, *flags):
+        self.work_dir = harness.new_dir(f"run-{name}")
         self.service, self.port = f"run-{name}", free_port()
-        child = self.folder / "child.py"
-        child.write_text(CHILD)
-        self.process: Process = world.process(f"run-{name}")
+        child = self.work_dir / "child.py"
+        child.write_text(CHILD_SCRIPT)
+        self.process: Process = harness.new_process(f"run-{name}")
         self.process.spawn(
-            [world.binary, "run", self.service, "--id", "r", "--address", "127.0.0.1", "--port", f"http={self.port}"]
-            + [*flags, "--", sys.executable, child, str(self.port), self.folder],
-            environment(ROSTER_ENDPOINTS=endpoints),
+            [harness.binary, "run", self.service, "--id", "r", "--address", "127.0.0.1", "--port", f"http={self.port}"]
+            + [*flags, "--", sys.executable, child, str(self.port), self.work_dir],
+            child_env(ROSTER_ENDPOINTS=endpoints),
         )
 
-    def tell_child(self, command: str) -> None:
+    def send_to_child(self, command: str) -> None:
         """Sends the child a command by creating the file with that name."""
-        (self.folder / command).touch()
+        (self.work_dir / command).touch()
 
-    def child(self, within_s: float = 15.0) -> int:
+    def wait_for_child(self, timeout_s: float = 15.0) -> int:
         """Waits until the child is running, and returns its process id."""
-        file = self.folder / "pid"
-        return int(poll("the child runs", lambda: file.exists() and file.read_text(), within_s))
+        file = self.work_dir / "pid"
+        return int(poll("the child runs", lambda: file.exists() and file.read_text(), timeout_s))
 
-    def record(self, node):
+    def instance(self, node):
         """Returns the instance, or None if it isn't registered."""
-        return list_all(node, select(self.service))[1].get(("default", self.service, "r"))
+        return list_all(node, select_services(self.service))[1].get(("default", self.service, "r"))
 
     def wait_reregistered(self, node, previous) -> float:
         """Waits until the instance has a different lease from `previous`. Returns the elapsed time."""
         started_at = time.monotonic()
 
         def has_new_lease():
-            record = self.record(node)
-            return record is not None and record.lease_id != previous.lease_id
+            instance = self.instance(node)
+            return instance is not None and instance.lease_id != previous.lease_id
 
-        poll("the instance is registered again", has_new_lease, RUN_TTL_S)
+        poll("the instance is registered again", has_new_lease, DEFAULT_TTL_S)
         return time.monotonic() - started_at
 
     def status(self, node) -> str:
         """Returns the status of the instance, or `absent`."""
-        instance = self.record(node)
+        instance = self.instance(node)
         return "absent" if instance is None else pb.Instance.Status.Name(instance.status)
 
-    def wait_for_status(self, node, status: str, within_s: float = 10.0) -> float:
+    def wait_for_status(self, node, status: str, timeout_s: float = 10.0) -> float:
         """Waits until the instance has the given status. Returns how long that took."""
         started_at = time.monotonic()
         poll(
             f"{self.service} becomes {status} ({self.process.output()[-200:]!r})",
             lambda: self.status(node) == status,
-            within_s,
+            timeout_s,
         )
         return time.monotonic() - started_at
 
     def bring_up(self, node) -> "RunProcess":
         """Waits for STARTING, makes the child listen, and waits for UP."""
         self.wait_for_status(node, "STARTING")
-        self.tell_child("go")
+        self.send_to_child("listen")
         self.wait_for_status(node, "UP")
         return self
 
     def assert_deregistered(self, node, code: int) -> float:
-        """Verifies that `roster run` exits with this code, and has deregistered the instance instead of letting it
+        """Verifies that `roster run` exits with `code`, and has deregistered the instance instead of letting it
         expire."""
         started_at = time.monotonic()
-        equal(self.process.wait(10), code, f"exit code ({self.process.output()[-200:]!r})")
+        assert_equal(self.process.wait(10), code, f"exit code ({self.process.output()[-200:]!r})")
         self.wait_for_status(node, "absent", 2.0)
         return time.monotonic() - started_at
 
     def kill(self) -> None:
         """Kills `roster run` and its child."""
         self.process.kill()
-        file = self.folder / "pid"
+        file = self.work_dir / "pid"
         if file.exists():
             try:
                 os.kill(int(file.read_text()), signal.SIGKILL)
@@ -302,10 +304,10 @@ class RunProcess:
                 pass
 
 
-def with_run(world, name: str, scenario, *flags, endpoints=None):
+def run_scenario(harness, name: str, scenario, *flags, endpoints=None):
     """Runs a scenario with `roster run` on the healthy cluster."""
-    cluster = world.healthy()
-    run = RunProcess(world, endpoints or cluster.endpoints, name, *flags)
+    cluster = harness.healthy_cluster()
+    run = RunProcess(harness, endpoints or cluster.endpoints, name, *flags)
     try:
         return scenario(run, cluster.nodes[2])
     finally:
@@ -313,57 +315,57 @@ def with_run(world, name: str, scenario, *flags, endpoints=None):
 
 
 @check("run-deregisters-when-child-exits")
-def run_deregisters_when_child_exits(world):
+def run_deregisters_when_child_exits(harness):
     """The instance is STARTING, then UP when its port accepts connections, and is deregistered when the child exits."""
 
     def scenario(run, node):
         run.bring_up(node)
-        run.tell_child("stop")
+        run.send_to_child("stop")
         return f"STARTING, UP, deregistered {run.assert_deregistered(node, 7) * 1000:.0f} ms after exit 7"
 
-    return with_run(world, "ends", scenario)
+    return run_scenario(harness, "ends", scenario)
 
 
 @check("run-deregisters-when-child-crashes")
-def run_deregisters_when_child_crashes(world):
+def run_deregisters_when_child_crashes(harness):
     """The instance is deregistered immediately when the child crashes with SIGABRT."""
 
     def scenario(run, node):
         run.bring_up(node)
-        run.tell_child("crash")
+        run.send_to_child("crash")
         return f"deregistered after {run.assert_deregistered(node, 128 + signal.SIGABRT) * 1000:.0f} ms, exit 134"
 
-    return with_run(world, "crashes", scenario)
+    return run_scenario(harness, "crashes", scenario)
 
 
 @check("run-deregisters-when-child-is-killed")
-def run_deregisters_when_child_is_killed(world):
+def run_deregisters_when_child_is_killed(harness):
     """The instance is deregistered immediately when the child is killed with SIGKILL."""
 
     def scenario(run, node):
         run.bring_up(node)
-        os.kill(run.child(), signal.SIGKILL)
+        os.kill(run.wait_for_child(), signal.SIGKILL)
         return f"deregistered after {run.assert_deregistered(node, 128 + signal.SIGKILL) * 1000:.0f} ms, exit 137"
 
-    return with_run(world, "killed", scenario)
+    return run_scenario(harness, "killed", scenario)
 
 
 @check("run-forwards-sigterm")
-def run_forwards_sigterm(world):
+def run_forwards_sigterm(harness):
     """`roster run` forwards SIGTERM to the child, and deregisters the instance after the child has exited."""
 
     def scenario(run, node):
         run.bring_up(node)
         run.process.signal(signal.SIGTERM)
         elapsed = run.assert_deregistered(node, 0)
-        require((run.folder / "terminated").exists(), "the child received no SIGTERM")
+        require((run.work_dir / "terminated").exists(), "the child received no SIGTERM")
         return f"the child received SIGTERM, exit 0, deregistered after {elapsed * 1000:.0f} ms"
 
-    return with_run(world, "signal", scenario)
+    return run_scenario(harness, "signal", scenario)
 
 
 @check("run-instance-expires-when-run-is-killed")
-def run_instance_expires_when_run_is_killed(world):
+def run_instance_expires_when_run_is_killed(harness):
     """If `roster run` itself is killed, the instance expires after its TTL."""
 
     def scenario(run, node):
@@ -374,70 +376,70 @@ def run_instance_expires_when_run_is_killed(world):
         require(elapsed <= 3.5, f"removal took {elapsed:.2f} s")
         return f"removed after {elapsed:.2f} s with a TTL of 2 s"
 
-    return with_run(world, "itself", scenario, "--ttl", "2s")
+    return run_scenario(harness, "itself", scenario, "--ttl", "2s")
 
 
 @check("run-registers-again-after-lost-lease")
-def run_registers_again_after_lost_lease(world):
+def run_registers_again_after_lost_lease(harness):
     """`roster run` registers the instance again after its lease was revoked."""
 
     def scenario(run, node):
         run.bring_up(node)
-        previous = run.record(node)
+        previous = run.instance(node)
         node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=previous.lease_id))
         elapsed = run.wait_reregistered(node, previous)
         run.wait_for_status(node, "UP")
-        run.tell_child("stop")
+        run.send_to_child("stop")
         run.assert_deregistered(node, 7)
         return f"registered again after {elapsed:.2f} s"
 
-    return with_run(world, "lost", scenario, "--ttl", "3s")
+    return run_scenario(harness, "lost", scenario, "--ttl", "3s")
 
 
 @check("run-registers-again-after-long-pause")
-def run_registers_again_after_long_pause(world):
+def run_registers_again_after_long_pause(harness):
     """`roster run` is paused until the instance has expired. When it resumes, it registers the instance with a new
     lease."""
 
     def scenario(run, node):
         run.bring_up(node)
-        previous = run.record(node)
+        previous = run.instance(node)
         run.process.signal(signal.SIGSTOP)
         try:
             removal_s = run.wait_for_status(node, "absent", 5.0)
-            removed_revision = list_all(node, select(run.service))[0]
+            removed_revision = list_all(node, select_services(run.service))[0]
         finally:
             run.process.signal(signal.SIGCONT)
         elapsed = run.wait_reregistered(node, previous)
-        recreated = run.record(node)
+        recreated = run.instance(node)
         require(
             recreated.create_revision > removed_revision,
-            f"created at {recreated.create_revision}, but it was already removed at {removed_revision}",
+            f"create_revision {recreated.create_revision} isn't after the removal at revision {removed_revision}",
         )
         run.wait_for_status(node, "UP")
-        run.tell_child("stop")
+        run.send_to_child("stop")
         run.assert_deregistered(node, 7)
         return f"removed {removal_s:.2f} s after the pause began, registered again {elapsed:.2f} s after it ended"
 
-    return with_run(world, "stopped", scenario, "--ttl", "3s")
+    return run_scenario(harness, "stopped", scenario, "--ttl", "3s")
 
 
 @check("run-starts-child-without-registry")
-def run_starts_child_without_registry(world):
+def run_starts_child_without_registry(harness):
     """If the registry is down, the child still starts and is registered once the registry is up. With `--require`,
     `roster run` fails instead."""
-    cluster = world.cluster("away")
-    run = RunProcess(world, cluster.endpoints, "away")
-    require_run = RunProcess(world, cluster.endpoints, "require", "--require", "--timeout", "3s")
+    cluster = harness.new_cluster("registry-down")
+    run = RunProcess(harness, cluster.endpoints, "registry-down")
+    require_run = RunProcess(harness, cluster.endpoints, "require", "--require", "--timeout", "3s")
     try:
-        run.child()
-        run.tell_child("go")
+        run.wait_for_child()
+        run.send_to_child("listen")
         code = require_run.process.wait(20)
         require(code != 0, "--require exited with 0 although the registry was down")
-        require(not (require_run.folder / "pid").exists(), "--require started the child without a registry")
+        require(not (require_run.work_dir / "pid").exists(), "--require started the child without a registry")
         cluster.start()
         elapsed = run.wait_for_status(cluster.nodes[1], "UP", 15)
-        run.tell_child("stop")
+        run.send_to_child("stop")
         run.assert_deregistered(cluster.nodes[1], 7)
         return f"registered {elapsed:.2f} s after the cluster was ready; --require exits {code}"
     finally:
@@ -446,47 +448,49 @@ def run_starts_child_without_registry(world):
         cluster.close()
 
 
-@check("go-client-works", limit_s=240)
-def go_client_works(world):
+@check("go-client-works", timeout_s=240)
+def go_client_works(harness):
     """A Go program with generated stubs can register an instance, keep it alive, list it and watch it."""
-    program = go_client.build(world.checkout, world.folder("go"))
-    process = world.process("go-client")
-    process.spawn([program, next(iter(world.healthy())).client_address])
+    program = go_client.build(harness.repo_root, harness.new_dir("go"))
+    process = harness.new_process("go-client")
+    process.spawn([program, next(iter(harness.healthy_cluster())).client_address])
     code = process.wait(60)
     require(code == 0, f"exit code {code}: {process.output().strip()[-300:]}")
     return "; ".join(process.output().strip().splitlines())
 
 
 @check("run-registers-http-servers")
-def run_registers_http_servers(world):
-    """Clients can resolve and reach three HTTP servers under `roster run`. A killed one is removed."""
-    cluster = world.healthy()
+def run_registers_http_servers(harness):
+    """Clients can resolve and reach three HTTP servers under `roster run`. A server is removed from the registry after
+    its `roster run` is killed."""
+    cluster = harness.healthy_cluster()
     runs = []
     node = cluster.nodes[0]
     try:
         for number in range(3):
             port = free_port()
-            process = world.process(f"http{number}")
+            process = harness.new_process(f"http{number}")
             process.spawn(
-                [world.binary, "run", "web", "--id", f"w{number}", "--address", "127.0.0.1", "--port", f"http={port}"]
+                [harness.binary, "run", "web", "--id", f"w{number}", "--address", "127.0.0.1", "--port", f"http={port}"]
                 + ["--ttl", "2s", "--", sys.executable, "-m", "http.server", str(port), "--bind", "127.0.0.1"],
-                environment(ROSTER_ENDPOINTS=cluster.endpoints),
-                cwd=world.root,
+                child_env(ROSTER_ENDPOINTS=cluster.endpoints),
+                cwd=harness.root,
             )
             runs.append((process, port))
-        poll("all three are UP", lambda: len(list_all(node, select("web", serving=True))[1]) == 3, 15)
-        resolved = roster(world, cluster.endpoints, "resolve", "web").stdout.split()
-        equal(sorted(resolved), sorted(f"127.0.0.1:{port}" for _, port in runs), "`roster resolve`")
+        poll("all three servers are UP", lambda: len(list_all(node, select_services("web", serving=True))[1]) == 3, 15)
+        resolved = run_cli(harness, cluster.endpoints, "resolve", "web").stdout.split()
+        assert_equal(sorted(resolved), sorted(f"127.0.0.1:{port}" for _, port in runs), "`roster resolve`")
         for address in resolved:
             with http_get(f"http://{address}/") as response:
-                equal(response.status, 200, f"GET http://{address}/")
+                assert_equal(response.status, 200, f"GET http://{address}/")
         runs[0][0].kill()
         started_at = time.monotonic()
-        poll("the killed server is removed", lambda: len(list_all(node, select("web"))[1]) == 2, 5)
+        poll("the killed server is removed", lambda: len(list_all(node, select_services("web"))[1]) == 2, 5)
         elapsed = time.monotonic() - started_at
-        killed_id = key("web", "w0").id
+        killed_id = instance_key("web", "w0").id
         require(
-            all(name[2] != killed_id for name in list_all(node, select("web"))[1]), "the wrong instance was removed"
+            all(name[2] != killed_id for name in list_all(node, select_services("web"))[1]),
+            "the wrong instance was removed",
         )
         return f"3 servers reached with `roster resolve`, the killed one was removed after {elapsed:.2f} s"
     finally:
@@ -496,14 +500,14 @@ def run_registers_http_servers(world):
             if process.alive:
                 try:
                     process.wait(10)
-                except Failed:
+                except CheckFailed:
                     process.kill()
         kill_listener(runs[0][1] if runs else 0)
 
 
 def kill_listener(port: int) -> None:
-    """Kills the server that still listens on this port after its `roster run` was killed."""
-    from .links import owns_socket
+    """Kills the orphaned HTTP server that is still listening on `port` after its `roster run` parent was killed."""
+    from .peer_proxy import owns_socket
 
     with open("/proc/net/tcp", encoding="ascii") as table:
         inodes = {
@@ -517,17 +521,17 @@ def kill_listener(port: int) -> None:
                 os.kill(int(entry.name), signal.SIGKILL)
 
 
-@check("compose-cluster-works", limit_s=COMPOSE_TIMEOUT_S + 30)
-def compose_cluster_works(world):
+@check("compose-cluster-works", timeout_s=COMPOSE_TIMEOUT_S + 30)
+def compose_cluster_works(harness):
     """The compose cluster starts, survives the loss of its leader, and keeps its data across a restart."""
-    script = world.checkout / "scripts" / "compose-test"
+    script = harness.repo_root / "scripts" / "compose-test"
     if not script.exists():
-        raise Skipped("needs scripts/compose-test")
-    process = world.process("compose")
-    process.spawn([script], {**environment(), "ROSTER_BIN": world.binary}, cwd=world.checkout)
+        raise CheckSkipped("needs scripts/compose-test")
+    process = harness.new_process("compose")
+    process.spawn([script], {**child_env(), "ROSTER_BIN": harness.binary}, cwd=harness.repo_root)
     code = process.wait(COMPOSE_TIMEOUT_S)
     lines = process.output().strip().splitlines() or [""]
     if code == 77:
-        raise Skipped(lines[-1])
+        raise CheckSkipped(lines[-1])
     require(code == 0, f"exit code {code}: {' / '.join(lines[-3:])}")
     return lines[-1]

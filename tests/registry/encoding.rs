@@ -15,8 +15,8 @@ use roster::{
         Selector, ServiceName, Status, Ttl,
     },
     registry::{
-        Command, CommandReply, DedupEntry, FieldProblem, FirstOutcome, Format, Outcome, RegisterEffect, Rejection,
-        RenewalOutcome, Settings, SettingsChange, SnapshotItem,
+        CachedOutcome, Command, CommandReply, DedupEntry, Format, InvalidFieldReason, Outcome, RegisterEffect,
+        Rejection, RenewalOutcome, Settings, SettingsChange, SnapshotItem,
     },
     wire::{
         ApiError, DecodeError, Reason, WriteOutcome, command, instance, lease, log, member,
@@ -79,7 +79,7 @@ fn status() -> impl Strategy<Value = Status> {
     select(vec![Status::Starting, Status::Up, Status::Draining, Status::Down])
 }
 
-fn words() -> impl Strategy<Value = BTreeSet<String>> {
+fn tags() -> impl Strategy<Value = BTreeSet<String>> {
     collection::btree_set(word(), 0..5)
 }
 
@@ -94,7 +94,7 @@ prop_compose! {
         ports in collection::vec(port(), 0..4),
         weight in 0..=65_535_u32,
         (region, zone, version) in (text(), text(), text()),
-        tags in words(),
+        tags in tags(),
         metadata in metadata(),
         status in status(),
         incarnation in number(),
@@ -191,7 +191,7 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
         (key(), any::<u64>(), any::<u64>()).prop_map(|(key, incarnation, until)| SnapshotItem::Fence {
             key,
             incarnation: Incarnation(incarnation),
-            until: LeaseTime(until),
+            expires_at: LeaseTime(until),
         }),
         (
             any::<[u8; 16]>(),
@@ -230,29 +230,29 @@ fn rejection() -> impl Strategy<Value = Rejection> {
         (option::of(lease_id()), any::<u64>())
             .prop_map(|(lease_id, limit)| Rejection::TooManyInstances { lease_id, limit }),
         any::<u64>().prop_map(|limit| Rejection::TooManyLeases { limit }),
-        (text(), field_problem()).prop_map(|(path, problem)| Rejection::InvalidField { path, problem }),
+        (text(), field_problem()).prop_map(|(path, reason)| Rejection::InvalidField { path, reason }),
     ]
 }
 
-fn field_problem() -> impl Strategy<Value = FieldProblem> {
+fn field_problem() -> impl Strategy<Value = InvalidFieldReason> {
     prop_oneof![
         select(vec![
-            FieldProblem::RequestIdReused,
-            FieldProblem::LeaseIdReserved,
-            FieldProblem::BatchWithOwnLease,
-            FieldProblem::DuplicateKey,
+            InvalidFieldReason::RequestIdReused,
+            InvalidFieldReason::LeaseIdReserved,
+            InvalidFieldReason::BatchWithOwnLease,
+            InvalidFieldReason::DuplicateKey,
         ]),
-        lease_id().prop_map(FieldProblem::LeaseNotShared),
-        any::<u64>().prop_map(FieldProblem::TooManyTags),
-        any::<u64>().prop_map(FieldProblem::TooManyMetadataEntries),
-        any::<u64>().prop_map(FieldProblem::RecordTooLarge),
-        any::<u64>().prop_map(FieldProblem::BelowCurrentUsage),
-        any::<u64>().prop_map(FieldProblem::AboveFormatMax),
-        any::<u64>().prop_map(FieldProblem::BelowFormatInUse),
+        lease_id().prop_map(InvalidFieldReason::LeaseNotShared),
+        any::<u64>().prop_map(InvalidFieldReason::TooManyTags),
+        any::<u64>().prop_map(InvalidFieldReason::TooManyMetadataEntries),
+        any::<u64>().prop_map(InvalidFieldReason::RecordTooLarge),
+        any::<u64>().prop_map(InvalidFieldReason::BelowCurrentUsage),
+        any::<u64>().prop_map(InvalidFieldReason::AboveFormatMax),
+        any::<u64>().prop_map(InvalidFieldReason::BelowFormatInUse),
     ]
 }
 
-fn registered() -> impl Strategy<Value = RegisterEffect> {
+fn register_effect() -> impl Strategy<Value = RegisterEffect> {
     select(vec![
         RegisterEffect::Created,
         RegisterEffect::Changed,
@@ -263,7 +263,7 @@ fn registered() -> impl Strategy<Value = RegisterEffect> {
 
 fn outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
-        (record(), registered()).prop_map(|(instance, how)| Outcome::Registered { instance, effect: how }),
+        (record(), register_effect()).prop_map(|(instance, effect)| Outcome::Registered { instance, effect }),
         any::<bool>().prop_map(|changed| Outcome::BatchRegistered { changed }),
         (option::of(record()), any::<bool>()).prop_map(|(instance, changed)| Outcome::Updated { instance, changed }),
         any::<bool>().prop_map(|existed| Outcome::Deregistered { existed }),
@@ -285,10 +285,10 @@ fn outcome() -> impl Strategy<Value = Outcome> {
     ]
 }
 
-fn first_outcome() -> impl Strategy<Value = FirstOutcome> {
+fn first_outcome() -> impl Strategy<Value = CachedOutcome> {
     prop_oneof![
-        (record(), registered()).prop_map(|(instance, how)| FirstOutcome::Registered {
-            effect: how,
+        (record(), register_effect()).prop_map(|(instance, effect)| CachedOutcome::Registered {
+            effect,
             lease: instance.lease,
             create_revision: instance.create_revision,
             mod_revision: instance.mod_revision,
@@ -296,9 +296,9 @@ fn first_outcome() -> impl Strategy<Value = FirstOutcome> {
             updated_at_ms: instance.updated_at_ms,
         }),
         (option::of(record()), any::<bool>())
-            .prop_map(|(instance, changed)| FirstOutcome::Updated { instance, changed }),
-        outcome().prop_map(|outcome| FirstOutcome::Other(Ok(outcome))),
-        rejection().prop_map(|rejection| FirstOutcome::Other(Err(rejection))),
+            .prop_map(|(instance, changed)| CachedOutcome::Updated { instance, changed }),
+        outcome().prop_map(|outcome| CachedOutcome::Other(Ok(outcome))),
+        rejection().prop_map(|rejection| CachedOutcome::Other(Err(rejection))),
     ]
 }
 
@@ -401,7 +401,8 @@ proptest! {
         prop_assert_eq!(log::entry_from_proto(proposal.message).unwrap(), proposal.entry);
     }
 
-    /// Ignoring an unknown field would make a node diverge from newer nodes that understand it.
+    /// A node must reject a command with an unknown field. If it ignored the field, its state would diverge from newer
+    /// nodes that apply it.
     #[test]
     fn unknown_fields_are_rejected((write, _) in register(), tag in 16..1_000_u32) {
         let mut bytes = write.encoded.to_vec();
@@ -423,7 +424,7 @@ proptest! {
     }
 
     #[test]
-    fn direct_item_encoding_equals_message(item in snapshot_item()) {
+    fn snapshot_item_encoding_matches_protobuf(item in snapshot_item()) {
         let mut framed = Vec::new();
         snapshot::write_item(&mut framed, &item);
         prop_assert_eq!(framed, snapshot::item_to_proto(&item).encode_length_delimited_to_vec());
@@ -438,9 +439,9 @@ proptest! {
         }
         let cut = at.index(body.len());
         let read: Vec<_> = snapshot::ItemReader::new(&body[..cut]).collect();
-        let whole = ends.iter().rposition(|&end| end <= cut).unwrap();
-        prop_assert!(read.iter().take(whole).all(Result::is_ok));
-        prop_assert_eq!(read.get(whole).is_some_and(Result::is_err), !ends.contains(&cut));
+        let complete_items = ends.iter().rposition(|&end| end <= cut).unwrap();
+        prop_assert!(read.iter().take(complete_items).all(Result::is_ok));
+        prop_assert_eq!(read.get(complete_items).is_some_and(Result::is_err), !ends.contains(&cut));
     }
 
     #[test]
@@ -501,7 +502,12 @@ proptest! {
 
     /// Pre-encoded responses must be byte-for-byte identical to the regular protobuf encoding.
     #[test]
-    fn raw_responses_equal_their_messages(records in collection::vec(record(), 0..4), token in text(), header: bool, code: i32) {
+    fn raw_responses_match_protobuf_encoding(
+        records in collection::vec(record(), 0..4),
+        token in text(),
+        header: bool,
+        code: i32,
+    ) {
         let header = header.then(|| v1::Header { node: "n1".into(), term: 3, ..Default::default() });
         let position = Some(v1::Position { cluster_id: token.clone(), revision: 9 });
         let raw_response = raw::ListResponse {
@@ -539,7 +545,7 @@ proptest! {
         prop_assert_eq!(raw_response.encode_to_vec(), message.encode_to_vec());
         let sent = raw::SharedWatchResponse {
             shared: raw::WatchResponse { changes: raw_response.changes, ..Default::default() }.encode_to_vec().into(),
-            rest: raw::WatchResponse { changes: Vec::new(), ..raw_response },
+            per_watcher: raw::WatchResponse { changes: Vec::new(), ..raw_response },
         };
         prop_assert_eq!(sent.encoded_len(), message.encoded_len());
         prop_assert_eq!(v1::WatchResponse::decode(sent.encode_to_vec().as_slice()).unwrap(), message);

@@ -10,26 +10,26 @@ use std::{
 use proptest::{prelude::*, sample::select};
 use roster::{
     lease_clock::LeaseClock,
-    model::{Hold, LeaseId, LeaseTime},
+    model::{LeaseId, LeaseMode, LeaseTime},
     registry::{Command, Entry, Register, Registry, RenewalOutcome},
 };
 
 use crate::support::{cluster::Cluster, key, spec, ttl_ms};
 
 const TTL_MS: u64 = 1_000;
-const LEASES: u64 = 4;
+const LEASE_COUNT: u64 = 4;
 
 /// An event in a generated history. Durations are in milliseconds.
 #[derive(Clone, Debug)]
 enum Event {
-    /// Time passes. If `acknowledged` is set, the leader then hears from a quorum.
-    Pass { ms: u64, acknowledged: bool },
+    /// Time advances by `ms`. If `acknowledged` is set, the leader then receives an acknowledgement from a quorum.
+    AdvanceTime { ms: u64, acknowledged: bool },
     /// A client sends a renewal, which waits in the leader's queue.
-    Send { lease: u64 },
+    SendRenewal { lease: u64 },
     /// The leader's timer advances the lease clock.
-    Step,
-    /// The leader proposes an entry with all queued renewals, or an empty one if `tick` is set.
-    Close { tick: bool },
+    StepClock,
+    /// The leader proposes an entry with all queued renewals, or a tick entry without renewals if `tick` is set.
+    Propose { tick: bool },
     /// The first `count` entries in flight are committed and applied.
     Commit { count: usize },
     /// Another node becomes the leader. Only the first `surviving` entries in flight are committed.
@@ -39,16 +39,17 @@ enum Event {
 fn any_event() -> impl Strategy<Value = Event> {
     let ms = prop_oneof![6 => 1_u64..120, 2 => 120_u64..700, 1 => 700_u64..4_000];
     prop_oneof![
-        6 => (ms, prop::bool::weighted(0.7)).prop_map(|(ms, acknowledged)| Event::Pass { ms, acknowledged }),
-        4 => (1..=LEASES).prop_map(|lease| Event::Send { lease }),
-        3 => Just(Event::Step),
-        4 => any::<bool>().prop_map(|tick| Event::Close { tick }),
+        6 => (ms, prop::bool::weighted(0.7)).prop_map(|(ms, acknowledged)| Event::AdvanceTime { ms, acknowledged }),
+        4 => (1..=LEASE_COUNT).prop_map(|lease| Event::SendRenewal { lease }),
+        3 => Just(Event::StepClock),
+        4 => any::<bool>().prop_map(|tick| Event::Propose { tick }),
         4 => (1_usize..4).prop_map(|count| Event::Commit { count }),
         1 => (0_usize..4).prop_map(|surviving| Event::Elect { surviving }),
     ]
 }
 
-/// The real lease clock, or one with an injected bug that the model must find.
+/// Abstracts over the real lease clock and deliberately buggy clocks. The buggy ones show that the model detects early
+/// expiry.
 trait Clock {
     fn begin(base: LeaseTime, now: Duration) -> Self;
     fn step(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime;
@@ -60,7 +61,7 @@ trait Clock {
 
 impl Clock for LeaseClock {
     fn begin(base: LeaseTime, now: Duration) -> Self {
-        Self::begin(base, now)
+        Self::new(base, now)
     }
 
     fn step(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime {
@@ -69,31 +70,31 @@ impl Clock for LeaseClock {
 }
 
 /// Injected bug: after a stall, the clock catches up on the lost time instead of discarding it.
-struct CatchesUpAfterStall {
+struct CatchUpClock {
     reading: LeaseTime,
     last: Duration,
 }
 
-impl Clock for CatchesUpAfterStall {
+impl Clock for CatchUpClock {
     fn begin(reading: LeaseTime, last: Duration) -> Self {
         Self { reading, last }
     }
 
     fn step(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime {
-        let reach = now.min(last_quorum_ack + LeaseClock::MAX_STEP);
-        let credit = reach.saturating_sub(self.last).min(LeaseClock::MAX_STEP);
-        self.reading = self.reading.after(credit);
-        self.last += credit;
+        let cutoff = now.min(last_quorum_ack + LeaseClock::MAX_STEP);
+        let advance = cutoff.saturating_sub(self.last).min(LeaseClock::MAX_STEP);
+        self.reading = self.reading.after(advance);
+        self.last += advance;
         self.reading
     }
 }
 
 /// Injected bug: only the timer advances the clock, so an entry's lease timestamp may predate its renewals.
-struct TimerOnly(LeaseClock);
+struct TimerOnlyClock(LeaseClock);
 
-impl Clock for TimerOnly {
+impl Clock for TimerOnlyClock {
     fn begin(base: LeaseTime, now: Duration) -> Self {
-        Self(LeaseClock::begin(base, now))
+        Self(LeaseClock::new(base, now))
     }
 
     fn step(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime {
@@ -107,7 +108,7 @@ impl Clock for TimerOnly {
 
 struct Model<C> {
     now: Duration,
-    ack: Duration,
+    last_quorum_ack: Duration,
     clock: C,
     registry: Registry,
     queue: BTreeMap<LeaseId, Duration>,
@@ -122,22 +123,22 @@ impl<C: Clock> Model<C> {
         let register = |n| {
             Command::Register(Register {
                 instance: spec(key(&format!("api/{n}"))),
-                hold: Hold::Own { ttl: ttl_ms(TTL_MS) },
+                hold: LeaseMode::Dedicated { ttl: ttl_ms(TTL_MS) },
                 expected_mod_revision: None,
             })
         };
         registry.apply(&Entry {
-            requests: (1..=LEASES).map(|id| register(id).into()).collect(),
+            requests: (1..=LEASE_COUNT).map(|id| register(id).into()).collect(),
             ..Entry::default()
         });
         Self {
             now: Duration::ZERO,
-            ack: Duration::ZERO,
+            last_quorum_ack: Duration::ZERO,
             clock: C::begin(LeaseTime(0), Duration::ZERO),
             registry,
             queue: BTreeMap::new(),
             in_flight: VecDeque::new(),
-            acknowledged: (1..=LEASES).map(|n| (LeaseId(n), Duration::ZERO)).collect(),
+            acknowledged: (1..=LEASE_COUNT).map(|n| (LeaseId(n), Duration::ZERO)).collect(),
         }
     }
 
@@ -148,25 +149,25 @@ impl<C: Clock> Model<C> {
 
     fn apply_event(&mut self, event: &Event) -> Option<String> {
         match *event {
-            Event::Pass { ms, acknowledged } => {
+            Event::AdvanceTime { ms, acknowledged } => {
                 self.now += Duration::from_millis(ms);
                 if acknowledged {
-                    self.ack = self.now;
+                    self.last_quorum_ack = self.now;
                 }
             }
-            Event::Send { lease } => {
+            Event::SendRenewal { lease } => {
                 self.queue.insert(LeaseId(lease), self.now);
             }
-            Event::Step => {
-                self.clock.step(self.now, self.ack);
+            Event::StepClock => {
+                self.clock.step(self.now, self.last_quorum_ack);
             }
-            Event::Close { tick } => {
+            Event::Propose { tick } => {
                 let sent = if tick {
                     BTreeMap::new()
                 } else {
                     std::mem::take(&mut self.queue)
                 };
-                let stamp = self.clock.stamp(self.now, self.ack);
+                let stamp = self.clock.stamp(self.now, self.last_quorum_ack);
                 let entry = Entry {
                     stamp,
                     renewals: sent.keys().copied().collect(),
@@ -176,11 +177,11 @@ impl<C: Clock> Model<C> {
             }
             Event::Commit { count } => return self.commit(count),
             Event::Elect { surviving } => {
-                let early = self.commit(surviving);
+                let early_expiry = self.commit(surviving);
                 self.in_flight.clear();
-                self.ack = self.now;
+                self.last_quorum_ack = self.now;
                 self.clock = C::begin(self.registry.state().clock(), self.now);
-                return early;
+                return early_expiry;
             }
         }
         None
@@ -228,17 +229,17 @@ fn count_early_expiries<C: Clock>(histories: usize) -> usize {
 }
 
 #[test]
-fn model_finds_clock_that_catches_up_after_stall() {
-    assert!(count_early_expiries::<CatchesUpAfterStall>(500) > 0);
+fn model_detects_clock_that_catches_up_after_stall() {
+    assert!(count_early_expiries::<CatchUpClock>(500) > 0);
 }
 
 #[test]
-fn model_finds_clock_with_outdated_stamps() {
-    assert!(count_early_expiries::<TimerOnly>(500) > 0);
+fn model_detects_clock_with_stale_timestamps() {
+    assert!(count_early_expiries::<TimerOnlyClock>(500) > 0);
 }
 
 #[test]
-fn real_clock_passes_the_same_histories() {
+fn real_clock_never_expires_leases_early() {
     assert_eq!(count_early_expiries::<LeaseClock>(2_000), 0);
 }
 
@@ -250,8 +251,8 @@ proptest! {
         prop_assert_eq!(Model::<LeaseClock>::new().run(&events), None);
     }
 
-    /// A dead client's lease expires on time despite leader crashes, pauses and quorum loss. [`Cluster`] checks that it
-    /// doesn't expire early.
+    /// A dead client's lease expires within the guaranteed bound despite leader crashes, pauses and quorum loss.
+    /// [`Cluster`] itself asserts that no lease expires early.
     #[test]
     fn lease_of_dead_client_ends_in_time(
         faults in prop::collection::vec((select(vec![0, 1, 2, 3]), 100_u64..2_500), 0..12),
@@ -262,36 +263,36 @@ proptest! {
         cluster.elect("n1");
         let register = |name: &str, ttl| Command::Register(Register {
             instance: spec(key(name)),
-            hold: Hold::Own { ttl: ttl_ms(ttl) },
+            hold: LeaseMode::Dedicated { ttl: ttl_ms(ttl) },
             expected_mod_revision: None,
         });
-        cluster.run(register("api/dead", ttl)).expect("the registration is valid");
+        cluster.run_command(register("api/dead", ttl)).expect("the registration is valid");
         for _ in 0..renewals {
-            cluster.pass(Duration::from_millis(ttl / 3));
+            cluster.advance_time(Duration::from_millis(ttl / 3));
             cluster.renew(LeaseId(1));
-            cluster.pass(Duration::from_millis(50));
+            cluster.advance_time(Duration::from_millis(50));
         }
         for (fault, ms) in faults {
             let duration = Duration::from_millis(ms);
             match fault {
-                0 => cluster.pass(duration),
+                0 => cluster.advance_time(duration),
                 1 => cluster.pause(duration),
                 2 => {
                     cluster.set_quorum(false);
-                    cluster.pass(duration);
+                    cluster.advance_time(duration);
                     cluster.set_quorum(true);
                 }
                 _ => {
                     cluster.crash(ms % 2 == 0);
-                    cluster.pass(duration);
+                    cluster.advance_time(duration);
                     cluster.elect("n2");
                 }
             }
         }
-        cluster.pass(Duration::from_millis(ttl + 1_500));
-        let gone = cluster.gone.get(&key("api/dead")).copied();
-        let gone = gone.expect("the instance has expired");
-        let (delay, max_delay) = (gone.delay(), gone.max_delay());
+        cluster.advance_time(Duration::from_millis(ttl + 1_500));
+        let expiry = cluster.expiries.get(&key("api/dead")).copied();
+        let expiry = expiry.expect("the instance has expired");
+        let (delay, max_delay) = (expiry.delay(), expiry.max_delay());
         prop_assert!(delay <= max_delay, "removed after {:?}, the limit is {:?}", delay, max_delay);
     }
 }

@@ -8,63 +8,65 @@ use std::{error::Error, fmt::Write as _, time::Duration};
 
 use goldenscript::ArgumentConsumer;
 use roster::{
-    model::{Hold, Incarnation, LeaseId, LeaseTime, Scope, Selector, Ttl},
+    model::{Incarnation, LeaseId, LeaseMode, LeaseTime, Scope, Selector, Ttl},
     registry::{Command, Deregister, Entry, Outcome, Register, RegisterEffect},
 };
 
 use crate::support::invariants::assert_invariants;
 use crate::support::{
-    cluster::{Cluster, format_lease_time, seconds},
+    cluster::{Cluster, format_lease_time, format_seconds},
     key, spec,
 };
 
-type Failure = Box<dyn Error>;
+type ScriptError = Box<dyn Error>;
 
-/// The maximum number of instances that `state` shows.
-const SHOWN_MAX: usize = 5;
+/// The maximum number of instances that the `state` script command prints.
+const PRINTED_INSTANCES_MAX: usize = 5;
 
 #[derive(Default)]
 struct ScriptRunner {
     cluster: Cluster,
 }
 
-fn parse_duration(text: &str) -> Result<Duration, Failure> {
+fn parse_duration(text: &str) -> Result<Duration, ScriptError> {
     let split = text
         .find(|c: char| c.is_ascii_alphabetic())
-        .ok_or("a duration needs a unit")?;
+        .ok_or("invalid duration: missing unit")?;
     let number: f64 = text[..split].parse()?;
     match &text[split..] {
         "s" => Ok(Duration::from_secs_f64(number)),
         "ms" => Ok(Duration::from_secs_f64(number / 1_000.0)),
-        unit => Err(format!("invalid unit of time {unit:?}").into()),
+        unit => Err(format!("invalid duration unit {unit:?}: expected s or ms").into()),
     }
 }
 
-fn next_argument<'a>(arguments: &mut ArgumentConsumer<'a>, what: &str) -> Result<&'a str, Failure> {
-    let argument = arguments.next_pos().ok_or_else(|| format!("{what} is missing"))?;
+fn next_argument<'a>(arguments: &mut ArgumentConsumer<'a>, description: &str) -> Result<&'a str, ScriptError> {
+    let argument = arguments
+        .next_pos()
+        .ok_or_else(|| format!("missing argument: expected {description}"))?;
     Ok(argument.value.as_str())
 }
 
-fn ttl(text: &str) -> Result<Ttl, Failure> {
+fn parse_ttl(text: &str) -> Result<Ttl, ScriptError> {
     Ok(Ttl::from_ms(u64::try_from(parse_duration(text)?.as_millis())?)?)
 }
 
 impl ScriptRunner {
-    fn hold(arguments: &mut ArgumentConsumer<'_>) -> Result<Hold, Failure> {
+    fn parse_hold(arguments: &mut ArgumentConsumer<'_>) -> Result<LeaseMode, ScriptError> {
         if let Some(lease_id) = arguments.lookup_parse("lease")? {
             let lease_id = LeaseId(lease_id);
-            return Ok(Hold::Shared { lease_id });
+            return Ok(LeaseMode::Shared { lease_id });
         }
         match arguments.lookup("ttl") {
-            Some(argument) => Ok(Hold::Own {
-                ttl: ttl(&argument.value)?,
+            Some(argument) => Ok(LeaseMode::Dedicated {
+                ttl: parse_ttl(&argument.value)?,
             }),
-            None => Ok(Hold::Permanent),
+            None => Ok(LeaseMode::Permanent),
         }
     }
 
     /// Resolves a lease, given either its id or the name of an instance attached to it.
-    fn lease(&self, text: &str) -> Result<LeaseId, Failure> {
+    fn resolve_lease(&self, text: &str) -> Result<LeaseId, ScriptError> {
         if let Ok(number) = text.parse() {
             return Ok(LeaseId(number));
         }
@@ -77,8 +79,8 @@ impl ScriptRunner {
         Ok(instance.lease_id().ok_or("the instance has no lease")?)
     }
 
-    fn write(&mut self, command: Command) -> String {
-        let what = match self.cluster.run(command) {
+    fn execute_write(&mut self, command: Command) -> String {
+        let description = match self.cluster.run_command(command) {
             Ok(Outcome::Registered { instance, effect }) => {
                 let effect = match effect {
                     RegisterEffect::Created => "created",
@@ -95,10 +97,10 @@ impl ScriptRunner {
             Ok(other) => format!("{other:?}"),
             Err(rejection) => format!("rejected: {rejection}"),
         };
-        format!("{} {what}", seconds(self.cluster.now))
+        format!("{} {description}", format_seconds(self.cluster.now))
     }
 
-    fn state(&self) -> String {
+    fn format_state(&self) -> String {
         let state = self.cluster.registry.state();
         let mut text = String::new();
         let clock = format_lease_time(state.clock());
@@ -114,37 +116,47 @@ impl ScriptRunner {
             serving: false,
             matches: Vec::new(),
         };
-        for instance in state.select(&all, None).take(SHOWN_MAX) {
+        for instance in state.select(&all, None).take(PRINTED_INSTANCES_MAX) {
             let lease = instance.lease_id().and_then(|id| state.lease(id));
             let hold = lease.map_or("permanent".into(), |lease| {
-                format!("lease {}, {} left", lease.lease_id, seconds(lease.remaining))
+                format!("lease {}, {} left", lease.lease_id, format_seconds(lease.remaining))
             });
             let _ = write!(text, "\n  {}: {hold}", instance.key());
         }
-        if instances > SHOWN_MAX {
+        if instances > PRINTED_INSTANCES_MAX {
             text.push_str("\n  …");
         }
         text
     }
 
-    /// Reports how long an instance outlived its last renewal. Fails if that exceeds the guaranteed upper bound.
-    fn check_expiry(&self, name: &str) -> Result<String, Failure> {
-        let gone = self.cluster.gone.get(&key(name)).ok_or("the instance still exists")?;
-        let (delay, max_delay) = (gone.delay(), gone.max_delay());
+    /// Reports the time from an instance's last renewal to its removal. Fails if that time exceeds the guaranteed upper
+    /// bound.
+    fn check_expiry(&self, name: &str) -> Result<String, ScriptError> {
+        let expiry = self
+            .cluster
+            .expiries
+            .get(&key(name))
+            .ok_or("the instance still exists")?;
+        let (delay, max_delay) = (expiry.delay(), expiry.max_delay());
         if delay > max_delay {
-            return Err(format!("{} is longer than {}", seconds(delay), seconds(max_delay)).into());
+            return Err(format!(
+                "expiry took {}, but the limit is {}",
+                format_seconds(delay),
+                format_seconds(max_delay)
+            )
+            .into());
         }
         Ok(format!(
             "removed {} after its last renewal was sent; the limit is {}: TTL {}, 1 s, {} unavailable, {} leader changes",
-            seconds(delay),
-            seconds(max_delay),
-            seconds(gone.renewed.ttl.as_duration()),
-            seconds(gone.renewed.unavailable),
-            gone.renewed.leader_changes,
+            format_seconds(delay),
+            format_seconds(max_delay),
+            format_seconds(expiry.last_renewal.ttl.as_duration()),
+            format_seconds(expiry.last_renewal.downtime),
+            expiry.last_renewal.leader_changes,
         ))
     }
 
-    fn register_many(&mut self, count: usize, hold: Hold) {
+    fn register_many(&mut self, count: usize, hold: LeaseMode) {
         let register = |n: usize| {
             Command::Register(Register {
                 instance: spec(key(&format!("many/i{n:06}"))),
@@ -155,7 +167,7 @@ impl ScriptRunner {
         let names: Vec<usize> = (0..count).collect();
         for names in names.chunks(1_000) {
             let stamp = self.cluster.registry.state().clock();
-            self.cluster.inject(Entry {
+            self.cluster.inject_entry(Entry {
                 stamp,
                 wall_ms: 0,
                 renewals: Vec::new(),
@@ -164,35 +176,39 @@ impl ScriptRunner {
         }
     }
 
-    /// Advances time until all overdue leases have expired, and reports how many entries that took.
-    fn until_nothing_is_due(&mut self) -> String {
-        let (entries, started_at) = (self.cluster.entries, self.cluster.now);
-        self.cluster.most_removed = 0;
+    /// Advances time until all overdue leases have expired, and reports the number of log entries used to expire them.
+    fn expire_overdue_leases(&mut self) -> String {
+        let (entries, started_at) = (self.cluster.applied_entry_count, self.cluster.now);
+        self.cluster.max_expired_per_entry = 0;
         let before = self.cluster.registry.state().instance_count();
         while let Some(next) = self.cluster.registry.next_deadline() {
-            if self.cluster.reading().is_none_or(|reading| next >= reading) {
+            if self.cluster.lease_clock_reading().is_none_or(|reading| next >= reading) {
                 break;
             }
-            self.cluster.pass(crate::support::cluster::QUANTUM);
+            self.cluster.advance_time(crate::support::cluster::TIME_STEP);
         }
         format!(
             "{} {} instances expired with {} entries, at most {} with one, within {}",
-            seconds(self.cluster.now),
+            format_seconds(self.cluster.now),
             before - self.cluster.registry.state().instance_count(),
-            self.cluster.entries - entries,
-            self.cluster.most_removed,
-            seconds(self.cluster.now - started_at)
+            self.cluster.applied_entry_count - entries,
+            self.cluster.max_expired_per_entry,
+            format_seconds(self.cluster.now - started_at)
         )
     }
 
     /// Runs a write command and advances time until it is applied.
-    fn write_command(&mut self, name: &str, arguments: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
+    fn parse_and_execute_write(
+        &mut self,
+        name: &str,
+        arguments: &mut ArgumentConsumer<'_>,
+    ) -> Result<String, ScriptError> {
         let command = match name {
-            // register NAME [ttl=DURATION | lease=ID] [incarnation=N]
+            // Syntax: `register NAME [ttl=DURATION | lease=ID] [incarnation=N]`
             "register" => {
                 let mut instance = spec(key(next_argument(arguments, "a name")?));
                 instance.incarnation = Incarnation(arguments.lookup_parse("incarnation")?.unwrap_or(0));
-                let hold = Self::hold(arguments)?;
+                let hold = Self::parse_hold(arguments)?;
                 Command::Register(Register {
                     instance,
                     hold,
@@ -210,26 +226,26 @@ impl ScriptRunner {
                 })
             }
             "grant" => {
-                let ttl = ttl(next_argument(arguments, "a TTL")?)?;
+                let ttl = parse_ttl(next_argument(arguments, "a TTL")?)?;
                 Command::GrantLease { lease_id: None, ttl }
             }
             name => return Err(format!("unknown command {name:?}").into()),
         };
-        Ok(self.write(command))
+        Ok(self.execute_write(command))
     }
 
-    fn command(&mut self, command: &goldenscript::Command) -> Result<String, Failure> {
+    fn execute(&mut self, command: &goldenscript::Command) -> Result<String, ScriptError> {
         let mut arguments = command.consume_args();
         let mut output = String::new();
         match command.name.as_str() {
-            // Elects a leader, which commits any surviving entries from the previous term.
+            // Elects a leader, which commits any in-flight entries that survived the previous term.
             "elect" => self.cluster.elect(next_argument(&mut arguments, "a name")?),
             // The leader crashes. Its entries in flight are lost unless in-flight-survives=true.
             "crash" => {
                 let survives = arguments.lookup_parse("in-flight-survives")?.unwrap_or(false);
                 self.cluster.crash(survives);
             }
-            // quorum lost | back
+            // `quorum lost` makes the followers stop acknowledging entries, and `quorum back` restores them.
             "quorum" => self
                 .cluster
                 .set_quorum(next_argument(&mut arguments, "lost or back")? == "back"),
@@ -239,21 +255,26 @@ impl ScriptRunner {
                 .pause(parse_duration(next_argument(&mut arguments, "a duration")?)?),
             "pass" => self
                 .cluster
-                .pass(parse_duration(next_argument(&mut arguments, "a duration")?)?),
+                .advance_time(parse_duration(next_argument(&mut arguments, "a duration")?)?),
             // A client sends a renewal, which the leader proposes with the next entry.
             "renew" => {
-                let lease = self.lease(next_argument(&mut arguments, "a lease or an instance")?)?;
+                let lease = self.resolve_lease(next_argument(&mut arguments, "a lease or an instance")?)?;
                 self.cluster.renew(lease);
             }
             // Sets the batching window for renewals.
             "batching-window" => {
                 self.cluster.batching_window = parse_duration(next_argument(&mut arguments, "a duration")?)?;
             }
-            // The replicas apply an entry that the leader didn't propose: entry stamp=DURATION [renew=ID]
+            // Applies an entry directly, bypassing the leader. Syntax: `entry stamp=DURATION [renew=ID]`
             "entry" => {
-                let stamp = parse_duration(&arguments.lookup("stamp").ok_or("a stamp is missing")?.value)?;
+                let stamp = parse_duration(
+                    &arguments
+                        .lookup("stamp")
+                        .ok_or("missing argument: expected stamp=DURATION")?
+                        .value,
+                )?;
                 let renewals: Option<u64> = arguments.lookup_parse("renew")?;
-                self.cluster.inject(Entry {
+                self.cluster.inject_entry(Entry {
                     stamp: LeaseTime(u64::try_from(stamp.as_nanos())?),
                     wall_ms: 0,
                     renewals: renewals.map(LeaseId).into_iter().collect(),
@@ -267,22 +288,22 @@ impl ScriptRunner {
             }
             "register-many" => {
                 let count = next_argument(&mut arguments, "a count")?.parse()?;
-                self.cluster.records_renewals = false;
-                let hold = Self::hold(&mut arguments)?;
+                self.cluster.logs_lease_events = false;
+                let hold = Self::parse_hold(&mut arguments)?;
                 self.register_many(count, hold);
             }
-            "until-nothing-is-due" => output = self.until_nothing_is_due(),
-            "state" => output = self.state(),
+            "until-nothing-is-due" => output = self.expire_overdue_leases(),
+            "state" => output = self.format_state(),
             "clock" => {
-                let reading = self.cluster.reading().ok_or("there is no leader")?;
+                let reading = self.cluster.lease_clock_reading().ok_or("there is no leader")?;
                 output = format!(
                     "{} the lease clock reads {}",
-                    seconds(self.cluster.now),
+                    format_seconds(self.cluster.now),
                     format_lease_time(reading)
                 );
             }
             "check-expiry" => output = self.check_expiry(next_argument(&mut arguments, "a name")?)?,
-            _ => output = self.write_command(&command.name, &mut arguments)?,
+            _ => output = self.parse_and_execute_write(&command.name, &mut arguments)?,
         }
         arguments.reject_rest()?;
         let mut lines = std::mem::take(&mut self.cluster.events);
@@ -294,8 +315,8 @@ impl ScriptRunner {
 }
 
 impl goldenscript::Runner for ScriptRunner {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Failure> {
-        let text = self.command(command)?;
+    fn run(&mut self, command: &goldenscript::Command) -> Result<String, ScriptError> {
+        let text = self.execute(command)?;
         assert_invariants(self.cluster.registry.state());
         Ok(text)
     }

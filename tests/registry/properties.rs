@@ -1,5 +1,5 @@
-//! Property tests of the state machine. After arbitrary commands, it keeps its invariants, agrees with a naive model,
-//! and has the same state on every replica.
+//! Property tests for the state machine. After any sequence of commands, its invariants must hold, its results must
+//! match a naive reference model, and all replicas must have the same state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,20 +10,20 @@ use proptest::prelude::*;
 use roster::{
     model::{Incarnation, Instance, InstanceKey, LeaseId, Revision},
     registry::{
-        Applied, Change, Command, Entry, FieldProblem, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason,
-        RenewalOutcome, Settings, SnapshotItem, State,
+        ApplyResult, Change, Command, Entry, InvalidFieldReason, InvalidSnapshot, Outcome, Registry, Rejection,
+        RemoveReason, RenewalOutcome, Settings, SnapshotItem, State,
     },
 };
 
 use crate::support::invariants::assert_invariants;
 use crate::support::{
-    entries::{any_entries, registry, tight},
+    entries::{any_entries, empty_registry, low_limits},
     naive::NaiveModel,
 };
 
 type View = BTreeMap<InstanceKey, Arc<Instance>>;
 
-fn view(state: &State) -> View {
+fn view_of(state: &State) -> View {
     let all = roster::model::Selector {
         namespace: None,
         scope: roster::model::Scope::All,
@@ -34,7 +34,7 @@ fn view(state: &State) -> View {
     found.map(|record| (record.key().clone(), Arc::clone(record))).collect()
 }
 
-fn replay(view: &mut View, changes: &[Change]) {
+fn replay_changes(view: &mut View, changes: &[Change]) {
     for change in changes {
         assert_eq!(
             view.get(change.key()),
@@ -48,34 +48,39 @@ fn replay(view: &mut View, changes: &[Change]) {
     }
 }
 
-fn items(state: &State) -> Vec<SnapshotItem> {
+fn snapshot_items(state: &State) -> Vec<SnapshotItem> {
     state.items().collect()
 }
 
-fn restored(state: &State) -> State {
+fn restore_from_snapshot(state: &State) -> State {
     let items: Vec<Result<SnapshotItem, InvalidSnapshot>> = state.items().map(Ok).collect();
     let restored = State::from_items(items.into_iter()).expect("snapshot of a valid state");
     assert_invariants(&restored);
     restored
 }
 
-/// Normalises the `problem` of `InvalidField` rejections, which the naive model doesn't track.
-fn without_problems(mut applied: Applied) -> Applied {
+/// Replaces the details of every `InvalidField` rejection with a fixed value, because the naive model doesn't predict
+/// them.
+fn normalize_rejections(mut applied: ApplyResult) -> ApplyResult {
     for reply in &mut applied.replies {
-        if let Err(Rejection::InvalidField { problem, .. }) = &mut reply.result {
-            *problem = FieldProblem::DuplicateKey;
+        if let Err(Rejection::InvalidField { reason, .. }) = &mut reply.result {
+            *reason = InvalidFieldReason::DuplicateKey;
         }
     }
     applied
 }
 
-fn settings(are_tight: bool) -> Settings {
-    if are_tight { tight() } else { Settings::default() }
+fn settings(use_low_limits: bool) -> Settings {
+    if use_low_limits {
+        low_limits()
+    } else {
+        Settings::default()
+    }
 }
 
 /// Checks that the revisions of an entry are consecutive, its changes are in order, and rejected commands change
 /// nothing.
-fn check_order(before: Revision, entry: &Entry, applied: &Applied) {
+fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
     let sort_keys: Vec<_> = applied
         .changes
         .iter()
@@ -105,12 +110,12 @@ fn check_order(before: Revision, entry: &Entry, applied: &Applied) {
         let delta = last.map(|last: Revision| reply.revision.0 - last.0);
         assert!(
             delta.is_none_or(|delta| delta <= 1),
-            "a command added several revisions"
+            "a command advanced the revision by more than one"
         );
         if reply.result.is_err() {
             assert!(
                 delta.is_none_or(|delta| delta == 0),
-                "a rejected command added a revision"
+                "a rejected command advanced the revision"
             );
         }
         if delta == Some(1) {
@@ -136,11 +141,11 @@ struct IncarnationChecker {
     incarnation: BTreeMap<InstanceKey, Incarnation>,
     /// The incarnations that were explicitly deregistered.
     deregistered: BTreeSet<(InstanceKey, Incarnation)>,
-    ended_leases: BTreeMap<LeaseId, Revision>,
+    removed_leases: BTreeMap<LeaseId, Revision>,
 }
 
 impl IncarnationChecker {
-    fn check(&mut self, entry: &Entry, applied: &Applied) {
+    fn check(&mut self, entry: &Entry, applied: &ApplyResult) {
         let renewed: BTreeSet<LeaseId> = entry
             .renewals
             .iter()
@@ -159,10 +164,10 @@ impl IncarnationChecker {
                 );
                 assert!(
                     incarnation.0 == 0 || !self.deregistered.contains(&(key.clone(), incarnation)),
-                    "{key} returned with the deregistered incarnation {incarnation}"
+                    "{key} reappeared with deregistered incarnation {incarnation}"
                 );
                 let lease = after.lease_id().filter(|id| *id < LeaseId::FIRST_CALLER_CHOSEN);
-                assert!(lease.is_none_or(|id| !self.ended_leases.contains_key(&id)));
+                assert!(lease.is_none_or(|id| !self.removed_leases.contains_key(&id)));
             }
             let (Some(before), Some(reason)) = (&change.before, change.reason) else {
                 continue;
@@ -177,11 +182,11 @@ impl IncarnationChecker {
             if reason == RemoveReason::Expired {
                 assert!(!renewed.contains(&lease), "one entry renewed and expired lease {lease}");
             }
-            let ended = *self.ended_leases.entry(lease).or_insert(change.revision);
+            let ended = *self.removed_leases.entry(lease).or_insert(change.revision);
             let is_caller_chosen = lease >= LeaseId::FIRST_CALLER_CHOSEN;
             assert!(
                 ended == change.revision || is_caller_chosen,
-                "lease {lease} ended twice"
+                "lease {lease} was removed twice"
             );
         }
         for (request, reply) in entry.requests.iter().zip(&applied.replies) {
@@ -190,11 +195,11 @@ impl IncarnationChecker {
                 Command::Deregister(deregister) => Some(deregister.incarnation),
                 _ => None,
             };
-            let acted = matches!(
+            let had_effect = matches!(
                 reply.result,
                 Ok(Outcome::Updated { changed: true, .. } | Outcome::Deregistered { existed: true })
             );
-            let Some(requested) = requested.filter(|requested| acted && requested.0 > 0) else {
+            let Some(requested) = requested.filter(|requested| had_effect && requested.0 > 0) else {
                 continue;
             };
             let change = applied.changes.iter().find(|change| change.revision == reply.revision);
@@ -215,19 +220,19 @@ proptest! {
     #[test]
     fn state_machine_agrees_with_naive_model(
         entries in any_entries(40),
-        is_tight in any::<bool>(),
+        use_low_limits in any::<bool>(),
     ) {
-        let mut registry = registry(settings(is_tight));
-        let mut naive = NaiveModel::new(settings(is_tight));
+        let mut registry = empty_registry(settings(use_low_limits));
+        let mut naive = NaiveModel::new(settings(use_low_limits));
         let mut watched = View::new();
         for entry in &entries {
             let before = registry.state().revision();
             let applied = registry.apply(entry);
             assert_invariants(registry.state());
-            check_order(before, entry, &applied);
-            replay(&mut watched, &applied.changes);
-            prop_assert_eq!(&without_problems(applied), &naive.apply(entry));
-            prop_assert_eq!(&watched, &view(registry.state()));
+            check_revisions(before, entry, &applied);
+            replay_changes(&mut watched, &applied.changes);
+            prop_assert_eq!(&normalize_rejections(applied), &naive.apply(entry));
+            prop_assert_eq!(&watched, &view_of(registry.state()));
             prop_assert_eq!(watched.values().cloned().collect::<Vec<_>>(), naive.records());
         }
     }
@@ -235,18 +240,18 @@ proptest! {
     #[test]
     fn replica_restored_from_snapshot_stays_equal(
         entries in any_entries(30),
-        is_tight in any::<bool>(),
+        use_low_limits in any::<bool>(),
         at in any::<prop::sample::Index>(),
     ) {
-        let mut first = registry(settings(is_tight));
-        let mut second = registry(settings(is_tight));
+        let mut first = empty_registry(settings(use_low_limits));
+        let mut second = empty_registry(settings(use_low_limits));
         let at = at.index(entries.len());
         for (n, entry) in entries.iter().enumerate() {
             if n == at {
-                second = Registry::from_state(restored(second.state()));
+                second = Registry::from_state(restore_from_snapshot(second.state()));
             }
             prop_assert_eq!(first.apply(entry), second.apply(entry));
-            prop_assert_eq!(items(first.state()), items(second.state()));
+            prop_assert_eq!(snapshot_items(first.state()), snapshot_items(second.state()));
             prop_assert_eq!(first.next_deadline(), second.next_deadline());
             prop_assert!(first.state().services(None, None).eq(second.state().services(None, None)));
             prop_assert!(first.state().namespaces(None).eq(second.state().namespaces(None)));
@@ -255,48 +260,51 @@ proptest! {
     }
 
     #[test]
-    fn older_version_of_state_never_changes(
+    fn cloned_state_is_unaffected_by_later_entries(
         entries in any_entries(25),
         at in any::<prop::sample::Index>(),
     ) {
-        let mut registry = registry(Settings::default());
+        let mut registry = empty_registry(Settings::default());
         let at = at.index(entries.len());
         let mut saved = None;
         for (n, entry) in entries.iter().enumerate() {
             registry.apply(entry);
             if n == at {
-                saved = Some((registry.state().clone(), items(registry.state())));
+                saved = Some((registry.state().clone(), snapshot_items(registry.state())));
             }
         }
         let (older, older_items) = saved.expect("`at` is the index of an entry");
-        prop_assert_eq!(items(&older), older_items);
+        prop_assert_eq!(snapshot_items(&older), older_items);
         assert_invariants(&older);
         let changes = registry.state().changes_since(&older);
-        let mut caught_up = view(&older);
-        replay(&mut caught_up, &changes);
-        prop_assert_eq!(caught_up, view(registry.state()));
-        // The diff must not depend on structural sharing between the two states.
-        let unshared = restored(registry.state()).changes_since(&restored(&older));
+        let mut caught_up = view_of(&older);
+        replay_changes(&mut caught_up, &changes);
+        prop_assert_eq!(caught_up, view_of(registry.state()));
+        // The diff must be the same if the two states share no memory, as is the case after restoring them from
+        // snapshots.
+        let unshared = restore_from_snapshot(registry.state()).changes_since(&restore_from_snapshot(&older));
         prop_assert_eq!(unshared, changes);
     }
 
     #[test]
-    fn ended_incarnations_and_leases_never_return(mut entries in any_entries(40)) {
-        // A low `max_fences` would evict fences and let old incarnations register again.
+    fn removed_incarnations_and_leases_never_reappear(mut entries in any_entries(40)) {
+        // Leave `max_fences` at its default. A low limit would evict fences, which lets old incarnations register
+        // again.
         for request in entries.iter_mut().flat_map(|entry| &mut entry.requests) {
             if let Command::ChangeSettings(change) = &mut request.command {
                 change.max_fences = None;
             }
         }
-        // A one-day clock jump expires all fences, so old incarnations may legally reappear. Reset the checker then.
-        let mut registry = registry(Settings::default());
+        // When lease time jumps by a day, all fences expire and old incarnations may legitimately reappear. The checker
+        // is reset after such a jump.
+        let mut registry = empty_registry(Settings::default());
         let mut checker = IncarnationChecker::default();
         for entry in &entries {
             let before = registry.state().clock();
             let applied = registry.apply(entry);
             if registry.state().clock().since(before).as_secs() > 60 * 60 {
                 checker = IncarnationChecker::default();
-                let registered = view(registry.state());
+                let registered = view_of(registry.state());
                 let registered = registered.into_iter().map(|(key, record)| (key, record.spec.incarnation));
                 checker.incarnation = registered.collect();
                 continue;
@@ -306,16 +314,16 @@ proptest! {
     }
 
     #[test]
-    fn incomplete_snapshot_is_rejected_or_consistent(
+    fn altered_snapshot_is_rejected_or_yields_valid_state(
         entries in any_entries(25),
         index in any::<prop::sample::Index>(),
         duplicate in any::<bool>(),
     ) {
-        let mut registry = registry(Settings::default());
+        let mut registry = empty_registry(Settings::default());
         for entry in &entries {
             registry.apply(entry);
         }
-        let mut items = items(registry.state());
+        let mut items = snapshot_items(registry.state());
         let index = index.index(items.len());
         if duplicate {
             items.insert(index, items[index].clone());

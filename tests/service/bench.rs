@@ -12,7 +12,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     harness::processes::{Cluster, TIMEOUT},
-    support::list_all,
+    support::list_all_request,
 };
 
 fn command(cluster: &Cluster, arguments: &str) -> Command {
@@ -21,13 +21,13 @@ fn command(cluster: &Cluster, arguments: &str) -> Command {
         .iter()
         .map(|node| node.addresses.client.to_string())
         .collect();
-    let processes: Vec<String> = cluster.nodes.iter().map(|node| node.pid().to_string()).collect();
+    let pids: Vec<String> = cluster.nodes.iter().map(|node| node.pid().to_string()).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));
     command
         .arg("bench")
         .args(arguments.split(' '))
         .args(["--endpoints", &endpoints.join(",")])
-        .args(["--server-pids", &processes.join(",")])
+        .args(["--server-pids", &pids.join(",")])
         .args(["-o", "json"])
         .stdin(Stdio::null());
     command
@@ -43,12 +43,12 @@ fn bench(cluster: &Cluster, arguments: &str) -> Value {
 }
 
 fn run_workload(cluster: &Cluster, arguments: &str) -> Value {
-    let ran = command(cluster, arguments).output().expect("the binary can be started");
+    let output = command(cluster, arguments).output().expect("the binary can be started");
     let (out, err) = (
-        String::from_utf8_lossy(&ran.stdout),
-        String::from_utf8_lossy(&ran.stderr),
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
     );
-    assert!(ran.status.success(), "{arguments}: {} {out}{err}", ran.status);
+    assert!(output.status.success(), "{arguments}: {} {out}{err}", output.status);
     let report: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{arguments}: {error}: {out}"));
     let number = |field: &str| {
         report[field]
@@ -63,25 +63,25 @@ fn run_workload(cluster: &Cluster, arguments: &str) -> Value {
     report
 }
 
-/// Waits until no instances are left. Each run removes what it registered, or lets it expire.
+/// Waits until the registry is empty. Every workload either deregisters its instances or lets them expire.
 async fn wait_until_empty(cluster: &Cluster) {
     let mut registry = cluster.nodes[0].registry().await;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let left = registry
-            .list(list_all())
+        let remaining = registry
+            .list(list_all_request())
             .await
             .expect("the list succeeds")
             .into_inner()
             .instances;
-        if left.is_empty() {
+        if remaining.is_empty() {
             return;
         }
         assert!(
             Instant::now() < deadline,
             "{} instances are left, for example {:?}",
-            left.len(),
-            left[0]
+            remaining.len(),
+            remaining[0]
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -100,16 +100,16 @@ async fn register_keepalive_and_list_workloads_run() {
         report["instances"].as_u64(),
         report["operations"].as_u64().map(|calls| calls * 10)
     );
-    for to in ["leader", "follower", "all"] {
+    for target in ["leader", "follower", "all"] {
         let streams = "--leases 40 --streams 4 --in-flight 4";
-        let report = bench(&cluster, &format!("keepalive {one_second} {streams} --to {to}"));
+        let report = bench(&cluster, &format!("keepalive {one_second} {streams} --to {target}"));
         assert_eq!(report["operations"], report["messages"]);
         let nodes = report["parameters"]["nodes"]
             .as_array()
             .expect("the report has nodes")
             .clone();
         let leaders = nodes.iter().filter(|node| node["leader"] == true).count();
-        let expected = match to {
+        let expected = match target {
             "leader" => (1, 1),
             "follower" => (0, 2),
             _ => (1, 3),
@@ -171,7 +171,11 @@ async fn watch_expiry_and_memory_workloads_run() {
         "memory --instances 8 --clients 4 --settle 0s --ttl 10s --keep",
     );
     let mut registry = cluster.nodes[0].registry().await;
-    let kept = registry.list(list_all()).await.expect("the list succeeds").into_inner();
+    let kept = registry
+        .list(list_all_request())
+        .await
+        .expect("the list succeeds")
+        .into_inner();
     assert_eq!(kept.instances.len(), 8);
 }
 
@@ -179,29 +183,26 @@ async fn watch_expiry_and_memory_workloads_run() {
 async fn interrupted_run_prints_report_and_cleans_up() {
     let cluster = Cluster::start(3).await;
     let arguments = "watch --seconds 600 --warmup 0 --watchers 4 --writers 2 --progress";
-    let mut running = command(&cluster, arguments)
+    let mut child = command(&cluster, arguments)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .expect("the binary can be started");
-    let stderr_lines = BufReader::new(running.stderr.take().expect("piped")).lines();
+    let stderr_lines = BufReader::new(child.stderr.take().expect("piped")).lines();
     let saw_progress = stderr_lines
         .map_while(Result::ok)
         .any(|line| line.contains("watch: 1 of 600 s"));
     assert!(saw_progress, "the command reported no progress");
-    let id = Pid::from_raw(i32::try_from(running.id()).expect("a valid process id")).expect("not 0");
+    let id = Pid::from_raw(i32::try_from(child.id()).expect("a valid process id")).expect("not 0");
     kill_process(id, Signal::INT).expect("the process is running");
     let mut out = String::new();
-    running
+    child
         .stdout
         .take()
         .expect("piped")
         .read_to_string(&mut out)
         .expect("the output is UTF-8");
-    assert!(
-        running.wait().expect("the process can be waited for").success(),
-        "{out}"
-    );
+    assert!(child.wait().expect("the process can be waited for").success(), "{out}");
     let report: Value = serde_json::from_str(&out).expect("the output is JSON");
     assert_eq!(report["interrupted"], true);
     assert_eq!(
@@ -214,14 +215,14 @@ async fn interrupted_run_prints_report_and_cleans_up() {
 }
 
 #[tokio::test]
-async fn failover_workload_measures_gap() {
+async fn failover_workload_measures_downtime() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;
     let report = run_workload(&cluster, "failover --settle 1s --clients 2 --rate 100");
     let rounds = report["rounds"].as_array().expect("the report has rounds");
     assert_eq!(rounds.len(), 1, "{report:#}");
     for field in ["write_gap_us", "renewal_gap_us"] {
-        // The gap spans an election, so it must be longer than the interval between calls, but still bounded.
+        // The gap in service includes an election, so it must be longer than the normal interval between calls.
         let gap = Duration::from_micros(rounds[0][field].as_u64().expect("a valid number"));
         assert!(gap > Duration::from_millis(20) && gap < TIMEOUT, "{field}: {gap:?}");
     }

@@ -15,7 +15,7 @@ use tonic::{Streaming, transport::Channel};
 
 use crate::{
     harness::processes::{Cluster, Node, TIMEOUT},
-    support::{list_all, next, proto_duration, register},
+    support::{list_all_request, next_message, proto_duration, register_request},
 };
 
 /// Grants shared leases.
@@ -61,7 +61,7 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     };
     renewals.send(renew(0)).await.expect("the stream is open");
     assert_eq!(
-        outcomes(&next(&mut responses).await.expect("the node responds")),
+        outcomes(&next_message(&mut responses).await.expect("the node responds")),
         [Outcome::Renewed]
     );
 
@@ -75,19 +75,19 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     }
     let mut answered = Vec::new();
     while answered.len() < 12 {
-        let response = next(&mut responses).await.expect("the stream is open");
+        let response = next_message(&mut responses).await.expect("the stream is open");
         assert_eq!(
             outcomes(&response),
             [Outcome::Unconfirmed],
-            "unexpected renewal outcome {:?} after the followers were suspended",
+            "unexpected renewal outcome; the followers were suspended {:?} ago",
             isolated_at.elapsed()
         );
         let header = response.header.expect("the response has a header");
         assert!(header.stale, "an unconfirmed renewal isn't marked as stale");
         answered.push(response.seq);
     }
-    // Each renewal times out after a quarter of the TTL (1 s). They must wait concurrently; handled serially, they
-    // would take 12 s.
+    // Each renewal times out after a quarter of the TTL (1 s). The node must handle them concurrently, or the 12
+    // renewals would take 12 s.
     let elapsed = isolated_at.elapsed();
     println!("12 renewals unconfirmed after {elapsed:?}");
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
@@ -98,7 +98,7 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     let deadline = Instant::now() + TIMEOUT;
     for seq in 13.. {
         renewals.send(renew(seq)).await.expect("the stream is open");
-        let response = next(&mut responses).await.expect("the stream is open");
+        let response = next_message(&mut responses).await.expect("the stream is open");
         if outcomes(&response) == [Outcome::Renewed] {
             break;
         }
@@ -110,19 +110,19 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn resumed_leader_confirms_no_revoked_lease() {
+async fn deposed_leader_does_not_renew_revoked_leases() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (old_leader, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
     let mut client = other.leases().await;
     let leases = grant(&mut client, Duration::from_secs(60), 100).await;
     let (renewals, mut responses) = keep_alive(old_leader).await;
-    let all = |seq| RenewRequest {
+    let renew_all = |seq| RenewRequest {
         seq,
         lease_ids: leases.clone(),
     };
-    renewals.send(all(1)).await.expect("the stream is open");
-    let before = next(&mut responses).await.expect("the node responds");
+    renewals.send(renew_all(1)).await.expect("the stream is open");
+    let before = next_message(&mut responses).await.expect("the node responds");
     assert!(outcomes(&before).iter().all(|outcome| *outcome == Outcome::Renewed));
 
     old_leader.pause();
@@ -145,30 +145,30 @@ async fn resumed_leader_confirms_no_revoked_lease() {
     }
     // These renewals queue up in the socket of the paused node, which still thinks it is the leader.
     for seq in 2..=20 {
-        renewals.send(all(seq)).await.expect("the stream is open");
+        renewals.send(renew_all(seq)).await.expect("the stream is open");
     }
     old_leader.resume();
-    let mut seen = [0, 0];
+    let mut counts = [0, 0];
     for _ in 2..=20 {
-        let response = next(&mut responses).await.expect("the stream is open");
+        let response = next_message(&mut responses).await.expect("the stream is open");
         for outcome in outcomes(&response) {
             match outcome {
-                Outcome::NotFound => seen[0] += 1,
-                Outcome::Unconfirmed => seen[1] += 1,
+                Outcome::NotFound => counts[0] += 1,
+                Outcome::Unconfirmed => counts[1] += 1,
                 other => panic!("seq {}: {other:?} for a revoked lease", response.seq),
             }
         }
     }
-    println!("{} not found, {} unconfirmed, none confirmed", seen[0], seen[1]);
+    println!("{} not found, {} unconfirmed, none confirmed", counts[0], counts[1]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_change_does_not_restart_ttl() {
+async fn leader_change_does_not_reset_ttl() {
     const TTL: Duration = Duration::from_secs(8);
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
-    let mut request = register("web", "dead-client");
+    let mut request = register_request("web", "dead-client");
     request.hold = Some(Hold::OwnLease(OwnLease {
         ttl: Some(proto_duration(TTL)),
     }));
@@ -180,12 +180,12 @@ async fn leader_change_does_not_restart_ttl() {
 
     cluster.nodes[leader].kill();
     let killed = Instant::now();
-    let mut leaderless = None;
+    let mut downtime = None;
     let expired_at = loop {
         let sent_at = Instant::now();
-        match client.list(list_all()).await {
+        match client.list(list_all_request()).await {
             Ok(response) => {
-                leaderless.get_or_insert_with(|| killed.elapsed());
+                downtime.get_or_insert_with(|| killed.elapsed());
                 if response.into_inner().instances.is_empty() {
                     break Instant::now();
                 }
@@ -194,13 +194,13 @@ async fn leader_change_does_not_restart_ttl() {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    let leaderless = leaderless.unwrap_or_default();
+    let downtime = downtime.unwrap_or_default();
     let lifetime = expired_at - sent;
-    println!("expired after {lifetime:?} (TTL {TTL:?}, leader killed after 5 s, unavailable for {leaderless:?})");
+    println!("expired after {lifetime:?} (TTL {TTL:?}, leader killed after 5 s, unavailable for {downtime:?})");
     assert!(lifetime >= TTL, "expired after only {lifetime:?}");
-    // The guaranteed upper bound, plus 1 s of slack for a busy machine. If the leader change had reset the TTL, the
-    // instance would live at least 5 s longer.
-    let limit = TTL + Duration::from_millis(1_250) + leaderless + Duration::from_secs(1);
+    // A lease must expire within its TTL plus 1.25 s plus the cluster's downtime. Allow another second for a busy
+    // machine. If the leader change had reset the TTL, the instance would live at least 5 s longer.
+    let limit = TTL + Duration::from_millis(1_250) + downtime + Duration::from_secs(1);
     let since_ack = expired_at - acknowledged;
     assert!(since_ack <= limit, "expired after {since_ack:?}, limit {limit:?}");
 }

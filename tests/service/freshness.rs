@@ -1,5 +1,5 @@
-//! Tests of reads and watches on nodes that lag, were suspended or have just started. They must never return a state
-//! that is older than what was acknowledged before the request.
+//! Tests reads and watches on nodes that are lagging, were suspended or have just started. The results must include
+//! every write acknowledged before the request.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tonic::{Request, transport::Channel};
 
 use crate::{
     harness::processes::{Cluster, TIMEOUT},
-    support::{View, key, list_all, next, of, put, record},
+    support::{View, key, list_all_request, new_instance, next_message, put, service_selector},
 };
 
 /// Reads an instance and returns its `mod_revision`, or `None` if the read fails.
@@ -32,26 +32,26 @@ async fn reads_on_all_nodes_see_acknowledged_writes() {
     for node in &cluster.nodes {
         clients.push(node.registry().await);
     }
-    // Background readers keep a read index request in flight at all times. A read must not reuse a request that was
-    // sent before the read arrived.
+    // Background readers keep a read index request in flight at all times. This checks that a new read doesn't
+    // piggyback on an earlier request, whose result could be stale.
     let mut readers = Vec::new();
     for node in &cluster.nodes {
         let mut client = node.registry().await;
-        readers.push(tokio::spawn(
-            async move { while client.list(list_all()).await.is_ok() {} },
-        ));
+        readers.push(tokio::spawn(async move {
+            while client.list(list_all_request()).await.is_ok() {}
+        }));
     }
     for round in 0..150_usize {
-        let mut instance = record("web", "a", 0);
+        let mut instance = new_instance("web", "a", 0);
         instance.version = round.to_string();
         let written = put(&mut clients[round % 3], instance).await;
         let revision = written.header.expect("the response has a header").revision;
-        for (at, client) in clients.iter_mut().enumerate() {
+        for (node_index, client) in clients.iter_mut().enumerate() {
             let read = read_revision(client, "a").await;
             assert!(
                 read >= Some(revision),
                 "round {round}: revision {revision} was acknowledged, but n{} then read {read:?}",
-                at + 1
+                node_index + 1
             );
         }
     }
@@ -68,12 +68,12 @@ async fn resumed_leader_returns_no_stale_read() {
     let leader = cluster.leader().await;
     let (old_leader, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
     let (mut old_leader_client, mut other_client) = (old_leader.registry().await, other.registry().await);
-    put(&mut other_client, record("web", "a", 0)).await;
+    put(&mut other_client, new_instance("web", "a", 0)).await;
     assert!(read_revision(&mut old_leader_client, "a").await.is_some());
 
     old_leader.pause();
     let deadline = Instant::now() + TIMEOUT;
-    let mut newer = record("web", "a", 0);
+    let mut newer = new_instance("web", "a", 0);
     newer.version = "2".to_owned();
     let revision = loop {
         let request = roster::wire::v1::RegisterRequest {
@@ -86,7 +86,7 @@ async fn resumed_leader_returns_no_stale_read() {
             Err(status) => assert!(Instant::now() < deadline, "{status:?}\n{}", cluster.logs()),
         }
     };
-    // These reads wait in the socket, so the node handles them first when it resumes.
+    // These reads queue up in the socket buffer, so the node handles them as soon as it resumes.
     let reads: Vec<_> = (0..50)
         .map(|_| {
             let mut client = old_leader_client.clone();
@@ -121,15 +121,15 @@ async fn resumed_leader_returns_no_stale_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_node_returns_no_stale_read() {
-    const RECORDS: usize = 3_000;
+    const INSTANCE_COUNT: usize = 3_000;
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let restarted = (leader + 1) % 3;
     let client = cluster.nodes[leader].registry().await;
     let mut writes = tokio::task::JoinSet::new();
-    for number in 0..RECORDS {
+    for number in 0..INSTANCE_COUNT {
         let mut client = client.clone();
-        writes.spawn(async move { put(&mut client, record("web", &format!("i{number}"), 0)).await });
+        writes.spawn(async move { put(&mut client, new_instance("web", &format!("i{number}"), 0)).await });
         if writes.len() >= 100 {
             writes.join_next().await;
         }
@@ -139,36 +139,36 @@ async fn restarted_node_returns_no_stale_read() {
     cluster.nodes[restarted].start();
     let (deadline, mut failures) = (Instant::now() + TIMEOUT, 0);
     let node = &cluster.nodes[restarted];
-    let complete = loop {
+    let list = loop {
         assert!(
             Instant::now() < deadline,
-            "{} doesn't answer\n{}",
+            "{} didn't respond in time\n{}",
             node.name,
             cluster.logs()
         );
         let Ok(channel) = Channel::from_shared(node.url()).expect("a valid URL").connect().await else {
             continue;
         };
-        match RegistryClient::new(channel).list(list_all()).await {
+        match RegistryClient::new(channel).list(list_all_request()).await {
             Ok(response) => break response.into_inner(),
             Err(_status) => failures += 1,
         }
     };
     println!("{failures} reads failed before the first response");
-    let header = complete.header.expect("the response has a header");
-    assert_eq!(complete.instances.len(), RECORDS, "at revision {}", header.revision);
+    let header = list.header.expect("the response has a header");
+    assert_eq!(list.instances.len(), INSTANCE_COUNT, "at revision {}", header.revision);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_resumed_at_lagging_node_repeats_no_changes() {
+async fn watch_resumed_on_lagging_node_repeats_no_changes() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (lagging, other) = (&cluster.nodes[(leader + 1) % 3], &cluster.nodes[leader]);
     let (mut lagging_client, mut leader_client) = (lagging.registry().await, other.registry().await);
-    put(&mut leader_client, record("web", "i0", 0)).await;
+    put(&mut leader_client, new_instance("web", "i0", 0)).await;
     let mut first = leader_client
         .watch(WatchRequest {
-            selector: Some(of("web")),
+            selector: Some(service_selector("web")),
             start: Some(Start::Snapshot(true)),
             ..WatchRequest::default()
         })
@@ -178,15 +178,15 @@ async fn watch_resumed_at_lagging_node_repeats_no_changes() {
     lagging.pause();
     let mut last = 0;
     for number in 1..=200 {
-        let written = put(&mut leader_client, record("web", &format!("i{number}"), 0)).await;
+        let written = put(&mut leader_client, new_instance("web", &format!("i{number}"), 0)).await;
         last = written.header.expect("the response has a header").revision;
     }
     let mut view = View::default();
-    view.reach(&mut first, last).await;
+    view.read_until_revision(&mut first, last).await;
     let position: Position = view.position.clone().expect("the view has a position");
     lagging.resume();
     let resume = WatchRequest {
-        selector: Some(of("web")),
+        selector: Some(service_selector("web")),
         start: Some(Start::After(position.clone())),
         ..WatchRequest::default()
     };
@@ -195,10 +195,10 @@ async fn watch_resumed_at_lagging_node_repeats_no_changes() {
         .await
         .expect("the watch starts")
         .into_inner();
-    let written = put(&mut leader_client, record("web", "later", 0)).await;
+    let written = put(&mut leader_client, new_instance("web", "later", 0)).await;
     let later = written.header.expect("the response has a header").revision;
     loop {
-        let message = next(&mut second).await.expect("the watch is open");
+        let message = next_message(&mut second).await.expect("the watch is open");
         assert_ne!(
             message.kind(),
             Kind::Snapshot,
@@ -224,6 +224,9 @@ async fn renewal_without_valid_ids_is_marked_stale() {
     for lease_ids in [vec![], vec![0]] {
         let response = leases.renew(RenewRequest { seq: 0, lease_ids }).await;
         let header = response.expect("the node responds").into_inner().header;
-        assert!(header.expect("the response has a header").stale, "no quorum was asked");
+        assert!(
+            header.expect("the response has a header").stale,
+            "the response must be marked stale, because no quorum confirmed it"
+        );
     }
 }

@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     harness::processes::Cluster,
-    support::{error_detail, next, proto_duration},
+    support::{error_detail, next_message, proto_duration},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,8 +49,8 @@ async fn renewal_results_are_in_request_order() {
         .expect("the node responds");
     let response = response.into_inner();
     assert_eq!(response.seq, -3);
-    let asked: Vec<_> = response.results.iter().map(|result| result.lease_id).collect();
-    assert_eq!(asked, lease_ids);
+    let result_ids: Vec<_> = response.results.iter().map(|result| result.lease_id).collect();
+    assert_eq!(result_ids, lease_ids);
     let outcomes: Vec<_> = response.results.iter().map(RenewResult::outcome).collect();
     use Outcome::{NotFound, Renewed};
     assert_eq!(outcomes, [Renewed, NotFound, NotFound, Renewed, NotFound, Renewed]);
@@ -104,7 +104,7 @@ async fn keep_alive_is_pipelined_and_echoes_seq() {
         .expect("the stream opens")
         .into_inner();
     let mut seqs = Vec::new();
-    while let Ok(response) = next(&mut responses).await {
+    while let Ok(response) = next_message(&mut responses).await {
         if let Some(first) = response.results.first() {
             assert_eq!(first.outcome(), Outcome::Renewed);
         }
@@ -134,6 +134,6 @@ async fn too_many_lease_ids_are_rejected() {
         .await
         .expect("the stream opens")
         .into_inner();
-    let rejected = next(&mut responses).await.expect_err("there are too many ids");
+    let rejected = next_message(&mut responses).await.expect_err("there are too many ids");
     assert_eq!(error_detail(&rejected).violations[0].0, "lease_ids");
 }

@@ -15,18 +15,18 @@ use tonic::transport::Channel;
 
 use crate::{
     harness::processes::Cluster,
-    support::{error_detail, of, proto_duration, put, record},
+    support::{error_detail, new_instance, proto_duration, put, service_selector},
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_from_different_nodes_have_one_revision() {
+async fn pages_from_different_nodes_have_same_revision() {
     let cluster = Cluster::start(3).await;
     let mut clients = Vec::new();
     for node in &cluster.nodes {
         clients.push(node.registry().await);
     }
     let instances = (0..50)
-        .map(|number| record("paged", &format!("i{number:02}"), 0))
+        .map(|number| new_instance("paged", &format!("i{number:02}"), 0))
         .collect();
     let hold = Some(BatchHold::Permanent(true));
     clients[0]
@@ -38,13 +38,13 @@ async fn pages_from_different_nodes_have_one_revision() {
         .await
         .expect("the batch succeeds");
     let mut request = ListRequest {
-        selector: Some(of("paged")),
+        selector: Some(service_selector("paged")),
         page_size: 7,
         ..ListRequest::default()
     };
     let (mut ids, mut revisions) = (Vec::new(), BTreeSet::new());
-    for turn in 0.. {
-        let page = clients[turn % 3]
+    for page_number in 0.. {
+        let page = clients[page_number % 3]
             .list(request.clone())
             .await
             .expect("the list succeeds")
@@ -59,14 +59,18 @@ async fn pages_from_different_nodes_have_one_revision() {
             break;
         }
         request.page_token = page.next_page_token;
-        put(&mut clients[turn % 3], record("paged", &format!("i{turn:02}-new"), 0)).await;
+        put(
+            &mut clients[page_number % 3],
+            new_instance("paged", &format!("i{page_number:02}-new"), 0),
+        )
+        .await;
     }
     assert_eq!(ids, (0..50).map(|number| format!("i{number:02}")).collect::<Vec<_>>());
     assert_eq!(revisions.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_list_continues_after_last_page() {
+async fn all_list_methods_support_pagination() {
     let cluster = Cluster::start(1).await;
     let mut registry = cluster.nodes[0].registry().await;
     let mut leases = cluster.nodes[0].leases().await;
@@ -85,10 +89,10 @@ async fn every_list_continues_after_last_page() {
     }
     let mut instances = Vec::new();
     for number in 0..5 {
-        let mut instance = record(&format!("s{number}"), "a", 0);
+        let mut instance = new_instance(&format!("s{number}"), "a", 0);
         instance.key.as_mut().expect("the instance has a key").namespace = format!("n{number}");
         instances.push(instance);
-        instances.push(record(&format!("s{number}"), "a", 0));
+        instances.push(new_instance(&format!("s{number}"), "a", 0));
     }
     let hold = Some(BatchHold::LeaseId(granted[0]));
     registry
@@ -206,10 +210,10 @@ async fn later_page_cannot_change_read_options() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     for id in ["a", "b"] {
-        put(&mut client, record("web", id, 0)).await;
+        put(&mut client, new_instance("web", id, 0)).await;
     }
     let page = |read, page_token: &str| ListRequest {
-        selector: Some(of("web")),
+        selector: Some(service_selector("web")),
         read,
         page_size: 1,
         page_token: page_token.into(),
@@ -220,15 +224,15 @@ async fn later_page_cannot_change_read_options() {
     };
     let first = client.list(page(Some(stale), "")).await.expect("the list succeeds");
     let token = first.into_inner().next_page_token;
-    let newer = ReadOptions {
+    let with_min_revision = ReadOptions {
         min_revision: 3,
         ..stale
     };
-    let younger = ReadOptions {
+    let with_max_age = ReadOptions {
         max_age: Some(proto_duration(Duration::from_secs(1))),
         ..stale
     };
-    for read in [None, Some(newer), Some(younger)] {
+    for read in [None, Some(with_min_revision), Some(with_max_age)] {
         let rejected = client.list(page(read, &token)).await.expect_err("the options differ");
         assert_eq!(error_detail(&rejected).violations[0].0, "page_token");
     }
@@ -237,14 +241,14 @@ async fn later_page_cannot_change_read_options() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn page_token_expires_with_its_pinned_version() {
+async fn page_token_expires_when_pinned_state_is_evicted() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     for id in ["a", "b", "c"] {
-        put(&mut client, record("web", id, 0)).await;
+        put(&mut client, new_instance("web", id, 0)).await;
     }
     let request = ListRequest {
-        selector: Some(of("web")),
+        selector: Some(service_selector("web")),
         page_size: 1,
         ..ListRequest::default()
     };
@@ -254,7 +258,10 @@ async fn page_token_expires_with_its_pinned_version() {
         .expect("the list succeeds")
         .into_inner()
         .next_page_token;
-    for (page_token, selector) in [("garbage".to_owned(), of("web")), (token.clone(), of("other"))] {
+    for (page_token, selector) in [
+        ("garbage".to_owned(), service_selector("web")),
+        (token.clone(), service_selector("other")),
+    ] {
         let request = ListRequest {
             page_token,
             selector: Some(selector),
@@ -263,7 +270,8 @@ async fn page_token_expires_with_its_pinned_version() {
         let rejected = client.list(request).await.expect_err("the page token is invalid");
         assert_eq!(error_detail(&rejected).violations[0].0, "page_token");
     }
-    // A node keeps at most 64 pinned states for paged lists, and evicts the oldest.
+    // Each paginated list pins a version of the state. A node keeps at most 64 of them, so 70 new lists evict the
+    // first.
     for _ in 0..70 {
         client.list(request.clone()).await.expect("the list succeeds");
     }
@@ -285,16 +293,16 @@ async fn page_stays_below_message_limit() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     for number in 0..60 {
-        put(&mut client, record("large", &format!("i{number}"), 60_000)).await;
+        put(&mut client, new_instance("large", &format!("i{number}"), 60_000)).await;
     }
     let mut request = ListRequest {
-        selector: Some(of("large")),
+        selector: Some(service_selector("large")),
         page_size: 5_000,
         ..ListRequest::default()
     };
     let (mut count, mut pages) = (0, 0);
     loop {
-        // The client rejects messages that exceed the server's limit.
+        // The client enforces a maximum message size, so this call fails if a page is too large.
         let page = client
             .list(request.clone())
             .await
@@ -314,7 +322,7 @@ async fn oversized_request_is_rejected_with_details() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     let request = RegisterRequest {
-        instance: Some(record("web", "a", 3 << 20)),
+        instance: Some(new_instance("web", "a", 3 << 20)),
         ..Default::default()
     };
     let rejected = client.register(request).await.expect_err("the request is too large");
@@ -323,18 +331,18 @@ async fn oversized_request_is_rejected_with_details() {
         (detail.reason, detail.outcome),
         (Reason::InvalidField, Some(WriteOutcome::NotApplied))
     );
-    put(&mut client, record("web", "b", 0)).await;
+    put(&mut client, new_instance("web", "b", 0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hash_of_past_state_is_rejected() {
+async fn state_hash_request_for_past_index_is_rejected() {
     let cluster = Cluster::start(1).await;
     let mut client = ClusterClient::connect(cluster.nodes[0].url())
         .await
         .expect("the node accepts connections");
     let mut registry = cluster.nodes[0].registry().await;
     for id in ["a", "b", "c"] {
-        put(&mut registry, record("web", id, 0)).await;
+        put(&mut registry, new_instance("web", id, 0)).await;
     }
     let now = client
         .get_state_hash(GetStateHashRequest::default())

@@ -2,18 +2,18 @@
 #![cfg(feature = "server")]
 
 mod abuse;
-mod basics;
 mod bench;
+mod boundary_values;
 mod deposed_leaders;
-mod endings;
-mod extremes;
 mod freshness;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod leases;
 mod lists;
 mod settings;
+mod smoke;
 mod support;
+mod unavailability;
 mod watch_many;
 mod watching;
 

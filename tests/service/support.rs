@@ -1,4 +1,4 @@
-//! Helpers that many tests share: requests, records, and a watcher's view.
+//! Shared test helpers: request builders and a client-side view of a watch.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,7 +15,7 @@ use tonic::{Status, Streaming, transport::Channel};
 use crate::TIMEOUT;
 
 /// Returns a selector that matches one service.
-pub(crate) fn of(service: &str) -> Selector {
+pub(crate) fn service_selector(service: &str) -> Selector {
     let names = vec![service.to_owned()];
     Selector {
         scope: Some(Scope::Services(Services { names })),
@@ -24,9 +24,9 @@ pub(crate) fn of(service: &str) -> Selector {
 }
 
 /// Returns a request to watch one service, with a PROGRESS message every 100 ms.
-pub(crate) fn watch_of(service: &str) -> WatchRequest {
+pub(crate) fn watch_service_request(service: &str) -> WatchRequest {
     WatchRequest {
-        selector: Some(of(service)),
+        selector: Some(service_selector(service)),
         progress_interval: Some(proto_duration(Duration::from_millis(100))),
         ..WatchRequest::default()
     }
@@ -45,29 +45,29 @@ pub(crate) fn key(service: &str, id: &str) -> InstanceKey {
 }
 
 /// Returns an instance with `bytes` of metadata, split into values of at most 4,000 bytes.
-pub(crate) fn record(service: &str, id: &str, bytes: usize) -> Instance {
+pub(crate) fn new_instance(service: &str, id: &str, bytes: usize) -> Instance {
     let mut instance = Instance {
         key: Some(key(service, id)),
         address: "10.0.0.1".to_owned(),
         ..Instance::default()
     };
-    let whole = (0..bytes / 4_000).map(|_| 4_000);
-    for (at, length) in whole.chain([bytes % 4_000]).enumerate() {
-        instance.metadata.insert(format!("k{at:02}"), "x".repeat(length));
+    let full_values = (0..bytes / 4_000).map(|_| 4_000);
+    for (index, length) in full_values.chain([bytes % 4_000]).enumerate() {
+        instance.metadata.insert(format!("k{index:02}"), "x".repeat(length));
     }
     instance
 }
 
-/// Returns a request to register an instance with its own lease and the default TTL.
-pub(crate) fn register(service: &str, id: &str) -> RegisterRequest {
+/// Returns a request to register an instance with a dedicated lease and the default TTL.
+pub(crate) fn register_request(service: &str, id: &str) -> RegisterRequest {
     RegisterRequest {
-        instance: Some(record(service, id, 0)),
+        instance: Some(new_instance(service, id, 0)),
         ..RegisterRequest::default()
     }
 }
 
 /// Returns a request to list all instances.
-pub(crate) fn list_all() -> ListRequest {
+pub(crate) fn list_all_request() -> ListRequest {
     let selector = Selector {
         all_namespaces: true,
         scope: Some(Scope::AllServices(true)),
@@ -80,7 +80,7 @@ pub(crate) fn list_all() -> ListRequest {
     }
 }
 
-pub(crate) fn create(watch_id: i64, watch: WatchRequest) -> WatchManyRequest {
+pub(crate) fn create_watch_request(watch_id: i64, watch: WatchRequest) -> WatchManyRequest {
     let create = CreateWatch {
         watch_id,
         watch: Some(watch),
@@ -90,7 +90,7 @@ pub(crate) fn create(watch_id: i64, watch: WatchRequest) -> WatchManyRequest {
     }
 }
 
-pub(crate) fn cancel(watch_id: i64) -> WatchManyRequest {
+pub(crate) fn cancel_watch_request(watch_id: i64) -> WatchManyRequest {
     WatchManyRequest {
         request: Some(Request::Cancel(CancelWatch { watch_id })),
     }
@@ -111,16 +111,16 @@ pub(crate) async fn put(client: &mut RegistryClient<Channel>, instance: Instance
 }
 
 /// Returns the next message of a stream.
-pub(crate) async fn next<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
+pub(crate) async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let message = tokio::time::timeout(TIMEOUT, stream.message()).await;
     let message = message.expect("a message arrives in time")?;
     message.ok_or_else(|| Status::ok("the stream ended"))
 }
 
 /// Returns the next message that isn't PROGRESS.
-pub(crate) async fn next_step(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
+pub(crate) async fn next_non_progress(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
     loop {
-        let message = next(stream).await.expect("the watch is open");
+        let message = next_message(stream).await.expect("the watch is open");
         if message.kind() != Kind::Progress {
             return message;
         }
@@ -132,7 +132,7 @@ pub(crate) fn error_detail(status: &Status) -> ApiError {
     ApiError::from_status(status).unwrap_or_else(|| panic!("no details: {status:?}"))
 }
 
-/// A watcher's view. It checks each message that it applies.
+/// A client-side copy of the watched instances. Validates each watch message as it is applied.
 #[derive(Default)]
 pub(crate) struct View {
     pub(crate) records: BTreeMap<String, Instance>,
@@ -142,12 +142,15 @@ pub(crate) struct View {
 }
 
 impl View {
-    pub(crate) fn take(&mut self, message: WatchResponse) {
+    pub(crate) fn apply(&mut self, message: WatchResponse) {
         assert!(message.header.is_some(), "every message has a header");
         match message.kind() {
             Kind::Progress => {
-                assert!(self.staged.is_empty(), "PROGRESS within a step");
-                self.move_to(&message);
+                assert!(
+                    self.staged.is_empty(),
+                    "received PROGRESS in the middle of a multi-message update"
+                );
+                self.advance_position(&message);
             }
             Kind::Snapshot | Kind::Changes => {
                 assert_eq!(message.position.is_none(), message.more);
@@ -179,30 +182,37 @@ impl View {
                     let key = change.removed.clone().expect("a REMOVE has its key");
                     assert!(self.records.remove(&key.id).is_some(), "{key:?} isn't in the view");
                 }
-                change::Kind::Unspecified => panic!("a change without a kind"),
+                change::Kind::Unspecified => panic!("change has no kind"),
             }
         }
-        self.move_to(last);
+        self.advance_position(last);
     }
 
-    fn move_to(&mut self, message: &WatchResponse) {
-        let position = message.position.clone().expect("the end of a step has a position");
+    fn advance_position(&mut self, message: &WatchResponse) {
+        let position = message
+            .position
+            .clone()
+            .expect("the last message of an update has a position");
         let header = message.header.as_ref().expect("the response has a header");
         assert_eq!(position.revision, header.revision);
         let before = self.position.as_ref().map_or(0, |position| position.revision);
-        assert!(position.revision >= before, "{} after {before}", position.revision);
+        assert!(
+            position.revision >= before,
+            "revision went back from {before} to {}",
+            position.revision
+        );
         self.position = Some(position);
     }
 
     /// Applies messages until the view has reached a revision.
-    pub(crate) async fn reach(&mut self, stream: &mut Streaming<WatchResponse>, revision: i64) {
+    pub(crate) async fn read_until_revision(&mut self, stream: &mut Streaming<WatchResponse>, revision: i64) {
         while self
             .position
             .as_ref()
             .is_none_or(|position| position.revision < revision)
         {
-            let message = next(stream).await.expect("the watch is open");
-            self.take(message);
+            let message = next_message(stream).await.expect("the watch is open");
+            self.apply(message);
         }
     }
 }

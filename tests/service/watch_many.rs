@@ -12,19 +12,22 @@ use tonic::Streaming;
 
 use crate::{
     harness::processes::{Cluster, Node},
-    support::{cancel, create, error_detail, next, next_step, put, record, watch_of},
+    support::{
+        cancel_watch_request, create_watch_request, error_detail, new_instance, next_message, next_non_progress, put,
+        watch_service_request,
+    },
 };
 
-async fn open(node: &Node) -> (mpsc::Sender<WatchManyRequest>, Streaming<WatchResponse>) {
+async fn open_stream(node: &Node) -> (mpsc::Sender<WatchManyRequest>, Streaming<WatchResponse>) {
     let (sender, requests) = mpsc::channel(2_000);
     // The node sends the response headers without waiting for a request.
     let stream = node.registry().await.watch_many(ReceiverStream::new(requests)).await;
     (sender, stream.expect("the stream opens").into_inner())
 }
 
-async fn canceled(stream: &mut Streaming<WatchResponse>) -> (i64, Option<ApiError>) {
+async fn next_cancellation(stream: &mut Streaming<WatchResponse>) -> (i64, Option<ApiError>) {
     loop {
-        let message = next_step(stream).await;
+        let message = next_non_progress(stream).await;
         if message.kind() == Kind::Canceled {
             let status = message.status.expect("CANCELED has a status");
             assert_eq!(status.code == 0, ApiError::from_proto(&status).is_none());
@@ -36,24 +39,24 @@ async fn canceled(stream: &mut Streaming<WatchResponse>) -> (i64, Option<ApiErro
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_continue_after_request_stream_closes() {
     let cluster = Cluster::start(1).await;
-    let (sender, mut stream) = open(&cluster.nodes[0]).await;
+    let (sender, mut stream) = open_stream(&cluster.nodes[0]).await;
     for id in 1..=3 {
         sender
-            .send(create(id, watch_of(&format!("s{id}"))))
+            .send(create_watch_request(id, watch_service_request(&format!("s{id}"))))
             .await
             .expect("the stream is open");
     }
     drop(sender);
     let mut started = BTreeSet::new();
     while started.len() < 3 {
-        let message = next_step(&mut stream).await;
+        let message = next_non_progress(&mut stream).await;
         assert_eq!((message.kind(), message.more), (Kind::Snapshot, false));
         started.insert(message.watch_id);
     }
     let mut client = cluster.nodes[0].registry().await;
     for id in 1..=3 {
-        put(&mut client, record(&format!("s{id}"), "a", 0)).await;
-        let message = next_step(&mut stream).await;
+        put(&mut client, new_instance(&format!("s{id}"), "a", 0)).await;
+        let message = next_non_progress(&mut stream).await;
         assert_eq!((message.watch_id, message.kind()), (id, Kind::Changes));
     }
 }
@@ -61,18 +64,30 @@ async fn watches_continue_after_request_stream_closes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_watch_does_not_affect_others() {
     let cluster = Cluster::start(1).await;
-    let (sender, mut stream) = open(&cluster.nodes[0]).await;
+    let (sender, mut stream) = open_stream(&cluster.nodes[0]).await;
     let send = |request| async { sender.send(request).await.expect("the stream is open") };
-    send(create(1, watch_of("web"))).await;
-    assert_eq!(next_step(&mut stream).await.kind(), Kind::Snapshot);
+    send(create_watch_request(1, watch_service_request("web"))).await;
+    assert_eq!(next_non_progress(&mut stream).await.kind(), Kind::Snapshot);
 
     for (request, watch_id, path) in [
-        (create(0, watch_of("web")), 0, "create.watch_id"),
-        (create(1, watch_of("web")), 1, "create.watch_id"),
-        (create(7, WatchRequest::default()), 7, "create.watch.selector"),
+        (
+            create_watch_request(0, watch_service_request("web")),
+            0,
+            "create.watch_id",
+        ),
+        (
+            create_watch_request(1, watch_service_request("web")),
+            1,
+            "create.watch_id",
+        ),
+        (
+            create_watch_request(7, WatchRequest::default()),
+            7,
+            "create.watch.selector",
+        ),
     ] {
         send(request).await;
-        let (id, reason) = canceled(&mut stream).await;
+        let (id, reason) = next_cancellation(&mut stream).await;
         let reason = reason.expect("the error has a reason");
         assert_eq!(
             (id, reason.reason, reason.violations[0].0.as_str()),
@@ -80,41 +95,41 @@ async fn invalid_watch_does_not_affect_others() {
         );
     }
     let mut client = cluster.nodes[0].registry().await;
-    put(&mut client, record("web", "a", 0)).await;
-    let step = next_step(&mut stream).await;
+    put(&mut client, new_instance("web", "a", 0)).await;
+    let step = next_non_progress(&mut stream).await;
     assert_eq!(
         (step.watch_id, step.kind()),
         (1, Kind::Changes),
         "the existing watch continues"
     );
 
-    send(cancel(99)).await;
-    send(cancel(1)).await;
-    assert_eq!(canceled(&mut stream).await, (1, None));
-    send(create(1, watch_of("web"))).await;
+    send(cancel_watch_request(99)).await;
+    send(cancel_watch_request(1)).await;
+    assert_eq!(next_cancellation(&mut stream).await, (1, None));
+    send(create_watch_request(1, watch_service_request("web"))).await;
     assert_eq!(
-        next_step(&mut stream).await.kind(),
+        next_non_progress(&mut stream).await.kind(),
         Kind::Snapshot,
         "the id can be used again"
     );
-    send(cancel(1)).await;
+    send(cancel_watch_request(1)).await;
     drop(sender);
-    assert_eq!(canceled(&mut stream).await, (1, None));
-    let end = next(&mut stream).await.expect_err("no watch is left");
+    assert_eq!(next_cancellation(&mut stream).await, (1, None));
+    let end = next_message(&mut stream).await.expect_err("no watch is left");
     assert_eq!(end.code(), tonic::Code::Ok);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_is_limited_to_1000_watches() {
     let cluster = Cluster::start(1).await;
-    let (sender, mut stream) = open(&cluster.nodes[0]).await;
+    let (sender, mut stream) = open_stream(&cluster.nodes[0]).await;
     for id in 1..=1_001 {
         sender
-            .send(create(id, watch_of("none")))
+            .send(create_watch_request(id, watch_service_request("none")))
             .await
             .expect("the stream is open");
     }
-    let (id, reason) = canceled(&mut stream).await;
+    let (id, reason) = next_cancellation(&mut stream).await;
     let reason = reason.expect("the error has a reason");
     assert_eq!((id, reason.reason), (1_001, Reason::TooManyWatches));
     assert!(reason.quota.is_some() && reason.retry_after.is_some());
@@ -123,11 +138,11 @@ async fn stream_is_limited_to_1000_watches() {
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_request_ends_the_stream() {
     let cluster = Cluster::start(1).await;
-    let (sender, mut stream) = open(&cluster.nodes[0]).await;
+    let (sender, mut stream) = open_stream(&cluster.nodes[0]).await;
     sender
         .send(WatchManyRequest::default())
         .await
         .expect("the stream is open");
-    let end = next(&mut stream).await.expect_err("the stream has ended");
+    let end = next_message(&mut stream).await.expect_err("the stream has ended");
     assert_eq!(error_detail(&end).violations[0].0, "request");
 }

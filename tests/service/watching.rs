@@ -17,29 +17,32 @@ use tokio::time::Instant;
 
 use crate::{
     harness::processes::Cluster,
-    support::{View, error_detail, key, next, next_step, of, proto_duration, put, record, watch_of},
+    support::{
+        View, error_detail, key, new_instance, next_message, next_non_progress, proto_duration, put, service_selector,
+        watch_service_request,
+    },
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_sends_existing_instances_then_changes() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
-    let first = put(&mut client, record("web", "a", 0)).await;
+    let first = put(&mut client, new_instance("web", "a", 0)).await;
     let mut watch = client
-        .watch(watch_of("web"))
+        .watch(watch_service_request("web"))
         .await
         .expect("the watch starts")
         .into_inner();
 
-    let snapshot = next(&mut watch).await.expect("the node sends a message");
+    let snapshot = next_message(&mut watch).await.expect("the node sends a message");
     assert_eq!((snapshot.kind(), snapshot.more), (Kind::Snapshot, false));
     assert_eq!(snapshot.changes[0].instance, first.instance);
     let header = snapshot.header.clone().expect("the response has a header");
     assert!(header.stale && header.age.is_some(), "{header:?}");
 
-    let second = put(&mut client, record("web", "b", 0)).await;
-    put(&mut client, record("else", "c", 0)).await;
-    let step = next_step(&mut watch).await;
+    let second = put(&mut client, new_instance("web", "b", 0)).await;
+    put(&mut client, new_instance("else", "c", 0)).await;
+    let step = next_non_progress(&mut watch).await;
     assert_eq!((step.kind(), step.changes.len()), (Kind::Changes, 1));
     assert_eq!(step.changes[0].instance, second.instance);
     assert_eq!(
@@ -47,19 +50,19 @@ async fn watch_sends_existing_instances_then_changes() {
         second.header.expect("the response has a header").revision
     );
 
-    let gone = client
+    let response = client
         .deregister(DeregisterRequest {
             key: Some(key("web", "a")),
             ..Default::default()
         })
         .await;
-    let revision = gone
+    let revision = response
         .expect("the deregistration succeeds")
         .into_inner()
         .header
         .expect("the response has a header")
         .revision;
-    let step = next_step(&mut watch).await;
+    let step = next_non_progress(&mut watch).await;
     let change = &step.changes[0];
     assert_eq!(
         (change.kind(), change.reason()),
@@ -80,12 +83,16 @@ fn in_default_namespace(mut key: roster::wire::v1::InstanceKey) -> roster::wire:
 async fn watch_reports_instance_leaving_and_entering_selector() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
-    put(&mut client, record("web", "a", 0)).await;
-    let mut request = watch_of("web");
+    put(&mut client, new_instance("web", "a", 0)).await;
+    let mut request = watch_service_request("web");
     request.selector.as_mut().expect("the selector is set").serving = true;
     let mut watch = client.watch(request).await.expect("the watch starts").into_inner();
     assert_eq!(
-        next(&mut watch).await.expect("the node sends a snapshot").changes.len(),
+        next_message(&mut watch)
+            .await
+            .expect("the node sends a snapshot")
+            .changes
+            .len(),
         1
     );
 
@@ -98,23 +105,23 @@ async fn watch_reports_instance_leaving_and_entering_selector() {
         .update(update(instance::Status::Draining))
         .await
         .expect("the update succeeds");
-    let step = next_step(&mut watch).await;
+    let step = next_non_progress(&mut watch).await;
     assert_eq!(step.changes[0].reason(), change::Reason::LeftSelector);
     client
         .update(update(instance::Status::Up))
         .await
         .expect("the update succeeds");
-    let step = next_step(&mut watch).await;
+    let step = next_non_progress(&mut watch).await;
     assert_eq!(step.changes[0].kind(), change::Kind::Put);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn first_message_is_immediate_without_changes() {
+async fn idle_watch_sends_first_message_immediately() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     let position = client
         .list(ListRequest {
-            selector: Some(of("none")),
+            selector: Some(service_selector("none")),
             ..Default::default()
         })
         .await;
@@ -131,10 +138,10 @@ async fn first_message_is_immediate_without_changes() {
         let request = WatchRequest {
             start,
             progress_interval: Some(proto_duration(Duration::from_secs(3_600))),
-            ..watch_of("none")
+            ..watch_service_request("none")
         };
         let mut watch = client.watch(request).await.expect("the watch starts").into_inner();
-        let first = next(&mut watch).await.expect("the node sends a message");
+        let first = next_message(&mut watch).await.expect("the node sends a message");
         assert_eq!((first.kind(), first.changes.len(), first.more), (kind, 0, false));
         assert!(first.position.is_some());
     }
@@ -145,22 +152,22 @@ async fn progress_advances_position_of_idle_watch() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     let mut watch = client
-        .watch(watch_of("quiet"))
+        .watch(watch_service_request("quiet"))
         .await
         .expect("the watch starts")
         .into_inner();
-    let elsewhere = put(&mut client, record("loud", "a", 0))
+    let unrelated_revision = put(&mut client, new_instance("loud", "a", 0))
         .await
         .header
         .expect("the response has a header")
         .revision;
     let mut view = View::default();
-    view.reach(&mut watch, elsewhere).await;
+    view.read_until_revision(&mut watch, unrelated_revision).await;
     assert!(view.records.is_empty());
     let started_at = Instant::now();
     for _ in 0..5 {
         assert_eq!(
-            next(&mut watch).await.expect("the node sends a message").kind(),
+            next_message(&mut watch).await.expect("the node sends a message").kind(),
             Kind::Progress
         );
     }
@@ -171,12 +178,12 @@ async fn progress_advances_position_of_idle_watch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_resumes_only_positions_of_its_cluster() {
+async fn watch_resumes_only_from_valid_positions() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     let page = client
         .list(ListRequest {
-            selector: Some(of("web")),
+            selector: Some(service_selector("web")),
             ..Default::default()
         })
         .await;
@@ -186,11 +193,11 @@ async fn watch_resumes_only_positions_of_its_cluster() {
         .position
         .expect("the response has a position");
     for number in 0..5 {
-        put(&mut client, record("web", &format!("i{number}"), 0)).await;
+        put(&mut client, new_instance("web", &format!("i{number}"), 0)).await;
     }
     let after = |position| WatchRequest {
         start: Some(Start::After(position)),
-        ..watch_of("web")
+        ..watch_service_request("web")
     };
     let mut watch = client
         .watch(after(position.clone()))
@@ -198,7 +205,7 @@ async fn watch_resumes_only_positions_of_its_cluster() {
         .expect("the watch starts")
         .into_inner();
     let mut view = View::default();
-    view.reach(&mut watch, position.revision + 5).await;
+    view.read_until_revision(&mut watch, position.revision + 5).await;
     assert_eq!((view.records.len(), view.resets), (5, 0));
 
     let foreign = Position {
@@ -210,7 +217,7 @@ async fn watch_resumes_only_positions_of_its_cluster() {
         .await
         .expect("the watch starts")
         .into_inner();
-    let first = next(&mut watch).await.expect("the node sends a snapshot");
+    let first = next_message(&mut watch).await.expect("the node sends a snapshot");
     assert_eq!(
         first.reset.expect("the snapshot has a reset reason").reason(),
         reset::Reason::OtherCluster
@@ -233,18 +240,18 @@ async fn large_snapshot_is_split_into_several_messages() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     for number in 0..100 {
-        put(&mut client, record("large", &format!("i{number:03}"), 40_000)).await;
+        put(&mut client, new_instance("large", &format!("i{number:03}"), 40_000)).await;
     }
     let mut watch = client
-        .watch(watch_of("large"))
+        .watch(watch_service_request("large"))
         .await
         .expect("the watch starts")
         .into_inner();
     let (mut view, mut messages) = (View::default(), 0);
     while view.position.is_none() {
-        let message = next(&mut watch).await.expect("the snapshot is complete");
+        let message = next_message(&mut watch).await.expect("the snapshot is complete");
         assert!(message.encoded_len() <= MESSAGE_MAX_BYTES);
-        view.take(message);
+        view.apply(message);
         messages += 1;
     }
     assert_eq!(view.records.len(), 100);
@@ -252,11 +259,11 @@ async fn large_snapshot_is_split_into_several_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_watcher_ends_with_current_view() {
+async fn slow_watcher_eventually_catches_up() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     let mut watch = client
-        .watch(watch_of("busy"))
+        .watch(watch_service_request("busy"))
         .await
         .expect("the watch starts")
         .into_inner();
@@ -264,7 +271,7 @@ async fn slow_watcher_ends_with_current_view() {
     // Write 24 MB without reading the watch, which overflows the transport buffers and the watcher's queue.
     for number in 0..400 {
         let id = format!("i{:02}", number % 50);
-        let mut instance = record("busy", &id, 60_000);
+        let mut instance = new_instance("busy", &id, 60_000);
         instance.version = number.to_string();
         last = put(&mut client, instance)
             .await
@@ -273,9 +280,9 @@ async fn slow_watcher_ends_with_current_view() {
             .revision;
     }
     let mut view = View::default();
-    view.reach(&mut watch, last).await;
+    view.read_until_revision(&mut watch, last).await;
     let request = ListRequest {
-        selector: Some(of("busy")),
+        selector: Some(service_selector("busy")),
         page_size: 100,
         ..Default::default()
     };

@@ -57,7 +57,7 @@ fn identity_cannot_be_changed() {
 }
 
 #[test]
-fn only_one_concurrent_identity_is_saved() {
+fn only_one_concurrent_identity_save_succeeds() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(directory.path()).unwrap();
     let results = std::thread::scope(|scope| {
@@ -94,7 +94,7 @@ fn partial_identity_is_ignored_and_corrupt_one_rejected() {
 #[test]
 fn directory_stays_locked_until_all_stores_close() {
     let directory = tempfile::tempdir().unwrap();
-    let in_use = || {
+    let assert_in_use = || {
         let error = DataDir::open(directory.path()).expect_err("the directory should be locked");
         assert!(matches!(error, OpenError::InUse { .. }), "{error:?}");
         let message = error.to_string();
@@ -105,20 +105,20 @@ fn directory_stays_locked_until_all_stores_close() {
         assert!(message.contains(directory.path().to_str().unwrap()), "{message}");
     };
     let data_dir = DataDir::open(directory.path()).unwrap();
-    in_use();
+    assert_in_use();
     let log = LogStore::open(&data_dir, |error| panic!("{error}")).unwrap();
     let snapshots = SnapshotStore::open(&data_dir).unwrap();
     drop(data_dir);
-    in_use();
+    assert_in_use();
     log.flush_and_close().unwrap();
     drop(log);
-    in_use();
+    assert_in_use();
     drop(snapshots);
     DataDir::open(directory.path()).unwrap();
 }
 
 #[test]
-fn directory_in_use_rejects_other_processes() {
+fn other_process_cannot_open_locked_directory() {
     let directory = tempfile::tempdir().unwrap();
     let _data_dir = DataDir::open(directory.path()).unwrap();
     let output = run_child("open", directory.path(), r#"exec "$@""#);
@@ -130,7 +130,7 @@ fn directory_in_use_rejects_other_processes() {
 }
 
 #[test]
-fn second_log_in_directory_is_rejected() {
+fn opening_log_twice_fails() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(directory.path()).unwrap();
     let _log = LogStore::open(&data_dir, |error| panic!("{error}")).unwrap();
@@ -158,23 +158,23 @@ fn path_that_is_not_a_directory_is_rejected() {
 #[test]
 fn directory_without_permission_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let closed = directory.path().join("closed");
-    fs::create_dir(&closed).unwrap();
-    fs::set_permissions(&closed, fs::Permissions::from_mode(0o500)).unwrap();
+    let read_only = directory.path().join("closed");
+    fs::create_dir(&read_only).unwrap();
+    fs::set_permissions(&read_only, fs::Permissions::from_mode(0o500)).unwrap();
     let output = if !is_root() {
-        let error = DataDir::open(&closed).expect_err("a read-only directory should be rejected");
+        let error = DataDir::open(&read_only).expect_err("a read-only directory should be rejected");
         error.to_string()
     } else if is_installed("setpriv") {
         // Root bypasses permission checks, so run a readable copy of the binary as an unprivileged user.
         let program = directory.path().join("program");
         fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        fs::set_permissions(&closed, fs::Permissions::from_mode(0o555)).unwrap();
+        fs::set_permissions(&read_only, fs::Permissions::from_mode(0o555)).unwrap();
         let wrapper = format!(
             r#"cd /; shift; exec setpriv --reuid=65534 --regid=65534 --clear-groups {} "$@""#,
             program.display()
         );
-        run_child("open", &closed, &wrapper)
+        run_child("open", &read_only, &wrapper)
     } else {
         println!("skipped 1: setpriv isn't installed");
         return;
@@ -192,11 +192,11 @@ fn read_only_file_system_is_rejected() {
     let wrapper = r#"unshare -m sh -c 'mount -t tmpfs -o ro none "$STORAGE_TEST_DIRECTORY" && echo mounted && exec "$@"' sh "$@""#;
     let output = run_child("open", directory.path(), wrapper);
     if !output.contains("mounted") {
-        println!("skipped 1: no file system can be mounted here");
+        println!("skipped 1: cannot mount a file system in this environment");
         return;
     }
     assert!(
-        output.contains("is on a read-only file system: remount it for writing"),
+        output.contains("is on a read-only file system: remount it read-write"),
         "{output}"
     );
 }

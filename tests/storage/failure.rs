@@ -20,10 +20,10 @@ use roster::storage::{
 
 use crate::support::*;
 
-const RECORD_BYTES: usize = 16 << 10;
+const LARGE_ENTRY_BYTES: usize = 16 << 10;
 
-fn large_record(index: u64) -> RawEntry {
-    incompressible_entry(index, RECORD_BYTES)
+fn large_entry(index: u64) -> RawEntry {
+    incompressible_entry(index, LARGE_ENTRY_BYTES)
 }
 
 /// The entry point for child processes spawned by other tests.
@@ -36,8 +36,8 @@ fn child() {
             Ok(_) => print_line("opened"),
             Err(error) => print_line(&error.to_string()),
         },
-        "write until it fails" => write_until_it_fails(&directory),
-        "lose power" => lose_power(&directory),
+        "write until it fails" => write_until_failure(&directory),
+        "lose power" => simulate_power_loss(&directory),
         "fill the disk" => fill_disk(&directory),
         "close while the disk is full" => close_while_disk_is_full(&directory),
         "write until killed" => write_until_killed(&directory),
@@ -52,7 +52,7 @@ fn print_line(text: &str) {
 }
 
 /// Appends entries until a write fails, then checks that the store rejects all further operations.
-fn write_until_it_fails(directory: &Path) {
+fn write_until_failure(directory: &Path) {
     let data_dir = DataDir::open(directory).unwrap();
     let fatal = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&fatal);
@@ -61,14 +61,14 @@ fn write_until_it_fails(directory: &Path) {
         print_line(&format!("fatal: {error}"));
     })
     .unwrap();
-    let first_failed = (0..10_000).find(|&index| append(&log, vec![large_record(index)]).is_err());
+    let first_failed = (0..10_000).find(|&index| append(&log, vec![large_entry(index)]).is_err());
     let first_failed = first_failed.expect("the disk fails eventually");
     print_line(&format!("confirmed {first_failed}."));
 
     let syncs = log.stats().syncs;
     for attempt in 0..3 {
         assert!(matches!(
-            append(&log, vec![large_record(first_failed + attempt)]),
+            append(&log, vec![large_entry(first_failed + attempt)]),
             Err(StorageError::Stopped(_))
         ));
         assert!(matches!(
@@ -93,7 +93,7 @@ fn write_until_killed(directory: &Path) {
     let log = open_with(directory, SMALL_LIMITS);
     let mut next = log.bounds().1.map_or(0, |last| last + 1);
     loop {
-        append(&log, records(next..next + 20, 1)).unwrap();
+        append(&log, test_entries(next..next + 20, 1)).unwrap();
         log.truncate_from(next + 15).unwrap();
         next += 15;
         set_marker(&log, Marker::Vote, b"a vote").unwrap();
@@ -106,7 +106,7 @@ fn write_until_killed(directory: &Path) {
 }
 
 #[test]
-fn confirmed_records_survive_kill_9() {
+fn acknowledged_entries_survive_sigkill() {
     let directory = tempfile::tempdir().unwrap();
     for round in 0..15 {
         let mut command = child_command("write until killed", directory.path(), r#"exec "$@""#);
@@ -138,15 +138,15 @@ fn confirmed_records_survive_kill_9() {
             last + 1 >= confirmed,
             "round {round}: {confirmed} entries were confirmed, but the last one is {last}"
         );
-        assert_eq!(read_all(&log), records(first..last + 1, 1), "round {round}");
+        assert_eq!(read_all(&log), test_entries(first..last + 1, 1), "round {round}");
         assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"a vote")));
         let purged = log.purged_through().map(|purged| Bytes::from(purged.to_string()));
         assert_eq!(log.marker(Marker::Purged), purged, "round {round}");
     }
 }
 
-/// Checks the output of `write_until_it_fails` and verifies that all acknowledged entries survived.
-fn check_failed(output: &str, cause: &str, directory: &Path) {
+/// Checks the output of `write_until_failure` and verifies that all acknowledged entries survived.
+fn assert_stopped_without_data_loss(output: &str, cause: &str, directory: &Path) {
     assert!(output.contains("stopped permanently"), "{output}");
     assert!(
         output.contains("fatal: cannot write to") && output.contains(cause),
@@ -157,25 +157,25 @@ fn check_failed(output: &str, cause: &str, directory: &Path) {
         .expect("the output has the number of entries");
     let confirmed: u64 = confirmed.split_once('.').unwrap().0.parse().unwrap();
     assert!(confirmed > 0, "{output}");
-    let found = read_all(&open(directory));
+    let stored = read_all(&open(directory));
     assert!(
-        found.len() as u64 >= confirmed,
+        stored.len() as u64 >= confirmed,
         "only {} of {confirmed} confirmed entries exist",
-        found.len()
+        stored.len()
     );
-    assert!((0..).zip(&found).all(|(index, found)| *found == large_record(index)));
+    assert!((0..).zip(&stored).all(|(index, stored)| *stored == large_entry(index)));
 }
 
-fn check_failing(wrapper: &str, cause: &str) {
+fn run_write_failure_test(wrapper: &str, cause: &str) {
     let directory = tempfile::tempdir().unwrap();
     let output = run_child("write until it fails", directory.path(), wrapper);
-    check_failed(&output, cause, directory.path());
+    assert_stopped_without_data_loss(&output, cause, directory.path());
 }
 
 #[test]
 fn failed_write_stops_store_permanently() {
     // Ignore SIGXFSZ, so that exceeding the file size limit fails the write instead of killing the process.
-    check_failing(r#"trap '' XFSZ; ulimit -f 2048; exec "$@""#, "File too large");
+    run_write_failure_test(r#"trap '' XFSZ; ulimit -f 2048; exec "$@""#, "File too large");
 }
 
 #[test]
@@ -185,11 +185,11 @@ fn failed_sync_stops_store_permanently() {
         return;
     }
     let wrapper = r#"exec strace -f -qq -o /dev/null -e trace=fdatasync -e inject=fdatasync:error=EIO:when=30+ "$@""#;
-    check_failing(wrapper, "Input/output error");
+    run_write_failure_test(wrapper, "Input/output error");
 }
 
-/// Fills the disk twice with a ballast file. The first time, the log releases its reserved space and keeps going. The
-/// second time, it blocks until space is freed.
+/// Fills the disk twice with a large file. The first time, the log releases its reserved space and keeps accepting
+/// writes. The second time, writes block until space is freed.
 fn fill_disk(directory: &Path) {
     let data = directory.join("data");
     let data_dir = DataDir::open(&data).unwrap();
@@ -201,7 +201,7 @@ fn fill_disk(directory: &Path) {
         data_dir.allocate_reserve().unwrap();
         assert_eq!(data_dir.reserve_bytes(), reserve_bytes, "on a disk of {disk_size}");
     }
-    append(&log, vec![large_record(0)]).unwrap();
+    append(&log, vec![large_entry(0)]).unwrap();
 
     let ballast = directory.join("ballast");
     let fill = || {
@@ -214,7 +214,7 @@ fn fill_disk(directory: &Path) {
     };
     fill();
     for index in 1..500 {
-        append(&log, vec![large_record(index)]).unwrap();
+        append(&log, vec![large_entry(index)]).unwrap();
     }
     assert_eq!(data_dir.reserve_bytes(), 0);
 
@@ -224,7 +224,7 @@ fn fill_disk(directory: &Path) {
     while !log.stats().is_disk_full {
         let confirmed = confirmed.clone();
         let done = move |result| confirmed.send(result).unwrap();
-        log.append(vec![large_record(next)], Box::new(done));
+        log.append(vec![large_entry(next)], Box::new(done));
         next += 1;
         assert!(next < 5_000, "the disk never fills up");
         match results.recv_timeout(Duration::from_millis(100)) {
@@ -232,7 +232,7 @@ fn fill_disk(directory: &Path) {
             Err(_) => unconfirmed += 1,
         }
     }
-    assert_eq!(log.read(0..1, usize::MAX).unwrap(), [large_record(0)]);
+    assert_eq!(log.read(0..1, usize::MAX).unwrap(), [large_entry(0)]);
     assert_eq!(log.stats().oldest_write_age, Duration::ZERO);
     std::fs::remove_file(&ballast).unwrap();
     for _ in 0..unconfirmed {
@@ -242,9 +242,9 @@ fn fill_disk(directory: &Path) {
 
     log.flush_and_close().unwrap();
     drop((log, data_dir));
-    let found = read_all(&open(&data));
-    assert_eq!(found.len() as u64, next);
-    assert!((0..).zip(&found).all(|(index, found)| *found == large_record(index)));
+    let stored = read_all(&open(&data));
+    assert_eq!(stored.len() as u64, next);
+    assert!((0..).zip(&stored).all(|(index, stored)| *stored == large_entry(index)));
     print_line("survived");
 }
 
@@ -254,7 +254,7 @@ fn full_disk_makes_the_log_wait_for_space() {
     let wrapper = r#"unshare -m sh -c 'mount -t tmpfs -o size=200m none "$STORAGE_TEST_DIRECTORY" && echo mounted && "$@"' sh "$@""#;
     let output = run_child("fill the disk", directory.path(), wrapper);
     if !output.contains("mounted") {
-        println!("skipped 1: no file system can be mounted here");
+        println!("skipped 1: cannot mount a file system in this environment");
         return;
     }
     assert!(output.contains("survived") && !output.contains("fatal"), "{output}");
@@ -264,7 +264,7 @@ fn close_while_disk_is_full(directory: &Path) {
     let log = LogStore::open(&DataDir::open(directory).unwrap(), |_full| {}).unwrap();
     let mut index = 0;
     wait_until("the log waits for space", || {
-        log.append(vec![large_record(index)], Box::new(|_result| {}));
+        log.append(vec![large_entry(index)], Box::new(|_result| {}));
         index += 1;
         log.stats().is_disk_full
     });
@@ -272,7 +272,7 @@ fn close_while_disk_is_full(directory: &Path) {
     print_line("closed");
 }
 
-/// Writes fail although the file system reports free space, as with a quota.
+/// Injects ENOSPC while the file system still reports free space, as happens when a disk quota is exceeded.
 #[test]
 fn log_can_be_closed_while_disk_is_full() {
     if !is_installed("strace") {
@@ -309,7 +309,7 @@ fn rename_of_received_snapshot_waits_for_space() {
 }
 
 #[test]
-fn failed_write_fails_all_waiting_operations() {
+fn write_error_fails_all_queued_writes() {
     let directory = tempfile::tempdir().unwrap();
     let wrapper = r#"trap '' XFSZ; ulimit -f 2048; exec "$@""#;
     let output = run_child("fail with queued writes", directory.path(), wrapper);
@@ -327,7 +327,7 @@ fn fail_with_queued_writes(directory: &Path) {
     for index in 2..12 {
         let tx = tx.clone();
         log.append(
-            records(index..index + 1, 1),
+            test_entries(index..index + 1, 1),
             Box::new(move |result| tx.send(result).unwrap()),
         );
     }
@@ -341,9 +341,10 @@ fn fail_with_queued_writes(directory: &Path) {
     print_line("all writes failed");
 }
 
-const POWER_CUTS: u64 = 5;
+const POWER_LOSS_ROUNDS: u64 = 5;
 
-/// A shell script that runs the child on a disk image and then extracts the files from each saved copy of it.
+/// A shell script that mounts a disk image and runs the child process on it. The child saves copies of the image, and
+/// the script then extracts the files from each copy.
 const DISK_IMAGE_SCRIPT: &str = r#"unshare -m sh -c '
     cd "$STORAGE_TEST_DIRECTORY" && mkdir disk cut || exit 1
     truncate -s 64M disk.img && mkfs.ext4 -q disk.img || exit 1
@@ -356,13 +357,13 @@ const DISK_IMAGE_SCRIPT: &str = r#"unshare -m sh -c '
     done' sh "$@""#;
 
 /// Simulates power loss by copying the disk image after each round of writes. The copy holds only fsynced data.
-fn lose_power(directory: &Path) {
+fn simulate_power_loss(directory: &Path) {
     let data_dir = DataDir::open(&directory.join("disk/data")).unwrap();
     let log = LogStore::open(&data_dir, |error| panic!("{error}")).unwrap();
     let snapshots = SnapshotStore::open(&data_dir).unwrap();
     data_dir.save_identity(&identity(1)).unwrap();
-    for round in 0..POWER_CUTS {
-        append(&log, records(round * 10..round * 10 + 10, 1)).unwrap();
+    for round in 0..POWER_LOSS_ROUNDS {
+        append(&log, test_entries(round * 10..round * 10 + 10, 1)).unwrap();
         let mut writer = snapshots.create(round).unwrap();
         writer.write_all(&[7; 100_000]).unwrap();
         writer.commit().unwrap();
@@ -385,15 +386,15 @@ fn lose_power(directory: &Path) {
 }
 
 #[test]
-fn confirmed_data_survives_power_loss() {
+fn acknowledged_data_survives_power_loss() {
     let directory = tempfile::tempdir().unwrap();
     let output = run_child("lose power", directory.path(), DISK_IMAGE_SCRIPT);
     if !output.contains("mounted") {
-        println!("skipped 1: no file system can be mounted here");
+        println!("skipped 1: cannot mount a file system in this environment");
         return;
     }
     assert!(output.contains("lost power"), "{output}");
-    for round in 0..POWER_CUTS {
+    for round in 0..POWER_LOSS_ROUNDS {
         let disk = directory.path().join(format!("kept-cut-{round}"));
         assert!(
             !disk.join(format!("unsynced-{round}")).exists(),
@@ -405,7 +406,7 @@ fn confirmed_data_survives_power_loss() {
         let snapshots = SnapshotStore::open(&data_dir).unwrap();
         assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"a vote")));
         let first = if round > 2 { round + 1 } else { 0 };
-        assert_eq!(read_all(&log), records(first..round * 10 + 10, 1));
+        assert_eq!(read_all(&log), test_entries(first..round * 10 + 10, 1));
         let snapshot = snapshots.latest().unwrap();
         assert_eq!(snapshot.index, round);
         let mut body = Vec::new();
@@ -439,5 +440,5 @@ fn failed_snapshot_keeps_previous_one() {
     let data_dir = DataDir::open(directory.path()).unwrap();
     let snapshots = SnapshotStore::open(&data_dir).unwrap();
     assert_eq!(snapshots.latest().unwrap().index, 1);
-    assert!(files(snapshots.directory(), "partial").is_empty());
+    assert!(non_empty_files(snapshots.directory(), "partial").is_empty());
 }

@@ -33,7 +33,7 @@ fn new_log_is_empty() {
 }
 
 #[test]
-fn every_write_survives_restart_and_kill_9() {
+fn every_write_survives_restart_and_crash() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let check = |log: &LogStore, expected: &[RawEntry]| {
@@ -42,7 +42,7 @@ fn every_write_survives_restart_and_kill_9() {
     };
     let check_recovery = |log: LogStore, expected: &[RawEntry]| {
         check(&log, expected);
-        let copy = crash(path);
+        let copy = copy_as_if_crashed(path);
         check(&open(copy.path()), expected);
         log.flush_and_close().unwrap();
         drop(log);
@@ -56,19 +56,19 @@ fn every_write_survives_restart_and_kill_9() {
     let log = check_recovery(log, &[]);
     assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"term 1")));
 
-    append(&log, records(0..10, 1)).unwrap();
-    let log = check_recovery(log, &records(0..10, 1));
+    append(&log, test_entries(0..10, 1)).unwrap();
+    let log = check_recovery(log, &test_entries(0..10, 1));
     log.truncate_from(6).unwrap();
-    append(&log, records(6..8, 2)).unwrap();
-    let expected = [records(0..6, 1), records(6..8, 2)].concat();
+    append(&log, test_entries(6..8, 2)).unwrap();
+    let expected = [test_entries(0..6, 1), test_entries(6..8, 2)].concat();
     let log = check_recovery(log, &expected);
     log.truncate_from(0).unwrap();
-    append(&log, records(0..20, 3)).unwrap();
-    let log = check_recovery(log, &records(0..20, 3));
+    append(&log, test_entries(0..20, 3)).unwrap();
+    let log = check_recovery(log, &test_entries(0..20, 3));
 
     log.purge_through(4, Bytes::from_static(b"purged 4")).unwrap();
     set_marker(&log, Marker::Acknowledged, b"19").unwrap();
-    let log = check_recovery(log, &records(5..20, 3));
+    let log = check_recovery(log, &test_entries(5..20, 3));
     assert_eq!(log.marker(Marker::Purged), Some(Bytes::from_static(b"purged 4")));
     assert_eq!(log.marker(Marker::Acknowledged), Some(Bytes::from_static(b"19")));
     assert_eq!((log.bounds(), log.purged_through()), ((Some(5), Some(19)), Some(4)));
@@ -78,8 +78,8 @@ fn every_write_survives_restart_and_kill_9() {
     set_marker(&log, Marker::Vote, b"term 2").unwrap();
     let log = check_recovery(log, &[]);
     assert_eq!((log.bounds(), log.purged_through()), ((None, None), Some(99)));
-    append(&log, records(100..103, 4)).unwrap();
-    let log = check_recovery(log, &records(100..103, 4));
+    append(&log, test_entries(100..103, 4)).unwrap();
+    let log = check_recovery(log, &test_entries(100..103, 4));
     assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"term 2")));
 }
 
@@ -87,7 +87,7 @@ fn every_write_survives_restart_and_kill_9() {
 fn unsynced_marker_survives_close() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    append(&log, records(0..1, 1)).unwrap();
+    append(&log, test_entries(0..1, 1)).unwrap();
     let syncs = log.stats().syncs;
     for committed in 0..1_000_u64 {
         log.set_marker(
@@ -111,53 +111,56 @@ fn unsynced_marker_survives_close() {
 fn commit_marker_is_written_within_50_ms() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    let (mut awake, mut asleep) = (Vec::new(), Vec::new());
+    let (mut active_delays, mut idle_delays) = (Vec::new(), Vec::new());
     for index in 0..10_u64 {
-        append(&log, records(index..index + 1, 1)).unwrap();
+        append(&log, test_entries(index..index + 1, 1)).unwrap();
         let delays = if index % 2 == 0 {
-            &mut awake
+            &mut active_delays
         } else {
             // Let the writer thread go idle.
             thread::sleep(Duration::from_millis(60));
-            &mut asleep
+            &mut idle_delays
         };
         let marker = format!("committed through {index}");
         let started_at = SystemTime::now();
         log.set_marker(Marker::Committed, Bytes::from(marker.clone()), None);
         wait_until("the marker is written", || {
-            let written = files(&directory.path().join("log"), "log");
+            let written = non_empty_files(&directory.path().join("log"), "log");
             let contains = |bytes: Vec<u8>| bytes.windows(marker.len()).any(|part| part == marker.as_bytes());
             written.iter().any(|file| contains(std::fs::read(file).unwrap()))
         });
         // Measure the delay with the file's mtime, since polling can lag far behind on a busy machine.
-        let written = files(&directory.path().join("log"), "log");
+        let written = non_empty_files(&directory.path().join("log"), "log");
         let written = written.iter().map(|file| file.metadata().unwrap().modified().unwrap());
         delays.push(written.max().unwrap().duration_since(started_at).unwrap_or_default());
     }
-    for mut delays in [awake, asleep] {
+    for mut delays in [active_delays, idle_delays] {
         delays.sort();
         assert!(delays[delays.len() / 2] < Duration::from_millis(50), "{delays:?}");
     }
-    let log = open(crash(directory.path()).path());
+    let log = open(copy_as_if_crashed(directory.path()).path());
     assert_eq!(log.marker(Marker::Committed), Some(Bytes::from("committed through 9")));
 }
 
 #[test]
-fn records_are_readable_before_they_are_durable() {
+fn entries_are_readable_before_they_are_durable() {
     let directory = tempfile::tempdir().unwrap();
     let log = open_with(directory.path(), SMALL_LIMITS);
     let (release_tx, finished_rx) = block_writer(&log, 0);
-    log.append(records(1..500, 1), Box::new(|result| result.unwrap()));
+    log.append(test_entries(1..500, 1), Box::new(|result| result.unwrap()));
     assert_eq!(log.bounds(), (Some(0), Some(499)));
     assert_eq!(log.stats().durable_index, Some(0));
-    assert_eq!(log.read(100..300, usize::MAX).unwrap(), records(100..300, 1));
-    assert_eq!(log.read_recent(1..500, usize::MAX).unwrap(), Some(records(1..500, 1)));
+    assert_eq!(log.read(100..300, usize::MAX).unwrap(), test_entries(100..300, 1));
+    assert_eq!(
+        log.read_cached(1..500, usize::MAX).unwrap(),
+        Some(test_entries(1..500, 1))
+    );
     release_tx.send(()).unwrap();
     finished_rx.recv().unwrap();
     wait_until("all entries are durable", || log.stats().durable_index == Some(499));
     // Once durable, older entries are evicted from the in-memory tail and must be read from disk.
-    assert_eq!(log.read_recent(1..500, usize::MAX).unwrap(), None);
-    assert_eq!(log.read(1..500, usize::MAX).unwrap(), records(1..500, 1));
+    assert_eq!(log.read_cached(1..500, usize::MAX).unwrap(), None);
+    assert_eq!(log.read(1..500, usize::MAX).unwrap(), test_entries(1..500, 1));
 }
 
 #[test]
@@ -170,7 +173,7 @@ fn one_sync_acknowledges_queued_writes_in_order() {
     let confirmed = Arc::new(Mutex::new(Vec::new()));
     for index in 1..=1_000 {
         let sink = Arc::clone(&confirmed);
-        log.append(records(index..index + 1, 1), {
+        log.append(test_entries(index..index + 1, 1), {
             Box::new(move |result| {
                 result.unwrap();
                 sink.lock().unwrap().push(format!("record {index}"));
@@ -187,7 +190,9 @@ fn one_sync_acknowledges_queued_writes_in_order() {
     }
     assert!(confirmed.lock().unwrap().is_empty());
     release_tx.send(()).unwrap();
-    wait_until("all are confirmed", || confirmed.lock().unwrap().len() == 1_010);
+    wait_until("all writes are acknowledged", || {
+        confirmed.lock().unwrap().len() == 1_010
+    });
     assert_eq!(log.stats().syncs, before + 1);
     let expected = (1..=1_000_u64).flat_map(|index| {
         let vote = (index % 100 == 0).then(|| format!("vote {index}"));
@@ -197,7 +202,7 @@ fn one_sync_acknowledges_queued_writes_in_order() {
 }
 
 #[test]
-fn vote_is_confirmed_only_after_sync() {
+fn vote_is_acknowledged_only_after_sync() {
     let directory = tempfile::tempdir().unwrap();
     let log = Arc::new(open(directory.path()));
     for _ in 0..20 {
@@ -210,8 +215,8 @@ fn vote_is_confirmed_only_after_sync() {
         });
         log.set_marker(Marker::Vote, Bytes::from_static(b"vote"), Some(done));
         assert!(receiver.recv_timeout(TIMEOUT).unwrap() > before);
-        // If the callback drops the last handle, the store closes in the background. That would race with process exit
-        // and could make RocksDB abort.
+        // Wait for the callback to drop its handle. If it held the last one, the store would close in the background
+        // and race with process exit, which can make RocksDB abort.
         wait_until("the callback has dropped its handle", || Arc::strong_count(&log) == 1);
     }
 }
@@ -220,15 +225,18 @@ fn vote_is_confirmed_only_after_sync() {
 fn empty_append_waits_for_earlier_writes() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    append(&log, records(0..10, 1)).unwrap();
+    append(&log, test_entries(0..10, 1)).unwrap();
     // Truncation doesn't fsync by itself. It becomes durable with the next operation that does.
     log.truncate_from(6).unwrap();
     append(&log, Vec::new()).unwrap();
-    assert_eq!(read_all(&open(crash(directory.path()).path())), records(0..6, 1));
+    assert_eq!(
+        read_all(&open(copy_as_if_crashed(directory.path()).path())),
+        test_entries(0..6, 1)
+    );
 }
 
 #[test]
-fn full_queue_blocks_appends_and_reports_pressure() {
+fn full_queue_blocks_appends_and_shows_in_stats() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     let (release_tx, _finished_rx) = block_writer(&log, 0);
@@ -236,7 +244,7 @@ fn full_queue_blocks_appends_and_reports_pressure() {
         let log = log.clone();
         move || {
             for index in 1..=70_000 {
-                log.append(records(index..index + 1, 1), Box::new(|result| result.unwrap()));
+                log.append(test_entries(index..index + 1, 1), Box::new(|result| result.unwrap()));
             }
         }
     });
@@ -252,28 +260,28 @@ fn full_queue_blocks_appends_and_reports_pressure() {
 }
 
 #[test]
-fn limited_read_returns_at_least_one_record() {
+fn size_limited_read_returns_at_least_one_entry() {
     let directory = tempfile::tempdir().unwrap();
     let log = open_with(directory.path(), SMALL_LIMITS);
-    append(&log, records(0..1_000, 1)).unwrap();
+    append(&log, test_entries(0..1_000, 1)).unwrap();
     for start in [0, 500, 995, 999] {
-        assert_eq!(log.read(start..1_000, 0).unwrap(), records(start..start + 1, 1));
+        assert_eq!(log.read(start..1_000, 0).unwrap(), test_entries(start..start + 1, 1));
     }
-    let some = log.read(900..1_000, 3_000).unwrap();
-    let bytes: usize = some.iter().map(|record| record.bytes.len()).sum();
+    let limited = log.read(900..1_000, 3_000).unwrap();
+    let bytes: usize = limited.iter().map(|record| record.bytes.len()).sum();
     assert!((2_900..=3_000).contains(&bytes), "{bytes}");
-    assert_eq!(some, records(900..900 + some.len() as u64, 1));
+    assert_eq!(limited, test_entries(900..900 + limited.len() as u64, 1));
     assert!(log.read(1_000..2_000, 3_000).unwrap().is_empty());
     assert!(log.read(7..7, 3_000).unwrap().is_empty());
 }
 
 #[test]
-fn out_of_sequence_records_are_rejected() {
+fn out_of_order_entries_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    append(&log, records(0..3, 1)).unwrap();
-    for wrong in [2..4, 4..5] {
-        let result = append(&log, records(wrong, 2));
+    append(&log, test_entries(0..3, 1)).unwrap();
+    for range in [2..4, 4..5] {
+        let result = append(&log, test_entries(range, 2));
         assert!(
             matches!(result, Err(StorageError::OutOfOrder { expected: 3, .. })),
             "{result:?}"
@@ -283,19 +291,19 @@ fn out_of_sequence_records_are_rejected() {
         set_marker(&log, Marker::Purged, b"no"),
         Err(StorageError::InvalidOperation(_))
     ));
-    append(&log, records(3..4, 1)).unwrap();
-    assert_eq!(read_all(&log), records(0..4, 1));
+    append(&log, test_entries(3..4, 1)).unwrap();
+    assert_eq!(read_all(&log), test_entries(0..4, 1));
 }
 
 #[test]
 fn unpurged_log_may_start_at_any_index() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    append(&log, records(2..6, 1)).unwrap();
+    append(&log, test_entries(2..6, 1)).unwrap();
     log.flush_and_close().unwrap();
     drop(log);
     let log = open(directory.path());
-    assert_eq!(read_all(&log), records(2..6, 1));
+    assert_eq!(read_all(&log), test_entries(2..6, 1));
     log.purge_through(1, Bytes::from_static(b"1")).unwrap();
     log.truncate_from(2).unwrap();
     log.flush_and_close().unwrap();
@@ -303,20 +311,20 @@ fn unpurged_log_may_start_at_any_index() {
     let log = open(directory.path());
     assert_eq!((log.bounds(), log.purged_through()), ((None, None), Some(1)));
     assert!(matches!(
-        append(&log, records(3..4, 1)),
+        append(&log, test_entries(3..4, 1)),
         Err(StorageError::OutOfOrder { .. })
     ));
-    append(&log, records(2..3, 2)).unwrap();
-    assert_eq!(read_all(&log), records(2..3, 2));
+    append(&log, test_entries(2..3, 2)).unwrap();
+    assert_eq!(read_all(&log), test_entries(2..3, 2));
 }
 
 #[test]
 fn closed_log_rejects_all_operations() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    append(&log, records(0..3, 1)).unwrap();
+    append(&log, test_entries(0..3, 1)).unwrap();
     log.flush_and_close().unwrap();
-    assert!(matches!(append(&log, records(3..4, 1)), Err(StorageError::Closed)));
+    assert!(matches!(append(&log, test_entries(3..4, 1)), Err(StorageError::Closed)));
     assert!(matches!(
         set_marker(&log, Marker::Vote, b"late"),
         Err(StorageError::Closed)
@@ -330,10 +338,10 @@ fn closed_log_rejects_all_operations() {
 
 #[test]
 fn reads_have_no_gaps_during_purge_and_truncation() {
-    const RECORDS: u64 = 60_000;
+    const ENTRY_COUNT: u64 = 60_000;
     let directory = tempfile::tempdir().unwrap();
     let log = open_with(directory.path(), SMALL_LIMITS);
-    append(&log, records(0..RECORDS, 1)).unwrap();
+    append(&log, test_entries(0..ENTRY_COUNT, 1)).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3_u64)
         .map(|seed| {
@@ -342,15 +350,15 @@ fn reads_have_no_gaps_during_purge_and_truncation() {
                 let mut rng = StdRng::seed_from_u64(seed);
                 let mut reads = 0_u64;
                 while !stop.load(Ordering::Relaxed) || reads < 50 {
-                    let start = rng.random_range(0..RECORDS);
-                    let found = log.read(start..start + 500, usize::MAX).unwrap();
-                    let Some(first) = found.first().map(|record| record.index) else {
+                    let start = rng.random_range(0..ENTRY_COUNT);
+                    let actual = log.read(start..start + 500, usize::MAX).unwrap();
+                    let Some(first) = actual.first().map(|record| record.index) else {
                         continue;
                     };
                     assert!(first >= start);
-                    for (index, found) in (first..).zip(&found) {
-                        let generation = *found.bytes.last().unwrap();
-                        assert_eq!(*found, record(index, generation));
+                    for (index, actual) in (first..).zip(&actual) {
+                        let generation = *actual.bytes.last().unwrap();
+                        assert_eq!(*actual, test_entry(index, generation));
                     }
                     reads += 1;
                 }
@@ -360,13 +368,13 @@ fn reads_have_no_gaps_during_purge_and_truncation() {
     for round in 1..=20_u64 {
         log.purge_through(round * 2_500, Bytes::from(round.to_string()))
             .unwrap();
-        log.truncate_from(RECORDS - 2_000).unwrap();
+        log.truncate_from(ENTRY_COUNT - 2_000).unwrap();
         let generation = u8::try_from(round).unwrap() + 1;
-        append(&log, records(RECORDS - 2_000..RECORDS, generation)).unwrap();
+        append(&log, test_entries(ENTRY_COUNT - 2_000..ENTRY_COUNT, generation)).unwrap();
     }
     stop.store(true, Ordering::Relaxed);
     readers.into_iter().for_each(|reader| reader.join().unwrap());
-    assert_eq!(log.bounds(), (Some(50_001), Some(RECORDS - 1)));
+    assert_eq!(log.bounds(), (Some(50_001), Some(ENTRY_COUNT - 1)));
 }
 
 #[test]
@@ -382,7 +390,7 @@ fn table_files_are_compressed() {
     drop(log);
     // Opening moves the entries from the write-ahead log into a table file.
     assert_eq!(read_all(&open(directory.path())).len(), 100);
-    let tables = files(&directory.path().join("log"), "sst");
+    let tables = non_empty_files(&directory.path().join("log"), "sst");
     let bytes: u64 = tables.iter().map(|table| table.metadata().unwrap().len()).sum();
     assert!((1..40_000).contains(&bytes), "{bytes}");
 }
@@ -395,61 +403,61 @@ fn purge_frees_disk_space() {
         write_buffer_bytes: 1 << 20,
     };
     let log = open_with(directory.path(), limits);
-    let large_record = |index| incompressible_entry(index, 4_000);
+    let large_entry = |index| incompressible_entry(index, 4_000);
     for batch in 0..100_u64 {
-        append(&log, (batch * 100..batch * 100 + 100).map(large_record).collect()).unwrap();
+        append(&log, (batch * 100..batch * 100 + 100).map(large_entry).collect()).unwrap();
     }
     let size = || -> u64 {
-        let tables = files(&directory.path().join("log"), "sst");
+        let tables = non_empty_files(&directory.path().join("log"), "sst");
         tables
             .iter()
             .filter_map(|path| std::fs::metadata(path).ok())
-            .map(|found| found.len())
+            .map(|metadata| metadata.len())
             .sum()
     };
     wait_until("tables are written", || size() > 20 << 20);
     log.purge_through(9_899, Bytes::from_static(b"9899")).unwrap();
     // Write more to trigger the flush and compactions that reclaim the remaining space.
     for batch in 100..110_u64 {
-        append(&log, (batch * 100..batch * 100 + 100).map(large_record).collect()).unwrap();
+        append(&log, (batch * 100..batch * 100 + 100).map(large_entry).collect()).unwrap();
     }
-    wait_until("the space is free", || size() < 10 << 20);
+    wait_until("the disk space is reclaimed", || size() < 10 << 20);
     assert_eq!(log.read(0..u64::MAX, usize::MAX).unwrap().len(), 1_100);
 }
 
 #[test]
-fn purge_keeps_table_that_ends_at_first_kept_entry() {
-    const ENTRIES: u64 = 24;
+fn purge_keeps_table_containing_first_retained_entry() {
+    const ENTRY_COUNT: u64 = 24;
     // Each entry fills the write buffer, so it gets a table file of its own.
     let entry = |index| incompressible_entry(index, SMALL_LIMITS.write_buffer_bytes);
     let template = tempfile::tempdir().unwrap();
     let log = open_with(template.path(), SMALL_LIMITS);
-    for index in 0..ENTRIES {
+    for index in 0..ENTRY_COUNT {
         append(&log, vec![entry(index)]).unwrap();
     }
-    for last_purged in 0..ENTRIES / 2 {
-        let copy = crash(template.path());
+    for last_purged in 0..ENTRY_COUNT / 2 {
+        let copy = copy_as_if_crashed(template.path());
         let purged = open_with(copy.path(), SMALL_LIMITS);
         purged
             .purge_through(last_purged, Bytes::from_static(b"purged"))
             .unwrap();
         purged.flush_and_close().unwrap();
         drop(purged);
-        let kept: Vec<_> = (last_purged + 1..ENTRIES).map(entry).collect();
+        let kept: Vec<_> = (last_purged + 1..ENTRY_COUNT).map(entry).collect();
         assert!(read_all(&open(copy.path())) == kept, "purged through {last_purged}");
     }
 }
 
 #[test]
-fn log_matches_map_after_random_writes() {
+fn log_matches_model_after_random_operations() {
     for seed in 0..8 {
         println!("seed {seed}");
-        random_walk(seed);
+        run_random_operations(seed);
     }
 }
 
-/// Runs random writes, restarts and crashes, and compares the log with a map after each step.
-fn random_walk(seed: u64) {
+/// Runs random writes, restarts and crashes, and compares the log with an in-memory model after each step.
+fn run_random_operations(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut directory = tempfile::tempdir().unwrap();
     let mut log = open_with(directory.path(), SMALL_LIMITS);
@@ -460,7 +468,7 @@ fn random_walk(seed: u64) {
         let generation = u8::try_from(step % 250).unwrap();
         match rng.random_range(0..100) {
             0..60 => {
-                let new = records(next..next + rng.random_range(1..40), generation);
+                let new = test_entries(next..next + rng.random_range(1..40), generation);
                 next += new.len() as u64;
                 model.extend(new.iter().map(|record| (record.index, record.clone())));
                 log.append(new, Box::new(|result| result.unwrap()));
@@ -482,7 +490,7 @@ fn random_walk(seed: u64) {
             }
             85..93 => {
                 set_marker(&log, Marker::Vote, b"a vote").unwrap();
-                let copy = crash(directory.path());
+                let copy = copy_as_if_crashed(directory.path());
                 drop(log);
                 directory = copy;
                 log = open_with(directory.path(), SMALL_LIMITS);

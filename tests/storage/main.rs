@@ -1,9 +1,9 @@
 //! Tests storage on a real disk: acknowledged writes survive, corruption is detected, and I/O errors stop the store.
 #![cfg(feature = "server")]
 
-// `cfg(test)` tells clippy that helper functions in here are tests too.
+// `cfg(test)` makes clippy treat the helper functions in these modules as test code.
 #[cfg(test)]
-mod damage;
+mod corruption;
 #[cfg(test)]
 mod directory;
 #[cfg(test)]

@@ -21,10 +21,10 @@ use roster::{
 
 /// The timeout for all blocking operations.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// The environment variable with the role of a child process.
-const ROLE: &str = "STORAGE_TEST_ROLE";
-/// The environment variable with the directory of a child process.
-const DIRECTORY: &str = "STORAGE_TEST_DIRECTORY";
+/// The environment variable that tells a child process which scenario to run.
+const CHILD_ROLE_ENV: &str = "STORAGE_TEST_ROLE";
+/// The environment variable that tells a child process which directory to use.
+const CHILD_DIRECTORY_ENV: &str = "STORAGE_TEST_DIRECTORY";
 
 /// Small memory limits that force reads to hit the disk and writes to be flushed to table files.
 pub(crate) const SMALL_LIMITS: LogLimits = LogLimits {
@@ -33,7 +33,7 @@ pub(crate) const SMALL_LIMITS: LogLimits = LogLimits {
 };
 
 /// Returns a log entry whose contents are determined by `index` and `generation`.
-pub(crate) fn record(index: u64, generation: u8) -> RawEntry {
+pub(crate) fn test_entry(index: u64, generation: u8) -> RawEntry {
     let length = 20 + usize::try_from(index % 90).unwrap();
     let mut bytes = vec![generation; length];
     bytes[..8].copy_from_slice(&index.to_le_bytes());
@@ -53,8 +53,8 @@ pub(crate) fn incompressible_entry(index: u64, length: usize) -> RawEntry {
     }
 }
 
-pub(crate) fn records(range: std::ops::Range<u64>, generation: u8) -> Vec<RawEntry> {
-    range.map(|index| record(index, generation)).collect()
+pub(crate) fn test_entries(range: std::ops::Range<u64>, generation: u8) -> Vec<RawEntry> {
+    range.map(|index| test_entry(index, generation)).collect()
 }
 
 /// Opens a log with the default limits. Any fatal storage error causes a panic.
@@ -72,9 +72,9 @@ pub(crate) fn try_open(path: &Path, limits: LogLimits) -> Result<LogStore, OpenE
 }
 
 /// Appends entries and waits until they are synced.
-pub(crate) fn append(log: &LogStore, records: Vec<RawEntry>) -> Result<(), StorageError> {
+pub(crate) fn append(log: &LogStore, entries: Vec<RawEntry>) -> Result<(), StorageError> {
     let (sender, receiver) = mpsc::channel();
-    log.append(records, Box::new(move |result| sender.send(result).unwrap()));
+    log.append(entries, Box::new(move |result| sender.send(result).unwrap()));
     receiver.recv_timeout(TIMEOUT).unwrap()
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn block_writer(log: &LogStore, index: u64) -> (mpsc::Sender<()>, mps
         release_rx.recv().unwrap();
         finished_tx.send(()).unwrap();
     };
-    log.append(records(index..index + 1, 1), Box::new(done));
+    log.append(test_entries(index..index + 1, 1), Box::new(done));
     entered_rx.recv_timeout(TIMEOUT).unwrap();
     (release_tx, finished_rx)
 }
@@ -108,17 +108,17 @@ pub(crate) fn read_all(log: &LogStore) -> Vec<RawEntry> {
 }
 
 /// Polls until a condition holds.
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started_at = Instant::now();
     while !condition() {
-        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting until {what}");
+        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 /// Copies the directory as a `kill -9` would leave it. Retries if RocksDB's background threads modify a file during the
 /// copy.
-pub(crate) fn crash(path: &Path) -> tempfile::TempDir {
+pub(crate) fn copy_as_if_crashed(path: &Path) -> tempfile::TempDir {
     let started_at = Instant::now();
     loop {
         let copy = tempfile::tempdir().unwrap();
@@ -139,8 +139,8 @@ fn file_states(path: &Path) -> Vec<(PathBuf, u64, SystemTime)> {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             match fs::metadata(&path) {
-                Ok(found) if found.is_dir() => directories.push(path),
-                Ok(found) => file_states.push((path, found.len(), found.modified().unwrap())),
+                Ok(metadata) if metadata.is_dir() => directories.push(path),
+                Ok(metadata) => file_states.push((path, metadata.len(), metadata.modified().unwrap())),
                 Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}"),
             }
         }
@@ -166,11 +166,11 @@ fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-/// Returns the files in a directory that have this extension and aren't empty, sorted by name.
-pub(crate) fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
+/// Returns the non-empty files with the given extension in a directory, sorted by name.
+pub(crate) fn non_empty_files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = entries
-        .filter(|path| path.extension().is_some_and(|found| found == extension))
+        .filter(|path| path.extension().is_some_and(|actual| actual == extension))
         .collect();
     files.retain(|path| fs::metadata(path).unwrap().len() > 0);
     files.sort();
@@ -192,8 +192,8 @@ pub(crate) fn fatal_counter() -> (Arc<AtomicUsize>, impl Fn(StorageError) + Send
     })
 }
 
-/// Runs the ignored test `child` of this program as a separate process. The shell script `wrapper` starts it with
-/// `"$@"`. Returns the process's standard output and standard error.
+/// Runs the `failure::child` test in a subprocess, and returns its stdout followed by its stderr. `wrapper` is a shell
+/// script that sets up the environment and runs the test binary as `"$@"`.
 pub(crate) fn run_child(role: &str, directory: &Path, wrapper: &str) -> String {
     let output = child_command(role, directory, wrapper).output().unwrap();
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -208,14 +208,17 @@ pub(crate) fn child_command(role: &str, directory: &Path, wrapper: &str) -> Comm
         .args(["-c", wrapper, "sh"])
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", "failure::child", "--ignored", "--nocapture"])
-        .env(ROLE, role)
-        .env(DIRECTORY, directory);
+        .env(CHILD_ROLE_ENV, role)
+        .env(CHILD_DIRECTORY_ENV, directory);
     command
 }
 
 /// Returns this process's role and directory if it was spawned through `child_command`.
 pub(crate) fn child_role() -> Option<(String, PathBuf)> {
-    Some((std::env::var(ROLE).ok()?, std::env::var_os(DIRECTORY)?.into()))
+    Some((
+        std::env::var(CHILD_ROLE_ENV).ok()?,
+        std::env::var_os(CHILD_DIRECTORY_ENV)?.into(),
+    ))
 }
 
 /// Returns whether a program is installed.

@@ -1,9 +1,9 @@
 //! Compares the public and internal Protobuf descriptors with golden files to catch accidental breaking changes.
 //!
-//! `tests/golden/roster_v1.txt` describes the API: every service, message, field (number, name, label, type, oneof),
-//! enum value and reserved number. It omits what clients don't depend on: comments, files and order.
-//! `tests/golden/roster_internal_v1.txt` describes the messages that nodes write to disk and send to each other, and
-//! the format (`wire::FORMAT`) that they belong to. To update the files:
+//! `tests/golden/roster_v1.txt` lists the public API: every service, message, field (number, name, label, type, oneof),
+//! enum value and reserved number. Comments, file names and declaration order are omitted, because clients don't depend
+//! on them. `tests/golden/roster_internal_v1.txt` lists the messages that nodes write to disk and send to each other,
+//! along with the format version (`wire::FORMAT`). To update the files:
 //!
 //! ```sh
 //! UPDATE_GOLDEN=1 cargo test --no-default-features --test tidy descriptor          # accepts additions
@@ -22,9 +22,9 @@ use prost_types::{
     field_descriptor_proto::{Label, Type},
 };
 
-const PACKAGE: &str = "roster.v1";
+const API_PACKAGE: &str = "roster.v1";
 /// The descriptor set for peer messages, log entries and snapshots.
-const INTERNAL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
+const INTERNAL_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 const INTERNAL_PACKAGE: &str = "roster.internal.v1";
 const UPDATE_HINT: &str = "Rerun with UPDATE_GOLDEN=1 to accept additions, or UPDATE_GOLDEN=breaking for any change \
                    (see the top of tests/tidy/descriptor.rs).";
@@ -32,9 +32,9 @@ const UPDATE_HINT: &str = "Rerun with UPDATE_GOLDEN=1 to accept additions, or UP
 #[test]
 fn api_matches_golden_file() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/roster_v1.txt");
-    let actual = contract(roster::wire::DESCRIPTOR_SET, PACKAGE);
+    let actual = render_schema(roster::wire::DESCRIPTOR_SET, API_PACKAGE);
     let golden = fs::read_to_string(&path).unwrap_or_default();
-    let difference = Difference::between(&golden, &actual);
+    let difference = SchemaDiff::between(&golden, &actual);
     let update = env::var("UPDATE_GOLDEN").unwrap_or_default();
     if update == "breaking" || (update == "1" && difference.removed.is_empty()) {
         fs::write(&path, &actual).expect("golden file is writable");
@@ -54,11 +54,11 @@ fn api_matches_golden_file() {
 }
 
 #[test]
-fn internal_messages_change_only_with_the_format() {
+fn internal_schema_matches_golden_file() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/roster_internal_v1.txt");
-    let actual = format!("format {}\n{}", roster::wire::FORMAT, internal_contract());
+    let actual = format!("format {}\n{}", roster::wire::FORMAT, render_internal_schema());
     let golden = fs::read_to_string(&path).unwrap_or_default();
-    let difference = Difference::between(&golden, &actual);
+    let difference = SchemaDiff::between(&golden, &actual);
     let update = env::var("UPDATE_GOLDEN").unwrap_or_default();
     if update == "breaking" || (update == "1" && difference.is_compatible()) {
         fs::write(&path, &actual).expect("golden file is writable");
@@ -76,9 +76,9 @@ fn internal_messages_change_only_with_the_format() {
 }
 
 #[test]
-fn internal_additions_need_a_new_format() {
+fn internal_additions_require_format_bump() {
     let before = "format 1\nmessage Entry.1 = x: int64\n";
-    let compatible = |after: &str| Difference::between(before, after).is_compatible();
+    let compatible = |after: &str| SchemaDiff::between(before, after).is_compatible();
     assert!(!compatible(&format!("{before}message Entry.2 = y: bool\n")));
     assert!(compatible(&format!("{before}message HelloResponse.9 = y: bool\n")));
     assert!(compatible(
@@ -90,18 +90,18 @@ fn internal_additions_need_a_new_format() {
 #[test]
 fn changed_field_counts_as_removed_and_added() {
     let before = "message A\nmessage A.1 = x: int64\nmessage A.2 = y: string\n";
-    let changed = Difference::between(before, "message A\nmessage A.1 = x: int32\nmessage A.2 = y: string\n");
+    let changed = SchemaDiff::between(before, "message A\nmessage A.1 = x: int32\nmessage A.2 = y: string\n");
     assert_eq!((changed.removed.len(), changed.added.len()), (1, 1));
-    let grown = Difference::between(before, &format!("{before}message A.3 = z: bool\n"));
+    let grown = SchemaDiff::between(before, &format!("{before}message A.3 = z: bool\n"));
     assert_eq!((grown.removed.len(), grown.added.len()), (0, 1));
-    let shrunk = Difference::between(before, "message A\nmessage A.1 = x: int64\n");
+    let shrunk = SchemaDiff::between(before, "message A\nmessage A.1 = x: int64\n");
     assert_eq!((shrunk.removed.len(), shrunk.added.len()), (1, 0));
 }
 
 #[test]
-fn contract_detects_breaking_changes() {
+fn schema_diff_detects_breaking_changes() {
     let set = FileDescriptorSet::decode(roster::wire::DESCRIPTOR_SET).expect("valid descriptor set");
-    let before = contract(roster::wire::DESCRIPTOR_SET, PACKAGE);
+    let before = render_schema(roster::wire::DESCRIPTOR_SET, API_PACKAGE);
     let is_breaking = |change: fn(&mut FileDescriptorProto)| {
         let mut changed = set.clone();
         let file = changed
@@ -109,7 +109,7 @@ fn contract_detects_breaking_changes() {
             .iter_mut()
             .find(|file| file.name().ends_with("writes.proto"));
         change(file.expect("writes.proto exists"));
-        !Difference::between(&before, &contract(&changed.encode_to_vec(), PACKAGE))
+        !SchemaDiff::between(&before, &render_schema(&changed.encode_to_vec(), API_PACKAGE))
             .removed
             .is_empty()
     };
@@ -171,12 +171,12 @@ fn every_part_of_the_api_is_documented() {
     );
 }
 
-struct Difference {
+struct SchemaDiff {
     removed: Vec<String>,
     added: Vec<String>,
 }
 
-impl Difference {
+impl SchemaDiff {
     fn between(before: &str, after: &str) -> Self {
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
         let (before, after) = (lines(before), lines(after));
@@ -203,9 +203,9 @@ impl Difference {
     }
 }
 
-/// Returns the contract of the internal messages, including the API types that they contain.
-fn internal_contract() -> String {
-    let set = FileDescriptorSet::decode(INTERNAL).expect("valid descriptor set");
+/// Renders the schema of the internal messages, including the public API types that they embed.
+fn render_internal_schema() -> String {
+    let set = FileDescriptorSet::decode(INTERNAL_DESCRIPTOR_SET).expect("valid descriptor set");
     let messages = |package: &'static str| {
         let files = set.file.iter().filter(move |file| file.package() == package);
         files.flat_map(|file| &file.message_type)
@@ -216,27 +216,27 @@ fn internal_contract() -> String {
         for field in &message.field {
             let name = strip_package(field.type_name());
             if reachable.insert(name) {
-                pending.extend(messages(PACKAGE).find(|message| message.name() == name));
+                pending.extend(messages(API_PACKAGE).find(|message| message.name() == name));
             }
         }
     }
-    let api_contract = contract(INTERNAL, PACKAGE);
+    let api_schema = render_schema(INTERNAL_DESCRIPTOR_SET, API_PACKAGE);
     let is_reachable = |line: &&str| match line.split_once(' ') {
         Some(("message", rest)) => reachable.contains(rest.split(['.', ' ']).next().unwrap_or_default()),
         Some(("enum", rest)) => reachable.contains(rest.split(':').next().unwrap_or_default()),
         _ => false,
     };
-    let api_contract: String = api_contract
+    let api_schema: String = api_schema
         .lines()
         .filter(is_reachable)
-        .map(|line| format!("{PACKAGE} {line}\n"))
+        .map(|line| format!("{API_PACKAGE} {line}\n"))
         .collect();
-    contract(INTERNAL, INTERNAL_PACKAGE) + &api_contract
+    render_schema(INTERNAL_DESCRIPTOR_SET, INTERNAL_PACKAGE) + &api_schema
 }
 
-/// Renders a package's contract, one line per definition that clients can depend on. The lines are sorted, so moving a
-/// definition to another file doesn't affect the output.
-fn contract(descriptor_set: &[u8], package: &str) -> String {
+/// Renders a package's schema as text, with one line for each definition that clients can depend on. The lines are
+/// sorted, so moving a definition to another file doesn't affect the output.
+fn render_schema(descriptor_set: &[u8], package: &str) -> String {
     let set = FileDescriptorSet::decode(descriptor_set).expect("valid descriptor set");
     let mut lines = BTreeSet::new();
     for file in set.file.iter().filter(|file| file.package() == package) {

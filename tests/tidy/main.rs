@@ -1,12 +1,12 @@
-//! Verifies the structure of the source tree: which layer may import which, what a layer must never use, and the rules
-//! for every file. A layer is a top-level module of `src/`.
+//! Lints the source tree. Checks the allowed imports between layers, the crates and items that are banned in each
+//! layer, and the conventions that apply to every file. A layer is a top-level module of `src/`.
 //!
 //! The checks treat the sources as text and only use the standard library, so they take about a second and always run.
 //! [`check`] takes a map from path to file contents. [`source_tree_follows_the_rules`] runs it on the real tree, and
-//! `violations.rs` runs it on small trees that each break one rule. The import rules are in `plan.rs`.
+//! `violations.rs` runs it on small trees that each break one rule. The import rules are in `layers.rs`.
 
 mod descriptor;
-mod plan;
+mod layers;
 mod reliability;
 mod source;
 mod violations;
@@ -17,14 +17,14 @@ use std::{
     path::Path,
 };
 
-use plan::{LAYERS, MAIN_IMPORTS};
-use source::{Source, Use};
+use layers::{LAYERS, MAIN_IMPORTS};
+use source::{Source, UsedPath};
 
 /// The contents of all Rust files, keyed by path relative to the repository root.
-type Tree = BTreeMap<String, String>;
+type SourceTree = BTreeMap<String, String>;
 
 /// Returns all violations, one line each.
-fn check(tree: &Tree) -> Vec<String> {
+fn check(tree: &SourceTree) -> Vec<String> {
     let sources: BTreeMap<&str, Source> = tree
         .iter()
         .map(|(path, text)| (path.as_str(), Source::parse(text)))
@@ -53,7 +53,8 @@ struct SourceFile {
 }
 
 impl SourceFile {
-    /// Returns `None` for the crate's root, which declares all layers, and for files outside `src/`.
+    /// Looks up the layer of the file at `path`. Returns `None` for `src/lib.rs`, which belongs to no layer, and for
+    /// files outside `src/`.
     fn from_path(path: &str) -> Option<Self> {
         let relative_path = path.strip_prefix("src/")?.strip_suffix(".rs")?;
         let mut module: Vec<String> = relative_path.split('/').map(str::to_owned).collect();
@@ -88,14 +89,14 @@ fn check_imports(
     let mut violations = Vec::new();
     if file.layer != "bin" && !LAYERS.iter().any(|known| known.name == file.layer) {
         violations.push(format!(
-            "{path}: layer `{}` has no import rules (tests/tidy/plan.rs, ARCHITECTURE.md)",
+            "{path}: layer `{}` has no import rules (tests/tidy/layers.rs, ARCHITECTURE.md)",
             file.layer
         ));
     }
     for import in &source.uses {
-        match target(&file.module, import) {
-            Target::Layer(layer) if layer == file.layer => {}
-            Target::Layer(layer) => {
+        match import_target(&file.module, import) {
+            ImportTarget::Layer(layer) if layer == file.layer => {}
+            ImportTarget::Layer(layer) => {
                 if !file.imports.contains(&layer.as_str()) {
                     violations.push(format!(
                         "{path}:{}: `{}` must not import `{layer}`",
@@ -104,11 +105,11 @@ fn check_imports(
                 }
                 edges.entry(file.layer.clone()).or_default().insert(layer);
             }
-            Target::Root => violations.push(format!(
+            ImportTarget::Root => violations.push(format!(
                 "{path}:{}: imports the whole crate instead of a layer",
                 import.line
             )),
-            Target::External => {
+            ImportTarget::External => {
                 if let Some(banned) = file.banned.iter().find(|banned| matches_banned(&import.path, banned)) {
                     violations.push(format!(
                         "{path}:{}: `{}` must not use `{banned}`",
@@ -122,16 +123,16 @@ fn check_imports(
 }
 
 /// The target of an import.
-enum Target {
+enum ImportTarget {
     Layer(String),
     Root,
     External,
 }
 
-fn target(module: &[String], import: &Use) -> Target {
+fn import_target(module: &[String], import: &UsedPath) -> ImportTarget {
     let first = import.path[0].as_str();
     let (mut resolved, rest): (Vec<&str>, &[String]) = match first {
-        // A binary imports the library by its name.
+        // Binaries refer to the library crate as `roster`.
         "crate" | "roster" => (Vec::new(), &import.path[1..]),
         "super" => {
             let super_count = import.path.iter().take_while(|segment| *segment == "super").count();
@@ -143,12 +144,12 @@ fn target(module: &[String], import: &Use) -> Target {
             resolved.truncate(resolved.len().saturating_sub(super_count));
             (resolved, &import.path[super_count..])
         }
-        _ => return Target::External,
+        _ => return ImportTarget::External,
     };
     resolved.extend(rest.iter().map(String::as_str));
     match resolved.first() {
-        None | Some(&"*") => Target::Root,
-        Some(layer) => Target::Layer((*layer).to_owned()),
+        None | Some(&"*") => ImportTarget::Root,
+        Some(layer) => ImportTarget::Layer((*layer).to_owned()),
     }
 }
 
@@ -172,7 +173,7 @@ fn check_common_rules(path: &str, text: &str) -> Vec<String> {
 }
 
 /// Words that a doc comment must not begin with, because they start a fragment instead of a sentence.
-const FRAGMENT_STARTS: [&str; 7] = ["Who", "Whoever", "What", "Which", "How", "Where", "Whose"];
+const BANNED_FIRST_WORDS: [&str; 7] = ["Who", "Whoever", "What", "Which", "How", "Where", "Whose"];
 /// Project-specific metaphors that comments must not use. See `docs/glossary.md` for the standard terms.
 const BANNED_TERMS: [&str; 12] = [
     "crowd",
@@ -189,7 +190,8 @@ const BANNED_TERMS: [&str; 12] = [
     "vouch",
 ];
 
-/// Checks the language of the comments. Text between backticks isn't checked.
+/// Checks comments for banned terms and for doc comments that start with a question word. Text between backticks is
+/// skipped.
 fn check_comments(path: &str, text: &str) -> Vec<String> {
     let mut violations = Vec::new();
     let mut previous = None;
@@ -198,7 +200,7 @@ fn check_comments(path: &str, text: &str) -> Vec<String> {
         let marker = ["///", "//!"].into_iter().find(|marker| line.starts_with(marker));
         if let Some(marker) = marker.filter(|_| marker != previous)
             && let Some(first) = line[marker.len()..].split_whitespace().next()
-            && FRAGMENT_STARTS.contains(&first)
+            && BANNED_FIRST_WORDS.contains(&first)
         {
             violations.push(format!("{path}:{number}: a doc comment begins with `{first}`"));
         }
@@ -234,7 +236,7 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["crates", _, "build.rs"]
                 | ["crates", _, "src", "lib.rs"]
                 | ["crates", _, "tests", _]
-                // These belong to separate workspaces.
+                // The following crate roots belong to separate workspaces.
                 | ["tests", "fuzz", "lib.rs" | "libfuzzer.rs"]
                 | ["benches", _, "src", "lib.rs" | "main.rs"]
                 | ["benches", _, "benches", _]
@@ -256,7 +258,7 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
         };
         for module in &source_of(sources, path).modules {
             let candidates = match &module.path_attribute {
-                Some(path_attribute) => vec![resolve(dir, path_attribute)],
+                Some(path_attribute) => vec![join_path(dir, path_attribute)],
                 None => {
                     let path = module
                         .parent_modules
@@ -281,9 +283,9 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
 }
 
 /// Joins a directory and a relative path, which may begin with `..`.
-fn resolve(dir: &str, path: &str) -> String {
+fn join_path(dir: &str, path: &str) -> String {
     match (path.strip_prefix("../"), dir.rsplit_once('/')) {
-        (Some(rest), Some((parent, _))) => resolve(parent, rest),
+        (Some(rest), Some((parent, _))) => join_path(parent, rest),
         _ => format!("{dir}/{path}"),
     }
 }
@@ -323,7 +325,7 @@ fn find_cycle(edges: &BTreeMap<String, BTreeSet<String>>) -> Option<String> {
 }
 
 /// Recursively adds all Rust files under `dir`, which is relative to the repository root.
-fn add_files(tree: &mut Tree, repo_root: &Path, dir: &str) {
+fn add_files(tree: &mut SourceTree, repo_root: &Path, dir: &str) {
     let Ok(entries) = fs::read_dir(repo_root.join(dir)) else {
         return;
     };
@@ -341,7 +343,7 @@ fn add_files(tree: &mut Tree, repo_root: &Path, dir: &str) {
 #[test]
 fn source_tree_follows_the_rules() {
     let repo_root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut tree = Tree::new();
+    let mut tree = SourceTree::new();
     for dir in ["src", "crates", "tests", "examples", "benches"] {
         add_files(&mut tree, repo_root, dir);
     }

@@ -1,13 +1,13 @@
-//! Verifies `docs/reliability.md`. The tables under "Failures of other systems" must have all 72 rows, each naming a
-//! test or the planned feature it is blocked on. Every referenced test, scenario and injected bug must exist.
+//! Checks `docs/reliability.md`. The tables under "Failures of other systems" must have all 72 rows. Each row must name
+//! a test, or a planned feature that the test depends on. Every referenced test, scenario and injected bug must exist.
 //!
 //! Uses only the standard library, like `tests/tidy/main.rs`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::{fs, path::Path};
 
-const ROWS: usize = 72;
-/// The planned features that a row without a test may name.
+const EXPECTED_ROW_COUNT: usize = 72;
+/// Features that aren't implemented yet. A row may name one of them instead of a test.
 const PLANNED_FEATURES: [&str; 3] = ["*membership*", "*backup*", "*security*"];
 
 /// Returns the contents of a file, an empty string for a directory, or `None` if the path can't be read.
@@ -20,7 +20,7 @@ fn read(path: &str) -> Option<String> {
 }
 
 /// Returns the substrings enclosed in backticks.
-fn quoted(text: &str) -> impl Iterator<Item = &str> {
+fn backquoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
@@ -34,9 +34,9 @@ fn names_after<'t>(text: &'t str, word: &str) -> Vec<&'t str> {
 }
 
 /// Returns an error message for each dangling reference in the page.
-fn missing(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
+fn dangling_references(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let mut missing = Vec::new();
-    for reference in quoted(page).filter(|reference| {
+    for reference in backquoted(page).filter(|reference| {
         ["tests/", "src/", "crates/"]
             .iter()
             .any(|dir| reference.starts_with(dir))
@@ -70,7 +70,7 @@ fn missing(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
 }
 
 /// Returns all row numbers in page order, and the numbers of the rows that name neither a test nor a planned feature.
-fn rows(page: &str) -> (Vec<usize>, Vec<usize>) {
+fn parse_rows(page: &str) -> (Vec<usize>, Vec<usize>) {
     let mut numbers = Vec::new();
     let mut untested = Vec::new();
     for line in page.lines() {
@@ -81,7 +81,7 @@ fn rows(page: &str) -> (Vec<usize>, Vec<usize>) {
         numbers.push(number);
         let evidence = cells.get(3).copied().unwrap_or_default();
         let is_planned = PLANNED_FEATURES.iter().any(|feature| evidence.contains(feature));
-        let is_tested = quoted(evidence).any(|reference| reference.contains("::") || reference.contains("tests/"));
+        let is_tested = backquoted(evidence).any(|reference| reference.contains("::") || reference.contains("tests/"));
         if !is_planned && !is_tested && names_after(evidence, "scenario").is_empty() {
             untested.push(number);
         }
@@ -92,10 +92,10 @@ fn rows(page: &str) -> (Vec<usize>, Vec<usize>) {
 #[test]
 fn reliability_page_has_all_rows_and_valid_references() {
     let page = read("docs/reliability.md").unwrap();
-    let (numbers, untested) = rows(&page);
-    assert_eq!(numbers, (1..=ROWS).collect::<Vec<_>>());
+    let (numbers, untested) = parse_rows(&page);
+    assert_eq!(numbers, (1..=EXPECTED_ROW_COUNT).collect::<Vec<_>>());
     assert!(untested.is_empty(), "rows without a test: {untested:?}");
-    let missing = missing(&page, read);
+    let missing = dangling_references(&page, read);
     assert!(
         missing.is_empty(),
         "docs/reliability.md refers to missing items:\n  {}",
@@ -104,14 +104,14 @@ fn reliability_page_has_all_rows_and_valid_references() {
 }
 
 #[test]
-fn missing_references_are_found() {
+fn dangling_references_are_reported() {
     let page = "| 1 | x | `tests/a.rs::gone`, scenario `none`, injected bug `p` |\n| 2 | y | nothing |\n| 3 | z | comes with *backup* |";
     let tree = |path: &str| match path {
         "tests/a.rs" => Some("fn there() {}".to_owned()),
         "tests/faults/injected_bugs/table.rs" => Some("name: \"p\"".to_owned()),
         _ => None,
     };
-    let matches = missing(page, tree);
+    let matches = dangling_references(page, tree);
     assert_eq!(
         matches,
         [
@@ -119,13 +119,13 @@ fn missing_references_are_found() {
             "tests/faults/processes/scenarios.rs: no scenario none"
         ]
     );
-    assert_eq!(rows(page), (vec![1, 2, 3], vec![2]));
+    assert_eq!(parse_rows(page), (vec![1, 2, 3], vec![2]));
 }
 
 #[test]
-fn missing_directory_is_found() {
+fn missing_directory_is_reported() {
     assert_eq!(
-        missing("`tests/tidy/`, `tests/gone/`", read),
+        dangling_references("`tests/tidy/`, `tests/gone/`", read),
         ["tests/gone/: no such file or directory"]
     );
 }

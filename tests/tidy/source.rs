@@ -1,8 +1,8 @@
-//! Extracts what the rules need from a Rust file: the paths that it uses and the modules that it declares.
-//! A tokenizer is sufficient for this. It ignores comments and literals.
+//! Extracts the imported paths and the module declarations from a Rust file. This only needs a tokenizer, not a full
+//! parser. Comments and literals are ignored.
 
-/// A path that the file uses. Each leaf of a `use` tree is a separate path.
-pub(crate) struct Use {
+/// A path referenced in a source file. Each leaf of a `use` tree is a separate path.
+pub(crate) struct UsedPath {
     /// The 1-based line number.
     pub(crate) line: usize,
     /// The segments, such as `["crate", "model", "Id"]`. A glob ends with `*`.
@@ -11,8 +11,8 @@ pub(crate) struct Use {
     pub(crate) parent_modules: Vec<String>,
 }
 
-/// A declaration `mod name;`.
-pub(crate) struct Module {
+/// A `mod name;` declaration.
+pub(crate) struct ModuleDeclaration {
     /// The name of the module.
     pub(crate) name: String,
     /// The value of the `#[path]` attribute, if any.
@@ -25,13 +25,13 @@ pub(crate) struct Module {
 #[derive(Default)]
 pub(crate) struct Source {
     /// All paths with more than one segment, and all leaves of `use` trees.
-    pub(crate) uses: Vec<Use>,
+    pub(crate) uses: Vec<UsedPath>,
     /// The modules that are declared here and defined in other files.
-    pub(crate) modules: Vec<Module>,
+    pub(crate) modules: Vec<ModuleDeclaration>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Kind {
+enum TokenKind {
     Word,
     Literal,
     Punct,
@@ -39,7 +39,7 @@ enum Kind {
 
 #[derive(Clone, Debug)]
 struct Token {
-    kind: Kind,
+    kind: TokenKind,
     text: String,
     line: usize,
 }
@@ -57,7 +57,7 @@ impl Source {
         };
         let mut source = Self::default();
         while parser.pos < tokens.len() {
-            parser.step(&mut source);
+            parser.parse_next(&mut source);
         }
         source
     }
@@ -78,7 +78,7 @@ impl Parser<'_> {
     }
 
     fn is_word(&self, pos: usize) -> bool {
-        self.tokens.get(pos).is_some_and(|token| token.kind == Kind::Word)
+        self.tokens.get(pos).is_some_and(|token| token.kind == TokenKind::Word)
     }
 
     fn parent_module_names(&self) -> Vec<String> {
@@ -86,24 +86,24 @@ impl Parser<'_> {
     }
 
     /// Parses the next item, or skips one token.
-    fn step(&mut self, source: &mut Source) {
+    fn parse_next(&mut self, source: &mut Source) {
         let token = &self.tokens[self.pos];
         match token.text.as_str() {
-            "{" if token.kind == Kind::Punct => self.depth += 1,
-            "}" if token.kind == Kind::Punct => {
+            "{" if token.kind == TokenKind::Punct => self.depth += 1,
+            "}" if token.kind == TokenKind::Punct => {
                 self.depth = self.depth.saturating_sub(1);
                 self.parent_modules.retain(|(_, depth)| *depth <= self.depth);
             }
-            "#" if token.kind == Kind::Punct => return self.parse_attribute(),
+            "#" if token.kind == TokenKind::Punct => return self.parse_attribute(),
             "mod" if self.is_word(self.pos + 1) => return self.parse_module(source),
-            "use" if token.kind == Kind::Word => {
+            "use" if token.kind == TokenKind::Word => {
                 self.pos += 1;
                 if self.text(self.pos) == "::" {
                     self.pos += 1;
                 }
                 return self.parse_path(Vec::new(), true, source);
             }
-            _ if token.kind == Kind::Word => {
+            _ if token.kind == TokenKind::Word => {
                 let starts_path = self.pos == 0 || ![".", "::"].contains(&self.text(self.pos - 1));
                 if starts_path && self.text(self.pos + 1) == "::" {
                     return self.parse_path(Vec::new(), false, source);
@@ -120,7 +120,7 @@ impl Parser<'_> {
         match self.text(self.pos + 2) {
             ";" => {
                 let parent_modules = self.parent_module_names();
-                source.modules.push(Module {
+                source.modules.push(ModuleDeclaration {
                     name,
                     path_attribute: self.path_attribute.take(),
                     parent_modules,
@@ -173,7 +173,7 @@ impl Parser<'_> {
         if path.is_empty() {
             self.pos += 1;
         } else {
-            source.uses.push(Use {
+            source.uses.push(UsedPath {
                 line,
                 path,
                 parent_modules: self.parent_module_names(),
@@ -207,7 +207,7 @@ impl Parser<'_> {
         if inner.get(1).is_some_and(|token| token.text == "path") {
             self.path_attribute = inner
                 .iter()
-                .find(|token| token.kind == Kind::Literal)
+                .find(|token| token.kind == TokenKind::Literal)
                 .map(|token| token.text.clone());
         }
     }
@@ -226,21 +226,21 @@ fn tokenize(text: &str) -> Vec<Token> {
         if character == '/' && next == '/' {
             pos = position_of(&characters, pos, |c| c == '\n');
         } else if character == '/' && next == '*' {
-            pos = after_block_comment(&characters, pos);
-        } else if let Some(end) = after_literal(&characters, pos) {
+            pos = block_comment_end(&characters, pos);
+        } else if let Some(end) = literal_end(&characters, pos) {
             pos = end;
             let literal: String = characters[start..end].iter().collect();
-            token = Some((Kind::Literal, literal.trim_matches('"').to_owned()));
+            token = Some((TokenKind::Literal, literal.trim_matches('"').to_owned()));
         } else if character.is_alphanumeric() || character == '_' {
             pos = position_of(&characters, pos, |c| !(c.is_alphanumeric() || c == '_'));
-            token = Some((Kind::Word, characters[start..pos].iter().collect()));
+            token = Some((TokenKind::Word, characters[start..pos].iter().collect()));
         } else if character == ':' && next == ':' {
             pos += 2;
-            token = Some((Kind::Punct, "::".to_owned()));
+            token = Some((TokenKind::Punct, "::".to_owned()));
         } else {
             pos += 1;
             if !character.is_whitespace() {
-                token = Some((Kind::Punct, character.to_string()));
+                token = Some((TokenKind::Punct, character.to_string()));
             }
         }
         if let Some((kind, text)) = token {
@@ -261,7 +261,7 @@ fn position_of(characters: &[char], pos: usize, predicate: impl Fn(char) -> bool
 }
 
 /// Returns the position after a block comment. Block comments can be nested.
-fn after_block_comment(characters: &[char], mut pos: usize) -> usize {
+fn block_comment_end(characters: &[char], mut pos: usize) -> usize {
     let mut nesting = 0_usize;
     while pos < characters.len() {
         match (characters[pos], characters.get(pos + 1)) {
@@ -284,7 +284,7 @@ fn after_block_comment(characters: &[char], mut pos: usize) -> usize {
 
 /// Returns the end of the string or character literal that starts at `pos`, if any. Handles raw, byte and C strings,
 /// and doesn't mistake lifetimes for character literals.
-fn after_literal(characters: &[char], pos: usize) -> Option<usize> {
+fn literal_end(characters: &[char], pos: usize) -> Option<usize> {
     let char_at = |pos: usize| characters.get(pos).copied().unwrap_or(' ');
     let after_word = pos > 0 && (char_at(pos - 1).is_alphanumeric() || char_at(pos - 1) == '_');
     let mut quote = pos;
@@ -305,14 +305,16 @@ fn after_literal(characters: &[char], pos: usize) -> Option<usize> {
         }
     }
     match char_at(quote) {
-        '"' => Some(after_quoted(characters, quote, '"')),
-        '\'' if char_at(quote + 1) == '\\' || char_at(quote + 2) == '\'' => Some(after_quoted(characters, quote, '\'')),
+        '"' => Some(quoted_literal_end(characters, quote, '"')),
+        '\'' if char_at(quote + 1) == '\\' || char_at(quote + 2) == '\'' => {
+            Some(quoted_literal_end(characters, quote, '\''))
+        }
         _ => None,
     }
 }
 
 /// Returns the position after the closing quote. A backslash escapes the next character.
-fn after_quoted(characters: &[char], quote: usize, closing: char) -> usize {
+fn quoted_literal_end(characters: &[char], quote: usize, closing: char) -> usize {
     let mut pos = quote + 1;
     while pos < characters.len() {
         match characters[pos] {

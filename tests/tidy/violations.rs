@@ -1,11 +1,11 @@
-//! Tests the checks themselves: breaks each rule in an otherwise valid tree and verifies that the violation is
-//! reported.
+//! Tests for the tidy checks. Each test breaks one rule in an otherwise valid source tree and verifies that the
+//! violation is reported.
 
-use super::{Tree, check};
+use super::{SourceTree, check};
 
 /// Adds one file to a small valid tree and returns the resulting violations.
 fn violations_with(path: &str, text: &str) -> Vec<String> {
-    let mut tree: Tree = [
+    let mut tree: SourceTree = [
         (
             "src/lib.rs",
             "//! Root.\npub mod model;\npub mod registry;\npub mod storage;\npub mod node;\npub mod wire;\n",
@@ -49,7 +49,7 @@ fn valid_tree_has_no_violations() {
 }
 
 #[test]
-fn upward_import_is_found_in_every_form() {
+fn upward_import_is_reported_in_any_syntax() {
     for import in [
         "use crate::node::Node;",
         "use crate::{model::Id, node::{self, Node}};",
@@ -67,7 +67,7 @@ fn upward_import_is_found_in_every_form() {
 }
 
 #[test]
-fn banned_crate_or_item_is_found() {
+fn banned_crate_or_item_is_reported() {
     let file = "src/registry/extra.rs";
     for (import, expected) in [
         ("use tokio::sync::mpsc;", "`registry` must not use `tokio`"),
@@ -110,7 +110,7 @@ fn comments_and_literals_are_ignored() {
 }
 
 #[test]
-fn missing_module_doc_is_found() {
+fn missing_module_doc_is_reported() {
     expect_violation(
         "src/registry/extra.rs",
         "// More.\nfn f() {}\n",
@@ -119,7 +119,7 @@ fn missing_module_doc_is_found() {
 }
 
 #[test]
-fn undeclared_file_is_found() {
+fn undeclared_file_is_reported() {
     expect_violation(
         "src/registry/lost.rs",
         "//! Lost.\n",
@@ -133,23 +133,23 @@ fn undeclared_file_is_found() {
 }
 
 #[test]
-fn layer_without_rules_is_found() {
-    let mut tree = Tree::new();
-    tree.insert("src/lib.rs".to_owned(), "//! Root.\npub mod attic;\n".to_owned());
-    tree.insert("src/attic.rs".to_owned(), "//! Old things.\n".to_owned());
+fn layer_without_rules_is_reported() {
+    let mut tree = SourceTree::new();
+    tree.insert("src/lib.rs".to_owned(), "//! Root.\npub mod legacy;\n".to_owned());
+    tree.insert("src/legacy.rs".to_owned(), "//! Old things.\n".to_owned());
     let violations = check(&tree);
     assert!(
-        violations.len() == 1 && violations[0].contains("layer `attic` has no import rules"),
+        violations.len() == 1 && violations[0].contains("layer `legacy` has no import rules"),
         "{violations:?}"
     );
 }
 
 #[test]
-fn import_cycle_is_found() {
+fn import_cycle_is_reported() {
     let violations = violations_with("src/registry/extra.rs", "//! More.\nuse crate::node;\n");
     assert!(
         !violations.iter().any(|line| line.contains("cycle")),
-        "registry -> node alone: {violations:?}"
+        "a one-way import must not be reported as a cycle: {violations:?}"
     );
     let violations = violations_with("src/model/id.rs", "//! Ids.\nuse crate::registry;\npub struct Id;\n");
     assert!(
@@ -167,13 +167,13 @@ fn invalid_rust_never_makes_the_parser_panic() {
     for (end, _) in text.char_indices() {
         for begin in [0, end / 2] {
             let part = text.get(begin..end).unwrap_or_default();
-            check(&Tree::from([("src/model/part.rs".to_owned(), part.to_owned())]));
+            check(&SourceTree::from([("src/model/part.rs".to_owned(), part.to_owned())]));
         }
     }
 }
 
 #[test]
-fn fragments_and_private_terms_in_comments_are_found() {
+fn banned_words_in_comments_are_reported() {
     let file = "src/registry/extra.rs";
     expect_violation(file, "//! More.\n/// Whose lease.\nfn f() {}\n", "begins with `Whose`");
     expect_violation(

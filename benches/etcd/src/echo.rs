@@ -13,7 +13,8 @@ use std::{
 
 use clap::Args;
 use roster_bench::measure::{
-    CallError, Caller, LiveCounters, OperationStats, Processes, Report, Schedule, Tally, run_client,
+    CallError, ClosedLoopClient, Measurements, OperationStats, Processes, ProgressCounters, Report, Schedule,
+    run_client,
 };
 use serde_json::{Map, json};
 use tokio::{net::TcpListener, task::JoinSet};
@@ -30,7 +31,7 @@ use crate::error::{Error, ResultExt as _};
 
 /// The number of clients that share a connection, as in the other workloads.
 const CLIENTS_PER_CONNECTION: usize = 16;
-const METHOD: &str = "/bench.Echo/Call";
+const ECHO_METHOD_PATH: &str = "/bench.Echo/Call";
 /// The maximum response payload: tonic's 4 MiB message limit, minus headroom for the field's tag and length.
 const PAYLOAD_MAX_BYTES: u32 = (4 << 20) - 16;
 
@@ -107,19 +108,19 @@ impl EchoClient {
     async fn send(&mut self) -> Result<EchoResponse, Status> {
         let ready = self.client.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
-        let method = http::uri::PathAndQuery::from_static(METHOD);
+        let method = http::uri::PathAndQuery::from_static(ECHO_METHOD_PATH);
         let codec = ProstCodec::<EchoRequest, EchoResponse>::default();
         let response = self.client.unary(Request::new(self.request), method, codec).await?;
         Ok(response.into_inner())
     }
 }
 
-impl Caller for EchoClient {
+impl ClosedLoopClient for EchoClient {
     async fn call(&mut self) -> Result<u64, CallError> {
         let response = self.send().await;
         let response = response.map_err(|status| CallError::new("FAILED", status.message()))?;
         if response.payload.len() != self.request.answer_bytes as usize {
-            return Err(CallError::new("INCOMPLETE", "the response has the wrong length"));
+            return Err(CallError::new("INCOMPLETE", "unexpected response payload length"));
         }
         Ok(1)
     }
@@ -188,22 +189,22 @@ impl EchoArgs {
             );
         }
         let seconds = Duration::from_secs;
-        let schedule = Schedule::begin(seconds(self.warmup), seconds(self.seconds));
+        let schedule = Schedule::start(seconds(self.warmup), seconds(self.seconds));
         let mut tasks = JoinSet::new();
         for index in 0..self.clients {
-            let caller = EchoClient {
+            let client = EchoClient {
                 client: tonic::client::Grpc::new(channels[index % channels.len()].clone()),
                 request: EchoRequest {
                     answer_bytes: self.answer_bytes,
                 },
             };
-            tasks.spawn(run_client(caller, schedule.clone(), Arc::<LiveCounters>::default()));
+            tasks.spawn(run_client(client, schedule.clone(), Arc::<ProgressCounters>::default()));
         }
         tokio::time::sleep_until(schedule.measurement_start().into()).await;
         let start_usage = Some(processes.usage());
-        let mut tallies = Vec::with_capacity(self.clients);
+        let mut per_task = Vec::with_capacity(self.clients);
         while let Some(task) = tasks.join_next().await {
-            tallies.push(task.context("a client failed")?.measured);
+            per_task.push(task.context("a client failed")?.measured);
         }
         let mut parameters = Map::new();
         parameters.insert("clients".into(), json!(self.clients));
@@ -213,17 +214,17 @@ impl EchoArgs {
             workload: "echo",
             parameters,
             interrupted: false,
-            main: OperationStats {
+            primary: OperationStats {
                 name: "call",
-                tally: Tally::merged(tallies),
+                measurements: Measurements::merged(per_task),
                 duration: schedule.measured_duration(),
             },
-            others: Vec::new(),
+            secondary: Vec::new(),
             metrics: Vec::new(),
             server: processes.usage_since(start_usage),
             violation: None,
         };
-        println!("{}", report.object());
+        println!("{}", report.to_json());
         Ok(())
     }
 }

@@ -22,7 +22,7 @@ use clap::{Parser, Subcommand};
 
 use crate::error::Error;
 
-/// The allocator that `roster bench` also uses, so that the two load generators are comparable.
+/// Uses the same allocator as `roster bench`, so that the two load generators are comparable.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

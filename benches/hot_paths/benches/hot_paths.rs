@@ -12,10 +12,10 @@ use gungraun::{library_benchmark, library_benchmark_group, main};
 use prost::Message as _;
 use roster::{
     model::{LeaseId, LeaseTime, LogIndex, Selector},
-    registry::{Applied, Registry},
+    registry::{ApplyResult, Registry},
     watch::{Hub, HubLimits, Start, Watch},
     wire::{
-        decode_known, deltas,
+        decode_strict, deltas,
         instance::encoded,
         log::{Proposal, entry_from_proto},
         raw,
@@ -24,28 +24,28 @@ use roster::{
         v1::{self, register_request::Hold},
     },
 };
-use roster_bench::sample;
+use roster_bench::sample_instance;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The number of instances per service.
-const PER_SERVICE: usize = 100;
+const INSTANCES_PER_SERVICE: usize = 100;
 /// The number of watchers of one service.
-const WATCHERS: usize = 1_000;
+const WATCHER_COUNT: usize = 1_000;
 /// The number of renewals in one message.
-const RENEWALS: usize = 100;
+const RENEWALS_PER_MESSAGE: usize = 100;
 
 fn instance(index: usize) -> v1::Instance {
-    sample(v1::InstanceKey {
+    sample_instance(v1::InstanceKey {
         namespace: String::new(),
-        service: format!("service-{}", index / PER_SERVICE),
+        service: format!("service-{}", index / INSTANCES_PER_SERVICE),
         id: format!("instance-{index}"),
     })
 }
 
-/// Returns an encoded request as a client sends it. The instance has its own lease.
-fn register_bytes(index: usize) -> Vec<u8> {
+/// Returns an encoded Register request for an instance with a dedicated lease.
+fn encoded_register_request(index: usize) -> Vec<u8> {
     v1::RegisterRequest {
         instance: Some(instance(index)),
         hold: Some(Hold::OwnLease(v1::OwnLease {
@@ -58,7 +58,7 @@ fn register_bytes(index: usize) -> Vec<u8> {
 }
 
 fn decode_register(bytes: &[u8]) -> Write {
-    let request = v1::RegisterRequest::decode(bytes).expect("it was encoded by `register_bytes`");
+    let request = v1::RegisterRequest::decode(bytes).expect("the bytes are a valid RegisterRequest");
     let register = Write::new(WriteRequest::Register(request), || {
         unreachable!("the instance has an id")
     });
@@ -76,7 +76,7 @@ fn populated_registry(instances: usize) -> Registry {
     for chunk in indexes.chunks(1_000) {
         let commands = chunk
             .iter()
-            .map(|&index| decode_register(&register_bytes(index)))
+            .map(|&index| decode_register(&encoded_register_request(index)))
             .collect();
         registry.apply(&proposal(Vec::new(), commands).entry);
     }
@@ -84,17 +84,17 @@ fn populated_registry(instances: usize) -> Registry {
 }
 
 /// Simulates replication: encodes an entry as the leader would, then decodes and applies it as a follower would.
-fn replicate_and_apply(registry: &mut Registry, proposal: Proposal) -> Applied {
+fn replicate_and_apply(registry: &mut Registry, proposal: Proposal) -> ApplyResult {
     let bytes = Bytes::from(proposal.message.encode_to_vec());
     registry.apply(
-        &decode_known(bytes)
+        &decode_strict(bytes)
             .and_then(entry_from_proto)
             .expect("the entry is valid"),
     )
 }
 
 fn setup_register(instances: usize) -> (Registry, Vec<u8>) {
-    (populated_registry(instances), register_bytes(instances))
+    (populated_registry(instances), encoded_register_request(instances))
 }
 
 // Registers one instance: decodes the request, encodes, decodes and applies the entry, and encodes the record for
@@ -111,18 +111,19 @@ fn register((mut registry, request): (Registry, Vec<u8>)) -> (Registry, Bytes) {
 
 fn setup_renew(instances: usize) -> (Registry, Vec<LeaseId>) {
     let registry = populated_registry(instances);
-    let stride = instances / RENEWALS;
+    let stride = instances / RENEWALS_PER_MESSAGE;
     let all_ids = registry.state().leases(None).map(|lease| lease.lease_id);
-    let ids: Vec<LeaseId> = all_ids.step_by(stride).take(RENEWALS).collect();
-    assert_eq!(ids.len(), RENEWALS);
+    let ids: Vec<LeaseId> = all_ids.step_by(stride).take(RENEWALS_PER_MESSAGE).collect();
+    assert_eq!(ids.len(), RENEWALS_PER_MESSAGE);
     (registry, ids)
 }
 
-// Renews 100 leases with one entry, starting from the deltas in a forwarded message.
+// Renews 100 leases in one entry. Includes delta-encoding and decoding the lease ids, as when a follower forwards them
+// to the leader.
 #[library_benchmark]
 #[bench::at_10_thousand(args = (10_000), setup = setup_renew)]
 #[bench::at_100_thousand(args = (100_000), setup = setup_renew)]
-fn renew_100((mut registry, ids): (Registry, Vec<LeaseId>)) -> (Registry, Applied) {
+fn renew_100((mut registry, ids): (Registry, Vec<LeaseId>)) -> (Registry, ApplyResult) {
     let id_deltas = deltas::ids_to_deltas(&ids);
     let ids = deltas::ids_from_deltas(&id_deltas).expect("the ids are in ascending order");
     let applied = replicate_and_apply(&mut registry, proposal(ids, Vec::new()));
@@ -140,7 +141,7 @@ fn selector(scope: v1::selector::Scope) -> Selector {
     request::list(request).expect("the request is valid").0
 }
 
-fn service(index: usize) -> Selector {
+fn service_selector(index: usize) -> Selector {
     selector(v1::selector::Scope::Services(v1::Services {
         names: vec![format!("service-{index}")],
     }))
@@ -148,14 +149,14 @@ fn service(index: usize) -> Selector {
 
 fn setup_list(instances: usize) -> (Registry, Selector) {
     let registry = populated_registry(instances);
-    // Encode the records once, as `apply` does. Readers share the bytes.
+    // Encode each record up front, as a node does when it applies an entry. The benchmark then reuses the cached bytes.
     for record in registry
         .state()
         .select(&selector(v1::selector::Scope::AllServices(true)), None)
     {
         let _bytes = encoded(record);
     }
-    (registry, service(7))
+    (registry, service_selector(7))
 }
 
 // Lists 100 instances: selects them and encodes the response.
@@ -171,7 +172,7 @@ fn list_100((registry, selector): (Registry, Selector)) -> (Registry, Vec<u8>) {
             .collect(),
         ..Default::default()
     };
-    assert_eq!(response.instances.len(), PER_SERVICE);
+    assert_eq!(response.instances.len(), INSTANCES_PER_SERVICE);
     (registry, black_box(response.encode_to_vec()))
 }
 
@@ -179,7 +180,7 @@ struct WatchFixture {
     registry: Registry,
     hub: Arc<Hub>,
     watches: Vec<Watch>,
-    applied: Applied,
+    applied: ApplyResult,
 }
 
 fn setup_deliver(watchers: usize) -> WatchFixture {
@@ -188,14 +189,14 @@ fn setup_deliver(watchers: usize) -> WatchFixture {
     hub.replace(registry.state().clone(), LogIndex(10));
     let mut watches: Vec<Watch> = (0..watchers)
         .map(|_| {
-            hub.watch(service(7), Start::Now)
+            hub.watch(service_selector(7), Start::Now)
                 .expect("the watch limit is not reached")
         })
         .collect();
     for watch in &mut watches {
         assert!(watch.next().now_or_never().is_none(), "unexpected delivery");
     }
-    let mut changed = instance(7 * PER_SERVICE);
+    let mut changed = instance(7 * INSTANCES_PER_SERVICE);
     changed.version = "1.2.4".into();
     let request = v1::RegisterRequest {
         instance: Some(changed),
@@ -213,7 +214,7 @@ fn setup_deliver(watchers: usize) -> WatchFixture {
 
 // Publishes one change and delivers it to 1,000 watchers.
 #[library_benchmark]
-#[bench::of_one_service(args = (WATCHERS), setup = setup_deliver)]
+#[bench::of_one_service(args = (WATCHER_COUNT), setup = setup_deliver)]
 fn deliver_to_1000(mut fixture: WatchFixture) -> WatchFixture {
     let changes = std::mem::take(&mut fixture.applied.changes);
     fixture

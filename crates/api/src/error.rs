@@ -9,8 +9,8 @@
 //!   ResourceInfo  the instance or lease that is missing or conflicts
 //! ```
 //!
-//! Every error has an `ErrorInfo`. [`ApiError::from_status`] is the inverse of [`ApiError::into_status`], and
-//! never interprets the message.
+//! Every error has an `ErrorInfo`. [`ApiError::from_status`] is the inverse of [`ApiError::into_status`]. It decodes
+//! the structured details and never parses the message text.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -74,7 +74,7 @@ macro_rules! reasons {
     };
 }
 
-// Name, gRPC code, retry delay in milliseconds, and whether the state machine rejects writes for this reason.
+// Columns: API name, gRPC code, retry delay in milliseconds, and the value of `Reason::is_rejection`.
 reasons! {
     /// No leader is known.
     NoLeader = "NO_LEADER", Unavailable, Some(200), false;
@@ -138,7 +138,7 @@ impl Reason {
     }
 }
 
-/// The effect of a failed write.
+/// Indicates whether a failed write may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WriteOutcome {
     /// This attempt had no effect and never will.
@@ -171,7 +171,7 @@ pub struct ApiError {
     pub reason: Reason,
     /// The human-readable message.
     pub message: String,
-    /// The effect of the call, if it was a write.
+    /// For a write, indicates whether it may have been applied.
     pub outcome: Option<WriteOutcome>,
     /// The name of the leader, if it is known and relevant.
     pub leader: Option<String>,
@@ -183,9 +183,9 @@ pub struct ApiError {
     pub violations: Vec<(String, String)>,
     /// The recommended delay before a retry.
     pub retry_after: Option<Duration>,
-    /// The subject and the description of the limit that was reached.
+    /// The subject and description of the exceeded quota.
     pub quota: Option<(String, String)>,
-    /// The type and the name of the resource that is missing or conflicts.
+    /// The type and name of the missing or conflicting resource.
     pub resource: Option<(String, String)>,
 }
 

@@ -28,7 +28,7 @@ pub const TAGS_MAX: usize = 64;
 /// The maximum length of a tag.
 pub const TAG_MAX_BYTES: usize = 64;
 /// The maximum number of metadata entries per instance.
-pub const METADATA_MAX: usize = 64;
+pub const METADATA_ENTRIES_MAX: usize = 64;
 /// The maximum length of a metadata key.
 pub const METADATA_KEY_MAX_BYTES: usize = 64;
 /// The maximum length of a metadata value.
@@ -42,7 +42,7 @@ pub const TTL_DEFAULT_MS: u32 = 15_000;
 /// The maximum number of members in a new cluster.
 pub const INITIAL_MEMBERS_MAX: usize = 9;
 /// The maximum number of instances in a `BatchRegister` request.
-pub const BATCH_MAX: usize = 1_000;
+pub const BATCH_SIZE_MAX: usize = 1_000;
 /// The maximum number of lease ids in a renewal request.
 pub const RENEWAL_IDS_MAX: usize = 10_000;
 /// The default limit on the number of instances in the cluster (a replicated setting).
@@ -61,19 +61,20 @@ pub const INSTANCES_PER_LEASE_MAX_RANGE: RangeInclusive<i64> = 1..=100_000;
 /// The default limit on the number of fences (a replicated setting). A fence is a tombstone that rejects old
 /// incarnations of a removed instance.
 pub const FENCES_MAX: u64 = 100_000;
-/// The valid range of `max_fences`. With too few fences, an old process could re-register a removed instance.
+/// The valid range of `max_fences`. The lower bound exists because evicting a fence too early would let an old process
+/// re-register a removed instance.
 pub const FENCES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 /// The maximum length of a client's `request_id`.
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
 /// The default limit on request ids kept for deduplication (a replicated setting).
 pub const REMEMBERED_REQUESTS_MAX: u64 = 250_000;
-/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s. The lower bound
-/// guarantees this at up to 1,000 writes per second.
+/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s, and the lower
+/// bound is enough to cover 10 s at 1,000 writes per second.
 pub const REMEMBERED_REQUESTS_MAX_RANGE: RangeInclusive<i64> = 10_000..=1_000_000;
 /// The default number of instances per page.
-pub const PAGE_DEFAULT: usize = 500;
+pub const PAGE_SIZE_DEFAULT: usize = 500;
 /// The maximum number of instances on a page.
-pub const PAGE_MAX: usize = 5_000;
+pub const PAGE_SIZE_MAX: usize = 5_000;
 /// The maximum number of watches on a stream.
 pub const WATCHES_PER_STREAM_MAX: usize = 1_000;
 /// The maximum number of watches on a node.

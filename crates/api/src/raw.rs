@@ -84,7 +84,7 @@ pub struct WatchResponse {
     /// The type of the message.
     #[prost(enumeration = "v1::watch_response::Kind", tag = "3")]
     pub kind: i32,
-    /// The encoded changes: `roster.v1.Change`.
+    /// The changes, each an encoded `roster.v1.Change`.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub changes: Vec<Bytes>,
     /// The encoded position from which the watch can resume after this message.
@@ -101,19 +101,20 @@ pub struct WatchResponse {
     pub status: Option<Status>,
 }
 
-/// A `roster.v1.WatchResponse` as the server sends it: the concatenation of two partial messages, which Protobuf
-/// decoders merge. Decoding puts all fields in `rest`.
+/// A `roster.v1.WatchResponse` that is split into per-watcher fields and pre-encoded shared fields. Encoding
+/// concatenates the two parts, which Protobuf decoders merge into one message. Decoding puts all fields in
+/// `per_watcher`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SharedWatchResponse {
-    /// The fields that aren't in `shared`.
-    pub rest: WatchResponse,
+    /// The fields that are encoded separately for each watcher.
+    pub per_watcher: WatchResponse,
     /// The fields that are the same for many watchers, encoded once.
     pub shared: Bytes,
 }
 
 impl Message for SharedWatchResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        self.rest.encode_raw(buf);
+        self.per_watcher.encode_raw(buf);
         buf.put_slice(&self.shared);
     }
 
@@ -124,15 +125,15 @@ impl Message for SharedWatchResponse {
         buf: &mut impl Buf,
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
-        self.rest.merge_field(tag, wire_type, buf, ctx)
+        self.per_watcher.merge_field(tag, wire_type, buf, ctx)
     }
 
     fn encoded_len(&self) -> usize {
-        self.rest.encoded_len() + self.shared.len()
+        self.per_watcher.encoded_len() + self.shared.len()
     }
 
     fn clear(&mut self) {
-        self.rest.clear();
+        self.per_watcher.clear();
         self.shared.clear();
     }
 }

@@ -23,8 +23,8 @@ type BoxedStream = TokioIo<Box<dyn ByteStream>>;
 pub struct Connector(Option<BoxCloneSyncService<Uri, BoxedStream, io::Error>>);
 
 impl Connector {
-    /// Creates a connector that calls `open` with `http://HOST:PORT` for each connection. The future is dropped if it
-    /// doesn't complete within the caller's connect timeout.
+    /// Creates a connector that calls `open` with the URI `http://HOST:PORT` for each new connection. The future
+    /// returned by `open` is dropped if the connect timeout elapses.
     pub fn new<O, F, S>(open: O) -> Self
     where
         O: Fn(Uri) -> F + Clone + Send + Sync + 'static,
@@ -40,8 +40,8 @@ impl Connector {
         }))))
     }
 
-    /// Returns a channel to an endpoint. It connects on first use, and reconnects after its connection has broken. The
-    /// current runtime drives its connections.
+    /// Returns a lazy channel to `endpoint`, which connects on first use and reconnects after a failure. Its
+    /// connections run on the current tokio runtime.
     #[must_use]
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         match &self.0 {

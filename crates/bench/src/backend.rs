@@ -1,6 +1,6 @@
 //! The interface between the workloads and the registry that they measure.
 //!
-//! Requests and responses keep the registry's own types, so the interface adds no copying or decoding to an operation.
+//! Each backend supplies its own request and response types, so this interface adds no copying or decoding overhead.
 
 use std::{ops::Range, time::Duration};
 
@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use crate::{
     Failure,
-    measure::{CallError, Mark},
+    measure::{CallError, WriteTag},
 };
 
 /// A cluster under test. Its methods are used for setup and cleanup, so they aren't measured and may retry.
@@ -41,7 +41,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Renews leases as fast as possible, and returns the number of successful renewals.
     fn renew(&self, lease_ids: &[i64]) -> impl Future<Output = Result<usize, Failure>> + Send;
 
-    /// Revokes a lease at the end of a run. A backend for disposable clusters may leave it to expire.
+    /// Revokes a lease at the end of a run. An implementation may do nothing if the cluster is discarded afterwards.
     fn revoke(&self, lease_id: i64) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Registers the instances `0..count`, and returns the revision of the last write.
@@ -69,7 +69,8 @@ pub trait Connection: Clone + Send + Sync + 'static {
         registration: Self::Registration,
     ) -> impl Future<Output = Result<Self::RegisterResponse, CallError>> + Send;
 
-    /// Extracts the lease id from a response. This is separate from `register` because it may decode the record.
+    /// Extracts the lease id from a response. This may require decoding the instance, so `register` doesn't do it on
+    /// every call.
     fn lease_id(response: Self::RegisterResponse) -> Result<i64, CallError>;
 
     /// Registers several instances in one call.
@@ -96,7 +97,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     fn keep_alive(
         &mut self,
         requests: mpsc::Receiver<Self::Renewal>,
-    ) -> impl Future<Output = Result<Responses<RenewalCounts>, CallError>> + Send;
+    ) -> impl Future<Output = Result<ResponseStream<RenewalCounts>, CallError>> + Send;
 
     /// Opens `count` watches on an empty service and waits until all have started. The watches share one stream and
     /// have the ids `1..=count`.
@@ -104,18 +105,20 @@ pub trait Connection: Clone + Send + Sync + 'static {
         &mut self,
         service: &str,
         count: usize,
-    ) -> impl Future<Output = Result<Responses<WatchMessage<Self::Changes>>, CallError>> + Send;
+    ) -> impl Future<Output = Result<ResponseStream<WatchMessage<Self::Changes>>, CallError>> + Send;
 
-    /// Parses the [`Mark`] in each changed record's `version` field. Yields `None` if a change has no valid mark.
-    fn marks(changes: &Self::Changes) -> impl Iterator<Item = Option<Mark>>;
+    /// Parses the [`WriteTag`] in each changed record's `version` field. Yields `None` if a change has no valid tag.
+    fn write_tags(changes: &Self::Changes) -> impl Iterator<Item = Option<WriteTag>>;
 
     /// Opens a watch for the expiry of a service's instances, and waits until it has started.
-    fn watch_expiry(&mut self, service: &str)
-    -> impl Future<Output = Result<Responses<ExpiryMessage>, Failure>> + Send;
+    fn watch_expiry(
+        &mut self,
+        service: &str,
+    ) -> impl Future<Output = Result<ResponseStream<ExpiryMessage>, Failure>> + Send;
 }
 
 /// The responses on a stream.
-pub type Responses<T> = BoxStream<'static, Result<T, CallError>>;
+pub type ResponseStream<T> = BoxStream<'static, Result<T, CallError>>;
 
 /// A reachable cluster member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,12 +135,12 @@ pub struct Member {
 #[derive(Clone, Copy, Debug)]
 pub enum Lease {
     /// A new lease with this TTL.
-    Own(Duration),
+    Dedicated(Duration),
     /// The existing lease with this id.
     Shared(i64),
 }
 
-/// A request for the instances of a service.
+/// The parameters of a List call for one service.
 #[derive(Clone, Debug)]
 pub struct ListQuery {
     /// The name of the service.
@@ -150,7 +153,7 @@ pub struct ListQuery {
     pub min_revision: i64,
 }
 
-/// The response to a renewal.
+/// A renewal response, summarized as the number of leases with each outcome.
 #[derive(Clone, Copy, Debug)]
 pub struct RenewalCounts {
     /// The sequence number of the request.

@@ -1,13 +1,13 @@
 //! `roster bench batch-register`: registers many new instances per call.
 
 use clap::Args;
-use roster_api::limits::BATCH_MAX;
+use roster_api::limits::BATCH_SIZE_MAX;
 
 use crate::{
     Failure, Session,
     backend::Backend,
-    closed_loop::{ClosedLoopResult, closed_loop},
-    measure::{Metric, OperationStats, Report, per_second, rate},
+    closed_loop::{ClosedLoopResult, run_closed_loop},
+    measure::{Metric, OperationStats, Report, format_rate, per_second},
     options::{LoadArgs, parse_in_range},
     run::Bench,
     shared_lease,
@@ -25,7 +25,7 @@ Examples:
 pub struct BatchRegisterBench {
     /// Number of instances per call
     #[arg(long, value_name = "N", default_value_t = 100)]
-    #[arg(value_parser = |text: &str| parse_in_range(text, 1, BATCH_MAX))]
+    #[arg(value_parser = |text: &str| parse_in_range(text, 1, BATCH_SIZE_MAX))]
     batch: usize,
     #[command(flatten)]
     load: LoadArgs,
@@ -39,21 +39,22 @@ impl BatchRegisterBench {
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
-        let callers = shared_lease::clients(bench, &self.load, Some(self.batch as u64));
-        let ClosedLoopResult { tally, run_info, .. } =
-            closed_loop(bench, "batch-register", self.load.duration, callers).await?;
-        let instances = tally.operations * self.batch as u64;
+        let clients = shared_lease::new_clients(bench, &self.load, Some(self.batch as u64));
+        let ClosedLoopResult {
+            measurements, run_info, ..
+        } = run_closed_loop(bench, "batch-register", self.load.duration, clients).await?;
+        let instances = measurements.operations * self.batch as u64;
         let throughput = per_second(instances, run_info.duration);
         let mut parameters = self.load.parameters();
         parameters.insert("batch".into(), self.batch.into());
-        let main = OperationStats {
+        let primary = OperationStats {
             name: "batch-register",
-            tally,
+            measurements,
             duration: run_info.duration,
         };
-        let mut report = bench.report("batch-register", parameters, run_info, main);
+        let mut report = bench.report("batch-register", parameters, run_info, primary);
         report.metrics.push(Metric::new("instances", instances, ""));
-        let line = format!("{instances} instances, {}/s", rate(throughput));
+        let line = format!("{instances} instances, {}/s", format_rate(throughput));
         report
             .metrics
             .push(Metric::new("instances_per_second", throughput, line));

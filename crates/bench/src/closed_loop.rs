@@ -5,41 +5,41 @@ use tokio::task::JoinSet;
 use crate::{
     Failure,
     backend::Backend,
-    measure::{Caller, LiveCounters, Schedule, Tally, run_client},
+    measure::{ClosedLoopClient, Measurements, ProgressCounters, Schedule, run_client},
     options::DurationArgs,
-    run::{Bench, RunInfo, TaskResults},
+    run::{Bench, RunInfo, RunOutput},
 };
 
 /// The final state of the clients, and their merged measurements.
 pub(crate) struct ClosedLoopResult<C> {
-    pub(crate) callers: Vec<C>,
-    pub(crate) tally: Tally,
+    pub(crate) clients: Vec<C>,
+    pub(crate) measurements: Measurements,
     pub(crate) run_info: RunInfo,
 }
 
 /// Runs the clients until the end of the measurement.
-pub(crate) async fn closed_loop<C: Caller>(
+pub(crate) async fn run_closed_loop<C: ClosedLoopClient>(
     bench: &mut Bench<'_, impl Backend>,
     workload: &str,
     duration: DurationArgs,
-    callers: Vec<C>,
+    clients: Vec<C>,
 ) -> Result<ClosedLoopResult<C>, Failure> {
-    let counters = LiveCounters::for_tasks(callers.len());
-    let schedule = Schedule::begin(duration.warmup(), duration.measurement());
+    let counters = ProgressCounters::for_tasks(clients.len());
+    let schedule = Schedule::start(duration.warmup(), duration.measurement());
     let mut tasks = JoinSet::new();
-    for (caller, counters) in callers.into_iter().zip(&counters) {
-        tasks.spawn(run_client(caller, schedule.clone(), counters.clone()));
+    for (client, counters) in clients.into_iter().zip(&counters) {
+        tasks.spawn(run_client(client, schedule.clone(), counters.clone()));
     }
-    let TaskResults { tasks, run_info } = bench.run_tasks(workload, &schedule, &counters, tasks).await?;
-    let mut callers = Vec::with_capacity(tasks.len());
-    let mut tally = Tally::new();
+    let RunOutput { tasks, run_info } = bench.run_tasks(workload, &schedule, &counters, tasks).await?;
+    let mut clients = Vec::with_capacity(tasks.len());
+    let mut measurements = Measurements::new();
     for client_result in tasks {
-        callers.push(client_result.caller);
-        tally.merge(client_result.measured);
+        clients.push(client_result.client);
+        measurements.merge(client_result.measured);
     }
     Ok(ClosedLoopResult {
-        callers,
-        tally,
+        clients,
+        measurements,
         run_info,
     })
 }

@@ -14,7 +14,7 @@ pub enum Failure {
     /// The cluster is unavailable.
     #[error("{0}")]
     Unavailable(String),
-    /// Something else failed, or the cluster violated a guarantee.
+    /// The cluster violated a guarantee, or an error occurred that no other variant covers.
     #[error("{0}")]
     Failed(String),
 }

@@ -12,10 +12,12 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use crate::{
     Failure, Session,
-    backend::{Backend, Connection, RenewalCounts, Responses},
-    measure::{CallError, LiveCounters, Metric, OperationStats, Report, Schedule, Tally, per_second, rate},
-    options::{CommonArgs, DurationArgs, parse_in_range, parse_leases, parse_tasks, parse_ttl, usage_error},
-    run::{Bench, TaskResults},
+    backend::{Backend, Connection, RenewalCounts, ResponseStream},
+    measure::{
+        CallError, Measurements, Metric, OperationStats, ProgressCounters, Report, Schedule, format_rate, per_second,
+    },
+    options::{CommonArgs, DurationArgs, parse_in_range, parse_lease_count, parse_task_count, parse_ttl, usage_error},
+    run::{Bench, RunOutput},
 };
 
 /// The maximum number of in-flight messages per stream.
@@ -37,10 +39,10 @@ Examples:
   roster bench keepalive --leases 100000 --streams 64 --in-flight 16")]
 pub struct KeepaliveBench {
     /// Number of leases
-    #[arg(long, value_name = "L", default_value_t = 10_000, value_parser = parse_leases)]
+    #[arg(long, value_name = "L", default_value_t = 10_000, value_parser = parse_lease_count)]
     leases: usize,
     /// Number of streams to spread the leases across
-    #[arg(long, value_name = "S", default_value_t = 16, value_parser = parse_tasks)]
+    #[arg(long, value_name = "S", default_value_t = 16, value_parser = parse_task_count)]
     streams: usize,
     /// Number of leases that each message renews
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -96,8 +98,8 @@ impl KeepaliveBench {
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let ids = bench.grant(self.leases, self.ttl).await?;
-        let counters = LiveCounters::for_tasks(self.streams);
-        let schedule = Schedule::begin(self.duration.warmup(), self.duration.measurement());
+        let counters = ProgressCounters::for_tasks(self.streams);
+        let schedule = Schedule::start(self.duration.warmup(), self.duration.measurement());
         let mut tasks = JoinSet::new();
         for (index, counters) in counters.iter().enumerate() {
             let stream = StreamTask {
@@ -108,13 +110,13 @@ impl KeepaliveBench {
                 response_timeout: bench.timeout,
                 schedule: schedule.clone(),
                 counters: counters.clone(),
-                tally: Tally::new(),
+                measurements: Measurements::new(),
             };
             tasks.spawn(stream.run());
         }
-        let TaskResults { tasks, run_info } = bench.run_tasks("keepalive", &schedule, &counters, tasks).await?;
-        let tally = Tally::merged(tasks);
-        let messages = tally.latency_us.len();
+        let RunOutput { tasks, run_info } = bench.run_tasks("keepalive", &schedule, &counters, tasks).await?;
+        let measurements = Measurements::merged(tasks);
+        let messages = measurements.latency_us.len();
         let mut parameters = serde_json::Map::new();
         parameters.insert("leases".into(), self.leases.into());
         parameters.insert("streams".into(), self.streams.into());
@@ -123,14 +125,14 @@ impl KeepaliveBench {
         parameters.insert("ttl".into(), duration_to_json(self.ttl).into());
         self.duration.add_parameters(&mut parameters);
         let throughput = per_second(messages, run_info.duration);
-        let main = OperationStats {
+        let primary = OperationStats {
             name: "renew",
-            tally,
+            measurements,
             duration: run_info.duration,
         };
-        let mut report = bench.report("keepalive", parameters, run_info, main);
+        let mut report = bench.report("keepalive", parameters, run_info, primary);
         report.metrics.push(Metric::new("messages", messages, ""));
-        let line = format!("{messages} messages, {}/s", rate(throughput));
+        let line = format!("{messages} messages, {}/s", format_rate(throughput));
         report
             .metrics
             .push(Metric::new("messages_per_second", throughput, line));
@@ -167,32 +169,32 @@ struct StreamTask<C> {
     in_flight: usize,
     response_timeout: Duration,
     schedule: Arc<Schedule>,
-    counters: Arc<LiveCounters>,
-    tally: Tally,
+    counters: Arc<ProgressCounters>,
+    measurements: Measurements,
 }
 
 /// An open keep-alive stream. Each in-flight request has a slot in `sent_at` and uses the slot index as its `seq`. The
 /// slot is reused once the response arrives.
 struct OpenStream<C: Connection> {
     requests: mpsc::Sender<C::Renewal>,
-    responses: Responses<RenewalCounts>,
+    responses: ResponseStream<RenewalCounts>,
     sent_at: Vec<Instant>,
     pending: usize,
     last_response_at: Instant,
 }
 
 impl<C: Connection> StreamTask<C> {
-    async fn run(mut self) -> Tally {
+    async fn run(mut self) -> Measurements {
         while self.schedule.is_running() {
             if let Err(error) = self.renew().await {
                 self.counters.record_error();
                 if self.schedule.is_measured(Instant::now()) {
-                    self.tally.record_error(error);
+                    self.measurements.record_error(error);
                 }
                 self.schedule.wait_until(Instant::now() + REOPEN_DELAY).await;
             }
         }
-        self.tally
+        self.measurements
     }
 
     /// Opens a stream and renews leases on it until the run stops or the stream fails.
@@ -239,7 +241,7 @@ impl<C: Connection> StreamTask<C> {
         })
     }
 
-    /// Sends a message. The channel's capacity is `in_flight`, so it is never full.
+    /// Sends a renewal request. The channel never fills up, because its capacity equals the in-flight limit.
     fn send(&mut self, requests: &mpsc::Sender<C::Renewal>, slot: usize) -> Result<(), CallError> {
         let seq = i64::try_from(slot).unwrap_or(i64::MAX);
         let request = C::renewal(seq, self.ids.take(self.ids_per_message));
@@ -247,7 +249,7 @@ impl<C: Connection> StreamTask<C> {
         result.map_err(|_| CallError::new("ENDED", "the stream is closed"))
     }
 
-    /// Records a response, and sends the next message with the same `seq`.
+    /// Records a response. Unless the run has stopped, sends the next request, reusing the response's `seq`.
     fn on_response(&mut self, stream: &mut OpenStream<C>, response: &RenewalCounts) -> Result<(), CallError> {
         let now = Instant::now();
         stream.last_response_at = now;
@@ -261,9 +263,9 @@ impl<C: Connection> StreamTask<C> {
         let renewed_count = response.renewed;
         self.counters.record(renewed_count);
         if self.schedule.is_measured(sent_at) {
-            self.tally.record(renewed_count, now - sent_at);
+            self.measurements.record(renewed_count, now - sent_at);
             if response.not_found + response.unconfirmed > 0 {
-                let errors = &mut self.tally.errors;
+                let errors = &mut self.measurements.errors;
                 let not_found = CallError::new("LEASE_NOT_FOUND", "lease not found");
                 errors.add_many(not_found, response.not_found);
                 let unconfirmed = CallError::new("UNCONFIRMED", "a renewal was not committed in time");

@@ -14,8 +14,8 @@
 //! depend on Roster's API, such as the schedule, the histograms and the report. Each workload has its own module.
 
 pub mod backend;
+mod background_clients;
 mod batch_register;
-mod clients;
 mod closed_loop;
 mod expiry;
 mod failover;
@@ -45,14 +45,14 @@ use self::{
 pub use self::{
     failure::Failure,
     roster::Roster,
-    sample::sample,
+    sample::sample_instance,
     session::{Console, Session},
     target::transport_endpoint,
 };
 
 /// A benchmark workload.
 #[derive(Subcommand, Debug)]
-// A doc comment on a variant would replace the help text of its options struct.
+// The variants have no doc comments, because clap would show them instead of the help text on the options structs.
 pub enum Workload {
     Register(RegisterBench),
     RegisterShared(RegisterSharedBench),

@@ -1,13 +1,13 @@
 //! `roster bench list`: lists the instances of one service.
 
 use clap::{Args, ValueEnum};
-use roster_api::limits::PAGE_MAX;
+use roster_api::limits::PAGE_SIZE_MAX;
 
 use crate::{
     Failure, Session,
     backend::{Backend, Connection, ListQuery},
-    closed_loop::{ClosedLoopResult, closed_loop},
-    measure::{CallError, Caller, OperationStats, Report},
+    closed_loop::{ClosedLoopResult, run_closed_loop},
+    measure::{CallError, ClosedLoopClient, OperationStats, Report},
     options::{LoadArgs, parse_in_range},
     run::Bench,
 };
@@ -33,7 +33,8 @@ Examples:
   roster bench list --instances 5000")]
 pub struct ListBench {
     /// Number of instances, all on one page
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| parse_in_range(text, 1, PAGE_MAX))]
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    #[arg(value_parser = |text: &str| parse_in_range(text, 1, PAGE_SIZE_MAX))]
     instances: usize,
     /// Read consistency
     #[arg(long, value_enum, value_name = "MODE", default_value = "linearizable")]
@@ -57,23 +58,25 @@ impl ListBench {
             min_revision: 0,
         };
         self.populate(bench, query.clone()).await?;
-        let callers = (0..self.load.clients)
+        let clients = (0..self.load.clients)
             .map(|index| ListClient {
                 connection: bench.target.connection(index),
                 query: query.clone(),
             })
             .collect();
-        let ClosedLoopResult { tally, run_info, .. } = closed_loop(bench, "list", self.load.duration, callers).await?;
+        let ClosedLoopResult {
+            measurements, run_info, ..
+        } = run_closed_loop(bench, "list", self.load.duration, clients).await?;
         let mut parameters = self.load.parameters();
         parameters.insert("instances".into(), self.instances.into());
         let consistency = if query.stale { "stale" } else { "linearizable" };
         parameters.insert("consistency".into(), consistency.into());
-        let main = OperationStats {
+        let primary = OperationStats {
             name: "list",
-            tally,
+            measurements,
             duration: run_info.duration,
         };
-        Ok(bench.report("list", parameters, run_info, main))
+        Ok(bench.report("list", parameters, run_info, primary))
     }
 
     /// Registers the instances, and waits until every target node has applied the writes. Until then, a stale list may
@@ -99,7 +102,7 @@ struct ListClient<C> {
     query: ListQuery,
 }
 
-impl<C: Connection> Caller for ListClient<C> {
+impl<C: Connection> ClosedLoopClient for ListClient<C> {
     async fn call(&mut self) -> Result<u64, CallError> {
         let count = self.connection.list(&self.query).await?;
         if count == self.query.instances {

@@ -11,11 +11,11 @@ use crate::{
     Failure, Session,
     backend::{Backend, Connection, Lease},
     measure::{
-        CallError, Caller, LiveCounters, Metric, OperationStats, Report, Schedule, ServerUsage, Tally, Usage,
-        run_client, signed,
+        CallError, ClosedLoopClient, Measurements, Metric, OperationStats, ProgressCounters, Report, ResourceUsage,
+        Schedule, ServerUsage, run_client, to_signed,
     },
-    options::{CommonArgs, parse_delay, parse_in_range, parse_tasks, parse_ttl, usage_error},
-    run::{Bench, TaskResults, remaining_instances},
+    options::{CommonArgs, parse_delay, parse_in_range, parse_task_count, parse_ttl, usage_error},
+    run::{Bench, RunOutput, remaining_instances_metric},
     shared_lease::SharedLease,
 };
 
@@ -43,13 +43,13 @@ Examples:
   roster bench memory --instances 1000000 --hold shared --keep --server-pids 4711,4712,4713")]
 pub struct MemoryBench {
     /// Number of instances
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = parse_instances)]
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = parse_instance_count)]
     instances: usize,
     /// Kind of lease to attach the instances to
     #[arg(long, value_enum, value_name = "KIND", default_value = "own")]
     hold: LeaseKind,
     /// Number of clients that register the instances
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_tasks)]
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_task_count)]
     clients: usize,
     /// TTL of the instances
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_ttl)]
@@ -64,7 +64,7 @@ pub struct MemoryBench {
     common: CommonArgs,
 }
 
-fn parse_instances(text: &str) -> Result<usize, String> {
+fn parse_instance_count(text: &str) -> Result<usize, String> {
     parse_in_range(text, 1, usize::try_from(INSTANCES_MAX).unwrap_or(usize::MAX))
 }
 
@@ -75,7 +75,7 @@ impl MemoryBench {
         let mut bench = Bench::connect(session, &self.common, connections).await?;
         let result = self.measure(&mut bench).await;
         if self.keep {
-            // Forget the leases so that cleanup doesn't revoke them.
+            // Clear the list of owned leases, so that cleanup doesn't revoke them.
             bench.owned_leases.take();
         }
         bench.finish(result).await
@@ -96,7 +96,7 @@ impl MemoryBench {
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let schedule = Schedule::open_ended();
-        let counters = LiveCounters::for_tasks(self.clients);
+        let counters = ProgressCounters::for_tasks(self.clients);
         let mut tasks = JoinSet::new();
         for (client_id, counters) in counters.iter().enumerate() {
             let client = PopulateClient {
@@ -114,15 +114,15 @@ impl MemoryBench {
             };
             tasks.spawn(run_client(client, schedule.clone(), counters.clone()));
         }
-        let TaskResults { tasks, mut run_info } = bench.run_tasks("memory", &schedule, &counters, tasks).await?;
-        let mut tally = Tally::new();
+        let RunOutput { tasks, mut run_info } = bench.run_tasks("memory", &schedule, &counters, tasks).await?;
+        let mut measurements = Measurements::new();
         let mut registrations = 0_u64;
         for client_result in tasks {
-            registrations += client_result.caller.registrations as u64;
-            for lease_id in client_result.caller.instance_lease_ids {
+            registrations += client_result.client.registrations as u64;
+            for lease_id in client_result.client.instance_lease_ids {
                 bench.owned_leases.add(lease_id);
             }
-            tally.merge(client_result.measured);
+            measurements.merge(client_result.measured);
         }
         if let ServerUsage::Known(start, _) = run_info.server {
             let pause = async {
@@ -143,19 +143,19 @@ impl MemoryBench {
         parameters.insert("ttl".into(), duration_to_json(self.ttl).into());
         parameters.insert("settle".into(), duration_to_json(self.settle).into());
         parameters.insert("keep".into(), self.keep.into());
-        let main = OperationStats {
+        let primary = OperationStats {
             name: "register",
-            tally,
+            measurements,
             duration: run_info.duration,
         };
-        let mut report = bench.report("memory", parameters, run_info, main);
+        let mut report = bench.report("memory", parameters, run_info, primary);
         report.metrics.push(memory_growth(&report.server, registrations));
         if registrations < self.instances as u64 && !report.interrupted {
             let expected = self.instances;
             report.violation = Some(format!("registered only {registrations} of {expected} instances"));
         }
         if self.keep {
-            report.metrics.push(remaining_instances(registrations, self.ttl));
+            report.metrics.push(remaining_instances_metric(registrations, self.ttl));
         }
         Ok(report)
     }
@@ -175,10 +175,10 @@ fn memory_growth(server: &ServerUsage, instances: u64) -> Metric {
     Metric::new("resident_bytes_per_instance", per_server, line)
 }
 
-fn growth_per_instance(start: &Usage, end: &Usage, instances: u64) -> Vec<f64> {
+fn growth_per_instance(start: &ResourceUsage, end: &ResourceUsage, instances: u64) -> Vec<f64> {
     let sizes = start.resident_bytes.iter().zip(&end.resident_bytes);
     sizes
-        .map(|(&start, &end)| (signed(end) - signed(start)) as f64 / instances.max(1) as f64)
+        .map(|(&start, &end)| (to_signed(end) - to_signed(start)) as f64 / instances.max(1) as f64)
         .collect()
 }
 
@@ -197,7 +197,7 @@ struct PopulateClient<C> {
     ttl: Duration,
 }
 
-impl<C: Connection> Caller for PopulateClient<C> {
+impl<C: Connection> ClosedLoopClient for PopulateClient<C> {
     fn is_done(&self) -> bool {
         self.registrations >= self.count || self.consecutive_errors >= CONSECUTIVE_ERRORS_MAX
     }
@@ -220,7 +220,7 @@ impl<C: Connection> Caller for PopulateClient<C> {
         let service = &self.services[(self.client_id + self.registrations) % self.services.len()];
         let id = format!("{}-{}", self.client_id, self.registrations);
         let lease = match self.hold {
-            LeaseKind::Own => Lease::Own(self.ttl),
+            LeaseKind::Own => Lease::Dedicated(self.ttl),
             LeaseKind::Shared => Lease::Shared(self.lease.lease_id()),
         };
         let registration = self.connection.registration(service, id, None, lease);
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn memory_growth_can_be_negative() {
-        let usage = |sizes: [u64; 2]| Usage {
+        let usage = |sizes: [u64; 2]| ResourceUsage {
             cpu: Duration::ZERO,
             resident_bytes: sizes.into(),
         };

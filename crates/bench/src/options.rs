@@ -23,7 +23,7 @@ const CLIENTS_PER_CONNECTION: usize = 16;
 const TTL_MARGIN: Duration = Duration::from_secs(60);
 
 /// The upper bound for delays and call timeouts.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
+pub(crate) const DELAY_OR_TIMEOUT_MAX: Duration = Duration::from_secs(60 * 60);
 pub(crate) const TTL_MAX: Duration = Duration::from_millis(TTL_MAX_MS);
 
 /// The nodes to send requests to.
@@ -58,23 +58,23 @@ pub(crate) struct CommonArgs {
 
 impl CommonArgs {
     /// Returns the number of connections that `clients` share.
-    pub(crate) fn connections_for(&self, clients: usize) -> Connections {
+    pub(crate) fn connections_for(&self, clients: usize) -> ConnectionCount {
         match self.connections {
-            Some(count) => Connections::Exactly(count),
-            None => Connections::AtLeast(clients.div_ceil(CLIENTS_PER_CONNECTION)),
+            Some(count) => ConnectionCount::Exactly(count),
+            None => ConnectionCount::AtLeast(clients.div_ceil(CLIENTS_PER_CONNECTION)),
         }
     }
 }
 
 /// The requested number of connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Connections {
+pub(crate) enum ConnectionCount {
     Exactly(usize),
     /// At least this many, and at least one per node.
     AtLeast(usize),
 }
 
-impl Connections {
+impl ConnectionCount {
     /// Returns the number of connections to open for the given number of target nodes.
     pub(crate) fn count(self, nodes: usize) -> usize {
         match self {
@@ -122,7 +122,7 @@ impl DurationArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LoadArgs {
     /// Number of clients, each with one request in flight
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = parse_tasks)]
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = parse_task_count)]
     pub(crate) clients: usize,
     #[command(flatten)]
     pub(crate) duration: DurationArgs,
@@ -132,7 +132,7 @@ pub(crate) struct LoadArgs {
 
 impl LoadArgs {
     /// Returns the number of connections that the clients share.
-    pub(crate) fn connections(&self) -> Connections {
+    pub(crate) fn connections(&self) -> ConnectionCount {
         self.common.connections_for(self.clients)
     }
 
@@ -144,7 +144,7 @@ impl LoadArgs {
     }
 }
 
-pub(crate) fn parse_tasks(text: &str) -> Result<usize, String> {
+pub(crate) fn parse_task_count(text: &str) -> Result<usize, String> {
     parse_in_range(text, 1, TASKS_MAX)
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn parse_in_range(text: &str, min: usize, max: usize) -> Result<usize
     number.ok_or_else(|| format!("invalid number {text:?}: expected {min} to {max}"))
 }
 
-pub(crate) fn parse_leases(text: &str) -> Result<usize, String> {
+pub(crate) fn parse_lease_count(text: &str) -> Result<usize, String> {
     parse_in_range(text, 1, usize::try_from(LEASES_MAX).unwrap_or(usize::MAX))
 }
 
@@ -178,7 +178,7 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
 /// Parses a delay of at most one hour.
 pub(crate) fn parse_delay(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
-        delay if delay <= WAIT_MAX => Ok(delay),
+        delay if delay <= DELAY_OR_TIMEOUT_MAX => Ok(delay),
         _ => Err(format!("invalid duration {text:?}: expected at most 1h")),
     }
 }
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn delay_is_limited_to_one_hour() {
         assert_eq!(parse_delay("0s"), Ok(Duration::ZERO));
-        assert_eq!(parse_delay("1h"), Ok(WAIT_MAX));
+        assert_eq!(parse_delay("1h"), Ok(DELAY_OR_TIMEOUT_MAX));
         assert!(parse_delay("61m").is_err() && parse_delay("1000000years").is_err() && parse_delay("soon").is_err());
     }
 

@@ -8,10 +8,10 @@ use roster_api::time::duration_to_json;
 use crate::{
     Failure, Session,
     backend::{Backend, Connection, Lease},
-    closed_loop::closed_loop,
-    measure::{CallError, Caller, OperationStats, Report},
+    closed_loop::run_closed_loop,
+    measure::{CallError, ClosedLoopClient, OperationStats, Report},
     options::{LoadArgs, parse_in_range, parse_ttl},
-    run::{Bench, remaining_instances},
+    run::{Bench, remaining_instances_metric},
 };
 
 /// Registers new instances, each with its own lease
@@ -45,7 +45,7 @@ impl RegisterBench {
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let ttl = self.ttl.unwrap_or_else(|| self.load.duration.lease_ttl());
         let services: Arc<[String]> = (0..self.services).map(|index| bench.service(index)).collect();
-        let callers = (0..self.load.clients)
+        let clients = (0..self.load.clients)
             .map(|client_id| RegisterClient {
                 connection: bench.target.connection(client_id),
                 services: services.clone(),
@@ -55,18 +55,18 @@ impl RegisterBench {
                 ttl,
             })
             .collect();
-        let result = closed_loop(bench, "register", self.load.duration, callers).await?;
-        let registrations = result.callers.iter().map(|caller| caller.registrations).sum();
+        let result = run_closed_loop(bench, "register", self.load.duration, clients).await?;
+        let registrations = result.clients.iter().map(|client| client.registrations).sum();
         let mut parameters = self.load.parameters();
         parameters.insert("services".into(), self.services.into());
         parameters.insert("ttl".into(), duration_to_json(ttl).into());
-        let main = OperationStats {
+        let primary = OperationStats {
             name: "register",
-            tally: result.tally,
+            measurements: result.measurements,
             duration: result.run_info.duration,
         };
-        let mut report = bench.report("register", parameters, result.run_info, main);
-        report.metrics.push(remaining_instances(registrations, ttl));
+        let mut report = bench.report("register", parameters, result.run_info, primary);
+        report.metrics.push(remaining_instances_metric(registrations, ttl));
         Ok(report)
     }
 }
@@ -77,18 +77,20 @@ struct RegisterClient<C> {
     client_id: usize,
     /// The number of calls, including failed ones.
     calls: usize,
-    /// The number of registered instances, including the warm-up.
+    /// The number of registered instances, including those registered during the warm-up.
     registrations: u64,
     ttl: Duration,
 }
 
-impl<C: Connection> Caller for RegisterClient<C> {
+impl<C: Connection> ClosedLoopClient for RegisterClient<C> {
     async fn call(&mut self) -> Result<u64, CallError> {
         // Offset by the client id, so that clients don't all hit the same service at once.
         let service = &self.services[(self.client_id + self.calls) % self.services.len()];
         let id = format!("{}-{}", self.client_id, self.calls);
         self.calls += 1;
-        let registration = self.connection.registration(service, id, None, Lease::Own(self.ttl));
+        let registration = self
+            .connection
+            .registration(service, id, None, Lease::Dedicated(self.ttl));
         self.connection.register(registration).await?;
         self.registrations += 1;
         Ok(1)

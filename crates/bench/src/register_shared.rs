@@ -5,7 +5,7 @@ use clap::Args;
 use crate::{
     Failure, Session,
     backend::Backend,
-    closed_loop::{ClosedLoopResult, closed_loop},
+    closed_loop::{ClosedLoopResult, run_closed_loop},
     measure::{OperationStats, Report},
     options::LoadArgs,
     run::Bench,
@@ -34,14 +34,15 @@ impl RegisterSharedBench {
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
-        let callers = shared_lease::clients(bench, &self.load, None);
-        let ClosedLoopResult { tally, run_info, .. } =
-            closed_loop(bench, "register-shared", self.load.duration, callers).await?;
-        let main = OperationStats {
+        let clients = shared_lease::new_clients(bench, &self.load, None);
+        let ClosedLoopResult {
+            measurements, run_info, ..
+        } = run_closed_loop(bench, "register-shared", self.load.duration, clients).await?;
+        let primary = OperationStats {
             name: "register",
-            tally,
+            measurements,
             duration: run_info.duration,
         };
-        Ok(bench.report("register-shared", self.load.parameters(), run_info, main))
+        Ok(bench.report("register-shared", self.load.parameters(), run_info, primary))
     }
 }

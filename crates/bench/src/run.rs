@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 use crate::{
     Failure, Session,
     backend::Backend,
-    measure::{LiveCounters, Metric, OperationStats, Processes, Report, Schedule, ServerUsage, rate},
-    options::{CommonArgs, Connections, WAIT_MAX},
-    target::Target,
+    measure::{Metric, OperationStats, Processes, ProgressCounters, Report, Schedule, ServerUsage, format_rate},
+    options::{CommonArgs, ConnectionCount, DELAY_OR_TIMEOUT_MAX},
+    target::TargetNodes,
 };
 
 /// The default for `--timeout`.
@@ -42,7 +42,7 @@ impl OwnedLeases {
 /// The state of a benchmark run.
 pub(crate) struct Bench<'a, B: Backend> {
     pub(crate) session: Session<'a, B>,
-    pub(crate) target: Target<B::Connection>,
+    pub(crate) target: TargetNodes<B::Connection>,
     pub(crate) owned_leases: OwnedLeases,
     pub(crate) processes: Processes,
     /// The per-call timeout.
@@ -51,9 +51,9 @@ pub(crate) struct Bench<'a, B: Backend> {
     force_progress: bool,
 }
 
-/// The results of all tasks, with the duration of the run and the resources that the servers used.
+/// The results of all tasks, and information about the run as a whole.
 #[derive(Debug)]
-pub(crate) struct TaskResults<T> {
+pub(crate) struct RunOutput<T> {
     pub(crate) tasks: Vec<T>,
     pub(crate) run_info: RunInfo,
 }
@@ -72,12 +72,12 @@ impl<'a, B: Backend> Bench<'a, B> {
     pub(crate) async fn connect(
         mut session: Session<'a, B>,
         common: &CommonArgs,
-        connections: Connections,
+        connections: ConnectionCount,
     ) -> Result<Self, Failure> {
         let processes = Processes::new(&common.server_pids);
         let processes = processes.map_err(|error| Failure::Usage(format!("--server-pids: {error}")))?;
-        let timeout = session.timeout.unwrap_or(CALL_TIMEOUT).min(WAIT_MAX);
-        let target = Target::connect(&mut session, common.to, connections, timeout).await?;
+        let timeout = session.timeout.unwrap_or(CALL_TIMEOUT).min(DELAY_OR_TIMEOUT_MAX);
+        let target = TargetNodes::connect(&mut session, common.to, connections, timeout).await?;
         Ok(Self {
             target,
             owned_leases: OwnedLeases::default(),
@@ -134,9 +134,9 @@ impl<'a, B: Backend> Bench<'a, B> {
         &mut self,
         workload: &str,
         schedule: &Schedule,
-        counters: &[Arc<LiveCounters>],
+        counters: &[Arc<ProgressCounters>],
         mut tasks: JoinSet<T>,
-    ) -> Result<TaskResults<T>, Failure> {
+    ) -> Result<RunOutput<T>, Failure> {
         let mut start_usage = None;
         let mut results = Vec::with_capacity(tasks.len());
         let mut interrupted = false;
@@ -158,10 +158,10 @@ impl<'a, B: Backend> Bench<'a, B> {
                     schedule.stop();
                 }
                 _ = ticker.tick() => {
-                    let (operations, errors) = LiveCounters::totals(counters);
+                    let (operations, errors) = ProgressCounters::totals(counters);
                     let previous = std::mem::replace(&mut last_progress, (Instant::now(), operations));
                     let throughput = operations.saturating_sub(previous.1) as f64 / previous.0.elapsed().as_secs_f64();
-                    let (progress, throughput) = (schedule.progress(), rate(throughput));
+                    let (progress, throughput) = (schedule.progress(), format_rate(throughput));
                     let line = format!("{workload}: {progress}: {operations} done, {throughput}/s, {errors} failed");
                     self.session.console.progress(&line, self.force_progress);
                 }
@@ -169,7 +169,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         }
         self.session.console.end_progress();
         let server = self.processes.usage_since(start_usage);
-        Ok(TaskResults {
+        Ok(RunOutput {
             tasks: results,
             run_info: RunInfo {
                 duration: schedule.measured_duration(),
@@ -179,13 +179,13 @@ impl<'a, B: Backend> Bench<'a, B> {
         })
     }
 
-    /// Returns a report with the results and the parameters of the run.
+    /// Builds the report of the run. Adds the target nodes and the server PIDs to `parameters`.
     pub(crate) fn report(
         &self,
         workload: &'static str,
         mut parameters: Map<String, Value>,
         run_info: RunInfo,
-        main: OperationStats,
+        primary: OperationStats,
     ) -> Report {
         self.target.add_parameters(&mut parameters);
         parameters.insert("server_pids".into(), self.processes.ids().into());
@@ -193,15 +193,16 @@ impl<'a, B: Backend> Bench<'a, B> {
             workload,
             parameters,
             interrupted: run_info.interrupted,
-            main,
-            others: Vec::new(),
+            primary,
+            secondary: Vec::new(),
             metrics: Vec::new(),
             server: run_info.server,
             violation: None,
         }
     }
 
-    /// Prints the report and revokes the run's leases. Fails if the run failed or the report shows a failure.
+    /// Prints the report and revokes the run's leases. Returns an error if `result` is an error, a guarantee was
+    /// violated, or all operations failed.
     pub(crate) async fn finish(mut self, result: Result<Report, Failure>) -> Result<(), Failure> {
         let result = result.and_then(|report| {
             self.session.console.report(&report);
@@ -235,15 +236,15 @@ impl<'a, B: Backend> Bench<'a, B> {
         let result = self.run_phase(&format!("revoking leases ({count})"), work).await;
         if let Some(error) = result.err().map(|failure| failure.to_string()).or(last_error) {
             let remaining = count - revoked_count;
-            self.session.console.note(&format!(
+            self.session.console.warn(&format!(
                 "cannot revoke {remaining} leases, which will expire instead: {error}"
             ));
         }
     }
 }
 
-/// Reports the instances that remain after the run until their leases expire.
-pub(crate) fn remaining_instances(count: u64, ttl: Duration) -> Metric {
+/// Returns a metric for the number of instances that stay registered after the run, until their leases expire.
+pub(crate) fn remaining_instances_metric(count: u64, ttl: Duration) -> Metric {
     let line = format!(
         "{count} instances remain and will expire within {} of their registration",
         format_duration(ttl)
@@ -256,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owned_leases_are_taken_once() {
+    fn take_empties_owned_leases() {
         let owned_leases = OwnedLeases::default();
         owned_leases.clone().add(7);
         owned_leases.add(8);

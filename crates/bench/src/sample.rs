@@ -4,7 +4,7 @@ use roster_api::v1;
 
 /// Returns an instance with the given key and typical field values.
 #[must_use]
-pub fn sample(key: v1::InstanceKey) -> v1::Instance {
+pub fn sample_instance(key: v1::InstanceKey) -> v1::Instance {
     v1::Instance {
         key: Some(key),
         address: "10.1.2.3".into(),

@@ -21,7 +21,7 @@ pub struct Session<'a, B> {
 /// Displays warnings, progress and the final report.
 pub trait Console: Send {
     /// Prints a warning.
-    fn note(&mut self, text: &str);
+    fn warn(&mut self, text: &str);
 
     /// Shows a progress line. `force` shows it even if standard error is not a terminal.
     fn progress(&mut self, text: &str, force: bool);

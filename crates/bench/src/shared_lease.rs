@@ -1,4 +1,5 @@
-//! Clients that register instances under shared leases. A client requests a new lease when its current lease is full.
+//! Clients that register instances under shared leases. A client requests a new lease when its current lease reaches
+//! the per-lease instance limit.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use roster_api::limits::INSTANCES_PER_LEASE_MAX;
 
 use crate::{
     backend::{Backend, Connection, Lease},
-    measure::{CallError, Caller, Schedule},
+    measure::{CallError, ClosedLoopClient, Schedule},
     options::LoadArgs,
     run::{Bench, OwnedLeases},
 };
@@ -22,7 +23,7 @@ pub(crate) struct SharedLease {
 }
 
 impl SharedLease {
-    /// Creates the handle without a lease. The first call to [`Self::ensure_capacity`] grants one.
+    /// Creates an empty `SharedLease`. The first call to [`Self::ensure_capacity`] grants the actual lease.
     pub(crate) fn new(ttl: Duration, owned_leases: OwnedLeases) -> Self {
         Self {
             ttl,
@@ -55,14 +56,15 @@ impl SharedLease {
         self.capacity = self.capacity.saturating_sub(count);
     }
 
-    /// Abandons the lease after an error, because the lease may be the cause. The next call uses a new lease.
+    /// Stops using the current lease, so that the next call gets a new one. Called after a failed registration, in case
+    /// the lease caused the failure.
     pub(crate) fn abandon(&mut self) {
         self.capacity = 0;
     }
 }
 
 /// Returns clients that register new instances. Each client has its own service, and its instances share a lease.
-pub(crate) fn clients<B: Backend>(
+pub(crate) fn new_clients<B: Backend>(
     bench: &Bench<'_, B>,
     load: &LoadArgs,
     batch_size: Option<u64>,
@@ -88,7 +90,7 @@ pub(crate) struct SharedLeaseClient<C> {
     next_id: u64,
 }
 
-impl<C: Connection> Caller for SharedLeaseClient<C> {
+impl<C: Connection> ClosedLoopClient for SharedLeaseClient<C> {
     async fn prepare(&mut self, _: &Schedule) -> Result<(), CallError> {
         self.lease
             .ensure_capacity(&mut self.connection, self.batch_size.unwrap_or(1))

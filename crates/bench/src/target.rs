@@ -10,7 +10,7 @@ use tonic::transport::{Channel, Endpoint as TransportEndpoint};
 use crate::{
     Failure, Session,
     backend::{Backend, Connection, Member},
-    options::{Connections, NodeSelection},
+    options::{ConnectionCount, NodeSelection},
 };
 
 /// The timeout for status requests and connection attempts.
@@ -18,28 +18,29 @@ pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The target nodes of a run and the connections to them.
 #[derive(Clone, Debug)]
-pub(crate) struct Target<C> {
+pub(crate) struct TargetNodes<C> {
     members: Vec<Member>,
     connections: Vec<C>,
 }
 
-impl<C: Connection> Target<C> {
+impl<C: Connection> TargetNodes<C> {
     /// Selects the nodes and connects to them.
     pub(crate) async fn connect(
         session: &mut Session<'_, impl Backend<Connection = C>>,
         selection: NodeSelection,
-        connections: Connections,
+        connections: ConnectionCount,
         timeout: Duration,
     ) -> Result<Self, Failure> {
-        let (reachable, unreachable) = members(&session.backend).await?;
+        let (reachable, unreachable) = probe_members(&session.backend).await?;
         for (endpoint, error) in unreachable {
             session
                 .console
-                .note(&format!("skipping unreachable node {endpoint}: {error}"));
+                .warn(&format!("skipping unreachable node {endpoint}: {error}"));
         }
         let members = select_members(reachable, selection)?;
         let count = connections.count(members.len());
-        let channels = try_join_all((0..count).map(|index| channel(&members[index % members.len()].endpoint))).await?;
+        let channels =
+            try_join_all((0..count).map(|index| open_channel(&members[index % members.len()].endpoint))).await?;
         let connections = channels
             .into_iter()
             .map(|channel| session.backend.connection(channel, timeout));
@@ -71,7 +72,7 @@ impl<C: Connection> Target<C> {
 }
 
 /// Returns the reachable members, and an error for each unreachable endpoint. Fails if no node is reachable.
-pub(crate) async fn members(backend: &impl Backend) -> Result<(Vec<Member>, Vec<(Endpoint, Failure)>), Failure> {
+pub(crate) async fn probe_members(backend: &impl Backend) -> Result<(Vec<Member>, Vec<(Endpoint, Failure)>), Failure> {
     let endpoints = backend.endpoints();
     let results = join_all(endpoints.iter().map(|endpoint| backend.member(endpoint))).await;
     let (mut reachable, mut unreachable) = (Vec::new(), Vec::new());
@@ -110,7 +111,7 @@ fn select_members(reachable: Vec<Member>, selection: NodeSelection) -> Result<Ve
 }
 
 /// Opens a separate connection to a node.
-async fn channel(endpoint: &Endpoint) -> Result<Channel, Failure> {
+async fn open_channel(endpoint: &Endpoint) -> Result<Channel, Failure> {
     let to_failure = |error: tonic::transport::Error| {
         let cause = std::error::Error::source(&error)
             .map(ToString::to_string)

@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
-    Clock, Endpoint, Endpoints, Error, Moment,
+    Clock, ClockInstant, Endpoint, Endpoints, Error,
     nodes::Nodes,
-    retry::{Attempts, Backoff, CallKind, WRITE_RETRY_MAX},
+    retry::{Backoff, CallKind, RetryState, WRITE_RETRY_TIMEOUT},
 };
 
 /// Extra time to wait past an attempt's deadline. This is only a backstop, because tonic enforces the deadline.
-const GRACE_PERIOD: Duration = Duration::from_millis(50);
+const DEADLINE_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 /// Client configuration.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub struct Options {
     /// The timeout for opening one connection.
     pub connect_timeout: Duration,
     /// If true, starts at a random node instead of the first, to balance clients across the cluster.
-    pub spread: bool,
+    pub random_start: bool,
     /// The connector used to dial nodes.
     pub connector: Connector,
     /// The clock for lease deadlines.
@@ -44,7 +44,7 @@ impl Default for Options {
             unavailable_timeout: Duration::from_millis(4_500),
             unreachable_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(1),
-            spread: true,
+            random_start: true,
             connector: Connector::default(),
             clock: Clock::default(),
             jitter_seed: None,
@@ -52,12 +52,13 @@ impl Default for Options {
     }
 }
 
-/// A response with information about the attempt that received it.
+/// A response, together with its request's send time and whether the request was a retry.
 pub(crate) struct TimedResponse<R> {
     pub(crate) response: R,
     /// The time just before the successful attempt was sent. A lease's TTL counts from this time.
-    pub(crate) sent_at: Moment,
-    /// True if an earlier attempt may have been applied. The response then describes that attempt and may be outdated.
+    pub(crate) sent_at: ClockInstant,
+    /// True if an earlier attempt may have been applied. In that case, the server may have returned that attempt's
+    /// cached result, which could be out of date.
     pub(crate) is_retry: bool,
 }
 
@@ -78,7 +79,7 @@ impl Client {
     /// Creates a client, which connects on the first call.
     #[must_use]
     pub fn new(endpoints: Endpoints, options: Options) -> Self {
-        let nodes = Arc::new(Nodes::new(endpoints, options.spread));
+        let nodes = Arc::new(Nodes::new(endpoints, options.random_start));
         Self { nodes, options }
     }
 
@@ -110,7 +111,7 @@ impl Client {
         &self.options
     }
 
-    pub(crate) fn now(&self) -> Moment {
+    pub(crate) fn now(&self) -> ClockInstant {
         self.options.clock.now()
     }
 
@@ -125,10 +126,10 @@ impl Client {
         message: Q,
         send: impl Fn(Channel, Request<Q>) -> F,
     ) -> Result<TimedResponse<R>, Error> {
-        // Measure the deadline on `Options::clock`, which by default keeps running during suspend. The cluster expires
-        // the `request_id` whether or not this machine is awake.
-        let retry_deadline = self.now().after(WRITE_RETRY_MAX);
-        let mut attempts = Attempts::new(kind, &self.options, self.nodes.count(), Instant::now());
+        // Use `Options::clock`, which by default keeps running while this machine is suspended. The cluster's
+        // deduplication window keeps running too, and a retry after it has ended could be applied twice.
+        let retry_deadline = self.now().after(WRITE_RETRY_TIMEOUT);
+        let mut attempts = RetryState::new(kind, &self.options, self.nodes.count(), Instant::now());
         loop {
             let node = self.nodes.current();
             let timeout = attempts.next_timeout(Instant::now());
@@ -137,14 +138,14 @@ impl Client {
             request.set_timeout(timeout);
             let attempt = async {
                 let call = send(node.channel(&self.options)?, request);
-                node.await_response(timeout + GRACE_PERIOD, call).await
+                node.await_response(timeout + DEADLINE_GRACE_PERIOD, call).await
             };
             let error = match attempt.await {
                 Ok(response) => {
                     return Ok(TimedResponse {
                         response: response.into_inner(),
                         sent_at,
-                        is_retry: attempts.may_be_applied,
+                        is_retry: attempts.maybe_applied,
                     });
                 }
                 Err(error) => error,

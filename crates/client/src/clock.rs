@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// The clock that a client uses.
+/// The time source for lease deadlines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Clock {
     /// The machine's time since boot. It keeps running during suspend, so a lease that expired in the meantime is
@@ -20,17 +20,17 @@ pub enum Clock {
 impl Clock {
     /// Returns the current time.
     #[must_use]
-    pub fn now(self) -> Moment {
+    pub fn now(self) -> ClockInstant {
         match self {
-            Self::Boot => Moment(Reading::Boot(since_boot())),
-            Self::Runtime => Moment(Reading::Runtime(Instant::now())),
+            Self::Boot => ClockInstant(Reading::Boot(since_boot())),
+            Self::Runtime => ClockInstant(Reading::Runtime(Instant::now())),
         }
     }
 }
 
-/// A point in time on a [`Clock`]. Moments from different clocks must not be compared.
+/// A point in time on a [`Clock`]. Instants from different clocks must not be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(Reading);
+pub struct ClockInstant(Reading);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reading {
@@ -38,7 +38,7 @@ enum Reading {
     Runtime(Instant),
 }
 
-impl Moment {
+impl ClockInstant {
     /// Returns the time that is `duration` later.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
@@ -48,7 +48,7 @@ impl Moment {
         })
     }
 
-    /// Returns the time left until this moment, or zero if it has passed.
+    /// Returns the time left until this instant, or zero if it has passed.
     #[must_use]
     pub fn remaining(self) -> Duration {
         match self.0 {
@@ -57,7 +57,7 @@ impl Moment {
         }
     }
 
-    /// Returns true if this moment has passed.
+    /// Returns true if this instant has passed.
     #[must_use]
     pub fn has_passed(self) -> bool {
         self.remaining().is_zero()

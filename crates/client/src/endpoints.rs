@@ -11,7 +11,7 @@ use tonic::transport;
 /// The default endpoints: a three-node cluster on localhost.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,7401,7402";
 const DEFAULT_PORT: &str = "7400";
-/// The maximum number of endpoints. A cluster has few nodes, but a list may contain old and new addresses of each.
+/// The maximum number of endpoints. Generous enough for a list that contains both old and new addresses of every node.
 const ENDPOINTS_MAX: usize = 64;
 /// The interval between HTTP/2 pings. Without pings, a stream would wait forever on a dead connection.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_parsed_in_all_forms() {
+    fn all_endpoint_syntaxes_are_accepted() {
         for (text, expected) in [
             ("127.0.0.1:7400", "127.0.0.1:7400"),
             (DEFAULT_ENDPOINTS, "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"),

@@ -15,7 +15,8 @@ pub struct Error {
     pub endpoint: String,
     /// The cause of the failure.
     pub kind: ErrorKind,
-    /// The outcome of a failed write. `ErrorKind::Api` errors store it in their `ApiError` instead.
+    /// Indicates whether a failed write may have been applied. Unused for `ErrorKind::Api`, which stores the outcome in
+    /// its `ApiError`.
     outcome: Option<WriteOutcome>,
 }
 
@@ -32,7 +33,7 @@ pub enum ErrorKind {
     ConnectionLost(String),
     /// No response arrived within this duration.
     Timeout(Duration),
-    /// The response is missing the named part, in violation of the API contract.
+    /// The response lacks a required field, in violation of the API contract. Holds a description of that field.
     Incomplete(&'static str),
     /// A paginated list was abandoned after its page token expired this many times.
     PagesExpired(u32),
@@ -85,7 +86,7 @@ impl Error {
         }
     }
 
-    /// Sets the combined outcome of all attempts of a write.
+    /// Sets the overall outcome of a write, which takes all of its attempts into account.
     #[must_use]
     pub fn with_outcome(mut self, outcome: WriteOutcome) -> Self {
         match &mut self.kind {
@@ -141,7 +142,7 @@ impl Error {
             || matches!(self.reason(), Some(Reason::Overloaded | Reason::TooManyWatches))
     }
 
-    /// Returns true if the request can never succeed, so that a registration or a watch must give up.
+    /// Returns true if retrying the request can never succeed. Registrations and watches stop on such errors.
     pub(crate) fn is_permanent(&self) -> bool {
         match self.code() {
             // `FORMAT_NOT_ACTIVE` is transient: it clears once all nodes are upgraded.
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn unavailable_without_outcome_means_outcome_unknown() {
+    fn unavailable_error_defaults_to_unknown_outcome() {
         assert!(!api_error(Reason::LeaderChanged, None).is_not_applied());
         assert!(api_error(Reason::LeaderChanged, Some(WriteOutcome::NotApplied)).is_not_applied());
     }

@@ -1,9 +1,9 @@
-//! Keeps a lease alive over a stream to one node, and switches to another node if the first one fails, stops responding
-//! or can't confirm a renewal.
+//! Keeps a lease alive by sending renewals over a stream to one node. Fails over to another node if that node fails,
+//! stops responding or can't confirm a renewal.
 //!
-//! A lease is *held* (can't expire) for one TTL from the time an acknowledged renewal was *sent*. If no renewal is
-//! acknowledged for that long, for example because the process was paused or its network was down, the client treats
-//! the lease as lost, even though the cluster may still have it.
+//! An acknowledged renewal guarantees the lease for one TTL, counted from the time the renewal was *sent*. If no
+//! further renewal is acknowledged within that time, for example because the process was paused or the network was
+//! down, the client treats the lease as lost, even though it may still exist in the cluster.
 
 use std::time::Duration;
 
@@ -18,26 +18,27 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming, transport::Channel};
 
 use crate::{
-    Client, Error, ErrorKind, Moment,
+    Client, ClockInstant, Error, ErrorKind,
     nodes::{Node, next_message, stream_closed},
 };
 
-/// A node responds to a renewal within this time or TTL / 4, whichever is less, if necessary with `UNCONFIRMED`.
+/// The maximum time that a node waits for a renewal to commit before it responds with `UNCONFIRMED`. For short leases,
+/// the node waits only a quarter of the TTL.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The allowance for network delay. Capped at TTL / 10.
-const NETWORK_DELAY: Duration = Duration::from_millis(250);
+/// The extra time allowed for network delay when waiting for a renewal response. Capped at a tenth of the TTL.
+const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(250);
 /// The maximum backoff after all nodes have failed to renew the lease. It is shorter for short TTLs.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The capacity of a stream's request queue.
-const REQUEST_QUEUE_MAX: usize = 2;
+const REQUEST_QUEUE_CAPACITY: usize = 2;
 /// The maximum number of unread events. Further events are dropped, because renewals must not wait for the application.
-const EVENTS_MAX: usize = 64;
-/// The client treats a lease as lost before its TTL has elapsed: 1 % of the TTL earlier to allow for clock drift, and
-/// this much earlier again to leave time to notify the application.
+const EVENT_QUEUE_CAPACITY: usize = 64;
+/// The client considers a lease lost this long before it can expire, to leave time to notify the application. A further
+/// 1% of the TTL is subtracted for clock drift.
 const EXPIRY_SAFETY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the time at which a lease is considered lost, given the send time of its last acknowledged renewal.
-pub(crate) fn held_until(sent_at: Moment, ttl: Duration) -> Moment {
+pub(crate) fn valid_until(sent_at: ClockInstant, ttl: Duration) -> ClockInstant {
     sent_at.after(ttl.saturating_sub(ttl / 100 + EXPIRY_SAFETY_MARGIN))
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct LeaseRenewer {
     pub(crate) lease_id: i64,
     pub(crate) ttl: Duration,
     /// The send time of the last acknowledged grant or renewal.
-    pub(crate) sent_at: Moment,
+    pub(crate) sent_at: ClockInstant,
     /// The time from `sent_at` until the next renewal.
     pub(crate) renew_after: Duration,
     /// The lease is treated as gone if it has fewer instances than this.
@@ -67,16 +68,16 @@ pub(crate) struct LeaseRenewer {
 }
 
 /// A keep-alive stream to one node.
-struct Stream {
+struct RenewalStream {
     requests: mpsc::Sender<v1::RenewRequest>,
     responses: Streaming<v1::RenewResponse>,
 }
 
-impl Stream {
+impl RenewalStream {
     /// Opens a stream, sends the first renewal and waits for its response.
     async fn open(channel: Channel, request: v1::RenewRequest) -> Result<(Self, v1::RenewResponse), Status> {
         let seq = request.seq;
-        let (requests, rx) = mpsc::channel(REQUEST_QUEUE_MAX);
+        let (requests, rx) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         // Queue the renewal first, because a node may wait for it before sending the response headers.
         requests.try_send(request).map_err(|_| stream_closed())?;
         let response = LeasesClient::new(channel).keep_alive(ReceiverStream::new(rx)).await?;
@@ -109,53 +110,55 @@ impl LeaseRenewer {
         let client = self.client.clone();
         let max_delay = BACKOFF_MAX.min(self.ttl / 10);
         let mut backoff = client.backoff(max_delay);
-        let mut delay = self.time_until_due();
+        let mut delay = self.time_until_next_renewal();
         loop {
             tokio::time::sleep(delay).await;
             let node = client.nodes.current();
             let previous_sent_at = self.sent_at;
-            match self.renew_on(node, &mut emit).await {
+            match self.renew_on_node(node, &mut emit).await {
                 Ok(reason) => return reason,
-                Err(error) if stops_renewals(&error) => return StopReason::Rejected(error),
+                Err(error) if is_fatal_renewal_error(&error) => return StopReason::Rejected(error),
                 Err(error) => emit(KeepAliveEvent::NodeFailed(error)),
             }
             if self.sent_at > previous_sent_at {
                 backoff = client.backoff(max_delay);
             }
-            if self.held_until().has_passed() {
+            if self.valid_until().has_passed() {
                 return StopReason::Overdue;
             }
             client.nodes.fail_over(node);
             delay = backoff.on_failure().unwrap_or_default();
-            delay = delay.min(self.held_until().remaining());
+            delay = delay.min(self.valid_until().remaining());
         }
     }
 
     /// Renews the lease on one node until that node fails. The first renewal is sent immediately.
-    async fn renew_on(&mut self, node: &Node, emit: &mut impl FnMut(KeepAliveEvent)) -> Result<StopReason, Error> {
-        let mut open_stream: Option<Stream> = None;
+    async fn renew_on_node(&mut self, node: &Node, emit: &mut impl FnMut(KeepAliveEvent)) -> Result<StopReason, Error> {
+        let mut open_stream: Option<RenewalStream> = None;
         let mut request = v1::RenewRequest {
             seq: 1,
             lease_ids: vec![self.lease_id],
         };
-        while !self.held_until().has_passed() {
+        while !self.valid_until().has_passed() {
             let sent_at = self.client.now();
-            let timeout = self.response_timeout().min(self.held_until().remaining());
+            let timeout = self.response_timeout().min(self.valid_until().remaining());
             let (mut stream, response) = if let Some(mut stream) = open_stream {
                 let response = node.await_response(timeout, stream.renew(request.clone())).await?;
                 (stream, response)
             } else {
-                let call = Stream::open(node.channel(&self.client.options)?, request.clone());
+                let call = RenewalStream::open(node.channel(&self.client.options)?, request.clone());
                 node.await_response(timeout, call).await?
             };
             if !self.on_response(&response, sent_at).map_err(|kind| node.error(kind))? {
                 return Ok(StopReason::Gone);
             }
-            let held_until = self.held_until();
-            emit(KeepAliveEvent::Renewed { response, held_until });
+            let valid_until = self.valid_until();
+            emit(KeepAliveEvent::Renewed { response, valid_until });
             request.seq += 1;
             // Poll the stream between renewals, so that a broken stream triggers failover immediately.
-            if let Ok(Err(status)) = tokio::time::timeout(self.time_until_due(), stream.receive(request.seq)).await {
+            if let Ok(Err(status)) =
+                tokio::time::timeout(self.time_until_next_renewal(), stream.receive(request.seq)).await
+            {
                 return Err(node.error(ErrorKind::from_status(&status, Duration::ZERO)));
             }
             open_stream = Some(stream);
@@ -164,7 +167,7 @@ impl LeaseRenewer {
     }
 
     /// Records the response to a renewal. Returns true if the lease and its instances still exist.
-    fn on_response(&mut self, response: &v1::RenewResponse, sent_at: Moment) -> Result<bool, ErrorKind> {
+    fn on_response(&mut self, response: &v1::RenewResponse, sent_at: ClockInstant) -> Result<bool, ErrorKind> {
         let result = response.results.iter().find(|result| result.lease_id == self.lease_id);
         let result = result.ok_or(ErrorKind::Incomplete("the result for the lease"))?;
         match result.outcome() {
@@ -187,23 +190,23 @@ impl LeaseRenewer {
         }
     }
 
-    fn held_until(&self) -> Moment {
-        held_until(self.sent_at, self.ttl)
+    fn valid_until(&self) -> ClockInstant {
+        valid_until(self.sent_at, self.ttl)
     }
 
-    fn time_until_due(&self) -> Duration {
-        self.sent_at.after(self.renew_after).min(self.held_until()).remaining()
+    fn time_until_next_renewal(&self) -> Duration {
+        self.sent_at.after(self.renew_after).min(self.valid_until()).remaining()
     }
 
     fn response_timeout(&self) -> Duration {
         let server_timeout = CONFIRMATION_TIMEOUT.min(self.ttl / 4);
-        server_timeout + (server_timeout / 2).max(NETWORK_DELAY.min(self.ttl / 10))
+        server_timeout + (server_timeout / 2).max(NETWORK_DELAY_ALLOWANCE.min(self.ttl / 10))
     }
 }
 
-/// Returns true if renewing on another node is pointless. Unlike [`Error::is_permanent`], this ignores most status
-/// codes that lack a Roster reason, because a proxy can reset a stream with any code.
-fn stops_renewals(error: &Error) -> bool {
+/// Returns true if the error should stop renewals instead of causing a failover. Unlike [`Error::is_permanent`], this
+/// treats most errors without a Roster reason as transient, because a proxy can reset a stream with any status code.
+fn is_fatal_renewal_error(error: &Error) -> bool {
     error.is_method_denied() || (error.reason().is_some() && !error.is_retryable())
 }
 
@@ -214,13 +217,13 @@ pub enum KeepAliveEvent {
     Renewed {
         /// The response to the renewal.
         response: v1::RenewResponse,
-        /// The deadline before which the lease is guaranteed not to expire, even without further renewals.
-        held_until: Moment,
+        /// The lease is guaranteed to be valid until this time, even without further renewals.
+        valid_until: ClockInstant,
     },
     /// A node failed to renew the lease. The client fails over to the next node.
     NodeFailed(Error),
-    /// No renewal was acknowledged in time, so the lease may have expired. Renewals continue, because leases don't
-    /// expire while there is no quorum.
+    /// No renewal was acknowledged in time, so the lease may have expired. The client keeps renewing, because the lease
+    /// may also still exist: leases don't expire while the cluster has no quorum.
     Overdue,
     /// The lease no longer exists. This is the last event.
     Gone,
@@ -239,7 +242,7 @@ impl KeepAlive {
     /// Starts renewing the lease immediately. `ttl` is assumed until the first response reports the actual TTL.
     #[must_use]
     pub fn start(client: Client, lease_id: i64, ttl: Duration) -> Self {
-        let (tx, events) = mpsc::channel(EVENTS_MAX);
+        let (tx, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let renewer = LeaseRenewer {
             sent_at: client.now(),
             client,

@@ -27,7 +27,7 @@ mod view;
 mod watcher;
 
 pub use client::{Client, Options};
-pub use clock::{Clock, Moment};
+pub use clock::{Clock, ClockInstant};
 pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints, host_port};
 pub use error::{Error, ErrorKind, code_name};
 pub use keep_alive::{KeepAlive, KeepAliveEvent};

@@ -61,7 +61,7 @@ pub(crate) fn stream_closed() -> Status {
     Status::from_error("the node closed the stream".into())
 }
 
-/// The nodes of a client, shared by its clones.
+/// The nodes that a client can connect to, and the one that it currently uses. Shared by all clones of the client.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) endpoints: Endpoints,
@@ -70,8 +70,8 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Selects the first node, or a random one if `spread` is true.
-    pub(crate) fn new(endpoints: Endpoints, spread: bool) -> Self {
+    /// Creates the node list. The initial node is the first endpoint, or a random one if `random_start` is true.
+    pub(crate) fn new(endpoints: Endpoints, random_start: bool) -> Self {
         let node = |(index, endpoint)| {
             Arc::new(Node {
                 endpoint,
@@ -80,7 +80,11 @@ impl Nodes {
             })
         };
         let nodes: Vec<_> = endpoints.as_slice().iter().cloned().enumerate().map(node).collect();
-        let first = if spread { random_u64() % nodes.len() as u64 } else { 0 };
+        let first = if random_start {
+            random_u64() % nodes.len() as u64
+        } else {
+            0
+        };
         Self {
             endpoints,
             nodes,

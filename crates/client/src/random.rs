@@ -1,4 +1,5 @@
-//! Random numbers from the standard library, because `rand` would add seven crates to an application's build.
+//! Generates random numbers with the standard library only. Using `rand` would add seven crates to the dependencies of
+//! every application that uses this client.
 
 use std::hash::{BuildHasher as _, RandomState};
 

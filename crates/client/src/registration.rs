@@ -2,15 +2,16 @@
 //! deregisters it on request.
 //!
 //! ```text
-//!             register                 renewals
-//!  Registering ──────► Held ◄─────────────────────► (time passes)
-//!       ▲  ▲            │ │ lease gone, or fewer instances
-//!       │  └────────────┘ │ no renewal acknowledged in time
-//!       └───── Lost ◄─────┘           rejected permanently, in any state ──► Ended
+//! Registering ──► Registered    a Register call succeeded
+//! Registered  ──► Registering   the lease or the instance no longer exists
+//! Registered  ──► Lost          no renewal was acknowledged in time
+//! Lost        ──► Registered    re-registration succeeded
+//! Lost        ──► Registering   re-registration failed and will be retried
+//! any state   ──► Failed        the cluster rejected a request permanently
 //! ```
 //!
-//! A `Registration` sends the same incarnation in every Register. So if two processes claim the same instance, the
-//! later one wins, and the earlier one fails with `FENCED`.
+//! A `Registration` uses the same incarnation number in all its requests. If two processes register the same instance,
+//! the one with the higher incarnation wins, and the other fails with `FENCED`.
 
 use std::{
     convert::Infallible,
@@ -29,9 +30,9 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
-    Client, Error, ErrorKind, KeepAliveEvent, Moment,
+    Client, ClockInstant, Error, ErrorKind, KeepAliveEvent,
     client::TimedResponse,
-    keep_alive::{LeaseRenewer, StopReason, held_until},
+    keep_alive::{LeaseRenewer, StopReason, valid_until},
     request_id,
 };
 
@@ -49,24 +50,24 @@ pub enum RegistrationState {
         last_error: Option<Arc<Error>>,
     },
     /// The instance is registered, and its lease is valid.
-    Held {
+    Registered {
         /// The response to the latest Register call.
         response: Arc<v1::RegisterResponse>,
-        /// The deadline before which the lease is guaranteed not to expire, even without further renewals.
-        held_until: Moment,
+        /// The lease is guaranteed to be valid until this time, even without further renewals.
+        valid_until: ClockInstant,
     },
     /// No renewal was acknowledged in time, so the lease can expire at any moment. The client re-registers the instance
     /// as soon as possible.
     Lost,
     /// A node rejected the instance, and a retry can't succeed, for example because a later incarnation is registered.
     /// This state is terminal.
-    Ended(Arc<Error>),
+    Failed(Arc<Error>),
 }
 
 /// Keeps an instance registered in the background.
 ///
-/// Dropping it stops the renewals, so that the lease expires. [`Registration::close`] deregisters the instance
-/// immediately.
+/// Dropping a `Registration` stops the renewals and lets the lease expire. Call [`Registration::close`] to deregister
+/// the instance immediately.
 #[derive(Debug)]
 pub struct Registration {
     key: v1::InstanceKey,
@@ -82,7 +83,7 @@ impl Registration {
     ///
     /// The instance must have an id. An incarnation of 0 is replaced by the current time. The default TTL is 15 s.
     #[must_use]
-    pub fn begin(client: Client, mut instance: v1::Instance, ttl: Option<Duration>) -> Self {
+    pub fn spawn(client: Client, mut instance: v1::Instance, ttl: Option<Duration>) -> Self {
         if instance.incarnation == 0 {
             instance.incarnation = new_incarnation();
         }
@@ -108,22 +109,23 @@ impl Registration {
         }
     }
 
-    /// Like [`Registration::begin`], but waits until the instance is registered. Fails if the first call fails.
+    /// Like [`Registration::spawn`], but waits until the instance is registered. If the first Register call fails,
+    /// returns its error instead of retrying in the background.
     pub async fn start(
         client: Client,
         instance: v1::Instance,
         ttl: Option<Duration>,
     ) -> Result<(Self, Arc<v1::RegisterResponse>), Error> {
-        let mut registration = Self::begin(client, instance, ttl);
+        let mut registration = Self::spawn(client, instance, ttl);
         loop {
             match registration.state() {
-                RegistrationState::Held { response, .. } => return Ok((registration, response)),
-                RegistrationState::Ended(error)
+                RegistrationState::Registered { response, .. } => return Ok((registration, response)),
+                RegistrationState::Failed(error)
                 | RegistrationState::Registering {
                     last_error: Some(error),
                 } => {
                     let error = Error::clone(&error);
-                    // The Register may have been applied despite the error, so clean up with `close`.
+                    // The request may have been applied despite the error, so try to deregister the instance.
                     if let Err(error) = registration.close().await {
                         tracing::debug!(error = %error, "cannot deregister after a failed registration");
                     }
@@ -147,15 +149,15 @@ impl Registration {
         let state = self.state_rx.borrow().clone();
         match state {
             // If the process was paused, the background task may not have noticed yet that the lease is lost.
-            RegistrationState::Held { held_until, .. } if held_until.has_passed() => RegistrationState::Lost,
+            RegistrationState::Registered { valid_until, .. } if valid_until.has_passed() => RegistrationState::Lost,
             state => state,
         }
     }
 
     /// Returns true if the instance is known to be registered right now.
     #[must_use]
-    pub fn is_held(&self) -> bool {
-        matches!(self.state(), RegistrationState::Held { .. })
+    pub fn is_registered(&self) -> bool {
+        matches!(self.state(), RegistrationState::Registered { .. })
     }
 
     /// Waits for the state to change, and returns the new state. Once the terminal state has been returned, further
@@ -169,7 +171,7 @@ impl Registration {
     }
 
     /// Changes the registered record, for example its status, weight or tags. The key and the incarnation can't change.
-    /// If the cluster rejects the change, the state becomes `Ended`.
+    /// If the cluster rejects the change, the state becomes `Failed`.
     pub fn update(&self, change: impl FnOnce(&mut v1::Instance)) {
         self.record.send_if_modified(|instance| {
             let previous = instance.clone();
@@ -180,9 +182,8 @@ impl Registration {
         });
     }
 
-    /// Deregisters the instance and stops the background task. Sends no request if the instance was definitely never
-    /// registered. If no node deregisters the instance in time, this fails, and the instance remains until its lease
-    /// expires.
+    /// Deregisters the instance and stops the background task. Sends no request if the instance is known never to have
+    /// been registered. If deregistration fails, the instance remains until its lease expires.
     pub async fn close(self) -> Result<v1::DeregisterResponse, Error> {
         self.shutdown.cancel();
         // The task is only cancelled when the runtime shuts down.
@@ -201,17 +202,17 @@ struct RegistrationTask {
     ttl: Duration,
     record: watch::Receiver<v1::Instance>,
     state: watch::Sender<RegistrationState>,
-    /// True if any Register so far may have taken effect.
+    /// True if any Register request sent so far may have been applied.
     maybe_registered: bool,
-    /// A Register whose outcome is unknown. It is retried with the same `request_id` until a node responds, because a
-    /// delayed attempt could otherwise overwrite a newer Register.
+    /// A Register request whose outcome is unknown. It is retried with the same `request_id` until a node responds. If
+    /// a new request were sent instead, the old one could arrive late and overwrite it.
     pending_request: Option<v1::RegisterRequest>,
 }
 
 impl RegistrationTask {
     async fn run(mut self, shutdown: CancellationToken) -> Result<v1::DeregisterResponse, Error> {
         if let Some(Err(error)) = shutdown.run_until_cancelled(self.keep_registered()).await {
-            self.state.send_replace(RegistrationState::Ended(Arc::new(error)));
+            self.state.send_replace(RegistrationState::Failed(Arc::new(error)));
             shutdown.cancelled().await;
         }
         self.deregister().await
@@ -227,8 +228,8 @@ impl RegistrationTask {
                 Some(StopReason::Overdue) => RegistrationState::Lost,
                 Some(StopReason::Rejected(error)) => return Err(error),
                 None => {
-                    if let RegistrationState::Held { held_until, .. } = *self.state.borrow() {
-                        lease_deadline = Some(held_until);
+                    if let RegistrationState::Registered { valid_until, .. } = *self.state.borrow() {
+                        lease_deadline = Some(valid_until);
                     }
                     continue;
                 }
@@ -237,11 +238,11 @@ impl RegistrationTask {
         }
     }
 
-    /// Registers the current record, retrying until success or a permanent error. Publishes `Lost` if the deadline of
-    /// the current lease passes during a call.
+    /// Registers the current record, retrying until it succeeds or fails permanently. Sets the state to `Lost` if
+    /// `lease_deadline` passes during a call.
     async fn register(
         &mut self,
-        mut lease_deadline: Option<Moment>,
+        mut lease_deadline: Option<ClockInstant>,
     ) -> Result<TimedResponse<v1::RegisterResponse>, Error> {
         let mut backoff = self.client.backoff(BACKOFF_MAX.min(self.ttl / 4));
         loop {
@@ -250,7 +251,7 @@ impl RegistrationTask {
             let request = self.pending_request.take().unwrap_or_else(|| self.new_request());
             let was_registered = std::mem::replace(&mut self.maybe_registered, true);
             let mut call = pin!(self.client.register_timed(request.clone()));
-            let time_left = lease_deadline.map(Moment::remaining);
+            let time_left = lease_deadline.map(ClockInstant::remaining);
             let result = tokio::select! {
                 result = &mut call => result,
                 () = tokio::time::sleep(time_left.unwrap_or_default()), if time_left.is_some() => {
@@ -274,7 +275,7 @@ impl RegistrationTask {
             if error.is_permanent() {
                 return Err(error);
             }
-            if lease_deadline.is_none_or(Moment::has_passed) {
+            if lease_deadline.is_none_or(ClockInstant::has_passed) {
                 lease_deadline = None;
                 let last_error = Some(Arc::new(error));
                 self.state.send_replace(RegistrationState::Registering { last_error });
@@ -294,7 +295,8 @@ impl RegistrationTask {
         }
     }
 
-    /// Publishes `Held` and renews the lease. Returns why renewals stopped, or `None` if the record has changed.
+    /// Sets the state to `Registered` and keeps renewing the lease. Returns the reason why renewals stopped, or `None`
+    /// if the application has changed the record and it must be re-registered.
     async fn renew(&mut self, registration: TimedResponse<v1::RegisterResponse>) -> Result<Option<StopReason>, Error> {
         let response = Arc::new(registration.response);
         let Some(instance) = &response.instance else {
@@ -302,19 +304,20 @@ impl RegistrationTask {
         };
         let ttl = instance.ttl.and_then(duration_from_proto).unwrap_or(self.ttl);
         let mut is_first = true;
-        let mut publish_held = |held_until| {
+        let mut publish_registered = |valid_until| {
             let response = Arc::clone(&response);
             self.state.send_if_modified(|state| {
-                *state = RegistrationState::Held { response, held_until };
-                // Only the first update wakes `changed()`. Later renewals extend `held_until` silently.
+                *state = RegistrationState::Registered { response, valid_until };
+                // Only the first update wakes `changed()`. Later renewals extend `valid_until` silently.
                 std::mem::take(&mut is_first)
             });
         };
         let renew_after = if registration.is_retry {
-            // The response may describe an earlier attempt whose lease has expired, so confirm the lease first.
+            // A deduplicated retry returns the result of the original attempt, whose lease may have expired since.
+            // Renew immediately to confirm that it hasn't.
             Duration::ZERO
         } else {
-            publish_held(held_until(registration.sent_at, ttl));
+            publish_registered(valid_until(registration.sent_at, ttl));
             ttl / 3
         };
         let mut renewer = LeaseRenewer {
@@ -326,7 +329,7 @@ impl RegistrationTask {
             min_instances: 1,
         };
         let on_event = |event| match event {
-            KeepAliveEvent::Renewed { held_until, .. } => publish_held(held_until),
+            KeepAliveEvent::Renewed { valid_until, .. } => publish_registered(valid_until),
             event => tracing::debug!(?event, "renewal failed, trying another node"),
         };
         tokio::select! {

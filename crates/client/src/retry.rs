@@ -14,11 +14,10 @@ const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// The cap on the retry delay that an overloaded node suggests.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
-/// The per-attempt timeout. A node that never responds, because it is stopped or behind a firewall that drops packets,
-/// must not use up the whole deadline.
+/// The maximum timeout for one attempt. It keeps an unresponsive node from using up the call's whole deadline.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The time limit for retrying a write. It must stay below the cluster's 60 s deduplication window.
-pub(crate) const WRITE_RETRY_MAX: Duration = Duration::from_secs(50);
+pub(crate) const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(50);
 /// The minimum time for which the cluster remembers a `request_id`. After that, newer ids may evict it.
 const DEDUPLICATION_WINDOW_MIN: Duration = Duration::from_secs(10);
 /// The minimum timeout for an attempt. If less time remains, the call fails without another attempt.
@@ -71,31 +70,32 @@ impl Backoff {
 
 /// The retry state of one call.
 #[derive(Debug)]
-pub(crate) struct Attempts<'a> {
+pub(crate) struct RetryState<'a> {
     kind: CallKind,
     options: &'a Options,
     started_at: Instant,
     backoff: Backoff,
     /// True if every attempt so far has failed to connect.
-    only_unreachable: bool,
+    all_attempts_unreachable: bool,
     /// True if the last attempt failed because the cluster was unavailable, not because a node was slow.
-    last_unavailable: bool,
+    last_error_was_unavailable: bool,
     /// True if a failed attempt may have been applied.
-    pub(crate) may_be_applied: bool,
-    /// The last error that a node returned. It is more informative than a later connection error.
+    pub(crate) maybe_applied: bool,
+    /// The last error that a node returned. It is reported in preference to a later connection error or timeout, which
+    /// says less about the cause.
     last_api_error: Option<Error>,
 }
 
-impl<'a> Attempts<'a> {
+impl<'a> RetryState<'a> {
     pub(crate) fn new(kind: CallKind, options: &'a Options, node_count: usize, now: Instant) -> Self {
         Self {
             kind,
             options,
             started_at: now,
             backoff: Backoff::new(node_count, BACKOFF_MAX, options.jitter_seed),
-            only_unreachable: true,
-            last_unavailable: false,
-            may_be_applied: false,
+            all_attempts_unreachable: true,
+            last_error_was_unavailable: false,
+            maybe_applied: false,
             last_api_error: None,
         }
     }
@@ -103,7 +103,7 @@ impl<'a> Attempts<'a> {
     /// Returns the timeout of an attempt that starts now.
     pub(crate) fn next_timeout(&self, now: Instant) -> Duration {
         let mut timeout = self.remaining(self.options.timeout, now).min(ATTEMPT_TIMEOUT_MAX);
-        if self.last_unavailable {
+        if self.last_error_was_unavailable {
             timeout = timeout.min(
                 self.remaining(self.options.unavailable_timeout, now)
                     .max(ATTEMPT_TIMEOUT_MIN),
@@ -116,18 +116,19 @@ impl<'a> Attempts<'a> {
     fn remaining(&self, timeout: Duration, now: Instant) -> Duration {
         let mut timeout = timeout.min(self.options.timeout);
         if self.kind == CallKind::Write {
-            timeout = timeout.min(WRITE_RETRY_MAX);
+            timeout = timeout.min(WRITE_RETRY_TIMEOUT);
         }
         timeout.saturating_sub(now - self.started_at)
     }
 
     /// Records a failed attempt. Returns the delay before the next attempt, or the final error of the call.
     pub(crate) fn on_failure(&mut self, error: Error, now: Instant) -> Result<Duration, Error> {
-        self.may_be_applied |= !error.is_not_applied();
-        self.only_unreachable &= matches!(error.kind, ErrorKind::Unreachable(_));
-        self.last_unavailable = error.is_unavailable();
+        self.maybe_applied |= !error.is_not_applied();
+        self.all_attempts_unreachable &= matches!(error.kind, ErrorKind::Unreachable(_));
+        self.last_error_was_unavailable = error.is_unavailable();
         let delay = match (self.backoff.on_failure(), error.detail()) {
-            // Honour the suggested delay only under overload. After an election, short delays find the leader sooner.
+            // Use the server's suggested delay only if it is overloaded. During an election, retrying quickly finds the
+            // new leader sooner.
             (Some(delay), Some(detail)) if detail.reason == Reason::Overloaded => {
                 delay.max(detail.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
             }
@@ -136,9 +137,9 @@ impl<'a> Attempts<'a> {
         if !error.is_retryable() || self.backoff.failures >= ATTEMPTS_MAX {
             return Err(self.final_error(error, now));
         }
-        let timeout = if self.only_unreachable {
+        let timeout = if self.all_attempts_unreachable {
             self.options.unreachable_timeout
-        } else if self.last_unavailable {
+        } else if self.last_error_was_unavailable {
             self.options.unavailable_timeout
         } else {
             self.options.timeout
@@ -156,14 +157,14 @@ impl<'a> Attempts<'a> {
         Ok(delay)
     }
 
-    /// Adds a write's outcome to the error. The outcome is unknown if any attempt may have been applied, unless the
-    /// state machine rejected the write: within the deduplication window, a rejection proves that no attempt was
-    /// applied.
+    /// Returns the error to report to the caller. For a write, sets the outcome to `Unknown` if any attempt may have
+    /// been applied. The exception is a rejection by the state machine within the deduplication window, which proves
+    /// that no attempt was applied.
     pub(crate) fn final_error(&self, error: Error, now: Instant) -> Error {
         let covers_all_attempts = error.is_rejection() && now - self.started_at <= DEDUPLICATION_WINDOW_MIN;
         match self.kind {
             CallKind::Read => error,
-            CallKind::Write if self.may_be_applied && !covers_all_attempts => error.with_outcome(WriteOutcome::Unknown),
+            CallKind::Write if self.maybe_applied && !covers_all_attempts => error.with_outcome(WriteOutcome::Unknown),
             CallKind::Write => error.with_outcome(WriteOutcome::NotApplied),
         }
     }
@@ -191,9 +192,9 @@ mod tests {
         Error::new("n1:7400", ErrorKind::ConnectionLost("reset".into()))
     }
 
-    fn attempts(kind: CallKind) -> (Attempts<'static>, Instant) {
+    fn attempts(kind: CallKind) -> (RetryState<'static>, Instant) {
         let now = Instant::now();
-        (Attempts::new(kind, &OPTIONS, 3, now), now)
+        (RetryState::new(kind, &OPTIONS, 3, now), now)
     }
 
     #[test]
@@ -208,22 +209,24 @@ mod tests {
     }
 
     #[test]
-    fn unknown_write_is_retried_while_id_is_remembered() {
+    fn write_is_retried_only_within_deduplication_window() {
         let options = Options {
             timeout: Duration::from_secs(300),
             ..Options::default()
         };
         let now = Instant::now();
-        let mut attempts = Attempts::new(CallKind::Write, &options, 3, now);
+        let mut attempts = RetryState::new(CallKind::Write, &options, 3, now);
         let timeout_error = || Error::new("n1:7400", ErrorKind::Timeout(ATTEMPT_TIMEOUT_MAX));
-        let next = attempts.on_failure(timeout_error(), now + WRITE_RETRY_MAX - Duration::from_secs(1));
+        let next = attempts.on_failure(timeout_error(), now + WRITE_RETRY_TIMEOUT - Duration::from_secs(1));
         assert!(next.is_ok());
-        let error = attempts.on_failure(timeout_error(), now + WRITE_RETRY_MAX).unwrap_err();
+        let error = attempts
+            .on_failure(timeout_error(), now + WRITE_RETRY_TIMEOUT)
+            .unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::Unknown));
     }
 
     #[test]
-    fn rejection_applies_to_all_attempts() {
+    fn rejection_proves_no_attempt_was_applied() {
         let (mut attempts, now) = attempts(CallKind::Write);
         assert!(attempts.on_failure(connection_lost(), now).is_ok());
         let error = attempts

@@ -68,7 +68,7 @@ unary_methods! {
     fn register(RegisterRequest) -> RegisterResponse = write_rpc(RegistryClient::register);
     /// Atomically registers up to 1,000 instances, which share one lease or are permanent.
     fn batch_register(BatchRegisterRequest) -> BatchRegisterResponse = write_rpc(RegistryClient::batch_register);
-    /// Changes some fields of an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
+    /// Updates selected fields of an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
     fn update(UpdateRequest) -> UpdateResponse = write_rpc(RegistryClient::update);
     /// Removes an instance. Succeeds even if the instance doesn't exist.
     fn deregister(DeregisterRequest) -> DeregisterResponse = write_rpc(RegistryClient::deregister);
@@ -88,7 +88,7 @@ unary_methods! {
     fn grant_lease(GrantLeaseRequest) -> GrantLeaseResponse = write_rpc(LeasesClient::grant_lease);
 }
 
-/// Defines methods that call `$read_page` for each page of a list and concatenate the field `$items`.
+/// Defines methods that read all pages of a list by calling `$read_page`, and concatenate their `$items` fields.
 macro_rules! paginated_methods {
     ($($(#[$doc:meta])* fn $name:ident($input:ident) -> $output:ident = $read_page:ident.$items:ident;)*) => {
         impl Client {$(
@@ -147,7 +147,7 @@ impl Client {
         write_rpc!(self, LeasesClient::revoke_lease, request)
     }
 
-    /// Renews leases once. A missing lease is reported in the response, not as an error.
+    /// Renews each of the given leases once. A missing lease is reported in the response, not as an error.
     ///
     /// If any renewal is unconfirmed, all are retried on the next node until `timeout` or `unavailable_timeout`
     /// elapses. The response may then still contain `UNCONFIRMED` results.

@@ -12,7 +12,7 @@ fn key_of(key: &v1::InstanceKey) -> Key {
 }
 
 /// The instances that match a watch's selector, ordered by key. A watcher applies each set of changes atomically, so
-/// its view never shows a state that didn't exist.
+/// its view always corresponds to a real revision of the registry.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     instances: BTreeMap<Key, Arc<v1::Instance>>,
@@ -60,7 +60,7 @@ impl View {
         self.position = messages.last().and_then(|message| message.position.clone());
     }
 
-    /// Applies one change to a view that the caller maintains, and returns the previous record of the instance.
+    /// Applies one change and returns the instance's previous record, if any. For callers that maintain their own view.
     pub fn apply(&mut self, change: &v1::Change) -> Option<Arc<v1::Instance>> {
         match change.kind() {
             change::Kind::Put => {

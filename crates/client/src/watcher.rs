@@ -13,20 +13,20 @@ use roster_api::{
 use tonic::Streaming;
 
 use crate::{
-    Client, Endpoint, Error, ErrorKind, Moment, View,
+    Client, ClockInstant, Endpoint, Error, ErrorKind, View,
     nodes::{Node, next_message},
     retry::Backoff,
 };
 
-/// The interval at which nodes send `PROGRESS` messages if the request specifies none.
+/// The server's default interval between `PROGRESS` messages.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(2);
 /// The number of missed progress intervals after which the watcher fails over.
 const MISSED_INTERVALS_MAX: u32 = 4;
 /// The minimum timeout for the first message. It allows a lagging node to reach the requested position.
 const FIRST_MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-/// A stream must stay up this long before the backoff is reset. Resetting it after one message would cause a busy loop
-/// if nodes accept the watch and then close it.
-const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// A stream must stay up this long before the backoff is reset. Resetting it on the first message would cause a busy
+/// loop if nodes accept the watch and close it right away.
+const STABLE_STREAM_DURATION: Duration = Duration::from_secs(1);
 /// The maximum backoff after all nodes have failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// A safety limit on the number of messages (up to 2 MiB each) buffered for one watch step.
@@ -57,7 +57,7 @@ pub enum WatchEvent {
     Step(Step),
     /// Nothing has changed, but the position has advanced, and the node is alive.
     Progress(v1::WatchResponse),
-    /// The stream failed, and the watcher tries another node. The view is stale until the watch resumes.
+    /// The stream failed, and the watcher is failing over to another node. The view is stale until the watch resumes.
     Interrupted(Error),
     /// The watch has resumed on this node.
     Resumed(Endpoint),
@@ -78,10 +78,10 @@ pub struct Watcher {
     node: Arc<Node>,
     stream: Option<Streaming<v1::WatchResponse>>,
     /// The time at which the stream is considered stable, or `None` before its first message.
-    stable_at: Option<Moment>,
+    stable_at: Option<ClockInstant>,
     is_interrupted: bool,
     backoff: Backoff,
-    retry_at: Option<Moment>,
+    retry_at: Option<ClockInstant>,
 }
 
 impl Watcher {
@@ -175,7 +175,9 @@ impl Watcher {
             }
         };
         let message = self.node.await_response(timeout, next_message(stream)).await?;
-        self.stable_at = self.stable_at.or_else(|| Some(self.client.now().after(STABLE_AFTER)));
+        self.stable_at = self
+            .stable_at
+            .or_else(|| Some(self.client.now().after(STABLE_STREAM_DURATION)));
         Ok(message)
     }
 
@@ -221,7 +223,7 @@ impl Watcher {
 
     /// Fails over to the next node, or returns the error if it is permanent.
     fn fail_over(&mut self, error: Error) -> Result<WatchEvent, Error> {
-        if self.stable_at.take().is_some_and(Moment::has_passed) {
+        if self.stable_at.take().is_some_and(ClockInstant::has_passed) {
             self.backoff = self.client.backoff(BACKOFF_MAX);
         }
         self.stream = None;

@@ -1,14 +1,14 @@
-//! Tests of selection, paging, counts, and the difference between two states.
+//! Tests for selectors, pagination, instance counts and state diffs.
 
 use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
-    model::{Hold, Match, MatchField, MatchOp, Revision},
+    model::{LeaseMode, Match, MatchField, MatchOp, Revision},
     registry::fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec},
 };
 
-const NAMES: [&str; 9] = [
+const INSTANCE_KEYS: [&str; 9] = [
     "a/api/1",
     "a/api-v2/1",
     "a/api.v3/1",
@@ -22,8 +22,8 @@ const NAMES: [&str; 9] = [
 
 fn populated_harness() -> RegistryHarness {
     let mut harness = RegistryHarness::default();
-    for name in NAMES {
-        harness.register(spec(name), Hold::Permanent).unwrap();
+    for name in INSTANCE_KEYS {
+        harness.register(spec(name), LeaseMode::Permanent).unwrap();
     }
     harness
 }
@@ -64,7 +64,7 @@ fn selected_instances_are_in_key_order() {
     assert_eq!(select(Some("b"), Scope::All), ["b/api/1", "b/web/1"]);
     assert_eq!(select(Some("d"), Scope::All), [""; 0]);
     assert_eq!(select(None, Scope::All), {
-        let mut all = NAMES.map(key);
+        let mut all = INSTANCE_KEYS.map(key);
         all.sort();
         all.map(|key| key.to_string())
     });
@@ -76,7 +76,7 @@ fn selected_instances_are_in_key_order() {
 }
 
 #[test]
-fn page_continues_after_any_key() {
+fn select_resumes_after_any_key() {
     let harness = populated_harness();
     let selectors = [
         selector(Some("a"), Scope::All),
@@ -85,7 +85,7 @@ fn page_continues_after_any_key() {
         selector(None, Scope::All),
         selector(None, services(&["web", "api.v3"])),
     ];
-    let cursors = NAMES
+    let cursors = INSTANCE_KEYS
         .into_iter()
         .chain(["a/0/0", "a/web/15", "b/b/b", "zz/z/z", "A/A/A"]);
     for after in cursors {
@@ -106,10 +106,10 @@ fn select_applies_serving_filter_and_match_conditions() {
     let mut harness = populated_harness();
     let mut down = spec("a/web/1");
     down.status = Status::Down;
-    harness.register(down, Hold::Permanent).unwrap();
+    harness.register(down, LeaseMode::Permanent).unwrap();
     let mut tagged = spec("a/web/2");
     tagged.tags = ["blue"].into_iter().collect();
-    harness.register(tagged, Hold::Permanent).unwrap();
+    harness.register(tagged, LeaseMode::Permanent).unwrap();
     let mut web = selector(Some("a"), services(&["web"]));
     web.serving = true;
     assert_eq!(selected_keys(&harness, &web, None), ["a/web/2"]);
@@ -126,7 +126,7 @@ fn services_and_namespaces_are_counted_and_paged() {
     let mut harness = populated_harness();
     let mut draining = spec("a/web/1");
     draining.status = Status::Draining;
-    harness.register(draining, Hold::Permanent).unwrap();
+    harness.register(draining, LeaseMode::Permanent).unwrap();
     let state = harness.registry.state();
     let a = Namespace::parse("a").unwrap();
     let summaries: Vec<_> = state.services(Some(&a), None).collect();
@@ -165,7 +165,7 @@ fn removing_newest_instance_recomputes_service_revision() {
         .run(crate::registry::Command::Deregister(deregister("a/web/2", 0)))
         .unwrap();
     assert_eq!(max_mod_revision(&harness), ("web".into(), 5));
-    harness.register(spec("a/web/4"), Hold::Permanent).unwrap();
+    harness.register(spec("a/web/4"), LeaseMode::Permanent).unwrap();
     assert_eq!(max_mod_revision(&harness), ("web".into(), 11));
 }
 
@@ -197,12 +197,12 @@ fn leases_are_listed_with_their_instances() {
 }
 
 #[test]
-fn state_diff_has_each_key_once() {
+fn state_diff_has_one_change_per_key() {
     let mut harness = populated_harness();
     let older = harness.registry.state().clone();
     let mut changed = spec("a/api/1");
     changed.weight = 3;
-    harness.register(changed, Hold::Permanent).unwrap();
+    harness.register(changed, LeaseMode::Permanent).unwrap();
     harness.register(spec("d/new/1"), own_lease(1)).unwrap();
     harness.register(spec("d/brief/1"), own_lease(1)).unwrap();
     harness

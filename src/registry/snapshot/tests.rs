@@ -3,7 +3,7 @@
 use super::*;
 use crate::registry::invariants::assert_invariants;
 use crate::{
-    model::{Hold, RequestId},
+    model::{LeaseMode, RequestId},
     registry::{
         Command, Request,
         fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec, spec_with_incarnation, ttl},
@@ -25,13 +25,13 @@ fn valid_items() -> Vec<SnapshotItem> {
             .unwrap();
     }
     harness.register(spec("api/c"), own_lease(3)).unwrap();
-    harness.register(spec("api/d"), Hold::Permanent).unwrap();
+    harness.register(spec("api/d"), LeaseMode::Permanent).unwrap();
     for name in ["old/a", "old/b"] {
         harness.register(spec_with_incarnation(name, 5), own_lease(3)).unwrap();
         harness.run(Command::Deregister(deregister(name, 5))).unwrap();
     }
     for id in ["r1", "r2"] {
-        let id = Some(RequestId::of(id));
+        let id = Some(RequestId::from_text(id));
         let command = Command::Deregister(deregister("old/a", 0));
         harness.request(Request {
             id,
@@ -48,14 +48,14 @@ fn restore(items: Vec<SnapshotItem>) -> Result<State, InvalidSnapshot> {
 }
 
 /// Returns valid snapshot items, with the item at `index` replaced by the result of `change`.
-fn replace(index: usize, change: impl FnOnce(SnapshotItem) -> Vec<SnapshotItem>) -> Vec<SnapshotItem> {
+fn replace_item(index: usize, change: impl FnOnce(SnapshotItem) -> Vec<SnapshotItem>) -> Vec<SnapshotItem> {
     let mut items = valid_items();
     let item = items.remove(index);
     items.splice(index..index, change(item));
     items
 }
 
-fn modify(item: SnapshotItem, change: impl FnOnce(&mut Instance)) -> Vec<SnapshotItem> {
+fn modify_instance(item: SnapshotItem, change: impl FnOnce(&mut Instance)) -> Vec<SnapshotItem> {
     let SnapshotItem::Instance(mut record) = item else {
         panic!("expected an instance, got {item:?}");
     };
@@ -80,7 +80,7 @@ fn copy_instance(record: &Instance, spec: crate::model::InstanceSpec) -> Arc<Ins
 }
 
 #[test]
-fn state_is_restored_from_its_items() {
+fn state_round_trips_through_snapshot_items() {
     let items = valid_items();
     let kinds: Vec<&str> = items
         .iter()
@@ -104,14 +104,14 @@ fn state_is_restored_from_its_items() {
 }
 
 #[test]
-fn empty_state_has_one_item() {
+fn empty_state_has_one_snapshot_item() {
     let items: Vec<_> = State::default().items().collect();
     assert_eq!(items.len(), 1);
     assert_eq!(restore(items).unwrap().revision(), Revision(0));
 }
 
 #[test]
-fn newer_format_comes_first() {
+fn format_item_comes_first_in_snapshot() {
     let mut harness = RegistryHarness::default();
     let format = Format {
         number: 2,
@@ -142,9 +142,9 @@ fn reader_errors_are_returned() {
 
 #[test]
 #[allow(clippy::too_many_lines, reason = "a table of cases")]
-fn contradictory_items_are_rejected() {
-    let state_at = |revision: u64, next: u64| {
-        replace(0, |_| {
+fn inconsistent_snapshot_items_are_rejected() {
+    let items_with_counters = |revision: u64, next: u64| {
+        replace_item(0, |_| {
             vec![SnapshotItem::State {
                 revision: Revision(revision),
                 clock: LeaseTime(1_000_000_000),
@@ -159,90 +159,102 @@ fn contradictory_items_are_rejected() {
         own,
         deadline: LeaseTime(deadline),
     };
-    let fence = |name: &str, until: u64| SnapshotItem::Fence {
+    let fence = |name: &str, expires_at: u64| SnapshotItem::Fence {
         key: key(name),
         incarnation: Incarnation(1),
-        until: LeaseTime(until),
+        expires_at: LeaseTime(expires_at),
     };
     let day = 24 * 60 * 60 * 1_000_000_000_u64;
     let cases: Vec<(Vec<SnapshotItem>, &str)> = vec![
         (Vec::new(), "no items"),
-        (replace(0, |_| Vec::new()), "missing state item"),
+        (replace_item(0, |_| Vec::new()), "missing state item"),
         (
-            replace(1, |item| vec![valid_items().remove(0), item]),
+            replace_item(1, |item| vec![valid_items().remove(0), item]),
             "duplicate state item",
         ),
-        (state_at(99, 0), "invalid next lease id"),
-        (state_at(99, (1 << 62) + 1), "invalid next lease id"),
-        (state_at(99, 2), "never assigned"),
-        (state_at(u64::MAX, 99), "is too large"),
-        (state_at(3, 99), "at revision 3"),
-        (replace(1, |_| Vec::new()), "which doesn't exist"),
-        (replace(2, |item| vec![item.clone(), item]), "out of order"),
+        (items_with_counters(99, 0), "invalid next lease id"),
+        (items_with_counters(99, (1 << 62) + 1), "invalid next lease id"),
+        (items_with_counters(99, 2), "never assigned"),
+        (items_with_counters(u64::MAX, 99), "is too large"),
+        (items_with_counters(3, 99), "at revision 3"),
+        (replace_item(1, |_| Vec::new()), "which doesn't exist"),
+        (replace_item(2, |item| vec![item.clone(), item]), "out of order"),
         (
-            replace(2, |_| vec![lease(2, true, u64::MAX)]),
+            replace_item(2, |_| vec![lease(2, true, u64::MAX)]),
             "more than one TTL ahead",
         ),
-        (replace(2, |_| vec![lease(2, false, 0)]), ""),
-        (replace(1, |_| vec![lease(1, true, 0)]), "different TTLs"),
-        (replace(1, |_| vec![lease(0, false, 0)]), "never assigned"),
-        (replace(3, |_| vec![lease(1 << 62, true, 0)]), "never assigned"),
-        (replace(3, |_| vec![lease(1 << 63, false, 0)]), "never assigned"),
+        (replace_item(2, |_| vec![lease(2, false, 0)]), ""),
+        (replace_item(1, |_| vec![lease(1, true, 0)]), "different TTLs"),
+        (replace_item(1, |_| vec![lease(0, false, 0)]), "never assigned"),
+        (replace_item(3, |_| vec![lease(1 << 62, true, 0)]), "never assigned"),
+        (replace_item(3, |_| vec![lease(1 << 63, false, 0)]), "never assigned"),
         (
-            replace(3, |item| vec![item, lease(u64::MAX, false, 0)]),
+            replace_item(3, |item| vec![item, lease(u64::MAX, false, 0)]),
             "never assigned",
         ),
-        (replace(5, |_| Vec::new()), "has no instance"),
-        (replace(5, |item| vec![item.clone(), item]), "out of order"),
-        (replace(5, |item| vec![item, lease(3, false, 0)]), "out of order"),
+        (replace_item(5, |_| Vec::new()), "has no instance"),
+        (replace_item(5, |item| vec![item.clone(), item]), "out of order"),
+        (replace_item(5, |item| vec![item, lease(3, false, 0)]), "out of order"),
         (
-            replace(5, |item| modify(item, |r| r.lease = Some((LeaseId(1), ttl(9))))),
+            replace_item(5, |item| {
+                modify_instance(item, |r| r.lease = Some((LeaseId(1), ttl(9))))
+            }),
             "has no instance",
         ),
         (
-            replace(5, |item| modify(item, |r| r.lease = Some((LeaseId(7), ttl(9))))),
+            replace_item(5, |item| {
+                modify_instance(item, |r| r.lease = Some((LeaseId(7), ttl(9))))
+            }),
             "which doesn't exist",
         ),
         (
-            replace(6, |item| modify(item, |r| r.lease = Some((LeaseId(2), ttl(3))))),
+            replace_item(6, |item| {
+                modify_instance(item, |r| r.lease = Some((LeaseId(2), ttl(3))))
+            }),
             "has multiple instances",
         ),
         (
-            replace(6, |item| modify(item, |r| r.create_revision = Revision(0))),
+            replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(0))),
             "at revision",
         ),
         (
-            replace(6, |item| modify(item, |r| r.create_revision = Revision(90))),
+            replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(90))),
             "at revision",
         ),
-        (replace(8, |item| vec![item.clone(), item]), "out of order"),
-        (replace(8, |item| vec![valid_items().remove(6), item]), "out of order"),
+        (replace_item(8, |item| vec![item.clone(), item]), "out of order"),
         (
-            replace(8, |item| vec![item, fence("web/b", 0)]),
+            replace_item(8, |item| vec![valid_items().remove(6), item]),
+            "out of order",
+        ),
+        (
+            replace_item(8, |item| vec![item, fence("web/b", 0)]),
             "both a record and a fence",
         ),
         (
-            replace(9, |_| vec![fence("old/b", 2 * day)]),
+            replace_item(9, |_| vec![fence("old/b", 2 * day)]),
             "exceeds the maximum lifetime",
         ),
-        (replace(10, |item| vec![item.clone(), item]), "duplicate request"),
+        (replace_item(10, |item| vec![item.clone(), item]), "duplicate request"),
         (
-            replace(10, |item| vec![item, fence("old/c", 0)]),
+            replace_item(10, |item| vec![item, fence("old/c", 0)]),
             "after the request items",
         ),
     ];
-    for (items, problem) in cases {
-        assert_restore_result(items, problem);
+    for (items, expected_error) in cases {
+        assert_restore_result(items, expected_error);
     }
 }
 
-/// Asserts that the items are rejected with `problem`, or accepted if `problem` is empty.
-fn assert_restore_result(items: Vec<SnapshotItem>, problem: &str) {
+/// Asserts that the items are rejected with `expected_error`, or accepted if `expected_error` is empty.
+fn assert_restore_result(items: Vec<SnapshotItem>, expected_error: &str) {
     let dump = format!("{items:#?}");
     match restore(items) {
-        Err(InvalidSnapshot(message)) => assert!(!problem.is_empty() && message.contains(problem), "{message}\n{dump}"),
+        Err(InvalidSnapshot(message)) => assert!(
+            !expected_error.is_empty() && message.contains(expected_error),
+            "{message}\n{dump}"
+        ),
         Ok(state) => {
-            assert_eq!(problem, "", "{dump}");
+            assert_eq!(expected_error, "", "{dump}");
             assert_invariants(&state);
         }
     }
@@ -250,7 +262,7 @@ fn assert_restore_result(items: Vec<SnapshotItem>, problem: &str) {
 
 #[test]
 fn too_many_fences_are_rejected() {
-    let items = replace(0, |item| match item {
+    let items = replace_item(0, |item| match item {
         SnapshotItem::State {
             revision,
             clock,
@@ -267,5 +279,5 @@ fn too_many_fences_are_rejected() {
         }],
         other => vec![other],
     });
-    assert!(restore(items).is_err_and(|InvalidSnapshot(problem)| problem.contains("more than 1 fences")));
+    assert!(restore(items).is_err_and(|InvalidSnapshot(message)| message.contains("more than 1 fences")));
 }

@@ -30,7 +30,7 @@ pub struct Renew {
 
 pub fn renew(request: v1::RenewRequest) -> Result<Renew, FieldErrors> {
     Validator::run(|validator| {
-        validator.max_len(&Path::Root.field("lease_ids"), request.lease_ids.len(), RENEWAL_IDS_MAX)?;
+        validator.check_max_len(&Path::Root.field("lease_ids"), request.lease_ids.len(), RENEWAL_IDS_MAX)?;
         let lease_id = |id: &i64| u64::try_from(*id).ok().filter(|&id| id > 0).map(LeaseId);
         Some(Renew {
             seq: request.seq,

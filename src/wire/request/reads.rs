@@ -7,7 +7,7 @@ use prost::Message as _;
 use crate::{
     model::{
         InstanceKey, LeaseId, LogIndex, Namespace, Revision, Selector, ServiceKey,
-        limits::{PAGE_DEFAULT, PAGE_MAX},
+        limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
     },
     wire::{
         FieldErrors,
@@ -25,7 +25,7 @@ pub enum Consistency {
     Linearizable,
     /// The response reflects the node's local state.
     Stale {
-        /// The maximum age of that state, if there is a limit.
+        /// The maximum staleness of the local state, or `None` for no limit.
         max_age: Option<Duration>,
     },
 }
@@ -58,9 +58,9 @@ pub struct PageRequest<C> {
     pub read: ReadOptions,
     /// The maximum number of elements.
     pub size: usize,
-    /// The token of the page, or `None` for the first page.
+    /// The page token, or `None` for the first page.
     pub token: Option<PageToken<C>>,
-    /// The request hash that all page tokens of this list contain.
+    /// A hash of the request, which ties page tokens to this list.
     pub request_hash: u32,
 }
 
@@ -114,7 +114,7 @@ pub fn list_leases(request: &v1::ListLeasesRequest) -> Result<PageRequest<LeaseI
 
 /// Validates a GetStateHash request. Returns the requested log index, or `None` for the last applied one.
 pub fn get_state_hash(request: &v1::GetStateHashRequest) -> Result<Option<LogIndex>> {
-    let index = Validator::run(|validator| validator.number(&Path::Root.field("at_index"), request.at_index))?;
+    let index = Validator::run(|validator| validator.non_negative(&Path::Root.field("at_index"), request.at_index))?;
     Ok((index > 0).then_some(LogIndex(index)))
 }
 
@@ -128,13 +128,13 @@ impl Validator {
         let read = read.unwrap_or_default();
         let path = Path::Root.field("read");
         let max_age = self.duration(&path.field("max_age"), read.max_age);
-        let consistency = self.enumeration(&path.field("consistency"), read.consistency);
+        let consistency = self.enum_value(&path.field("consistency"), read.consistency);
         let consistency = consistency.and_then(|consistency| match consistency {
             Proto::Stale => Some(Consistency::Stale { max_age: max_age? }),
             _ if read.max_age.is_some() => self.reject(&path.field("max_age"), "is only allowed for STALE reads"),
             Proto::Unspecified | Proto::Linearizable => Some(Consistency::Linearizable),
         });
-        let min_revision = self.number(&path.field("min_revision"), read.min_revision)?;
+        let min_revision = self.non_negative(&path.field("min_revision"), read.min_revision)?;
         Some(ReadOptions {
             consistency: consistency?,
             min_revision: (min_revision > 0).then_some(Revision(min_revision)),
@@ -153,21 +153,21 @@ impl Validator {
         // Later pages are only as fresh as the first one, so a token is valid only with the same read options.
         let request_hash = read.map_or(request_hash, |read| read.append_to_hash(request_hash));
         let size = match usize::try_from(size) {
-            Ok(0) => Some(PAGE_DEFAULT),
-            Ok(size) if size <= PAGE_MAX => Some(size),
+            Ok(0) => Some(PAGE_SIZE_DEFAULT),
+            Ok(size) if size <= PAGE_SIZE_MAX => Some(size),
             _ => self.reject(
                 &root.field("page_size"),
-                format_args!("must be 0 to {PAGE_MAX}, got {size}"),
+                format_args!("must be between 0 and {PAGE_SIZE_MAX}, got {size}"),
             ),
         };
         let path = root.field("page_token");
         let token = match token {
             "" => Some(None),
-            text => match self.accept(&path, PageToken::decode(text)) {
+            text => match self.ok_or_reject(&path, PageToken::decode(text)) {
                 Some(token) if token.request_hash == request_hash => Some(Some(token)),
                 Some(_) => self.reject(
                     &path,
-                    "belongs to another request: only page_size may change between pages",
+                    "was issued for a different request; only page_size may change between pages",
                 ),
                 None => None,
             },

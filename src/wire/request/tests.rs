@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    model::{Hold, InstanceId, LeaseId, RequestId, Revision, Status, Ttl, limits::RECORD_MAX_BYTES},
+    model::{InstanceId, LeaseId, LeaseMode, RequestId, Revision, Status, Ttl, limits::RECORD_MAX_BYTES},
     registry::{Command, Request},
     wire::{FieldErrors, Path, v1},
 };
@@ -14,21 +14,24 @@ fn generated_id() -> InstanceId {
 }
 
 fn write(message: WriteRequest) -> Result<Request, FieldErrors> {
-    write_with(message, generated_id)
+    write_with_id_generator(message, generated_id)
 }
 
 /// Validates a write, and asserts that it round-trips through the log encoding.
-fn write_with(message: WriteRequest, random_id: impl FnMut() -> InstanceId) -> Result<Request, FieldErrors> {
+fn write_with_id_generator(
+    message: WriteRequest,
+    random_id: impl FnMut() -> InstanceId,
+) -> Result<Request, FieldErrors> {
     let write = Write::new(message, random_id)?;
     assert_eq!(Write::decode(write.encoded.clone()).unwrap(), write);
     Ok(*write.request)
 }
 
 fn register(request: v1::RegisterRequest, random_id: impl FnMut() -> InstanceId) -> Result<Request, FieldErrors> {
-    write_with(WriteRequest::Register(request), random_id)
+    write_with_id_generator(WriteRequest::Register(request), random_id)
 }
 
-/// Returns the ids of the instances.
+/// Validates a BatchRegister request, and returns its instance ids.
 fn batch_register(request: v1::BatchRegisterRequest) -> Result<Vec<String>, FieldErrors> {
     match write(WriteRequest::BatchRegister(request))?.command {
         Command::BatchRegister(batch) => Ok(batch.instances.iter().map(|spec| spec.key.id.to_string()).collect()),
@@ -60,7 +63,7 @@ fn instance() -> v1::Instance {
     }
 }
 
-fn registration(change: impl FnOnce(&mut v1::RegisterRequest)) -> v1::RegisterRequest {
+fn register_request(change: impl FnOnce(&mut v1::RegisterRequest)) -> v1::RegisterRequest {
     let mut request = v1::RegisterRequest {
         instance: Some(instance()),
         ..v1::RegisterRequest::default()
@@ -81,7 +84,7 @@ fn duration(seconds: i64, nanos: i32) -> Option<prost_types::Duration> {
 }
 
 /// Returns the paths of the violations.
-fn paths<T: std::fmt::Debug>(result: Result<T, FieldErrors>) -> Vec<String> {
+fn violation_paths<T: std::fmt::Debug>(result: Result<T, FieldErrors>) -> Vec<String> {
     result
         .unwrap_err()
         .violations()
@@ -91,9 +94,9 @@ fn paths<T: std::fmt::Debug>(result: Result<T, FieldErrors>) -> Vec<String> {
 }
 
 #[test]
-fn minimal_register_gets_defaults() {
+fn register_fills_in_defaults() {
     let register = register(
-        registration(|request| {
+        register_request(|request| {
             let instance = request.instance.as_mut().unwrap();
             instance.key.as_mut().unwrap().id = String::new();
             instance.ports.clear();
@@ -107,7 +110,7 @@ fn minimal_register_gets_defaults() {
     let Command::Register(register) = register.command else {
         panic!("{register:?}");
     };
-    assert_eq!(register.hold, Hold::Own { ttl: Ttl::DEFAULT });
+    assert_eq!(register.hold, LeaseMode::Dedicated { ttl: Ttl::DEFAULT });
     assert_eq!(register.expected_mod_revision, None);
     let spec = register.instance;
     assert_eq!(spec.key.to_string(), "default/web/generated");
@@ -178,8 +181,8 @@ fn invalid_instance_fields_are_reported_by_path() {
         (|i| i.incarnation = -1, "instance.incarnation"),
     ];
     for (change, path) in cases {
-        let request = registration(|request| change(request.instance.as_mut().unwrap()));
-        assert_eq!(paths(register(request, generated_id)), [*path]);
+        let request = register_request(|request| change(request.instance.as_mut().unwrap()));
+        assert_eq!(violation_paths(register(request, generated_id)), [*path]);
     }
 }
 
@@ -197,16 +200,19 @@ fn invalid_lease_options_are_reported_by_path() {
         (Some(Proto::Permanent(false)), "permanent"),
     ] {
         assert_eq!(
-            paths(register(registration(|request| request.hold = hold), generated_id)),
+            violation_paths(register(register_request(|request| request.hold = hold), generated_id)),
             [path]
         );
     }
     assert_eq!(
-        paths(register(v1::RegisterRequest::default(), generated_id)),
+        violation_paths(register(v1::RegisterRequest::default(), generated_id)),
         ["instance"]
     );
-    let expected = registration(|request| request.expected_mod_revision = Some(-1));
-    assert_eq!(paths(register(expected, generated_id)), ["expected_mod_revision"]);
+    let expected = register_request(|request| request.expected_mod_revision = Some(-1));
+    assert_eq!(
+        violation_paths(register(expected, generated_id)),
+        ["expected_mod_revision"]
+    );
 }
 
 #[test]
@@ -222,24 +228,24 @@ fn record_size_is_limited_to_64_kib() {
             instance.metadata.insert(format!("k{n:02}"), "x".repeat(4_096));
         }
         instance.metadata.insert("rest".into(), String::new());
-        // The last value pads the record to `size`. An empty value takes 4 bytes less, because its tag and length are
-        // omitted.
+        // Pad the last value so that the record has exactly `size` bytes. A non-empty value also adds 4 bytes of field
+        // tag and length prefixes.
         let missing = size - instance.encoded_len() - 4;
         instance.metadata.insert("rest".into(), "x".repeat(missing));
         assert_eq!(instance.encoded_len(), size);
-        registration(|request| request.instance = Some(instance))
+        register_request(|request| request.instance = Some(instance))
     };
     assert!(register(request_with_size(RECORD_MAX_BYTES), generated_id).is_ok());
     assert_eq!(
-        paths(register(request_with_size(RECORD_MAX_BYTES + 1), generated_id)),
+        violation_paths(register(request_with_size(RECORD_MAX_BYTES + 1), generated_id)),
         ["instance"]
     );
-    // The size includes an id that the server chooses, but no output-only fields.
+    // A server-generated instance id counts towards the size limit, but output-only fields don't.
     let mut without_id = request_with_size(RECORD_MAX_BYTES);
     without_id.instance.as_mut().unwrap().key.as_mut().unwrap().id = String::new();
     assert!(register(without_id.clone(), || InstanceId::parse("i-1").unwrap()).is_ok());
     assert_eq!(
-        paths(register(without_id, || InstanceId::parse("i-12").unwrap())),
+        violation_paths(register(without_id, || InstanceId::parse("i-12").unwrap())),
         ["instance"]
     );
     let mut with_revision = request_with_size(RECORD_MAX_BYTES);
@@ -249,7 +255,7 @@ fn record_size_is_limited_to_64_kib() {
 
 #[test]
 fn all_violations_are_reported_together() {
-    let request = registration(|request| {
+    let request = register_request(|request| {
         let instance = request.instance.as_mut().unwrap();
         instance.address = "?".into();
         instance.ports[0].number = 0;
@@ -264,7 +270,7 @@ fn all_violations_are_reported_together() {
         "instance.status",
         "lease_id",
     ];
-    assert_eq!(paths(register(request, generated_id)), expected);
+    assert_eq!(violation_paths(register(request, generated_id)), expected);
 }
 
 #[test]
@@ -282,16 +288,16 @@ fn batch_size_and_unique_keys_are_validated() {
     };
     let ids = batch_register(batch(1_000)).unwrap();
     assert_eq!((ids.len(), ids[999].as_str()), (1_000, "i-999"));
-    assert_eq!(paths(batch_register(batch(1_001))), ["instances"]);
-    assert_eq!(paths(batch_register(batch(0))), ["instances"]);
+    assert_eq!(violation_paths(batch_register(batch(1_001))), ["instances"]);
+    assert_eq!(violation_paths(batch_register(batch(0))), ["instances"]);
     let mut duplicates = batch(3);
     duplicates.instances[2] = duplicates.instances[0].clone();
-    assert_eq!(paths(batch_register(duplicates)), ["instances[2].key"]);
+    assert_eq!(violation_paths(batch_register(duplicates)), ["instances[2].key"]);
     let without_lease = v1::BatchRegisterRequest { hold: None, ..batch(1) };
-    assert_eq!(paths(batch_register(without_lease)), ["hold"]);
+    assert_eq!(violation_paths(batch_register(without_lease)), ["hold"]);
     let mut bad = batch(2);
     bad.instances[1].ports[2].number = 0;
-    assert_eq!(paths(batch_register(bad)), ["instances[1].ports[2].number"]);
+    assert_eq!(violation_paths(batch_register(bad)), ["instances[1].ports[2].number"]);
 }
 
 #[test]
@@ -321,7 +327,7 @@ fn update_ignores_unset_fields() {
     };
     let long = format!("remove_metadata[\"{}…\"]", "x".repeat(64));
     assert_eq!(
-        paths(update(bad)),
+        violation_paths(update(bad)),
         [
             "request_id",
             "status",
@@ -418,9 +424,9 @@ fn invalid_selectors_are_rejected() {
             selector: Some(selector),
             ..v1::ListRequest::default()
         };
-        assert_eq!(paths(list(request)), [*path]);
+        assert_eq!(violation_paths(list(request)), [*path]);
     }
-    assert_eq!(paths(list(v1::ListRequest::default())), ["selector"]);
+    assert_eq!(violation_paths(list(v1::ListRequest::default())), ["selector"]);
 }
 
 #[test]
@@ -446,10 +452,10 @@ fn read_options_are_validated() {
         min_revision: Some(Revision(7)),
     };
     assert_eq!(read(2, duration(1, 500_000_000), 7), Ok(expected));
-    assert_eq!(paths(read(3, None, 0)), ["read.consistency"]);
-    assert_eq!(paths(read(1, duration(1, 0), 0)), ["read.max_age"]);
-    assert_eq!(paths(read(2, duration(-1, 0), 0)), ["read.max_age"]);
-    assert_eq!(paths(read(2, None, -1)), ["read.min_revision"]);
+    assert_eq!(violation_paths(read(3, None, 0)), ["read.consistency"]);
+    assert_eq!(violation_paths(read(1, duration(1, 0), 0)), ["read.max_age"]);
+    assert_eq!(violation_paths(read(2, duration(-1, 0), 0)), ["read.max_age"]);
+    assert_eq!(violation_paths(read(2, None, -1)), ["read.min_revision"]);
 }
 
 #[test]
@@ -464,10 +470,10 @@ fn page_size_and_token_are_validated() {
     assert_eq!(list(request(0, "", false)).unwrap().1.size, 500);
     assert_eq!(list(request(5_000, "", false)).unwrap().1.size, 5_000);
     for size in [-1, 5_001, i32::MIN, i32::MAX] {
-        assert_eq!(paths(list(request(size, "", false))), ["page_size"]);
+        assert_eq!(violation_paths(list(request(size, "", false))), ["page_size"]);
     }
     let (_, first) = list(request(0, "", false)).unwrap();
-    let Command::Register(command) = register(registration(|_| ()), generated_id).unwrap().command else {
+    let Command::Register(command) = register(register_request(|_| ()), generated_id).unwrap().command else {
         panic!("not a Register");
     };
     let key = command.instance.key;
@@ -484,14 +490,18 @@ fn page_size_and_token_are_validated() {
     };
     let good = token(key.clone(), first.request_hash);
     assert_eq!(list(request(7, &good, false)).unwrap().1.token.unwrap().pin_id, 9);
-    assert_eq!(paths(list(request(7, &good, true))), ["page_token"], "another selector");
+    assert_eq!(
+        violation_paths(list(request(7, &good, true))),
+        ["page_token"],
+        "token is for a different selector"
+    );
     let other = token(key, request_hash("lease", &[]));
     assert_eq!(
-        paths(list(request(7, &other, false))),
+        violation_paths(list(request(7, &other, false))),
         ["page_token"],
-        "another kind of list"
+        "token is for a different list method"
     );
-    assert_eq!(paths(list(request(7, "garbage", false))), ["page_token"]);
+    assert_eq!(violation_paths(list(request(7, "garbage", false))), ["page_token"]);
 }
 
 #[test]
@@ -517,18 +527,18 @@ fn lease_ids_and_ttls_are_validated() {
             ttl
         })
     );
-    assert_eq!(paths(grant(1, None)), ["lease_id", "ttl"]);
+    assert_eq!(violation_paths(grant(1, None)), ["lease_id", "ttl"]);
     assert_eq!(
-        paths(grant(chosen_id.as_i64() - 1, duration(0, 0))),
+        violation_paths(grant(chosen_id.as_i64() - 1, duration(0, 0))),
         ["lease_id", "ttl"]
     );
-    assert_eq!(paths(grant(-1, duration(86_401, 0))), ["lease_id", "ttl"]);
+    assert_eq!(violation_paths(grant(-1, duration(86_401, 0))), ["lease_id", "ttl"]);
     assert_eq!(
-        paths(write(WriteRequest::RevokeLease(Default::default()))),
+        violation_paths(write(WriteRequest::RevokeLease(Default::default()))),
         ["lease_id"]
     );
     assert_eq!(
-        paths(get_lease(&v1::GetLeaseRequest {
+        violation_paths(get_lease(&v1::GetLeaseRequest {
             lease_id: -1,
             ..Default::default()
         })),
@@ -554,7 +564,7 @@ fn invalid_lease_id_does_not_affect_others() {
         .is_ok()
     );
     assert_eq!(
-        paths(renew(v1::RenewRequest {
+        violation_paths(renew(v1::RenewRequest {
             seq: 0,
             lease_ids: vec![1; 10_001]
         })),
@@ -573,7 +583,7 @@ fn watch_defaults_and_limits_are_applied() {
     assert_eq!(parsed.start, WatchStart::Snapshot);
     assert_eq!(
         (parsed.progress_interval, parsed.max_age),
-        (PROGRESS_DEFAULT, Some(MAX_AGE_DEFAULT))
+        (DEFAULT_PROGRESS_INTERVAL, Some(DEFAULT_WATCH_MAX_AGE))
     );
     let unlimited_age = v1::WatchRequest {
         max_age: duration(0, 0),
@@ -594,7 +604,7 @@ fn watch_defaults_and_limits_are_applied() {
         (position("00000000000000ab", -1), "after.revision"),
     ] {
         assert_eq!(
-            paths(watch(v1::WatchRequest { start, ..request() }, &Path::Root)),
+            violation_paths(watch(v1::WatchRequest { start, ..request() }, &Path::Root)),
             [path]
         );
     }
@@ -606,7 +616,7 @@ fn watch_defaults_and_limits_are_applied() {
         (None, duration(0, -1), "max_age"),
     ] {
         assert_eq!(
-            paths(watch(
+            violation_paths(watch(
                 v1::WatchRequest {
                     progress_interval,
                     max_age,
@@ -620,29 +630,29 @@ fn watch_defaults_and_limits_are_applied() {
 }
 
 #[test]
-fn invalid_watch_is_rejected_with_its_id() {
+fn invalid_watch_error_includes_watch_id() {
     use v1::watch_many_request::Request;
     let parse = |request| watch_many(v1::WatchManyRequest { request });
-    assert_eq!(paths(parse(None)), ["request"]);
+    assert_eq!(violation_paths(parse(None)), ["request"]);
     let create = |watch_id, watch| parse(Some(Request::Create(v1::CreateWatch { watch_id, watch }))).unwrap();
     let WatchMany::Create { watch_id: 4, watch } = create(4, Some(v1::WatchRequest::default())) else {
         panic!()
     };
-    assert_eq!(paths(watch), ["create.watch.selector"]);
+    assert_eq!(violation_paths(watch), ["create.watch.selector"]);
     let WatchMany::Create { watch_id: 0, watch } = create(0, Some(v1::WatchRequest::default())) else {
         panic!()
     };
-    assert_eq!(paths(watch), ["create.watch_id"]);
+    assert_eq!(violation_paths(watch), ["create.watch_id"]);
     let WatchMany::Create { watch_id: 5, watch } = create(5, None) else {
         panic!()
     };
-    assert_eq!(paths(watch), ["create.watch"]);
+    assert_eq!(violation_paths(watch), ["create.watch"]);
 }
 
 #[test]
-fn retries_get_same_instance_ids() {
+fn retries_generate_the_same_instance_ids() {
     let without_id = |request_id: &str| {
-        registration(|request| {
+        register_request(|request| {
             request.instance.as_mut().unwrap().key.as_mut().unwrap().id = String::new();
             request.request_id = request_id.into();
         })
@@ -650,7 +660,7 @@ fn retries_get_same_instance_ids() {
     let first = register(without_id("r1"), generated_id).unwrap();
     assert_eq!(register(without_id("r1"), generated_id).unwrap(), first);
     assert_ne!(register(without_id("r2"), generated_id).unwrap().command, first.command);
-    assert_eq!(first.id, Some(RequestId::of("r1")));
+    assert_eq!(first.id, Some(RequestId::from_text("r1")));
     assert_eq!(register(without_id(""), generated_id).unwrap().id, None);
 
     let batch = v1::BatchRegisterRequest {
@@ -663,14 +673,14 @@ fn retries_get_same_instance_ids() {
 }
 
 #[test]
-fn logged_write_may_exceed_limits_of_this_version() {
-    let message = WriteRequest::Register(registration(|request| {
+fn decoding_log_entry_skips_api_limits() {
+    let message = WriteRequest::Register(register_request(|request| {
         let instance = request.instance.as_mut().unwrap();
         instance.zone = "z".repeat(RECORD_MAX_BYTES);
         instance.tags = (0..100).map(|tag| tag.to_string()).collect();
     }));
     let mut encoded = Vec::new();
     message.encode(&mut encoded);
-    assert_eq!(paths(write(message)), ["instance.zone", "instance.tags"]);
+    assert_eq!(violation_paths(write(message)), ["instance.zone", "instance.tags"]);
     Write::decode(encoded.into()).unwrap();
 }

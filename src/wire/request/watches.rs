@@ -11,15 +11,15 @@ use crate::{
     },
 };
 
-/// The default interval of progress messages.
-pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(2);
-pub const PROGRESS_MIN: Duration = Duration::from_millis(100);
-pub const PROGRESS_MAX: Duration = Duration::from_secs(3_600);
-/// The default for the maximum age of a watch's view.
-pub const MAX_AGE_DEFAULT: Duration = Duration::from_secs(10);
-/// The lowest allowed `max_age`. Nodes request a read index about every 500 ms, so a lower limit would terminate
-/// watches on healthy nodes.
-pub const MAX_AGE_MIN: Duration = Duration::from_secs(1);
+/// The default interval between progress messages.
+pub const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+pub const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+pub const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The default `max_age` of a watch: the maximum staleness of the node's state before the watch fails.
+pub const DEFAULT_WATCH_MAX_AGE: Duration = Duration::from_secs(10);
+/// The lowest `max_age` that a client may request. A node confirms that its state is current only about every 500 ms,
+/// so a lower value would terminate watches on healthy nodes.
+pub const WATCH_MAX_AGE_LOWER_BOUND: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchStart {
@@ -35,7 +35,7 @@ pub enum WatchStart {
 pub struct Watch {
     pub selector: Selector,
     pub start: WatchStart,
-    /// The interval of progress messages while nothing changes.
+    /// The interval between progress messages on an idle watch.
     pub progress_interval: Duration,
     /// The maximum age of the node's state before the watch fails, or `None` for no limit.
     pub max_age: Option<Duration>,
@@ -50,7 +50,7 @@ pub fn watch(request: v1::WatchRequest, path: &Path<'_>) -> Result<Watch, FieldE
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchMany {
     Create {
-        /// The id of the watch on the stream. It can be invalid if `watch` is an error.
+        /// The client-chosen watch id. It may be invalid, in which case `watch` is an error.
         watch_id: i64,
         /// The watch or its validation errors. An invalid watch is rejected, but the stream stays open.
         watch: Result<Watch, FieldErrors>,
@@ -60,21 +60,21 @@ pub enum WatchMany {
     },
 }
 
-/// Validates a request on a WatchMany stream. A request that is neither create nor cancel belongs to no watch, so its
-/// error closes the whole stream.
+/// Validates a request on a WatchMany stream. Fails only if the request is neither a create nor a cancel. Such an error
+/// can't be attributed to a watch, so the caller closes the whole stream.
 pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldErrors> {
     use v1::watch_many_request::Request;
     let root = Path::Root;
     match request.request {
-        None => Err(FieldErrors::one(&root.field("request"), "must be create or cancel")),
+        None => Err(FieldErrors::single(&root.field("request"), "must be create or cancel")),
         Some(Request::Cancel(cancel)) => Ok(WatchMany::Cancel {
             watch_id: cancel.watch_id,
         }),
         Some(Request::Create(create)) => {
             let (watch_id, path) = (create.watch_id, root.field("create"));
             let watch = match create.watch {
-                _ if watch_id <= 0 => Err(FieldErrors::one(&path.field("watch_id"), "must be positive")),
-                None => Err(FieldErrors::one(&path.field("watch"), "must be set")),
+                _ if watch_id <= 0 => Err(FieldErrors::single(&path.field("watch_id"), "must be positive")),
+                None => Err(FieldErrors::single(&path.field("watch"), "must be set")),
                 Some(request) => watch(request, &path.field("watch")),
             };
             Ok(WatchMany::Create { watch_id, watch })
@@ -105,19 +105,19 @@ impl Validator {
     }
 
     fn progress_interval(&mut self, path: &Path<'_>, value: Option<prost_types::Duration>) -> Option<Duration> {
-        let interval = self.duration(path, value)?.unwrap_or(PROGRESS_DEFAULT);
-        if (PROGRESS_MIN..=PROGRESS_MAX).contains(&interval) {
+        let interval = self.duration(path, value)?.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
+        if (MIN_PROGRESS_INTERVAL..=MAX_PROGRESS_INTERVAL).contains(&interval) {
             Some(interval)
         } else {
-            self.reject(path, "must be 100 ms to 1 h")
+            self.reject(path, "must be between 100 ms and 1 h")
         }
     }
 
     /// Validates `max_age`. Returns `None` if it is invalid, and `Some(None)` for no limit.
     fn watch_max_age(&mut self, path: &Path<'_>, value: Option<prost_types::Duration>) -> Option<Option<Duration>> {
-        match self.duration(path, value)?.unwrap_or(MAX_AGE_DEFAULT) {
+        match self.duration(path, value)?.unwrap_or(DEFAULT_WATCH_MAX_AGE) {
             Duration::ZERO => Some(None),
-            age if age >= MAX_AGE_MIN => Some(Some(age)),
+            age if age >= WATCH_MAX_AGE_LOWER_BOUND => Some(Some(age)),
             _ => self.reject(path, "must be 0 s (no limit) or at least 1 s"),
         }
     }

@@ -13,28 +13,29 @@ use crate::{
 };
 
 #[test]
-fn exhausted_leader_forwards_writes_to_its_successor() {
-    run_test(3, HubLimits::default(), 2, async |nodes| {
-        let (former, _, _) = nodes.leader_and_follower().await;
-        nodes.exhaust_disk(former);
+fn leader_without_disk_space_forwards_writes_to_successor() {
+    run_test(3, HubLimits::default(), 2, async |cluster| {
+        let (old_leader, _, _) = cluster.leader_and_follower().await;
+        cluster.exhaust_disk(old_leader);
         eventually("the former leader knows its successor", async || {
-            let leader = former.raft().leadership().borrow().leader;
-            leader.filter(|leader| *leader != former.node_id())
+            let leader = old_leader.raft().leadership().borrow().leader;
+            leader.filter(|leader| *leader != old_leader.node_id())
         })
         .await;
-        assert_eq!(former.raft().status().role, Role::Follower);
-        put(former, 1, "forwarded").await;
+        assert_eq!(old_leader.raft().status().role, Role::Follower);
+        put(old_leader, 1, "forwarded").await;
     });
 }
 
-/// A deduplicated retry is a no-op, but would still consume log space that is needed for removals.
+/// Retrying a completed write doesn't change the state, but it still appends a log entry. On a full disk, the remaining
+/// space is reserved for removals.
 #[test]
-fn repeated_write_is_rejected_until_disks_have_space() {
-    run_test(3, HubLimits::default(), 2, async |nodes| {
-        let (leader, _, follower) = nodes.leader_and_follower().await;
+fn retried_write_is_rejected_while_disks_are_full() {
+    run_test(3, HubLimits::default(), 2, async |cluster| {
+        let (leader, _, follower) = cluster.leader_and_follower().await;
         let request = |id, number| register(instance(number), id);
         let first = leader.write(request("r1", 1), deadline_in(TIMEOUT)).await.unwrap();
-        for node in &nodes.nodes {
+        for node in &cluster.nodes {
             node.raft().set_disk_space(DiskSpace::Full);
         }
         eventually("the leader knows that the disks are full", async || {
@@ -47,7 +48,7 @@ fn repeated_write_is_rejected_until_disks_have_space() {
             let retry = node.write(request("r1", 1), deadline_in(TIMEOUT)).await;
             assert_eq!(retry, Err(NodeError::DiskFull));
         }
-        for node in &nodes.nodes {
+        for node in &cluster.nodes {
             node.raft().set_disk_space(DiskSpace::Enough);
         }
         let retry = eventually("the write is accepted", async || {
@@ -57,18 +58,18 @@ fn repeated_write_is_rejected_until_disks_have_space() {
     });
 }
 
-/// Clients try another node after `NO_QUORUM`, but not after `DISK_FULL`.
+/// The leader must report `NO_QUORUM` rather than `DISK_FULL`, because only `NO_QUORUM` makes clients try another node.
 #[test]
 fn isolated_leader_with_full_disk_reports_no_quorum() {
-    run_test(3, HubLimits::default(), 2, async |nodes| {
-        let (leader, _, _) = nodes.leader_and_follower().await;
-        for follower in nodes.nodes.iter().filter(|node| node.node_id() != leader.node_id()) {
+    run_test(3, HubLimits::default(), 2, async |cluster| {
+        let (leader, _, _) = cluster.leader_and_follower().await;
+        for follower in cluster.nodes.iter().filter(|node| node.node_id() != leader.node_id()) {
             follower.raft().shutdown().await;
         }
         leader.raft().set_disk_space(DiskSpace::Full);
         eventually("the leader reports the missing quorum", async || {
-            let written = leader.write(register(instance(1), ""), deadline_in(TIMEOUT)).await;
-            matches!(written, Err(NodeError::NoQuorum { .. })).then_some(())
+            let result = leader.write(register(instance(1), ""), deadline_in(TIMEOUT)).await;
+            matches!(result, Err(NodeError::NoQuorum { .. })).then_some(())
         })
         .await;
     });

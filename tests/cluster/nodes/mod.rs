@@ -1,15 +1,15 @@
-//! Tests complete in-process nodes with hung responses, stalled clients and full disks. Calls must still honour their
-//! deadlines, and stale views must not be reported as fresh.
+//! Tests in-process nodes under faults: hung requests, stalled clients and full disks. Calls must still honour their
+//! deadlines, and stale data must not be reported as fresh.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "the output helps to debug failures"
+    reason = "the output helps debug failures"
 )]
 
 mod batching;
+mod delayed_writes;
 mod fixture;
 mod full_disks;
-mod late_attempts;
 mod reads;
 mod renewals;
 mod watch_ids;

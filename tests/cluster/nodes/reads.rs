@@ -5,27 +5,31 @@ use std::time::Duration;
 use roster::{node::NodeError, watch::HubLimits, wire::request::ReadOptions};
 use tokio::time::Instant;
 
-use super::fixture::{Nodes, TIMEOUT, deadline_in, run_test};
+use super::fixture::{TIMEOUT, TestCluster, deadline_in, run_test};
 use crate::harness::in_process::eventually;
 
 /// The client's read timeout. Shorter than the read index timeout (1 s, plus a 0.5 s grace period for forwarding).
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 /// An upper bound on read latency: well above `READ_TIMEOUT` for busy machines, but below the read index timeout.
 const READ_DURATION_MAX: Duration = Duration::from_millis(1_200);
-/// The maximum duration of the leadership transfer: short enough to leave time for another read index request.
+/// The time limit for a leadership transfer. After a slower transfer, the read could not be retried within
+/// `READ_DURATION_MAX`.
 const TRANSFER_DURATION_MAX: Duration = Duration::from_millis(700);
-const ATTEMPTS_MAX: usize = 10;
+const TRANSFER_ATTEMPTS_MAX: usize = 10;
 
 #[test]
 fn read_honours_deadline_while_read_index_hangs() {
-    run_test(3, HubLimits::default(), 2, async |nodes| {
-        let (_leader, gate, follower) = nodes.leader_and_follower().await;
-        gate.shut();
+    run_test(3, HubLimits::default(), 2, async |cluster| {
+        let (_leader, interceptor, follower) = cluster.leader_and_follower().await;
+        interceptor.block_calls();
         let started_at = Instant::now();
-        let rejected = follower.read(ReadOptions::default(), started_at + READ_TIMEOUT).await;
+        let result = follower.read(ReadOptions::default(), started_at + READ_TIMEOUT).await;
         let elapsed = started_at.elapsed();
-        assert!(matches!(rejected, Err(NodeError::NoQuorum { .. })), "{rejected:?}");
-        assert!(gate.reads() > 0, "the leader received no read index request");
+        assert!(matches!(result, Err(NodeError::NoQuorum { .. })), "{result:?}");
+        assert!(
+            interceptor.blocked_reads() > 0,
+            "the leader received no read index request"
+        );
         assert!(
             (READ_TIMEOUT..READ_DURATION_MAX).contains(&elapsed),
             "a read with a deadline of {READ_TIMEOUT:?} took {elapsed:?}"
@@ -35,26 +39,27 @@ fn read_honours_deadline_while_read_index_hangs() {
 
 #[test]
 fn pending_read_switches_to_new_leader() {
-    // Retry if the leadership transfer is slow, because a prompt switch would then look like a read index timeout.
-    let conclusive = (0..ATTEMPTS_MAX).any(|_| run_test(3, HubLimits::default(), 2, read_during_transfer));
+    // Retry if the leadership transfer is slow. In that case the test cannot tell whether the read switched to the new
+    // leader promptly or only after a timeout.
+    let conclusive = (0..TRANSFER_ATTEMPTS_MAX).any(|_| run_test(3, HubLimits::default(), 2, read_during_transfer));
     assert!(
         conclusive,
-        "all {ATTEMPTS_MAX} leadership transfers took longer than {TRANSFER_DURATION_MAX:?}"
+        "all {TRANSFER_ATTEMPTS_MAX} leadership transfers took longer than {TRANSFER_DURATION_MAX:?}"
     );
 }
 
 /// Transfers leadership during a read. Returns false if the transfer was too slow for a conclusive result.
-async fn read_during_transfer(nodes: &Nodes) -> bool {
-    let (leader, gate, follower) = nodes.leader_and_follower().await;
-    gate.shut();
-    let reads_before = gate.reads();
+async fn read_during_transfer(cluster: &TestCluster) -> bool {
+    let (leader, interceptor, follower) = cluster.leader_and_follower().await;
+    interceptor.block_calls();
+    let reads_before = interceptor.blocked_reads();
     let started_at = Instant::now();
     let read = {
         let follower = follower.clone();
         tokio::spawn(async move { follower.read(ReadOptions::default(), deadline_in(TIMEOUT)).await })
     };
     eventually("the leader receives the request", async || {
-        (gate.reads() > reads_before).then_some(())
+        (interceptor.blocked_reads() > reads_before).then_some(())
     })
     .await;
     assert!(leader.raft().transfer_leadership(TIMEOUT).await);

@@ -7,21 +7,21 @@ use crate::harness::in_process::eventually;
 
 #[test]
 fn pending_renewal_switches_to_new_leader() {
-    run_test(3, HubLimits::default(), 2, async |nodes| {
-        let (leader, gate, follower) = nodes.leader_and_follower().await;
+    run_test(3, HubLimits::default(), 2, async |cluster| {
+        let (leader, interceptor, follower) = cluster.leader_and_follower().await;
         let lease_id = grant_lease(leader).await;
         // The timeout of a renewal depends on the lease's TTL, so the follower must know the lease.
         eventually("the follower has the lease", async || {
             follower.state().lease(lease_id).map(drop)
         })
         .await;
-        gate.shut();
+        interceptor.block_calls();
         let renewal = {
             let follower = follower.clone();
             tokio::spawn(async move { follower.renew(vec![lease_id]).await })
         };
         eventually("the leader receives the renewal", async || {
-            (gate.renewals() > 0).then_some(())
+            (interceptor.blocked_renewals() > 0).then_some(())
         })
         .await;
         assert!(leader.raft().transfer_leadership(TIMEOUT).await);
@@ -36,20 +36,20 @@ fn pending_renewal_switches_to_new_leader() {
 
 #[test]
 fn unconfirmed_renewal_still_reaches_the_next_leader() {
-    run_test(3, HubLimits::default(), 2, async |nodes| {
-        let (leader, gate, follower) = nodes.leader_and_follower().await;
+    run_test(3, HubLimits::default(), 2, async |cluster| {
+        let (leader, interceptor, follower) = cluster.leader_and_follower().await;
         let lease_id = grant_lease(leader).await;
         eventually("the follower has the lease", async || {
             follower.state().lease(lease_id).map(drop)
         })
         .await;
-        gate.shut();
+        interceptor.block_calls();
         let (_revision, results) = follower.renew(vec![lease_id]).await.unwrap();
         assert_eq!(results, None, "the renewal is unconfirmed");
-        let left = follower.state().lease(lease_id).unwrap().remaining;
+        let remaining_before = follower.state().lease(lease_id).unwrap().remaining;
         assert!(leader.raft().transfer_leadership(TIMEOUT).await);
         eventually("the lease is renewed", async || {
-            (follower.state().lease(lease_id)?.remaining > left).then_some(())
+            (follower.state().lease(lease_id)?.remaining > remaining_before).then_some(())
         })
         .await;
     });

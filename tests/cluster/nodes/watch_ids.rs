@@ -8,28 +8,29 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::fixture::{Nodes, put, registry, run_test};
-use crate::support::{cancel, create, next, of};
+use super::fixture::{TestCluster, in_process_client, put, run_test};
+use crate::support::{cancel_watch_request, create_watch_request, next_message, service_selector};
 
-/// The number of iterations. Creating the new watch races with cleaning up the old one, and either order must work.
-const ATTEMPTS: usize = 200;
+/// The number of times the watch id is reused. Creating the new watch races with cleaning up the old one, so repeat
+/// often enough to hit both orders.
+const REUSE_ITERATIONS: usize = 200;
 
-async fn reuse_watch_id(nodes: &Nodes) {
-    let node = &nodes.nodes[0];
+async fn reuse_watch_id(cluster: &TestCluster) {
+    let node = &cluster.nodes[0];
     put(node, 0, "there").await;
     let watch = WatchRequest {
-        selector: Some(of("web")),
+        selector: Some(service_selector("web")),
         ..WatchRequest::default()
     };
     let (requests, received) = mpsc::channel(8);
-    let stream = registry(node).watch_many(ReceiverStream::new(received)).await;
+    let stream = in_process_client(node).watch_many(ReceiverStream::new(received)).await;
     let mut stream = stream.unwrap().into_inner();
-    for turn in 0..ATTEMPTS {
-        requests.send(create(7, watch.clone())).await.unwrap();
-        let first = message(&mut stream).await;
-        assert_eq!(first.kind(), Kind::Snapshot, "turn {turn}: {first:?}");
-        requests.send(cancel(7)).await.unwrap();
-        let end = message(&mut stream).await;
+    for iteration in 0..REUSE_ITERATIONS {
+        requests.send(create_watch_request(7, watch.clone())).await.unwrap();
+        let first = next_watch_message(&mut stream).await;
+        assert_eq!(first.kind(), Kind::Snapshot, "iteration {iteration}: {first:?}");
+        requests.send(cancel_watch_request(7)).await.unwrap();
+        let end = next_watch_message(&mut stream).await;
         assert_eq!(
             (end.kind(), end.status.map(|status| status.code)),
             (Kind::Canceled, Some(0))
@@ -37,13 +38,13 @@ async fn reuse_watch_id(nodes: &Nodes) {
     }
 }
 
-async fn message(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
-    let message = next(stream).await.unwrap();
+async fn next_watch_message(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
+    let message = next_message(stream).await.unwrap();
     assert_eq!(message.watch_id, 7);
     message
 }
 
 #[test]
-fn id_of_ended_watch_can_be_reused() {
+fn canceled_watch_id_can_be_reused() {
     run_test(1, HubLimits::default(), 2, reuse_watch_id);
 }

@@ -1,4 +1,5 @@
-//! Tests watches under backpressure. Queued watch steps are merged, and unsent steps must not be treated as delivered.
+//! Tests watches under backpressure. The node must merge queued changes, and must not treat unsent changes as
+//! delivered.
 //!
 //! Everything runs on one thread with no network buffers, so a watch whose client stops reading blocks after exactly
 //! [`SEND_BUFFER_LEN`] messages.
@@ -15,19 +16,19 @@ use roster::{
 };
 use tonic::Streaming;
 
-use super::fixture::{deregister, put, put_many, registry, run_test};
-use crate::support::{View, next, of, proto_duration};
+use super::fixture::{deregister, in_process_client, put, put_many, run_test};
+use crate::support::{View, next_message, proto_duration, service_selector};
 
-/// The length of the client's stall. A healthy node confirms its freshness about every 0.5 s, so the stall spans
-/// several confirmations.
-const READ_PAUSE: Duration = Duration::from_millis(1_500);
+/// The time for which the client stops reading. A healthy node checks that it is up to date about every 0.5 s, so
+/// several checks happen during the stall.
+const CLIENT_STALL_DURATION: Duration = Duration::from_millis(1_500);
 /// The capacity of the send buffer, in messages. A single client read may drain the whole buffer.
 const SEND_BUFFER_LEN: u64 = 4;
 
 /// Watches `web`, starting with a snapshot.
-async fn watch(client: &mut RegistryClient<Api>, progress: Duration) -> Streaming<WatchResponse> {
+async fn open_watch(client: &mut RegistryClient<Api>, progress: Duration) -> Streaming<WatchResponse> {
     let request = WatchRequest {
-        selector: Some(of("web")),
+        selector: Some(service_selector("web")),
         progress_interval: Some(proto_duration(progress)),
         ..WatchRequest::default()
     };
@@ -35,14 +36,14 @@ async fn watch(client: &mut RegistryClient<Api>, progress: Duration) -> Streamin
 }
 
 /// Opens a watch without PROGRESS messages and reads until instance 0 is in the view.
-async fn quiet_watch(node: &Node, view: &mut View) -> Streaming<WatchResponse> {
+async fn watch_without_progress(node: &Node, view: &mut View) -> Streaming<WatchResponse> {
     let first = put(node, 0, "first").await;
-    let mut watch = watch(&mut registry(node), Duration::from_secs(3_600)).await;
-    view.reach(&mut watch, first.as_i64()).await;
+    let mut watch = open_watch(&mut in_process_client(node), Duration::from_secs(3_600)).await;
+    view.read_until_revision(&mut watch, first.as_i64()).await;
     watch
 }
 
-fn age_of(message: &WatchResponse) -> Duration {
+fn message_age(message: &WatchResponse) -> Duration {
     let age = message.header.as_ref().and_then(|header| header.age);
     age.expect("the header has an age")
         .try_into()
@@ -50,138 +51,147 @@ fn age_of(message: &WatchResponse) -> Duration {
 }
 
 #[test]
-fn unsent_step_increases_age() {
-    run_test(1, HubLimits::default(), 0, async |nodes| {
-        let node = &nodes.nodes[0];
+fn message_age_accounts_for_unsent_changes() {
+    run_test(1, HubLimits::default(), 0, async |cluster| {
+        let node = &cluster.nodes[0];
         let mut view = View::default();
-        let mut watch = quiet_watch(node, &mut view).await;
-        // Steps that touch the same instance can't be merged, so each gets its own message. The node only detects the
-        // conflict after dequeuing the next step, which it then holds for the next message.
+        let mut watch = watch_without_progress(node, &mut view).await;
+        // Changes to the same instance can't be merged, so each is sent in its own message. To find that out, the node
+        // has to dequeue the next change, so it always holds one change that is neither queued nor sent.
         let steps = 2 * SEND_BUFFER_LEN + 2;
         let mut last = 0;
         for number in 1..=steps {
             last = put(node, 0, &format!("text {number}")).await.as_i64();
         }
-        // The first read drains the send buffer, which refills and blocks on the second-to-last message. The watch's
-        // queue is now empty even though the last step is unsent, because the node has already dequeued it.
-        view.take(next(&mut watch).await.unwrap());
-        tokio::time::sleep(READ_PAUSE).await;
+        // The first read drains the send buffer. The node refills it and blocks on the second-to-last message. At that
+        // point the watch's queue is empty, but the last change has not been sent.
+        view.apply(next_message(&mut watch).await.unwrap());
+        tokio::time::sleep(CLIENT_STALL_DURATION).await;
         for number in 2..=steps {
-            let message = next(&mut watch).await.unwrap();
-            let (revision, age) = (message.position.as_ref().unwrap().revision, age_of(&message));
+            let message = next_message(&mut watch).await.unwrap();
+            let (revision, age) = (message.position.as_ref().unwrap().revision, message_age(&message));
             if number == steps - 1 {
                 assert_eq!(revision, last - 1);
                 assert!(
-                    age >= READ_PAUSE,
-                    "the message lacks a change that was acknowledged {READ_PAUSE:?} ago, but has an age of {age:?}"
+                    age >= CLIENT_STALL_DURATION,
+                    "age is {age:?}, but the message lacks a change from {CLIENT_STALL_DURATION:?} ago"
                 );
             }
             if number == steps {
                 assert_eq!(revision, last);
-                assert!(age < READ_PAUSE, "the message is complete, but has an age of {age:?}");
+                assert!(
+                    age < CLIENT_STALL_DURATION,
+                    "the message is complete, but has an age of {age:?}"
+                );
             }
-            view.take(message);
+            view.apply(message);
         }
         assert_eq!(view.records["i000000"].version, format!("text {steps}"));
     });
 }
 
 #[test]
-fn only_steps_of_different_instances_are_merged() {
-    run_test(1, HubLimits::default(), 0, async |nodes| {
-        let node = &nodes.nodes[0];
+fn only_changes_to_different_instances_are_merged() {
+    run_test(1, HubLimits::default(), 0, async |cluster| {
+        let node = &cluster.nodes[0];
         let mut view = View::default();
-        let mut watch = quiet_watch(node, &mut view).await;
-        // Fill the send buffer and block on one more message, so that later steps queue up.
+        let mut watch = watch_without_progress(node, &mut view).await;
+        // Write one more change than the send buffer holds, so that the sender blocks and later changes queue up.
         for number in 1..=SEND_BUFFER_LEN + 1 {
             put(node, 0, &format!("text {number}")).await;
         }
-        let mut ends = Vec::new();
+        let mut end_revisions = Vec::new();
         for numbers in [10..30, 10..15] {
             let mut end = 0;
             for number in numbers {
-                end = put(node, number, &format!("text {}", ends.len())).await.as_i64();
+                end = put(node, number, &format!("text {}", end_revisions.len()))
+                    .await
+                    .as_i64();
             }
-            ends.push(end);
+            end_revisions.push(end);
         }
         for number in 1..=SEND_BUFFER_LEN + 1 {
-            let message = next(&mut watch).await.unwrap();
+            let message = next_message(&mut watch).await.unwrap();
             assert_eq!(message.changes.len(), 1, "message {number}");
-            view.take(message);
+            view.apply(message);
         }
-        for (end, changes) in ends.into_iter().zip([20, 5]) {
-            let message = next(&mut watch).await.unwrap();
+        for (end, changes) in end_revisions.into_iter().zip([20, 5]) {
+            let message = next_message(&mut watch).await.unwrap();
             assert_eq!(message.position.as_ref().map(|position| position.revision), Some(end));
             assert_eq!(message.changes.len(), changes);
             assert!(message.changes.is_sorted_by_key(|change| change.revision));
-            view.take(message);
+            view.apply(message);
         }
         assert_eq!(view.records.len(), 21);
     });
 }
 
 #[test]
-fn unsent_catch_up_does_not_count_as_sent() {
+fn stalled_catch_up_loses_no_changes() {
     let limits = HubLimits {
         queue_changes: 8,
         history_changes: 256,
         ..HubLimits::default()
     };
-    run_test(1, limits, 0, async |nodes| {
-        let node = &nodes.nodes[0];
+    run_test(1, limits, 0, async |cluster| {
+        let node = &cluster.nodes[0];
         let mut view = View::default();
-        let mut watch = quiet_watch(node, &mut view).await;
+        let mut watch = watch_without_progress(node, &mut view).await;
         for number in 1..=SEND_BUFFER_LEN + 1 {
             put(node, 0, &format!("text {number}")).await;
         }
-        // Overflow the queue, forcing the watch to catch up from the history in one step that spans many messages.
+        // Overflow the watch's queue. The watch then has to catch up from the history, which takes many messages.
         for first in [100, 130, 160, 190] {
             put_many(node, first..first + 30, 60_000).await;
         }
         loop {
-            let message = next(&mut watch).await.unwrap();
+            let message = next_message(&mut watch).await.unwrap();
             let is_partial = message.more;
-            view.take(message);
+            view.apply(message);
             if is_partial {
                 break;
             }
         }
-        // While the rest of the catch-up step is blocked, overflow the queue again and compact the history.
+        // While the watch is blocked partway through catching up, overflow its queue again and compact the history.
         let last = put_many(node, 1_000..1_400, 10).await;
         let mut snapshots = 0;
         while view.position.as_ref().unwrap().revision < last.as_i64() {
-            let message = next(&mut watch).await.unwrap();
+            let message = next_message(&mut watch).await.unwrap();
             snapshots += usize::from(message.kind() == Kind::Snapshot);
-            view.take(message);
+            view.apply(message);
         }
         assert_eq!(view.records.len(), 1 + 120 + 400);
         assert_eq!(
             (snapshots, view.resets),
             (0, 0),
-            "the watch received a snapshot instead of the difference"
+            "the watch received a snapshot instead of incremental changes"
         );
     });
 }
 
 #[test]
 fn delayed_progress_does_not_overtake_changes() {
-    run_test(1, HubLimits::default(), 0, async |nodes| {
-        let node = &nodes.nodes[0];
+    run_test(1, HubLimits::default(), 0, async |cluster| {
+        let node = &cluster.nodes[0];
         let interval = Duration::from_millis(100);
         let (mut view, mut expected) = (View::default(), ExpectedVersions::default());
         let first = put(node, 0, "first").await;
-        expected.at(first.as_i64()).insert(id(0), "first".to_owned());
-        let mut watch = watch(&mut registry(node), interval).await;
-        expected.take(&mut view, next(&mut watch).await.unwrap());
+        expected
+            .versions_at(first.as_i64())
+            .insert(instance_id(0), "first".to_owned());
+        let mut watch = open_watch(&mut in_process_client(node), interval).await;
+        expected.apply(&mut view, next_message(&mut watch).await.unwrap());
         // Let PROGRESS messages fill the send buffer, with one more blocked behind them.
         tokio::time::sleep(interval * u32::try_from(SEND_BUFFER_LEN + 3).unwrap()).await;
         let second = put(node, 0, "second").await;
-        expected.at(second.as_i64()).insert(id(0), "second".to_owned());
+        expected
+            .versions_at(second.as_i64())
+            .insert(instance_id(0), "second".to_owned());
         let mut progress_count = 0;
         while view.position.as_ref().unwrap().revision < second.as_i64() {
-            let message = next(&mut watch).await.unwrap();
+            let message = next_message(&mut watch).await.unwrap();
             progress_count += u64::from(message.kind() == Kind::Progress);
-            expected.take(&mut view, message);
+            expected.apply(&mut view, message);
         }
         assert!(
             progress_count > SEND_BUFFER_LEN,
@@ -194,46 +204,50 @@ fn delayed_progress_does_not_overtake_changes() {
 fn view_always_matches_its_position() {
     for seed in 1..=4 {
         println!("seed {seed}");
-        run_test(1, HubLimits::default(), 0, async |nodes| {
+        run_test(1, HubLimits::default(), 0, async |cluster| {
             let mut rng = StdRng::seed_from_u64(seed);
-            let node = &nodes.nodes[0];
-            let mut watch = watch(&mut registry(node), Duration::from_millis(100)).await;
+            let node = &cluster.nodes[0];
+            let mut watch = open_watch(&mut in_process_client(node), Duration::from_millis(100)).await;
             let mut view = View::default();
             let mut expected = ExpectedVersions::default();
-            for turn in 0..60 {
+            for round in 0..60 {
                 for _ in 0..rng.random_range(0..12) {
                     let number = rng.random_range(0..8);
                     if rng.random_ratio(1, 5) {
                         let revision = deregister(node, number).await;
-                        expected.at(revision.as_i64()).remove(&id(number));
+                        expected.versions_at(revision.as_i64()).remove(&instance_id(number));
                     } else {
-                        let text = format!("turn {turn}, {}", rng.random::<u32>());
+                        let text = format!("round {round}, {}", rng.random::<u32>());
                         let revision = put(node, number, &text).await;
-                        expected.at(revision.as_i64()).insert(id(number), text);
+                        expected
+                            .versions_at(revision.as_i64())
+                            .insert(instance_id(number), text);
                     }
                 }
                 for _ in 0..rng.random_range(0..12) {
                     // Let the watch task run.
                     tokio::task::yield_now().await;
-                    let Some(message) = next(&mut watch).now_or_never() else {
+                    let Some(message) = next_message(&mut watch).now_or_never() else {
                         break;
                     };
-                    expected.take(&mut view, message.unwrap());
+                    expected.apply(&mut view, message.unwrap());
                 }
             }
-            let last = expected.last();
+            let last = expected.last_revision();
             let mut progress = 0;
             while progress < 2 {
-                let message = next(&mut watch).await.unwrap();
+                let message = next_message(&mut watch).await.unwrap();
                 let is_progress = message.kind() == Kind::Progress;
-                expected.take(&mut view, message);
-                progress += usize::from(is_progress && view.position.as_ref().is_some_and(|at| at.revision == last));
+                expected.apply(&mut view, message);
+                progress += usize::from(
+                    is_progress && view.position.as_ref().is_some_and(|position| position.revision == last),
+                );
             }
         });
     }
 }
 
-fn id(number: u64) -> String {
+fn instance_id(number: u64) -> String {
     format!("i{number:06}")
 }
 
@@ -243,7 +257,7 @@ struct ExpectedVersions(BTreeMap<i64, BTreeMap<String, String>>);
 
 impl ExpectedVersions {
     /// Returns the expected versions at `revision`. A new revision starts as a copy of the previous one.
-    fn at(&mut self, revision: i64) -> &mut BTreeMap<String, String> {
+    fn versions_at(&mut self, revision: i64) -> &mut BTreeMap<String, String> {
         let before = self
             .0
             .last_key_value()
@@ -252,14 +266,15 @@ impl ExpectedVersions {
         self.0.entry(revision).or_insert(before)
     }
 
-    fn last(&self) -> i64 {
+    fn last_revision(&self) -> i64 {
         self.0.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
-    /// Applies a message to a view. After a complete step, the view must match the expected versions.
-    fn take(&self, view: &mut View, message: WatchResponse) {
+    /// Applies a message to `view`. If it is the last message of an update, checks the view against the expected
+    /// versions.
+    fn apply(&self, view: &mut View, message: WatchResponse) {
         let is_complete = !message.more;
-        view.take(message);
+        view.apply(message);
         if !is_complete {
             return;
         }
@@ -269,11 +284,11 @@ impl ExpectedVersions {
             .range(..=revision)
             .next_back()
             .map(|(_, versions)| versions.clone());
-        let seen: BTreeMap<String, String> = view
+        let actual: BTreeMap<String, String> = view
             .records
             .iter()
             .map(|(id, record)| (id.clone(), record.version.clone()))
             .collect();
-        assert_eq!(seen, versions.unwrap_or_default(), "at revision {revision}");
+        assert_eq!(actual, versions.unwrap_or_default(), "at revision {revision}");
     }
 }

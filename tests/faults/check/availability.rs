@@ -5,22 +5,24 @@
 //!   error, within 5 s, or within min(2 s, TTL / 4) for renewals.
 //! - A3: after the last fault, writes succeed again.
 //!
-//! Injecting or healing a fault takes a moment to have an effect, so calls close to either transition aren't checked.
+//! A fault takes a moment to start or stop affecting the cluster, so calls near the start or end of a fault aren't
+//! checked.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{CheckInput, Findings, options::ns, order::linearizable_revision};
 use crate::{
-    description::{Description, time},
+    description::{Description, format_time},
     history::{Answer, Call, ClientImpact, Request, RunNanos},
 };
 
-/// A1 tolerates this many failures regardless of the call count, because healing a fault can also break connections.
-const FAILURES_ALWAYS_ALLOWED: usize = 3;
-/// A3 only requires a successful write if at least this many were attempted after the last fault.
-const WRITES_MIN: usize = 10;
+/// The availability check (A1) always tolerates this many failed calls, because healing a fault can break connections
+/// too.
+const MIN_TOLERATED_FAILURES: usize = 3;
+/// The recovery check (A3) only applies if at least this many writes were attempted after the last fault.
+const MIN_WRITES_AFTER_RECOVERY: usize = 10;
 /// Faults during which a node can still respond to its clients, at least with an error.
-const NODE_CAN_RESPOND: [&str; 12] = [
+const FAULTS_THAT_ALLOW_RESPONSES: [&str; 12] = [
     "partition",
     "bridge",
     "ring",
@@ -36,9 +38,9 @@ const NODE_CAN_RESPOND: [&str; 12] = [
 ];
 /// A node responds `UNCONFIRMED` if a renewal doesn't commit within this timeout or TTL / 4, whichever is shorter.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Faults whose effects A1 can't attribute to specific nodes: cluster-wide faults, client connection faults and disk
-/// faults. For disk faults, the harness can't see when a node fsyncs or notices an error.
-const UNATTRIBUTABLE: [&str; 8] = [
+/// Faults during which the availability check (A1) is skipped, because the harness can't tell which nodes they affect,
+/// or when. These are cluster-wide faults, client connection faults and disk faults.
+const UNATTRIBUTABLE_FAULTS: [&str; 8] = [
     "client",
     "delay",
     "resets",
@@ -51,7 +53,11 @@ const UNATTRIBUTABLE: [&str; 8] = [
 
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     check_with_majority(input, &fault_periods(input, input.options.fault_margin), findings);
-    check_without_majority(input, &fault_periods(input, input.options.fault_edge), findings);
+    check_without_majority(
+        input,
+        &fault_periods(input, input.options.fault_transition_time),
+        findings,
+    );
     check_latency(input, findings);
     check_recovery(input, findings);
 }
@@ -60,13 +66,13 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 struct FaultPeriod<'a> {
     from: RunNanos,
     until: RunNanos,
-    affected: BTreeSet<&'a str>,
-    /// True if an active fault has cost the cluster its majority.
+    affected_nodes: BTreeSet<&'a str>,
+    /// True if an active fault leaves the cluster without a majority.
     majority_lost: bool,
-    /// True if only disk faults caused the loss of the majority. They block writes but not reads.
+    /// True if the majority was lost only because of disk faults, which block writes but not reads.
     reads_available: bool,
-    /// True if one of the [`UNATTRIBUTABLE`] faults is active.
-    unattributable: bool,
+    /// True if one of the [`UNATTRIBUTABLE_FAULTS`] is active.
+    has_unattributable_fault: bool,
 }
 
 /// Splits the run at the start and end of every fault. Trims `margin` from both ends of each period, to give the
@@ -89,7 +95,7 @@ fn fault_periods<'a>(input: &'a CheckInput<'_>, margin: Duration) -> Vec<FaultPe
         periods.push(FaultPeriod {
             from,
             until,
-            affected: active
+            affected_nodes: active
                 .iter()
                 .flat_map(|fault| &fault.nodes)
                 .map(String::as_str)
@@ -99,9 +105,9 @@ fn fault_periods<'a>(input: &'a CheckInput<'_>, margin: Duration) -> Vec<FaultPe
                 .iter()
                 .filter(|fault| !fault.majority_left)
                 .all(|fault| fault.kind.starts_with("disk")),
-            unattributable: active
+            has_unattributable_fault: active
                 .iter()
-                .any(|fault| UNATTRIBUTABLE.iter().any(|kind| fault.kind.starts_with(kind))),
+                .any(|fault| UNATTRIBUTABLE_FAULTS.iter().any(|kind| fault.kind.starts_with(kind))),
         });
     }
     periods
@@ -115,18 +121,21 @@ fn calls_during<'a>(input: &'a CheckInput<'_>, period: &FaultPeriod<'_>) -> impl
 }
 
 fn check_with_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], findings: &mut Findings<'_>) {
-    let Some(min_success_rate) = input.options.success_min else {
+    let Some(min_success_rate) = input.options.min_success_rate else {
         return;
     };
     let nodes = input.history.run.nodes as usize;
     let (mut successes, mut failures) = (0_usize, Vec::new());
-    let healthy = periods
-        .iter()
-        .filter(|period| 2 * period.affected.len() < nodes && !period.majority_lost && !period.unattributable);
+    let healthy = periods.iter().filter(|period| {
+        2 * period.affected_nodes.len() < nodes && !period.majority_lost && !period.has_unattributable_fault
+    });
     for period in healthy {
         for call in calls_during(input, period) {
             // Calls made through the client library have no recorded node.
-            let is_unaffected = call.node.as_deref().is_some_and(|node| !period.affected.contains(node));
+            let is_unaffected = call
+                .node
+                .as_deref()
+                .is_some_and(|node| !period.affected_nodes.contains(node));
             if !is_unaffected {
                 continue;
             };
@@ -146,7 +155,7 @@ fn check_with_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], find
         reason = "counts far below 2^52"
     )]
     let allowed = (total as f64 * (1.0 - min_success_rate)) as usize;
-    if failures.len() > allowed.max(FAILURES_ALWAYS_ALLOWED) {
+    if failures.len() > allowed.max(MIN_TOLERATED_FAILURES) {
         let description = Description::new(format!(
             "{} of {total} calls to unaffected nodes failed while a majority was available",
             failures.len()
@@ -156,7 +165,8 @@ fn check_with_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], find
     }
 }
 
-/// Returns true if a failure isn't the cluster's fault: the client stopped, or requested something that doesn't exist.
+/// Returns true if a failure doesn't indicate unavailability, e.g. because the client gave up or requested something
+/// that doesn't exist.
 fn is_expected_failure(reason: &str) -> bool {
     const EXPECTED_REASONS: [&str; 9] = [
         "GIVEN_UP",
@@ -180,8 +190,8 @@ fn check_without_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], f
             if linearizable_revision(call).is_some() {
                 let description = Description::new(format!(
                     "there was no majority from {} to {}, but a call that needs a quorum succeeded",
-                    time(period.from),
-                    time(period.until)
+                    format_time(period.from),
+                    format_time(period.until)
                 ));
                 let faults = input.timeline.faults_within(period.from, period.until);
                 let description = faults.fold(description.call(call), Description::fault);
@@ -202,7 +212,7 @@ fn check_latency(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
                 Some(limit) => limit + ns(input.options.renewal_slack),
                 None => continue,
             },
-            _ => ns(input.options.call_max),
+            _ => ns(input.options.max_call_latency),
         };
         if !is_reachable(input, node, call) {
             continue;
@@ -212,8 +222,8 @@ fn check_latency(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         if elapsed > limit && !client_gave_up(&call.answer) {
             let description = Description::new(format!(
                 "{node} was reachable, but a call took {} (limit: {})",
-                time(elapsed),
-                time(limit)
+                format_time(elapsed),
+                format_time(limit)
             ));
             let faults = input.timeline.faults_within(call.sent, call.ended);
             findings.add_violation("A2", faults.fold(description.call(call), Description::fault));
@@ -242,7 +252,8 @@ fn is_reachable(input: &CheckInput<'_>, node: &str, call: &Call) -> bool {
         .timeline
         .faults_within(call.sent.saturating_sub(margin), call.ended + margin);
     faults.all(|fault| {
-        let harmless = NODE_CAN_RESPOND.contains(&fault.kind.as_str()) && fault.client_impact == ClientImpact::None;
+        let harmless =
+            FAULTS_THAT_ALLOW_RESPONSES.contains(&fault.kind.as_str()) && fault.client_impact == ClientImpact::None;
         let elsewhere = !fault.nodes.is_empty() && !fault.nodes.iter().any(|affected| affected == node);
         harmless || elsewhere && !fault.kind.starts_with("client")
     })
@@ -252,7 +263,7 @@ fn check_recovery(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     let Some(healed_at) = input.timeline.last_fault_end() else {
         return;
     };
-    let deadline = healed_at + ns(input.options.recovery_max);
+    let deadline = healed_at + ns(input.options.max_recovery_time);
     if deadline > input.timeline.end {
         return;
     }
@@ -265,12 +276,12 @@ fn check_recovery(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     let any_succeeded = attempts
         .iter()
         .any(|call| matches!(call.answer, Answer::Done { .. } | Answer::Rejected { .. }));
-    if attempts.len() >= WRITES_MIN && !any_succeeded {
+    if attempts.len() >= MIN_WRITES_AFTER_RECOVERY && !any_succeeded {
         let description = Description::new(format!(
             "the last fault ended at {}, but none of the {} writes between then and {} succeeded",
-            time(healed_at),
+            format_time(healed_at),
             attempts.len(),
-            time(deadline)
+            format_time(deadline)
         ));
         let description = attempts.into_iter().rev().take(3).fold(description, Description::call);
         findings.add_violation("A3", description);

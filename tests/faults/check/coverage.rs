@@ -1,4 +1,4 @@
-//! Counts notable events in a run, and fails runs that exercised too little to be meaningful.
+//! Counts notable events in a run, and fails the run if there were too few for a pass to be meaningful.
 
 use std::fmt;
 
@@ -13,9 +13,11 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RequiredCoverage {
     /// The minimum number of completed calls, including rejections.
-    pub done: usize,
+    #[serde(rename = "done")]
+    pub completed_calls: usize,
     /// The minimum number of calls completed while a fault was active.
-    pub done_during_faults: usize,
+    #[serde(rename = "done_during_faults")]
+    pub completed_during_faults: usize,
     /// Requires a fault that killed or paused the leader, or partitioned it into a minority.
     pub leader_hit: bool,
     /// Requires a period without a majority.
@@ -23,13 +25,17 @@ pub struct RequiredCoverage {
     /// The minimum number of leader changes.
     pub leader_changes: usize,
     /// Requires a lease expiry.
-    pub expiry: bool,
-    /// Requires that, of the writes with an unknown outcome, at least one was committed and at least one wasn't.
-    pub unknown_both_ways: bool,
+    #[serde(rename = "expiry")]
+    pub lease_expiry: bool,
+    /// Requires both a committed and an uncommitted write among the writes whose outcome was unknown to the client.
+    #[serde(rename = "unknown_both_ways")]
+    pub both_unknown_outcomes: bool,
     /// Requires a resumed watch.
-    pub resume: bool,
+    #[serde(rename = "resume")]
+    pub watch_resume: bool,
     /// Requires a watch reset caused by compaction.
-    pub compacted: bool,
+    #[serde(rename = "compacted")]
+    pub watch_compaction: bool,
     /// Requires a snapshot install, which harnesses record as a `snapshot_installed` pseudo-fault.
     pub snapshot_installed: bool,
 }
@@ -38,12 +44,12 @@ pub struct RequiredCoverage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     pub calls: usize,
-    pub done: usize,
-    pub done_during_faults: usize,
-    pub failed: usize,
-    pub unknown: usize,
-    pub unknown_found: usize,
-    pub unknown_not_found: usize,
+    pub completed_calls: usize,
+    pub completed_during_faults: usize,
+    pub failed_calls: usize,
+    pub unknown_outcomes: usize,
+    pub unknown_committed: usize,
+    pub unknown_uncommitted: usize,
     pub faults: usize,
     pub leader_hit: usize,
     pub majority_lost: usize,
@@ -51,16 +57,16 @@ pub struct Coverage {
     pub snapshots_installed: usize,
     pub expiries: usize,
     /// Retries that were deduplicated by request id.
-    pub repeated: usize,
+    pub deduplicated_retries: usize,
     pub watches: usize,
     pub changes: usize,
     pub resumes: usize,
     pub resets: usize,
-    pub compacted: usize,
+    pub compaction_resets: usize,
 }
 
 impl Coverage {
-    pub(super) fn of(input: &CheckInput<'_>) -> Self {
+    pub(super) fn measure(input: &CheckInput<'_>) -> Self {
         let mut coverage = Self {
             faults: input.history.faults.len(),
             leader_changes: input.replay.terms.len().saturating_sub(1),
@@ -74,7 +80,7 @@ impl Coverage {
         }
         let expired = |event: &&crate::replay::Event| matches!(event.kind, EventKind::Expired(_));
         coverage.expiries = input.replay.events.iter().filter(expired).count();
-        let repeated = |event: &&crate::replay::Event| {
+        let is_duplicate = |event: &&crate::replay::Event| {
             matches!(
                 event.kind,
                 EventKind::Command {
@@ -83,14 +89,14 @@ impl Coverage {
                 }
             )
         };
-        coverage.repeated = input.replay.events.iter().filter(repeated).count();
+        coverage.deduplicated_retries = input.replay.events.iter().filter(is_duplicate).count();
         for stream in &input.history.watches {
             coverage.watches += 1;
             coverage.resumes += usize::from(matches!(stream.start, Start::After(_)) && !stream.steps.is_empty());
             for step in &stream.steps {
                 coverage.changes += step.changes.len();
                 coverage.resets += usize::from(step.reset.is_some());
-                coverage.compacted += usize::from(step.reset.as_deref() == Some("COMPACTED"));
+                coverage.compaction_resets += usize::from(step.reset.as_deref() == Some("COMPACTED"));
             }
         }
         coverage
@@ -101,20 +107,20 @@ impl Coverage {
             self.calls += 1;
             match call.answer {
                 Answer::Done { .. } | Answer::Rejected { .. } => {
-                    self.done += 1;
+                    self.completed_calls += 1;
                     let faulty = !input.timeline.is_fault_free(call.sent, call.ended);
-                    self.done_during_faults += usize::from(faulty);
+                    self.completed_during_faults += usize::from(faulty);
                 }
-                Answer::Failed { .. } => self.failed += 1,
-                Answer::Unknown { .. } => self.unknown += 1,
+                Answer::Failed { .. } => self.failed_calls += 1,
+                Answer::Unknown { .. } => self.unknown_outcomes += 1,
             }
         }
         for group in input.matches.groups.values() {
             let unknown = |call: &Answer| matches!(call, Answer::Unknown { .. });
             let all_unknown = group.attempts.iter().all(|it| unknown(&it.call.answer));
             if all_unknown && !group.attempts.is_empty() {
-                self.unknown_found += usize::from(!group.commands.is_empty());
-                self.unknown_not_found += usize::from(group.commands.is_empty());
+                self.unknown_committed += usize::from(!group.commands.is_empty());
+                self.unknown_uncommitted += usize::from(group.commands.is_empty());
             }
         }
     }
@@ -122,14 +128,17 @@ impl Coverage {
     pub(super) fn check(&self, required: &RequiredCoverage, findings: &mut Findings<'_>) {
         findings.count_checked("coverage", 1);
         let missing = [
-            (self.done < required.done, format!("only {} calls completed", self.done)),
             (
-                self.done_during_faults < required.done_during_faults,
-                format!("only {} calls completed during faults", self.done_during_faults),
+                self.completed_calls < required.completed_calls,
+                format!("only {} calls completed", self.completed_calls),
+            ),
+            (
+                self.completed_during_faults < required.completed_during_faults,
+                format!("only {} calls completed during faults", self.completed_during_faults),
             ),
             (
                 required.leader_hit && self.leader_hit == 0,
-                "no fault hit a leader".to_owned(),
+                "no fault affected the leader".to_owned(),
             ),
             (
                 required.majority_lost && self.majority_lost == 0,
@@ -139,29 +148,32 @@ impl Coverage {
                 self.leader_changes < required.leader_changes,
                 format!("the leader changed only {} times", self.leader_changes),
             ),
-            (required.expiry && self.expiries == 0, "no lease expired".to_owned()),
             (
-                required.unknown_both_ways && (self.unknown_found == 0 || self.unknown_not_found == 0),
+                required.lease_expiry && self.expiries == 0,
+                "no lease expired".to_owned(),
+            ),
+            (
+                required.both_unknown_outcomes && (self.unknown_committed == 0 || self.unknown_uncommitted == 0),
                 format!(
                     "need both committed and uncommitted writes with an unknown outcome, got {} and {}",
-                    self.unknown_found, self.unknown_not_found
+                    self.unknown_committed, self.unknown_uncommitted
                 ),
             ),
-            (required.resume && self.resumes == 0, "no watch was resumed".to_owned()),
             (
-                required.compacted && self.compacted == 0,
-                "no watch was reset by COMPACTED".to_owned(),
+                required.watch_resume && self.resumes == 0,
+                "no watch was resumed".to_owned(),
+            ),
+            (
+                required.watch_compaction && self.compaction_resets == 0,
+                "no watch was reset because of compaction".to_owned(),
             ),
             (
                 required.snapshot_installed && self.snapshots_installed == 0,
                 "no snapshot was installed".to_owned(),
             ),
         ];
-        for (_, problem) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
-            findings.add_violation(
-                "coverage",
-                Description::new(format!("insufficient coverage: {problem}")),
-            );
+        for (_, reason) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
+            findings.add_violation("coverage", Description::new(format!("insufficient coverage: {reason}")));
         }
     }
 }
@@ -172,16 +184,16 @@ impl fmt::Display for Coverage {
             f,
             "coverage: {} calls ({} completed, {} of them during faults; {} failed; {} with unknown outcome); {} \
              ambiguous writes ({} committed); {} deduplicated retries; {} faults ({} hit the leader, {} left no \
-             majority), {} leader changes, {} installed snapshots, {} expiries; {} watches with {} changes, {} resumes, \
-             {} resets ({} compacted)",
+             majority), {} leader changes, {} installed snapshots, {} expiries; {} watches with {} changes, {} \
+             resumes, {} resets ({} compacted)",
             self.calls,
-            self.done,
-            self.done_during_faults,
-            self.failed,
-            self.unknown,
-            self.unknown_found + self.unknown_not_found,
-            self.unknown_found,
-            self.repeated,
+            self.completed_calls,
+            self.completed_during_faults,
+            self.failed_calls,
+            self.unknown_outcomes,
+            self.unknown_committed + self.unknown_uncommitted,
+            self.unknown_committed,
+            self.deduplicated_retries,
             self.faults,
             self.leader_hit,
             self.majority_lost,
@@ -192,7 +204,7 @@ impl fmt::Display for Coverage {
             self.changes,
             self.resumes,
             self.resets,
-            self.compacted,
+            self.compaction_resets,
         )
     }
 }

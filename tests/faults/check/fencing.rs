@@ -15,10 +15,10 @@ use crate::{
     replay::{ExpectedRecord, Position},
 };
 
-const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
-const FENCES_MAX: usize = 100_000;
+const FENCE_RETENTION_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
+const MAX_FENCES: usize = 100_000;
 
-/// The incarnations of one instance so far.
+/// The incarnations of one instance that have appeared in the log so far.
 #[derive(Default)]
 struct Incarnations {
     newest: i64,
@@ -35,7 +35,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         .iter()
         .flat_map(|event| &event.changes)
         .filter(|it| it.after.is_none());
-    if last_clock >= DAY_NS || removed.count() >= FENCES_MAX {
+    if last_clock >= FENCE_RETENTION_NS || removed.count() >= MAX_FENCES {
         findings.note("N1 and N3 were not checked in the log: fences may have expired".into());
         return;
     }

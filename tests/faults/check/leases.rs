@@ -4,29 +4,29 @@
 //! - L2: a lease expires at most TTL + 1 s after its last renewal, not counting time without a working leader.
 //! - L6: the client library reports that a lease may be lost before any client can see it expire.
 //!
-//! L2 uses every linearizable call, not just lists: a response at a revision before the expiry shows that the lease
-//! still existed when the call was sent. Any period in which no write or renewal completed is assumed to be leaderless,
-//! so L2 is weak under light traffic.
+//! L2 uses every linearizable call as evidence, not just lists: if a response has a revision before the expiry, the
+//! lease still existed when the call was sent. The checker assumes that there was no leader during any period in which
+//! no write or renewal completed, so L2 detects less under light traffic.
 
 use std::collections::BTreeMap;
 
 use super::{CheckInput, Findings, options::ns, order::NEVER};
 use crate::{
-    description::{Description, time},
-    history::{Answer, HeldPeriod, Hold, RenewOutcome, Reply, Request, RunNanos},
+    description::{Description, format_time},
+    history::{Answer, Hold, LeaseHeldPeriod, RenewOutcome, Reply, Request, RunNanos},
     replay::{EventKind, Lease, LeaseEnd, Position},
 };
 
 /// Faults that can make the lease clock run ahead. Wall-clock jumps don't affect it.
-const LEASE_CLOCKS_AHEAD: [&str; 2] = ["clock_rate", "clock_leap"];
+const FAST_LEASE_CLOCK_FAULTS: [&str; 2] = ["clock_rate", "clock_leap"];
 /// Faults that can slow down or stop the lease clock.
-const LEASE_CLOCKS_BEHIND: [&str; 3] = ["clock_rate", "clock_leap", "clock_still"];
+const SLOW_LEASE_CLOCK_FAULTS: [&str; 3] = ["clock_rate", "clock_leap", "clock_still"];
 
 /// An acknowledged renewal: the index of the call, and its position in the log.
 type AcknowledgedRenewal = (usize, Position);
 
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
-    let acknowledged = acknowledged(input);
+    let acknowledged = acknowledged_renewals(input);
     for (id, lease) in input.replay.leases.iter() {
         findings.count_checked("L2", 1);
         findings.count_checked("L4", usize::from(lease.end.is_some()));
@@ -38,7 +38,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         }
         check_late_expiry(input, id, lease, &acknowledged, findings);
     }
-    for period in &input.history.held {
+    for period in &input.history.held_periods {
         findings.count_checked("L6", 1);
         check_held_period(input, period, findings);
         let Some((end, LeaseEnd::Expired)) = input.replay.leases.get(period.lease).and_then(|lease| lease.end) else {
@@ -48,7 +48,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         if observed_at == NEVER {
             continue;
         }
-        let slack = slack(
+        let slack = early_expiry_tolerance(
             input,
             period.until.saturating_sub(period.ttl_ms * 1_000_000),
             period.until,
@@ -56,22 +56,22 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         if observed_at + slack < period.until {
             let description = Description::new(format!(
                 "at {}, the client library still reported {} as holding lease {}, which had expired by {}",
-                time(period.until),
+                format_time(period.until),
                 period.key,
                 period.lease,
-                time(observed_at)
+                format_time(observed_at)
             ));
             findings.add_violation("L6", description.event(input.replay, end));
         }
     }
 }
 
-/// Checks that the client library stops reporting a lease as held within one TTL of its last committed renewal. The
-/// time a client first observed that renewal serves as an upper bound on when it was sent.
+/// Checks that the client library stops reporting a lease as held within one TTL of the last committed renewal. The
+/// renewal's send time is unknown, so the check uses the time when a client first observed it, which is later.
 ///
-/// This catches a library that keeps reporting the lease as held through a long loss of quorum. Comparing with the
-/// expiry would miss that bug, because leases don't expire without a quorum.
-fn check_held_period(input: &CheckInput<'_>, period: &HeldPeriod, findings: &mut Findings<'_>) {
+/// This catches a library that keeps reporting the lease as held during a long loss of quorum. A comparison with the
+/// lease's actual expiry would miss that bug, because leases don't expire without a quorum.
+fn check_held_period(input: &CheckInput<'_>, period: &LeaseHeldPeriod, findings: &mut Findings<'_>) {
     let Some(lease) = input.replay.leases.get(period.lease) else {
         return;
     };
@@ -82,24 +82,25 @@ fn check_held_period(input: &CheckInput<'_>, period: &HeldPeriod, findings: &mut
     if observed_at == NEVER {
         return;
     }
-    let until =
-        observed_at + scaled(ttl_ms * 1_000_000, 1.0 + input.options.drift) + slack(input, observed_at, period.until);
+    let until = observed_at
+        + scale_duration(ttl_ms * 1_000_000, 1.0 + input.options.drift)
+        + early_expiry_tolerance(input, observed_at, period.until);
     if period.until > until {
         let description = Description::new(format!(
             "at {}, the client library still reported {} as holding lease {}, but the last renewal (observed at {}) \
              was only valid until {}",
-            time(period.until),
+            format_time(period.until),
             period.key,
             period.lease,
-            time(observed_at),
-            time(until)
+            format_time(observed_at),
+            format_time(until)
         ));
         findings.add_violation("L6", description.event(input.replay, *last));
     }
 }
 
 /// Returns the acknowledged renewals of each lease.
-fn acknowledged(input: &CheckInput<'_>) -> BTreeMap<i64, Vec<AcknowledgedRenewal>> {
+fn acknowledged_renewals(input: &CheckInput<'_>) -> BTreeMap<i64, Vec<AcknowledgedRenewal>> {
     let mut by_lease: BTreeMap<i64, Vec<AcknowledgedRenewal>> = BTreeMap::new();
     for (call_index, call) in input.history.calls.iter().enumerate() {
         let (Some(position), Answer::Done { reply, .. }) = (input.order.position[call_index], &call.answer) else {
@@ -141,9 +142,9 @@ fn check_early_expiry(
     let ttls = suffix_min_ttls(lease);
     for (call_index, position) in renewals.iter().filter(|(_, position)| *position < end) {
         let call = &input.history.calls[*call_index];
-        // Every acknowledged retry has its own command, which renews the lease, so the TTL runs from the retry. If the
-        // call's last command follows the expiry, the retry may not have renewed anything, so count the TTL from the
-        // first attempt instead.
+        // A retry renews the lease, so the TTL normally counts from the retry. But if the call's last command comes
+        // after the expiry in the log, the retry may have been too late to renew the lease. In that case, count from
+        // the first attempt.
         let renewing_call = if input.matches.last_commands[*call_index] < end {
             *call_index
         } else {
@@ -152,13 +153,13 @@ fn check_early_expiry(
         let sent = input.history.calls[renewing_call].sent;
         let at = lease.renewals.partition_point(|(renewed, _)| renewed < position);
         let Some(ttl_ms) = ttls.get(at) else { continue };
-        let slack = slack(input, sent, observed_at);
-        let lifetime = scaled(ttl_ms * 1_000_000, 1.0 - input.options.drift);
+        let slack = early_expiry_tolerance(input, sent, observed_at);
+        let lifetime = scale_duration(ttl_ms * 1_000_000, 1.0 - input.options.drift);
         if observed_at + slack < sent + lifetime {
             let description = Description::new(format!(
                 "lease {id} (TTL {ttl_ms} ms) had expired by {}, only {} after an acknowledged renewal was sent",
-                time(observed_at),
-                time(observed_at.saturating_sub(sent))
+                format_time(observed_at),
+                format_time(observed_at.saturating_sub(sent))
             ));
             let description = description
                 .call(call)
@@ -171,12 +172,12 @@ fn check_early_expiry(
 
 /// Returns how early a lease may appear to expire. Each clock fault in the period adds to the tolerance, because it may
 /// have pushed the lease clock forward.
-fn slack(input: &CheckInput<'_>, from: RunNanos, until: RunNanos) -> u64 {
+fn early_expiry_tolerance(input: &CheckInput<'_>, from: RunNanos, until: RunNanos) -> u64 {
     let faults = input.timeline.faults_within(from, until);
     let jumps = faults
-        .filter(|fault| LEASE_CLOCKS_AHEAD.contains(&fault.kind.as_str()))
+        .filter(|fault| FAST_LEASE_CLOCK_FAULTS.contains(&fault.kind.as_str()))
         .count() as u64;
-    ns(input.options.lease_slack) + jumps * ns(input.options.clock_jump_credit)
+    ns(input.options.early_expiry_slack) + jumps * ns(input.options.clock_jump_slack)
 }
 
 /// Returns, for each renewal, the minimum TTL of that renewal and all later ones. A later renewal can shorten the TTL.
@@ -197,11 +198,11 @@ fn suffix_min_ttls(lease: &Lease) -> Vec<u64> {
     clippy::cast_precision_loss,
     reason = "durations far below 2^52 ns"
 )]
-fn scaled(duration_ns: u64, factor: f64) -> u64 {
+fn scale_duration(duration_ns: u64, factor: f64) -> u64 {
     (duration_ns as f64 * factor) as u64
 }
 
-/// Checks L2 for each interval between a renewal and the next renewal or the end of the lease.
+/// Checks that the lease didn't outlive its TTL (L2) between any renewal and the next renewal or the end of the lease.
 fn check_late_expiry(
     input: &CheckInput<'_>,
     id: i64,
@@ -219,22 +220,22 @@ fn check_late_expiry(
         let Some((alive_at, call)) = input.order.last_sent_below(before) else {
             continue;
         };
-        let lifetime = scaled(ttl_ms * 1_000_000, 1.0 + input.options.drift);
+        let lifetime = scale_duration(ttl_ms * 1_000_000, 1.0 + input.options.drift);
         let first_observed_at = input.order.first_seen(*position);
         if first_observed_at == NEVER
-            || alive_at <= first_observed_at.saturating_add(lifetime + ns(input.options.expiry_max))
+            || alive_at <= first_observed_at.saturating_add(lifetime + ns(input.options.max_expiry_delay))
         {
             continue;
         }
         let renewed = latest_renewal_time(input, id, *position, first_observed_at, acknowledged);
-        let due = renewed + lifetime + allowance(input, *position, next, renewed, alive_at);
+        let due = renewed + lifetime + late_expiry_tolerance(input, *position, next, renewed, alive_at);
         if alive_at > due {
             let description = Description::new(format!(
                 "lease {id} (TTL {ttl_ms} ms) was renewed no later than {}, but a call sent at {} shows that it still \
                  existed; it should have expired by {}",
-                time(renewed),
-                time(alive_at),
-                time(due)
+                format_time(renewed),
+                format_time(alive_at),
+                format_time(due)
             ));
             let description = description
                 .call(&input.history.calls[call])
@@ -268,7 +269,7 @@ fn latest_renewal_time(
 
 /// Returns how long a lease may outlive its TTL: the guaranteed limit of one second, plus allowances for leaderless
 /// periods, leader changes, clock faults and the backlog of other expiring leases.
-fn allowance(
+fn late_expiry_tolerance(
     input: &CheckInput<'_>,
     position: Position,
     next: Option<Position>,
@@ -288,19 +289,19 @@ fn allowance(
         .faults
         .iter()
         .filter(|(begin, end, fault)| {
-            LEASE_CLOCKS_BEHIND.contains(&fault.kind.as_str()) && *begin <= until && *end >= from
+            SLOW_LEASE_CLOCK_FAULTS.contains(&fault.kind.as_str()) && *begin <= until && *end >= from
         })
         .map(|(begin, end, _)| end.min(&until) - begin.max(&from))
         .sum();
-    ns(options.expiry_max)
+    ns(options.max_expiry_delay)
         + input.timeline.silence_within(from, until)
-        + changes * ns(options.leader_change)
+        + changes * ns(options.leader_change_slack)
         + clocks
-        + expired_between(input, position, next) * 1_000_000_000 / options.expiries_per_s.max(1)
+        + count_expiries_between(input, position, next) * 1_000_000_000 / options.expiries_per_s.max(1)
 }
 
 /// Returns the number of leases that expired between two log positions.
-fn expired_between(input: &CheckInput<'_>, position: Position, next: Option<Position>) -> u64 {
+fn count_expiries_between(input: &CheckInput<'_>, position: Position, next: Option<Position>) -> u64 {
     let events = &input.replay.events[position..next.unwrap_or(input.replay.end())];
     events
         .iter()

@@ -6,16 +6,16 @@
 //!
 //! | module | invariants |
 //! |---|---|
-//! | `order` | I3, I4b, I4c, I6, L3, R1, W9: one sweep through time, which finds each response's position in the log |
+//! | `order` | I3, I4b, I4c, I6, L3, R1, W9: the order of the log is consistent with real time |
 //! | `writes` | I2, D1, N2: the responses to writes |
-//! | `late` | I7: attempts that are proposed after their deadline |
+//! | `deadlines` | I7: attempts that are proposed after their deadline |
 //! | `reads`, `overviews` | I4a, I6; also N1, N3, L4, L5 when a read returns a record that violates them |
-//! | `watch`, `liveness` | W1 to W8, W10, W12 and W13 in `watch`; W11 in `liveness` |
+//! | `watch`, `watch_liveness` | W1 to W8, W10, W12 and W13 in `watch`; W11 in `watch_liveness` |
 //! | `leases` | L1, L2, L6 |
 //! | `fencing` | N1, N3 in the log itself |
 //! | `nodes` | R1, R2, R3, D2 |
 //! | `availability` | A1, A2, A3 |
-//! | `coverage` | the run exercised enough to be meaningful |
+//! | `coverage` | the run had enough calls, faults and other events |
 //! | `wgl` | I5: a second check of linearizability, which uses neither revisions nor the order of the log |
 //!
 //! The [log replay](crate::replay) checks I1 and the internal consistency of the log.
@@ -23,10 +23,9 @@
 mod availability;
 mod command;
 mod coverage;
+mod deadlines;
 mod fencing;
-mod late;
 mod leases;
-mod liveness;
 mod nodes;
 mod options;
 mod order;
@@ -35,6 +34,7 @@ mod reads;
 mod report;
 mod timeline;
 mod watch;
+mod watch_liveness;
 mod wgl;
 mod writes;
 
@@ -67,7 +67,7 @@ struct CheckInput<'a> {
 #[must_use]
 pub fn check(history: &History, options: &CheckOptions) -> Report {
     let mut findings = Findings::new(history);
-    let replay = LogReplay::of(history, ReplayOptions::default());
+    let replay = LogReplay::new(history, ReplayOptions::default());
     if replay.log_entries == 0 {
         let description = Description::new("can't check the history: it contains no node logs");
         findings.add_violation("I1", description);
@@ -81,8 +81,8 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
         findings.note("log entries are missing, so nothing else was checked".to_owned());
         return findings.report(Coverage::default());
     }
-    let matches = Matches::of(history, &replay);
-    let timeline = Timeline::of(history, options);
+    let matches = Matches::new(history, &replay);
+    let timeline = Timeline::new(history, options);
     let order = order::check(history, &replay, &matches, &mut findings);
     let input = CheckInput {
         history,
@@ -93,16 +93,16 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
         timeline: &timeline,
     };
     writes::check(&input, &mut findings);
-    late::check(&input, &mut findings);
+    deadlines::check(&input, &mut findings);
     reads::check(&input, &mut findings);
     watch::check(&input, &mut findings);
-    liveness::check(&input, &mut findings);
+    watch_liveness::check(&input, &mut findings);
     leases::check(&input, &mut findings);
     fencing::check(&input, &mut findings);
     nodes::check(&input, &mut findings);
     availability::check(&input, &mut findings);
     wgl::check(&input, &mut findings);
-    let coverage = Coverage::of(&input);
+    let coverage = Coverage::measure(&input);
     coverage.check(&options.coverage, &mut findings);
     for note in &replay.notes {
         findings.note(note.clone());

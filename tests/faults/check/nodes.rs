@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use super::{CheckInput, Findings, options::ns};
 use crate::{
-    description::{Description, time},
+    description::{Description, format_time},
     history::{Fault, RunNanos, Sample},
 };
 
@@ -27,13 +27,13 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     // The samples of each node since its last start.
     let mut samples_by_node: BTreeMap<&str, Vec<&Sample>> = BTreeMap::new();
     for sample in &input.history.samples {
-        // A node that didn't respond has term 0.
+        // Skip failed polls, which are recorded with term 0.
         if sample.term == 0 {
             continue;
         }
         let previous = samples_by_node.entry(&sample.node).or_default();
-        check_progress(input, previous, sample, findings);
-        previous.retain(|earlier| earlier.life == sample.life);
+        check_monotonicity(input, previous, sample, findings);
+        previous.retain(|earlier| earlier.restart_count == sample.restart_count);
         previous.push(sample);
         check_catch_up(input, sample, findings);
     }
@@ -41,8 +41,9 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     check_durability(input, findings);
 }
 
-/// Checks R1. `previous` holds the node's most recent samples before `sample`, all taken from the same process.
-fn check_progress(input: &CheckInput<'_>, previous: &[&Sample], sample: &Sample, findings: &mut Findings<'_>) {
+/// Checks that a node's term, applied index and revision never decrease (R1). `previous` holds the node's most recent
+/// samples before `sample`, all taken from the same process.
+fn check_monotonicity(input: &CheckInput<'_>, previous: &[&Sample], sample: &Sample, findings: &mut Findings<'_>) {
     let Some(earlier) = previous.last().filter(|earlier| earlier.ended < sample.sent) else {
         return;
     };
@@ -51,7 +52,7 @@ fn check_progress(input: &CheckInput<'_>, previous: &[&Sample], sample: &Sample,
     if faults.any(|fault| loses_data(&fault.kind) && fault.nodes.contains(&sample.node)) {
         return;
     }
-    let baseline = if earlier.life == sample.life {
+    let baseline = if earlier.restart_count == sample.restart_count {
         Some(*earlier)
     } else {
         last_persisted_sample(input, previous, sample)
@@ -79,7 +80,8 @@ fn last_persisted_sample<'a>(input: &CheckInput<'_>, previous: &[&'a Sample], sa
     if faults_since(last.saturating_sub(ns(input.options.fault_margin))).any(is_disk_fault) {
         return None;
     }
-    // Ignore faults that began before this process's first sample, because they hit an earlier process.
+    // Ignore faults that began before the first sample in `previous`, because they affected the node before its
+    // previous restart.
     let recent_faults: Vec<&Fault> = faults_since(first).filter(|fault| fault.from >= first).collect();
     if recent_faults.iter().any(|fault| fault.kind == "power_cut") {
         return None;
@@ -88,17 +90,21 @@ fn last_persisted_sample<'a>(input: &CheckInput<'_>, previous: &[&'a Sample], sa
         .iter()
         .find(|fault| EXIT_FAULTS.contains(&fault.kind.as_str()));
     let ended = end?.from;
-    let is_written = |sample: &&&Sample| sample.ended + ns(input.options.marker_max) <= ended;
+    let is_written = |sample: &&&Sample| sample.ended + ns(input.options.max_commit_marker_delay) <= ended;
     previous.iter().rev().find(is_written).copied()
 }
 
 fn format_sample(sample: &Sample) -> String {
-    format!("{} to {}: {sample:?}", time(sample.sent), time(sample.ended))
+    format!(
+        "{} to {}: {sample:?}",
+        format_time(sample.sent),
+        format_time(sample.ended)
+    )
 }
 
-/// Checks R2: without faults, every node reaches a revision within `calm_after` of a client observing it.
+/// Checks R2: without faults, every node reaches a revision within `stabilization_time` of a client observing it.
 fn check_catch_up(input: &CheckInput<'_>, sample: &Sample, findings: &mut Findings<'_>) {
-    let settle_time = ns(input.options.calm_after);
+    let settle_time = ns(input.options.stabilization_time);
     let Some(cutoff) = sample.sent.checked_sub(settle_time) else {
         return;
     };
@@ -113,11 +119,11 @@ fn check_catch_up(input: &CheckInput<'_>, sample: &Sample, findings: &mut Findin
         && input.replay.revision_at(observed) > sample.revision
     {
         let description = Description::new(format!(
-            "{} is at revision {}, but revision {} had been observed before {} (no faults)",
+            "{} is at revision {}, but revision {} had been observed before {} and no fault was active",
             sample.node,
             sample.revision,
             input.replay.revision_at(observed),
-            time(cutoff)
+            format_time(cutoff)
         ));
         findings.add_violation(
             "R2",
@@ -154,7 +160,7 @@ fn check_hashes(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 fn check_durability(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     let quorum = input.history.run.nodes as usize / 2 + 1;
     let mut synced: BTreeMap<&str, (RunNanos, u64)> = BTreeMap::new();
-    for update in &input.history.durable {
+    for update in &input.history.durability_updates {
         synced.insert(&update.node, (update.at, update.synced_index));
         let Some(committed) = update.committed_index else {
             continue;
@@ -165,10 +171,13 @@ fn check_durability(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
             let description = Description::new(format!(
                 "{} considered index {committed} committed at {}, but only {synced_nodes} nodes had synced it",
                 update.node,
-                time(update.at)
+                format_time(update.at)
             ));
             let description = synced.iter().fold(description, |description, (node, (at, index))| {
-                description.line(format!("{node} had synced up to index {index} as of {}", time(*at)))
+                description.line(format!(
+                    "{node} had synced up to index {index} as of {}",
+                    format_time(*at)
+                ))
             });
             findings.add_violation("D2", description);
         }

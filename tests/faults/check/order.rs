@@ -1,7 +1,7 @@
 //! Checks the order of calls in real time (I3, I4b, I4c, I6, L3, R1, W9).
 //!
 //! A single chronological sweep assigns each response a position in the log. That position must not precede the call's
-//! *floor*: the furthest position that any client had observed when the call was sent.
+//! *floor*, which is the highest position that any client had observed when the call was sent.
 //!
 //! The log is the linearization order. I2 checks that each response matches a sequential execution of the log, and this
 //! module checks that the order respects real time. Some responses fit several positions, such as a read between two
@@ -13,16 +13,16 @@ use std::collections::HashMap;
 use super::Findings;
 use crate::{
     description::Description,
-    history::{Answer, Call, History, RenewOutcome, Renewed, Reply, Request, RunNanos, Step, WatchStream},
-    replay::{Attempt, EventKind, Group, LogReplay, Matches, Position},
+    history::{Answer, Call, History, RenewOutcome, RenewResult, Reply, Request, RunNanos, Step, WatchStream},
+    replay::{Attempt, EventKind, LogReplay, Matches, Position, WriteGroup},
 };
 
 /// The call or watch step that observed a log position, identified by its indexes in the history.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum ObservedBy {
+pub(super) enum Observer {
     Write(usize),
     Read(usize),
-    Stale(usize),
+    StaleRead(usize),
     Renewal(usize),
     Watch(usize, usize),
 }
@@ -32,14 +32,14 @@ pub(super) enum ObservedBy {
 pub(super) struct Order {
     /// For each call, the log position assigned to its response.
     pub(super) position: Vec<Option<Position>>,
-    /// For each call, the length of `observations` when the call was sent.
+    /// For each call, the number of `observations` made before it was sent. The last of them is the call's floor.
     floor: Vec<usize>,
     /// One entry for each time a client saw a new highest log position. Sorted by both time and position.
-    observations: Vec<(RunNanos, Position, ObservedBy)>,
+    observations: Vec<(RunNanos, Position, Observer)>,
     /// For each log position, the first time a client saw the log reach or pass it.
     first_seen: Vec<RunNanos>,
-    /// Indexed by revision. Of the linearizable calls served at or below that revision, the one that was sent last, as
-    /// (send time, index in `history.calls`).
+    /// For each revision, the most recently sent linearizable call that was served at or below that revision, as (send
+    /// time, index in `history.calls`).
     last_sent: Vec<(RunNanos, Option<usize>)>,
 }
 
@@ -47,8 +47,9 @@ pub(super) struct Order {
 pub(super) const NEVER: RunNanos = RunNanos::MAX;
 
 impl Order {
-    /// Returns the furthest log position that any client had observed before `at`, and who observed it.
-    pub(super) fn observed_before(&self, at: RunNanos) -> Option<(Position, ObservedBy)> {
+    /// Returns the highest log position that any client had observed before `at`, and the call or watch step that
+    /// observed it.
+    pub(super) fn observed_before(&self, at: RunNanos) -> Option<(Position, Observer)> {
         let count = self.observations.partition_point(|(when, _, _)| *when < at);
         count
             .checked_sub(1)
@@ -68,7 +69,7 @@ impl Order {
         call.map(|call| (at, call))
     }
 
-    fn floor_of(&self, call: usize) -> Option<(Position, ObservedBy)> {
+    fn floor_of(&self, call: usize) -> Option<(Position, Observer)> {
         let at = self.floor[call].checked_sub(1)?;
         Some((self.observations[at].1, self.observations[at].2))
     }
@@ -85,7 +86,7 @@ struct Sweep<'a, 'f, 'h> {
     findings: &'f mut Findings<'h>,
 }
 
-/// Sweeps through the history, and reports everything that is out of order.
+/// Processes the history in chronological order, and reports every response that contradicts the real-time order.
 pub(super) fn check(
     history: &History,
     replay: &LogReplay,
@@ -114,7 +115,7 @@ pub(super) fn check(
 fn commands_by_call<'a>(matches: &'a Matches<'_>) -> HashMap<usize, &'a [Position]> {
     let attempts = matches.groups.values().flat_map(|group| &group.attempts);
     attempts
-        .map(|attempt| (attempt.at, attempt.matching_commands.as_slice()))
+        .map(|attempt| (attempt.call_index, attempt.matching_commands.as_slice()))
         .collect()
 }
 
@@ -141,16 +142,16 @@ impl Sweep<'_, '_, '_> {
         for (at, event) in events {
             match event {
                 SweepEvent::Sent(call) => self.order.floor[call] = self.order.observations.len(),
-                SweepEvent::Ended(call) => self.ended(at, call),
-                SweepEvent::Step(stream, step) => self.step(at, stream, step),
+                SweepEvent::Ended(call) => self.check_response(at, call),
+                SweepEvent::Step(stream, step) => self.check_watch_step(at, stream, step),
             }
         }
     }
 
-    fn ended(&mut self, at: RunNanos, index: usize) {
+    fn check_response(&mut self, at: RunNanos, index: usize) {
         let call = &self.history.calls[index];
         match (&call.request, &call.answer) {
-            (request, _) if request.is_read() => self.read(at, index, call, request.is_stale_read()),
+            (request, _) if request.is_read() => self.check_read(at, index, call, request.is_stale_read()),
             (
                 Request::Renew { .. },
                 Answer::Done {
@@ -159,15 +160,15 @@ impl Sweep<'_, '_, '_> {
                     ..
                 },
             ) => {
-                self.renewal(at, index, *revision, results);
+                self.check_renewal(at, index, *revision, results);
             }
-            (_, Answer::Done { .. } | Answer::Rejected { .. }) => self.write(at, index),
+            (_, Answer::Done { .. } | Answer::Rejected { .. }) => self.check_write(at, index),
             _ => {}
         }
     }
 
     /// Records that a client has observed a log position.
-    fn observe(&mut self, at: RunNanos, position: Position, observer: ObservedBy) {
+    fn observe(&mut self, at: RunNanos, position: Position, observer: Observer) {
         if self
             .order
             .observations
@@ -178,11 +179,12 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    fn write(&mut self, at: RunNanos, index: usize) {
-        // A deduplicated retry returns an earlier attempt's outcome, so use the first attempt's floor.
+    fn check_write(&mut self, at: RunNanos, index: usize) {
+        // A deduplicated retry returns the outcome of an earlier attempt, so it only has to follow what clients had
+        // observed when the first attempt was sent.
         let floor = self.order.floor_of(self.first_attempts[index]);
         let candidates = self.matching_commands.get(&index).copied().unwrap_or_default();
-        // A response with no matching command is reported by I2 or D1.
+        // If no command matches the response, the `writes` module reports it.
         let Some(last) = candidates.last() else { return };
         self.findings.count_checked("I3", 1);
         let first_valid = candidates
@@ -193,27 +195,27 @@ impl Sweep<'_, '_, '_> {
         }
         let position = *first_valid.unwrap_or(last);
         self.order.position[index] = Some(position);
-        self.observe(at, position, ObservedBy::Write(index));
+        self.observe(at, position, Observer::Write(index));
     }
 
-    /// Reports a write whose log position a client had already observed when the write was sent. The violated invariant
-    /// depends on the kind of observation.
-    fn report_out_of_order(&mut self, index: usize, position: Position, floor: Option<(Position, ObservedBy)>) {
+    /// Reports a write that clients appear to have observed before it was sent. The violated invariant depends on how
+    /// it was observed.
+    fn report_out_of_order(&mut self, index: usize, position: Position, floor: Option<(Position, Observer)>) {
         let Some((floor, observer)) = floor else { return };
         let checker = match observer {
-            ObservedBy::Write(_) => "I3",
-            ObservedBy::Read(_) => "I4c",
-            ObservedBy::Stale(_) => "I6",
-            ObservedBy::Renewal(_) => "R1",
-            ObservedBy::Watch(..) => "W9",
+            Observer::Write(_) => "I3",
+            Observer::Read(_) => "I4c",
+            Observer::StaleRead(_) => "I6",
+            Observer::Renewal(_) => "R1",
+            Observer::Watch(..) => "W9",
         };
         let headline = match observer {
-            ObservedBy::Write(_) => "a write was sent after another write was acknowledged, but precedes it in the log",
-            ObservedBy::Read(_) | ObservedBy::Stale(_) => {
+            Observer::Write(_) => "a write was sent after another write was acknowledged, but precedes it in the log",
+            Observer::Read(_) | Observer::StaleRead(_) => {
                 "a read returned the effect of a write before the write was sent"
             }
-            ObservedBy::Renewal(_) => "a renewal returned the revision of a write before the write was sent",
-            ObservedBy::Watch(..) => "a watch delivered the effect of a write before the write was sent",
+            Observer::Renewal(_) => "a renewal returned the revision of a write before the write was sent",
+            Observer::Watch(..) => "a watch delivered the effect of a write before the write was sent",
         };
         let description = Description::new(headline)
             .call(&self.history.calls[index])
@@ -223,19 +225,19 @@ impl Sweep<'_, '_, '_> {
         self.findings.add_violation(checker, description);
     }
 
-    fn add_observation(&self, description: Description, observer: ObservedBy) -> Description {
+    fn add_observation(&self, description: Description, observer: Observer) -> Description {
         match observer {
-            ObservedBy::Write(call) | ObservedBy::Read(call) | ObservedBy::Stale(call) | ObservedBy::Renewal(call) => {
+            Observer::Write(call) | Observer::Read(call) | Observer::StaleRead(call) | Observer::Renewal(call) => {
                 description.call(&self.history.calls[call])
             }
-            ObservedBy::Watch(stream, step) => {
+            Observer::Watch(stream, step) => {
                 let stream: &WatchStream = &self.history.watches[stream];
                 description.step(stream, &stream.steps[step])
             }
         }
     }
 
-    fn read(&mut self, at: RunNanos, index: usize, call: &Call, stale: bool) {
+    fn check_read(&mut self, at: RunNanos, index: usize, call: &Call, stale: bool) {
         let revision = match &call.answer {
             Answer::Done { revision, .. } => Some(*revision),
             Answer::Rejected { revision, .. } if *revision > 0 => Some(*revision),
@@ -246,7 +248,7 @@ impl Sweep<'_, '_, '_> {
             Some(revision) if stale => {
                 if let Some(position) = self.locate_revision(revision, |description| description.call(call)) {
                     self.order.position[index] = Some(position);
-                    self.observe(at, position, ObservedBy::Stale(index));
+                    self.observe(at, position, Observer::StaleRead(index));
                 }
             }
             Some(revision) => self.check_linearizable_read(at, index, call, revision),
@@ -261,7 +263,7 @@ impl Sweep<'_, '_, '_> {
         revision: i64,
         describe: impl FnOnce(Description) -> Description,
     ) -> Option<Position> {
-        let position = self.replay.first_at(revision);
+        let position = self.replay.first_position_at(revision);
         if position.is_none() {
             let description = Description::new(format!(
                 "data loss: a client received revision {revision}, but the log ends at revision {}",
@@ -281,7 +283,7 @@ impl Sweep<'_, '_, '_> {
         let floor = self.order.floor_of(index);
         let position = floor.map_or(first, |(floor, _)| floor.max(first));
         if let Some((floor, observer)) = floor
-            && floor > self.replay.last_at(revision)
+            && floor > self.replay.last_position_at(revision)
         {
             let description = Description::new(format!(
                 "a linearizable read returned revision {revision}, but revision {} had been observed before it was \
@@ -292,11 +294,11 @@ impl Sweep<'_, '_, '_> {
             self.findings.add_violation("I4b", description);
         }
         self.order.position[index] = Some(position);
-        self.observe(at, position, ObservedBy::Read(index));
+        self.observe(at, position, Observer::Read(index));
     }
 
-    /// Checks a linearizable Get that found nothing and whose response has no revision. The record must have been
-    /// absent at some position since the Get was sent.
+    /// Checks a linearizable Get that returned "not found" without a revision. The record must have been absent at some
+    /// point after the Get was sent.
     fn check_not_found(&mut self, at: RunNanos, index: usize, call: &Call) {
         let Request::Get { key, .. } = &call.request else {
             return;
@@ -311,15 +313,15 @@ impl Sweep<'_, '_, '_> {
         let removal = versions
             .iter()
             .find(|version| version.revision > revision && version.stored.is_none());
-        match removal.and_then(|version| self.replay.first_at(version.revision)) {
+        match removal.and_then(|version| self.replay.first_position_at(version.revision)) {
             Some(position) => {
                 self.order.position[index] = Some(position);
-                self.observe(at, position, ObservedBy::Read(index));
+                self.observe(at, position, Observer::Read(index));
             }
             None => {
                 let description = Description::new(format!(
-                    "{key} was not found, but has existed since revision {revision}, which was observed before the \
-                     call was sent"
+                    "{key} was not found, but it has existed since revision {revision}, which a client had observed \
+                     before the call was sent"
                 ));
                 self.findings
                     .add_violation("I4a", description.call(call).event(self.replay, floor));
@@ -327,26 +329,26 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    /// Checks a renewal response with a definite outcome (renewed or not found). The renewal must appear in a log entry
-    /// that ends at the response's revision. That entry must follow everything that clients had observed when the
-    /// request was sent.
-    fn renewal(&mut self, at: RunNanos, index: usize, revision: i64, results: &[Renewed]) {
-        let confirmed = |result: &&Renewed| result.outcome != RenewOutcome::Unconfirmed && result.lease > 0;
-        let confirmed: Vec<&Renewed> = results.iter().filter(confirmed).collect();
+    /// Checks a renewal response with a definite outcome (renewed or not found). The log must contain the renewal, in
+    /// an entry whose final revision equals `revision`. That entry must come after everything that clients had observed
+    /// when the request was sent.
+    fn check_renewal(&mut self, at: RunNanos, index: usize, revision: i64, results: &[RenewResult]) {
+        let confirmed = |result: &&RenewResult| result.outcome != RenewOutcome::Unconfirmed && result.lease > 0;
+        let confirmed: Vec<&RenewResult> = results.iter().filter(confirmed).collect();
         if confirmed.is_empty() {
             return;
         }
         self.findings.count_checked("L3", confirmed.len());
         self.findings.count_checked("R1", 1);
         let floor = self.order.floor_of(index);
-        let positions = self.renewed_at(revision, &confirmed);
+        let positions = self.matching_renewals(revision, &confirmed);
         let Some(last) = positions.last().copied() else {
             let description = Description::new(format!(
                 "a renewal completed at revision {revision}, but the log has no matching renewal: it was not \
                  committed, or its lease had ended"
             ));
             let description = confirmed.iter().take(3).fold(description, |description, result| {
-                description.line(self.lease_line(result.lease))
+                description.line(self.describe_lease(result.lease))
             });
             return self
                 .findings
@@ -357,7 +359,7 @@ impl Sweep<'_, '_, '_> {
             .find(|position| floor.is_none_or(|(floor, _)| **position > floor));
         if let (None, Some((floor, observer))) = (first_valid, floor) {
             let description =
-                Description::new("a renewal response predates state observed before the request was sent");
+                Description::new("a renewal was applied at a log position that had been observed before it was sent");
             let description = description
                 .call(&self.history.calls[index])
                 .event(self.replay, last)
@@ -367,36 +369,40 @@ impl Sweep<'_, '_, '_> {
         }
         let position = first_valid.copied().unwrap_or(last);
         self.order.position[index] = Some(position);
-        let through = self.replay.first_at(revision).unwrap_or(position).max(position);
-        self.observe(at, through, ObservedBy::Renewal(index));
+        let through = self
+            .replay
+            .first_position_at(revision)
+            .unwrap_or(position)
+            .max(position);
+        self.observe(at, through, Observer::Renewal(index));
     }
 
-    /// Returns the positions of all log entries that end at `revision` and contain every renewal in `results` with the
-    /// same outcome.
-    fn renewed_at(&self, revision: i64, results: &[&Renewed]) -> Vec<Position> {
+    /// Returns the positions of the log entries whose final revision is `revision` and whose renewals match all of
+    /// `results`.
+    fn matching_renewals(&self, revision: i64, results: &[&RenewResult]) -> Vec<Position> {
         let leases = &self.replay.leases;
         let id = results[0].lease;
         let before = |position: Position| self.replay.event(position).entry_revision < revision;
         let renewals = leases.get(id).map_or(&[][..], |lease| lease.renewals.as_slice());
         let renewals = &renewals[renewals.partition_point(|(position, _)| before(*position))..];
-        let refusals = leases.refusals(id);
-        let refusals = &refusals[refusals.partition_point(|position| before(*position))..];
+        let failed_renewals = leases.failed_renewals(id);
+        let failed_renewals = &failed_renewals[failed_renewals.partition_point(|position| before(*position))..];
         let is_at_revision = |position: &Position| self.replay.event(*position).entry_revision == revision;
         let renewals = renewals
             .iter()
             .map(|(position, _)| *position)
             .take_while(is_at_revision);
-        let positions = renewals.chain(refusals.iter().copied().take_while(is_at_revision));
+        let positions = renewals.chain(failed_renewals.iter().copied().take_while(is_at_revision));
         let mut positions: Vec<Position> = positions
             .filter(|position| self.contains_renewals(*position, revision, results))
             .collect();
-        // With client-chosen lease ids, a revision can have both failed and successful renewals of the same id, so the
-        // two lists may interleave.
+        // A client can grant the same lease id again, so failed and successful renewals of that id may be interleaved
+        // within one revision.
         positions.sort_unstable();
         positions
     }
 
-    fn contains_renewals(&self, position: Position, revision: i64, results: &[&Renewed]) -> bool {
+    fn contains_renewals(&self, position: Position, revision: i64, results: &[&RenewResult]) -> bool {
         let event = self.replay.event(position);
         let EventKind::Renewals(renewals) = &event.kind else {
             return false;
@@ -408,7 +414,7 @@ impl Sweep<'_, '_, '_> {
             })
     }
 
-    fn lease_line(&self, lease: i64) -> String {
+    fn describe_lease(&self, lease: i64) -> String {
         let Some(known) = self.replay.leases.get(lease) else {
             return format!("lease {lease} never existed");
         };
@@ -418,25 +424,26 @@ impl Sweep<'_, '_, '_> {
         format!("lease {lease} was renewed {} times; {end}", known.renewals.len())
     }
 
-    fn step(&mut self, at: RunNanos, index: usize, step: usize) {
+    fn check_watch_step(&mut self, at: RunNanos, index: usize, step: usize) {
         let stream = &self.history.watches[index];
         let watch_step: &Step = &stream.steps[step];
         self.findings.count_checked("W9", 1);
         if let Some(position) =
             self.locate_revision(watch_step.revision, |description| description.step(stream, watch_step))
         {
-            self.observe(at, position, ObservedBy::Watch(index, step));
+            self.observe(at, position, Observer::Watch(index, step));
         }
     }
 
-    /// Checks the commands that match no response. They come from attempts with an unknown outcome. Pairs the commands
-    /// with those attempts in order. Each attempt must have been sent before any client saw the log reach its command.
+    /// Checks the commands for which no client received a response. Such commands come from attempts with an unknown
+    /// outcome, and are paired with those attempts in order. Each attempt must have been sent before any client
+    /// observed its command.
     fn check_unmatched_commands(&mut self, matches: &Matches<'_>) {
         for group in matches.groups.values() {
             let matched: Vec<Position> = group
                 .attempts
                 .iter()
-                .filter_map(|it| self.order.position[it.at])
+                .filter_map(|it| self.order.position[it.call_index])
                 .collect();
             let rest = group.commands.iter().filter(|position| !matched.contains(position));
             let unknown: Vec<&Attempt<'_>> = ambiguous_attempts(group);
@@ -445,18 +452,18 @@ impl Sweep<'_, '_, '_> {
             for position in rest {
                 let Some(attempt) = sender else { break };
                 self.findings.count_checked("I3", 1);
-                let floor = self.order.floor_of(attempt.at);
+                let floor = self.order.floor_of(attempt.call_index);
                 if floor.is_some_and(|(floor, _)| floor >= *position) {
-                    self.report_out_of_order(attempt.at, *position, floor);
+                    self.report_out_of_order(attempt.call_index, *position, floor);
                 }
-                if !group.may_hide_retries() {
+                if !group.may_have_unrecorded_retries() {
                     sender = attempts.next();
                 }
             }
         }
     }
 
-    /// Computes when each log position was first observed, and the last time each revision was known to be current.
+    /// Fills in `Order::first_seen` and `Order::last_sent`.
     fn compute_observation_times(&mut self) {
         let order = &mut self.order;
         order.first_seen = vec![NEVER; self.replay.end() + 1];
@@ -487,16 +494,16 @@ impl Sweep<'_, '_, '_> {
 }
 
 /// Returns, in send order, the attempts that may have been committed without the client seeing a response.
-fn ambiguous_attempts<'g, 'h>(group: &'g Group<'h>) -> Vec<&'g Attempt<'h>> {
+fn ambiguous_attempts<'g, 'h>(group: &'g WriteGroup<'h>) -> Vec<&'g Attempt<'h>> {
     let unknown = |attempt: &&Attempt<'_>| matches!(attempt.call.answer, Answer::Unknown { .. });
     let unknown: Vec<_> = group.attempts.iter().filter(unknown).collect();
-    if unknown.is_empty() && group.may_hide_retries() {
+    if unknown.is_empty() && group.may_have_unrecorded_retries() {
         return group.attempts.iter().collect();
     }
     unknown
 }
 
-fn outcome_matches(reported: &Renewed, renewal: roster::registry::RenewalOutcome) -> bool {
+fn outcome_matches(reported: &RenewResult, renewal: roster::registry::RenewalOutcome) -> bool {
     use roster::registry::RenewalOutcome;
     match (reported.outcome, renewal) {
         (RenewOutcome::Renewed, RenewalOutcome::Renewed { instances, .. }) => reported.instances == instances,
@@ -519,7 +526,7 @@ pub(super) fn linearizable_revision(call: &Call) -> Option<i64> {
             },
         ) => {
             // Ignore lease 0: it can never exist, so a node can respond without consulting a quorum.
-            let has_valid_id = |result: &&Renewed| result.lease > 0;
+            let has_valid_id = |result: &&RenewResult| result.lease > 0;
             let mut results = results.iter().filter(has_valid_id);
             let confirmed = results.any(|result| result.outcome != RenewOutcome::Unconfirmed);
             confirmed.then_some(*revision)

@@ -1,7 +1,7 @@
 //! Checks the contents and order of overviews, i.e. reads of leases, services and namespaces (I4a, I6).
 //!
-//! Lease time keeps advancing while the revision stays the same, so a revision doesn't determine a lease's remaining
-//! time exactly. The checker accepts the range of values that were possible while the response's revision was current.
+//! Lease time keeps advancing while the revision stays the same, so the revision alone doesn't determine a lease's
+//! remaining time. The checker accepts any value that the lease could have had at the response's revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,15 +17,15 @@ use crate::{
 #[derive(Debug)]
 enum ExpectedRow {
     Lease(ExpectedLease),
-    Exactly(Row),
+    Exact(Row),
 }
 
 /// The expected state of a lease at a revision.
 #[derive(Debug)]
 struct ExpectedLease {
     lease: i64,
-    own: bool,
-    /// The TTLs that the lease had while this revision was current.
+    is_dedicated: bool,
+    /// All TTLs that the lease had while the registry was at this revision.
     ttl_ms: BTreeSet<u64>,
     /// The lower and upper bound on the remaining time.
     remaining_ns: [u64; 2],
@@ -35,7 +35,7 @@ struct ExpectedLease {
 impl ExpectedRow {
     fn matches(&self, row: &Row) -> bool {
         match (self, row) {
-            (Self::Exactly(expected), row) => expected == row,
+            (Self::Exact(expected), row) => expected == row,
             (
                 Self::Lease(expected),
                 Row::Lease {
@@ -46,7 +46,7 @@ impl ExpectedRow {
                     instances,
                 },
             ) => {
-                (expected.lease, expected.own, expected.instances) == (*lease, *own, *instances)
+                (expected.lease, expected.is_dedicated, expected.instances) == (*lease, *own, *instances)
                     && expected.ttl_ms.contains(ttl_ms)
                     && expected.remaining_ns[0] <= *remaining_ns
                     && *remaining_ns <= expected.remaining_ns[1]
@@ -67,7 +67,7 @@ pub(super) fn find_mismatch(
     let Reply::Read { rows, partial, .. } = response else {
         return Some("unexpected response type".to_owned());
     };
-    let expected = expected(replay, revision, kind, live_records);
+    let expected = expected_rows(replay, revision, kind, live_records);
     if let Some((expected_row, row)) = expected
         .iter()
         .zip(rows)
@@ -77,12 +77,17 @@ pub(super) fn find_mismatch(
     }
     match (expected.get(rows.len()), rows.get(expected.len())) {
         (Some(expected_row), _) if !partial => Some(format!("{expected_row:?} is missing")),
-        (_, Some(row)) => Some(format!("it contains {row:?}, which did not exist")),
+        (_, Some(row)) => Some(format!("unexpected row {row:?}")),
         _ => None,
     }
 }
 
-fn expected(replay: &LogReplay, revision: i64, kind: Overview, live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
+fn expected_rows(
+    replay: &LogReplay,
+    revision: i64,
+    kind: Overview,
+    live_records: &LiveRecords<'_>,
+) -> Vec<ExpectedRow> {
     let live = || {
         replay
             .leases
@@ -93,11 +98,11 @@ fn expected(replay: &LogReplay, revision: i64, kind: Overview, live_records: &Li
             None => Vec::new(),
             Some(lease) => {
                 let held = sorted_keys(live_records, |stored| stored.record.lease == id);
-                let instances = count(held.len());
+                let instances = saturating_u32(held.len());
                 let lease = ExpectedRow::Lease(expected_lease(replay, id, lease, revision, instances));
                 let held = held
                     .into_iter()
-                    .map(|parts| ExpectedRow::Exactly(Row::Held(parts.join("/"))));
+                    .map(|parts| ExpectedRow::Exact(Row::Instance(parts.join("/"))));
                 std::iter::once(lease).chain(held).collect()
             }
         },
@@ -110,8 +115,8 @@ fn expected(replay: &LogReplay, revision: i64, kind: Overview, live_records: &Li
                 |(id, lease)| expected_lease(replay, id, lease, revision, held.get(&id).copied().unwrap_or(0));
             live().into_iter().map(expected_row).map(ExpectedRow::Lease).collect()
         }
-        Overview::Services => services(live_records),
-        Overview::Namespaces => namespaces(live_records),
+        Overview::Services => expected_services(live_records),
+        Overview::Namespaces => expected_namespaces(live_records),
     }
 }
 
@@ -122,17 +127,17 @@ fn sorted_keys<'s>(
     predicate: impl Fn(&ExpectedRecord) -> bool,
 ) -> BTreeSet<Vec<&'s str>> {
     let selected = live_records.iter().filter(|(_, stored)| predicate(stored));
-    selected.map(|(key, _)| parts(key)).collect()
+    selected.map(|(key, _)| key_components(key)).collect()
 }
 
-fn parts(key: &str) -> Vec<&str> {
+fn key_components(key: &str) -> Vec<&str> {
     key.splitn(3, '/').collect()
 }
 
-fn services(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
+fn expected_services(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
     let mut services: BTreeMap<Vec<&str>, ([u32; 4], i64)> = BTreeMap::new();
     for (key, stored) in live_records {
-        let (by_status, newest) = services.entry(parts(service_of(key))).or_default();
+        let (by_status, newest) = services.entry(key_components(service_of(key))).or_default();
         let status = match stored.instance.spec.status {
             Status::Starting => 0,
             Status::Up => 1,
@@ -147,29 +152,32 @@ fn services(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
         by_status,
         mod_revision,
     };
-    services.into_iter().map(row).map(ExpectedRow::Exactly).collect()
+    services.into_iter().map(row).map(ExpectedRow::Exact).collect()
 }
 
-fn namespaces(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
+fn expected_namespaces(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
     let mut namespaces: BTreeMap<&str, (BTreeSet<&str>, u32)> = BTreeMap::new();
     for key in live_records.keys() {
-        let parts = parts(key);
+        let parts = key_components(key);
         let (services, instances) = namespaces.entry(parts[0]).or_default();
         services.insert(parts.get(1).copied().unwrap_or_default());
         *instances += 1;
     }
     let row = |(namespace, (services, instances)): (&str, (BTreeSet<&str>, u32))| Row::Namespace {
         namespace: namespace.to_owned(),
-        services: count(services.len()),
+        services: saturating_u32(services.len()),
         instances,
     };
-    namespaces.into_iter().map(row).map(ExpectedRow::Exactly).collect()
+    namespaces.into_iter().map(row).map(ExpectedRow::Exact).collect()
 }
 
 /// Returns the range of values that a response at `revision` may report for a live lease.
 fn expected_lease(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, instances: u32) -> ExpectedLease {
     let clock = |position| replay.event(position).clock_ns;
-    let (first, last) = (replay.first_at(revision).unwrap_or(0), replay.last_at(revision));
+    let (first, last) = (
+        replay.first_position_at(revision).unwrap_or(0),
+        replay.last_position_at(revision),
+    );
     // Tick entries advance lease time without producing an event, so the upper bound is the next event's lease time.
     let until = if last < replay.end() { clock(last + 1) } else { u64::MAX };
     // Consider the renewal in effect when the revision was created, and all later renewals up to the next revision.
@@ -182,7 +190,7 @@ fn expected_lease(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, ins
         .take_while(|(position, _)| *position <= last);
     let mut expected = ExpectedLease {
         lease: id,
-        own: lease.own,
+        is_dedicated: lease.is_dedicated,
         ttl_ms: BTreeSet::new(),
         remaining_ns: [u64::MAX, 0],
         instances,
@@ -197,6 +205,6 @@ fn expected_lease(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, ins
     expected
 }
 
-fn count(len: usize) -> u32 {
+fn saturating_u32(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

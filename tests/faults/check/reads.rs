@@ -14,7 +14,7 @@ use super::{CheckInput, Findings, options::ns, overviews};
 use crate::{
     description::Description,
     history::{
-        Answer, Call, Key, Overview, Record, RenewOutcome, Renewed, Reply, Request, Selector, Step, StepKind,
+        Answer, Call, Key, Overview, Record, RenewOutcome, RenewResult, Reply, Request, Selector, Step, StepKind,
         WatchStream,
     },
     replay::{ExpectedRecord, LeaseEnd, LogReplay, is_same_record, matches},
@@ -54,12 +54,12 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
                     checks.push((*revision, ReadCheck::List(call, selector, records)));
                 }
             }
-            Request::Overview { of, .. } => match &call.answer {
+            Request::Overview { kind, .. } => match &call.answer {
                 Answer::Done { revision, reply, .. } => {
-                    checks.push((*revision, ReadCheck::Overview(call, *of, reply)));
+                    checks.push((*revision, ReadCheck::Overview(call, *kind, reply)));
                 }
                 Answer::Rejected { revision, .. } if *revision > 0 => {
-                    checks.push((*revision, ReadCheck::Overview(call, *of, &EMPTY_REPLY)));
+                    checks.push((*revision, ReadCheck::Overview(call, *kind, &EMPTY_REPLY)));
                 }
                 _ => {}
             },
@@ -78,7 +78,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     check_in_revision_order(input, checks, findings);
 }
 
-/// Goes through all revisions once, and compares each read with the state at its revision.
+/// Compares each read with the state at its revision, in a single pass over the log.
 fn check_in_revision_order(input: &CheckInput<'_>, mut checks: Vec<(i64, ReadCheck<'_>)>, findings: &mut Findings<'_>) {
     checks.sort_by_key(|(revision, _)| *revision);
     let mut live_records: LiveRecords<'_> = BTreeMap::new();
@@ -92,7 +92,7 @@ fn check_in_revision_order(input: &CheckInput<'_>, mut checks: Vec<(i64, ReadChe
                 };
             }
         }
-        // D1 reports revisions beyond the end of the log.
+        // Skip revisions beyond the end of the log. The `order` module reports them as data loss.
         if revision <= input.replay.last_revision() {
             check_read(input, revision, check, &live_records, findings);
         }
@@ -108,38 +108,38 @@ fn check_read(
 ) {
     match check {
         ReadCheck::List(call, selector, records) => {
-            findings.count_checked(invariant_of(call), 1);
-            let mismatch = compare(selector, records.iter(), live_records);
+            findings.count_checked(read_invariant(call), 1);
+            let mismatch = find_record_mismatch(selector, records.iter(), live_records);
             if let Some(mismatch) = mismatch.or_else(|| find_out_of_order(records)) {
-                let checker = mismatch.record.map_or(invariant_of(call), |record| {
+                let checker = mismatch.record.map_or(read_invariant(call), |record| {
                     violated_invariant(input.replay, record, revision, call)
                 });
                 let description =
-                    Description::new(format!("wrong list at revision {revision}: {}", mismatch.problem)).call(call);
+                    Description::new(format!("wrong list at revision {revision}: {}", mismatch.message)).call(call);
                 findings.add_violation(checker, add_last_change(input, &mismatch.key, revision, description));
             }
         }
-        ReadCheck::Overview(call, of, response) => {
-            findings.count_checked(invariant_of(call), 1);
-            if let Some(mismatch) = overviews::find_mismatch(input.replay, revision, of, response, live_records) {
+        ReadCheck::Overview(call, kind, response) => {
+            findings.count_checked(read_invariant(call), 1);
+            if let Some(mismatch) = overviews::find_mismatch(input.replay, revision, kind, response, live_records) {
                 let description =
                     Description::new(format!("wrong overview at revision {revision}: {mismatch}")).call(call);
-                let position = input.replay.event_of(revision).map(|(position, _)| position);
+                let position = input.replay.event_for_revision(revision).map(|(position, _)| position);
                 let description = position.into_iter().fold(description, |description, position| {
                     description.event(input.replay, position)
                 });
-                findings.add_violation(invariant_of(call), description);
+                findings.add_violation(read_invariant(call), description);
             }
         }
         ReadCheck::Snapshot(stream, step) => {
             findings.count_checked("W8", 1);
             let records = step.changes.iter().filter_map(|change| change.put.as_ref());
-            if let Some(mismatch) = compare(&stream.selector, records, live_records) {
+            if let Some(mismatch) = find_record_mismatch(&stream.selector, records, live_records) {
                 let checker = mismatch.record.map_or("W8", |record| {
                     super::watch::violated_invariant(input, &stream.selector, record)
                 });
                 let description =
-                    Description::new(format!("wrong snapshot at revision {revision}: {}", mismatch.problem));
+                    Description::new(format!("wrong snapshot at revision {revision}: {}", mismatch.message));
                 let description = add_last_change(input, &mismatch.key, revision, description.step(stream, step));
                 findings.add_violation(checker, description);
             }
@@ -152,23 +152,23 @@ struct Mismatch<'a> {
     key: Key,
     /// The offending record in the response, or `None` if a record is missing or out of order.
     record: Option<&'a Record>,
-    problem: String,
+    message: String,
 }
 
-fn compare<'a>(
+fn find_record_mismatch<'a>(
     selector: &Selector,
     records: impl Iterator<Item = &'a Record>,
     live_records: &LiveRecords<'_>,
 ) -> Option<Mismatch<'a>> {
     let mut seen: BTreeMap<&str, &Record> = BTreeMap::new();
     for record in records {
-        let mismatch = |problem: String| Mismatch {
+        let mismatch = |message: String| Mismatch {
             key: record.key.clone(),
             record: Some(record),
-            problem,
+            message,
         };
         if seen.insert(&record.key, record).is_some() {
-            return Some(mismatch(format!("it contains {} twice", record.key)));
+            return Some(mismatch(format!("duplicate record {}", record.key)));
         }
         match live_records.get(record.key.as_str()) {
             None => return Some(mismatch(format!("{} did not exist", record.key))),
@@ -185,7 +185,7 @@ fn compare<'a>(
     Some(Mismatch {
         key: missing.0.to_owned(),
         record: None,
-        problem: format!("{} is missing: {:?}", missing.0, missing.1.record),
+        message: format!("{} is missing: {:?}", missing.0, missing.1.record),
     })
 }
 
@@ -224,7 +224,7 @@ fn find_out_of_order(records: &[Record]) -> Option<Mismatch<'_>> {
     Some(Mismatch {
         key: pair[1].key.clone(),
         record: None,
-        problem: format!("{} comes after {}", pair[1].key, pair[0].key),
+        message: format!("wrong order: {} is listed after {}", pair[1].key, pair[0].key),
     })
 }
 
@@ -241,8 +241,8 @@ fn check_get(input: &CheckInput<'_>, call: &Call, key: &Key, findings: &mut Find
     if revision > input.replay.last_revision() {
         return;
     }
-    findings.count_checked(invariant_of(call), 1);
-    let (checker, problem) = match (seen, input.replay.records.at(key, revision)) {
+    findings.count_checked(read_invariant(call), 1);
+    let (checker, message) = match (seen, input.replay.records.at(key, revision)) {
         (None, None) => return,
         (Some(record), Some(stored)) if is_same_record(record, stored) => return,
         (Some(record), Some(stored)) => (
@@ -251,28 +251,28 @@ fn check_get(input: &CheckInput<'_>, call: &Call, key: &Key, findings: &mut Find
         ),
         (Some(record), None) => (
             violated_invariant(input.replay, record, revision, call),
-            "it did not exist".to_owned(),
+            "the record did not exist".to_owned(),
         ),
-        (None, Some(stored)) => (invariant_of(call), format!("expected {:?}", stored.record)),
+        (None, Some(stored)) => (read_invariant(call), format!("expected {:?}", stored.record)),
     };
-    let description = Description::new(format!("wrong read of {key} at revision {revision}: {problem}")).call(call);
+    let description = Description::new(format!("wrong read of {key} at revision {revision}: {message}")).call(call);
     findings.add_violation(checker, add_last_change(input, key, revision, description));
 }
 
-fn invariant_of(call: &Call) -> &'static str {
+fn read_invariant(call: &Call) -> &'static str {
     if call.request.is_stale_read() { "I6" } else { "I4a" }
 }
 
 /// Adds the event that last changed `key` at or before `revision`.
 fn add_last_change(input: &CheckInput<'_>, key: &str, revision: i64, description: Description) -> Description {
     let version = input.replay.records.version_at(key, revision);
-    match version.and_then(|version| input.replay.event_of(version.revision)) {
+    match version.and_then(|version| input.replay.event_for_revision(version.revision)) {
         Some((position, _)) => description.event(input.replay, position),
         None => description.line(format!("log: {key} did not exist up to revision {revision}")),
     }
 }
 
-/// Returns the invariant that a wrong record violates.
+/// Returns the most specific invariant that an incorrect record in a response violates.
 fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: &Call) -> &'static str {
     let versions = replay.records.versions(&record.key);
     let until = versions.partition_point(|version| version.revision <= revision);
@@ -294,7 +294,7 @@ fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: 
     } else if record.lease != 0 && replay.leases.get(record.lease).is_none() {
         "L5"
     } else {
-        invariant_of(call)
+        read_invariant(call)
     }
 }
 
@@ -307,7 +307,7 @@ fn check_unconfirmed_is_stale(call: &Call, findings: &mut Findings<'_>) {
     else {
         return;
     };
-    let unconfirmed = |result: &&Renewed| result.outcome == RenewOutcome::Unconfirmed;
+    let unconfirmed = |result: &&RenewResult| result.outcome == RenewOutcome::Unconfirmed;
     if let Some(result) = results.iter().find(unconfirmed) {
         findings.count_checked("I6", usize::from(result.stale.is_some()));
         if result.stale == Some(false) {
@@ -349,7 +349,7 @@ fn check_freshness(input: &CheckInput<'_>, call: &Call, findings: &mut Findings<
         _ => return,
     };
     findings.count_checked("I6", 1);
-    let mut report = |problem: String| findings.add_violation("I6", Description::new(problem).call(call));
+    let mut report = |message: String| findings.add_violation("I6", Description::new(message).call(call));
     if *stale && !allows_stale {
         report("a linearizable read received a stale response".into());
     }
@@ -360,7 +360,7 @@ fn check_freshness(input: &CheckInput<'_>, call: &Call, findings: &mut Findings<
         return;
     }
     if let Some(max_age) = max_age
-        && age_ns.is_none_or(|age| age > max_age + ns(input.options.lease_slack))
+        && age_ns.is_none_or(|age| age > max_age + ns(input.options.early_expiry_slack))
     {
         report(format!(
             "a read with a max_age of {max_age} ns got a response whose age is {age_ns:?}"
@@ -379,25 +379,26 @@ fn check_age(input: &CheckInput<'_>, call: &Call, revision: i64, age: u64, findi
         clippy::cast_precision_loss,
         reason = "an age far below 2^52 ns"
     )]
-    let age = (age as f64 * (1.0 + input.options.drift)) as u64 + 1_000_000 + clock_stopped_for(input, call, age);
+    let age = (age as f64 * (1.0 + input.options.drift)) as u64 + 1_000_000 + max_clock_lag(input, call, age);
     let Some(cutoff) = call.sent.checked_sub(age) else {
         return;
     };
     if let Some((observed, _)) = input.order.observed_before(cutoff)
-        && observed > input.replay.last_at(revision)
+        && observed > input.replay.last_position_at(revision)
     {
         let description = Description::new(format!(
-            "a stale read claims to be at most {age} ns old, but lacks revision {}, which was observed before then",
+            "a stale read claims to be at most {age} ns old, but is missing revision {}, which is older than that",
             input.replay.revision_at(observed)
         ));
         findings.add_violation("I6", description.call(call).event(input.replay, observed));
     }
 }
 
-/// Returns an upper bound on the time that the node's clock lost: the total duration of the faults that slowed or
-/// stopped it. Forward jumps are ignored, because overestimating an age is safe.
-fn clock_stopped_for(input: &CheckInput<'_>, call: &Call, age: u64) -> u64 {
-    let from = call.sent.saturating_sub(age + ns(input.options.calm_after));
+/// Returns an upper bound on how far the node's clock has fallen behind: the total duration of the faults that slowed
+/// or stopped it. Forward jumps are ignored, because they only make the node overestimate a response's age, which is
+/// safe.
+fn max_clock_lag(input: &CheckInput<'_>, call: &Call, age: u64) -> u64 {
+    let from = call.sent.saturating_sub(age + ns(input.options.stabilization_time));
     let includes_node = |nodes: &[String]| call.node.as_ref().is_none_or(|node| nodes.contains(node));
     let slows = |kind: &str| kind.starts_with("clock") && kind != "clock_leap" && kind != "clock_jump";
     let faults = input

@@ -6,7 +6,7 @@ use super::Coverage;
 use crate::{description::Description, history::History};
 
 /// The maximum number of violations described per checker. Further violations are only counted.
-const DESCRIBED_MAX: usize = 5;
+const MAX_DESCRIPTIONS_PER_CHECKER: usize = 5;
 
 /// All checkers, in the order of the report.
 pub(super) const CHECKERS: [&str; 40] = [
@@ -74,13 +74,13 @@ impl fmt::Display for Report {
             write!(f, "\n\nVIOLATION {}: {}", violation.checker, violation.description)?;
         }
         match self.violation_count {
-            0 => f.write_str("\nno violation"),
+            0 => f.write_str("\nno violations"),
             total => write!(f, "\n\n{total} violations ({} shown)", self.violations.len()),
         }
     }
 }
 
-/// A report that is being assembled.
+/// Collects violations, counts and notes while the checkers run.
 pub(super) struct Findings<'a> {
     history: &'a History,
     checked: BTreeMap<&'static str, usize>,
@@ -109,13 +109,13 @@ impl<'a> Findings<'a> {
     pub(super) fn add_violation(&mut self, checker: &'static str, description: Description) {
         let violation_counts = self.violation_counts.entry(checker).or_default();
         *violation_counts += 1;
-        if *violation_counts <= DESCRIBED_MAX {
+        if *violation_counts <= MAX_DESCRIPTIONS_PER_CHECKER {
             let description = description.render(self.history);
             self.violations.push(Violation { checker, description });
         }
     }
 
-    /// Adds a note for the reader of the report.
+    /// Adds an informational note to the report.
     pub(super) fn note(&mut self, note: String) {
         self.notes.push(note);
     }

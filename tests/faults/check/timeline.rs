@@ -6,7 +6,7 @@ use crate::history::{Fault, History, RunNanos};
 /// The pseudo-fault that harnesses use to record a snapshot install. It doesn't disrupt the cluster.
 pub(super) const SNAPSHOT_INSTALLED: &str = "snapshot_installed";
 
-/// The faults and the silent periods of a run.
+/// The periods of a run in which faults were active, and those in which no write or renewal completed.
 #[derive(Debug, Default)]
 pub(super) struct Timeline {
     /// The time at which the run ended.
@@ -18,7 +18,7 @@ pub(super) struct Timeline {
 }
 
 impl Timeline {
-    pub(super) fn of(history: &History, options: &CheckOptions) -> Self {
+    pub(super) fn new(history: &History, options: &CheckOptions) -> Self {
         let mut completion_times: Vec<RunNanos> = vec![0];
         let mut end = 0;
         for call in &history.calls {
@@ -50,7 +50,7 @@ impl Timeline {
         Self {
             end,
             faults,
-            silences: silences(&completion_times, ns(options.silence_min)),
+            silences: find_silences(&completion_times, ns(options.min_leaderless_gap)),
         }
     }
 
@@ -70,7 +70,7 @@ impl Timeline {
         self.faults.iter().map(|(_, end, _)| *end).max()
     }
 
-    /// Returns the total time between `from` and `until` that falls into silent periods.
+    /// Returns how much of the time between `from` and `until` lies in periods in which no write or renewal completed.
     pub(super) fn silence_within(&self, from: RunNanos, until: RunNanos) -> u64 {
         let first = self.silences.partition_point(|(_, end, _)| *end <= from);
         let after = self.silences.partition_point(|(begin, _, _)| *begin < until);
@@ -83,7 +83,7 @@ impl Timeline {
     }
 }
 
-fn silences(completion_times: &[RunNanos], min_length: u64) -> Vec<(RunNanos, RunNanos, u64)> {
+fn find_silences(completion_times: &[RunNanos], min_length: u64) -> Vec<(RunNanos, RunNanos, u64)> {
     let mut sum = 0;
     let mut silences = Vec::new();
     for pair in completion_times.windows(2) {
@@ -101,9 +101,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_is_summed_within_a_period() {
+    fn silence_within_sums_overlap_with_silent_periods() {
         let timeline = Timeline {
-            silences: silences(&[0, 10, 11, 12, 30, 31, 50], 5),
+            silences: find_silences(&[0, 10, 11, 12, 30, 31, 50], 5),
             ..Timeline::default()
         };
         assert_eq!(timeline.silence_within(0, 50), 10 + 18 + 19);

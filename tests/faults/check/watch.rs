@@ -33,8 +33,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks a delivered record in isolation and returns the invariant it violates. Falls back to `W8` if the record
-/// itself is valid.
+/// Returns the invariant that a record delivered by a watch violates. If the record itself is valid, returns `W8`, the
+/// general invariant for incorrect snapshots.
 pub(super) fn violated_invariant(input: &CheckInput<'_>, selector: &Selector, record: &Record) -> &'static str {
     let version = input.replay.records.changed_at(&record.key, record.mod_revision);
     match version.and_then(|version| version.stored.as_ref()) {
@@ -45,23 +45,24 @@ pub(super) fn violated_invariant(input: &CheckInput<'_>, selector: &Selector, re
     }
 }
 
-/// An overdue change. `missing` is the invariant to report if it never arrives.
-struct PendingChange {
+/// A change that the watch should already have delivered.
+struct OverdueChange {
     revision: i64,
     step: usize,
-    missing: &'static str,
+    /// The invariant to report if the change never arrives.
+    invariant_if_missing: &'static str,
     /// The invariant to report if the change arrives in a later step.
-    late: &'static str,
+    invariant_if_late: &'static str,
 }
 
 /// The result of checking a single change.
 enum ChangeStatus {
     /// The change belongs to this step.
     New,
-    /// The change should have been delivered earlier, or not at all.
-    Old,
+    /// The change is at or before the watch's previous position, so it is late or a duplicate.
+    Outdated,
     /// The log has no such change.
-    Wrong,
+    Invalid,
 }
 
 /// The change that a watch step delivered for one record.
@@ -69,7 +70,7 @@ enum DeliveredChange {
     /// A put with the given `mod_revision`, or a removal if `None`.
     Valid(Option<i64>),
     /// An invalid change, which has already been reported.
-    Wrong,
+    Invalid,
 }
 
 /// The state of the checker while it follows one stream.
@@ -80,7 +81,7 @@ struct StreamChecker<'c, 'a> {
     position: Option<i64>,
     /// The `mod_revision` of each record in the view. Excludes records delivered only by earlier streams.
     view: HashMap<&'c str, i64>,
-    pending: BTreeMap<&'c str, PendingChange>,
+    overdue: BTreeMap<&'c str, OverdueChange>,
     /// True if this is a resumed stream that hasn't delivered anything yet.
     just_resumed: bool,
 }
@@ -96,7 +97,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             stream,
             position,
             view: HashMap::new(),
-            pending: BTreeMap::new(),
+            overdue: BTreeMap::new(),
             just_resumed: position.is_some(),
         }
     }
@@ -108,38 +109,41 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         }
         for (step_index, step) in self.stream.steps.iter().enumerate() {
             if step.revision > self.input.replay.last_revision() {
-                // D1 reports revisions beyond the end of the log.
+                // The `order` module reports revisions beyond the end of the log as data loss.
                 return;
             }
             match step.kind {
-                StepKind::Snapshot => self.snapshot(step, findings),
-                StepKind::Changes => self.changes(step_index, step, findings),
-                StepKind::Progress => self.progress(step_index, step, findings),
+                StepKind::Snapshot => self.check_snapshot(step, findings),
+                StepKind::Changes => self.check_changes(step_index, step, findings),
+                StepKind::Progress => self.check_progress(step_index, step, findings),
             }
             self.just_resumed = false;
         }
-        for (key, pending) in &self.pending {
+        for (key, pending) in &self.overdue {
             let description = Description::new(format!(
                 "the change to {key} at revision {} was never delivered, although the watch reported a later position",
                 pending.revision
             ));
             let description = description.step(self.stream, &self.stream.steps[pending.step]);
-            findings.add_violation(pending.missing, self.add_event(pending.revision, description));
+            findings.add_violation(
+                pending.invariant_if_missing,
+                self.add_event(pending.revision, description),
+            );
         }
     }
 
     fn add_event(&self, revision: i64, description: Description) -> Description {
-        match self.input.replay.event_of(revision) {
+        match self.input.replay.event_for_revision(revision) {
             Some((position, _)) => description.event(self.input.replay, position),
             None => description,
         }
     }
 
-    fn add_violation(&self, checker: &'static str, step: &Step, problem: String, findings: &mut Findings<'_>) {
-        findings.add_violation(checker, Description::new(problem).step(self.stream, step));
+    fn add_violation(&self, checker: &'static str, step: &Step, message: String, findings: &mut Findings<'_>) {
+        findings.add_violation(checker, Description::new(message).step(self.stream, step));
     }
 
-    fn snapshot(&mut self, step: &'c Step, findings: &mut Findings<'_>) {
+    fn check_snapshot(&mut self, step: &'c Step, findings: &mut Findings<'_>) {
         let was_requested = self.stream.start == Start::Snapshot && self.position.is_none();
         if !was_requested && step.reset.is_none() {
             self.add_violation("W6", step, "a view was replaced without a reset".into(), findings);
@@ -150,11 +154,11 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             .filter(|position| step.revision < *position && !other_cluster)
         {
             let checker = if self.just_resumed { "W12" } else { "W2" };
-            let problem = format!(
+            let message = format!(
                 "a snapshot at revision {} arrived when the watch was already at {position}",
                 step.revision
             );
-            self.add_violation(checker, step, problem, findings);
+            self.add_violation(checker, step, message, findings);
         }
         self.position = Some(step.revision);
         self.view = step
@@ -165,23 +169,23 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             .collect();
     }
 
-    fn progress(&mut self, step_index: usize, step: &'c Step, findings: &mut Findings<'_>) {
+    fn check_progress(&mut self, step_index: usize, step: &'c Step, findings: &mut Findings<'_>) {
         findings.count_checked("W7", 1);
         if let Some(position) = self.position {
             if step.revision < position {
                 let checker = if self.just_resumed { "W12" } else { "W7" };
-                let problem = format!("progress moved backwards from {position} to {}", step.revision);
-                return self.add_violation(checker, step, problem, findings);
+                let message = format!("progress moved backwards from {position} to {}", step.revision);
+                return self.add_violation(checker, step, message, findings);
             }
             let missing = if self.just_resumed { "W6" } else { "W7" };
-            self.add_pending(position, step.revision, step_index, &BTreeMap::new(), (missing, "W7"));
+            self.record_overdue_changes(position, step.revision, step_index, &BTreeMap::new(), (missing, "W7"));
         }
         if self.stream.start != Start::Snapshot || self.position.is_some() {
             self.position = Some(step.revision);
         }
     }
 
-    fn changes(&mut self, step_index: usize, step: &'c Step, findings: &mut Findings<'_>) {
+    fn check_changes(&mut self, step_index: usize, step: &'c Step, findings: &mut Findings<'_>) {
         for checker in ["W1", "W2", "W3", "W10", "W13"] {
             findings.count_checked(checker, step.changes.len());
         }
@@ -198,23 +202,23 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         };
         if step.revision <= position {
             let checker = if self.just_resumed { "W12" } else { "W2" };
-            let problem = format!(
+            let message = format!(
                 "a step ends at revision {}, but the watch was already at {position}",
                 step.revision
             );
-            self.add_violation(checker, step, problem, findings);
+            self.add_violation(checker, step, message, findings);
         }
         self.check_order(step, findings);
         let mut delivered = BTreeMap::new();
         for change in &step.changes {
-            let delivery = match self.change(position, step, change, findings) {
+            let delivery = match self.check_change(position, step, change, findings) {
                 ChangeStatus::New => DeliveredChange::Valid(change.put.as_ref().map(|record| record.mod_revision)),
-                ChangeStatus::Wrong => DeliveredChange::Wrong,
-                ChangeStatus::Old => continue,
+                ChangeStatus::Invalid => DeliveredChange::Invalid,
+                ChangeStatus::Outdated => continue,
             };
             if delivered.insert(change.key.as_str(), delivery).is_some() {
-                let problem = format!("{} changes twice in one step", change.key);
-                self.add_violation("W3", step, problem, findings);
+                let message = format!("a step contains two changes to {}", change.key);
+                self.add_violation("W3", step, message, findings);
             }
             match &change.put {
                 Some(record) => self.view.insert(&change.key, record.mod_revision),
@@ -222,7 +226,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             };
         }
         let missing = if self.just_resumed { "W6" } else { "W4" };
-        self.add_pending(position, step.revision, step_index, &delivered, (missing, "W2"));
+        self.record_overdue_changes(position, step.revision, step_index, &delivered, (missing, "W2"));
         self.position = Some(step.revision.max(position));
     }
 
@@ -230,20 +234,26 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
     fn check_order(&self, step: &Step, findings: &mut Findings<'_>) {
         let violation = step.changes.windows(2).find(|pair| {
             let (previous, next) = (&pair[0], &pair[1]);
-            // Duplicate keys are reported by W3.
-            previous.key != next.key && (previous.revision, parts(&previous.key)) > (next.revision, parts(&next.key))
+            // Skip duplicate keys, which `check_changes` reports (W3).
+            previous.key != next.key
+                && (previous.revision, key_components(&previous.key)) > (next.revision, key_components(&next.key))
         });
         if let Some(pair) = violation {
-            let problem = format!(
+            let message = format!(
                 "{} at revision {} follows {} at revision {}",
                 pair[1].key, pair[1].revision, pair[0].key, pair[0].revision
             );
-            self.add_violation("W2", step, problem, findings);
+            self.add_violation("W2", step, message, findings);
         }
     }
 
-    /// Checks a single change.
-    fn change(&mut self, position: i64, step: &Step, change: &'c Change, findings: &mut Findings<'_>) -> ChangeStatus {
+    fn check_change(
+        &mut self,
+        position: i64,
+        step: &Step,
+        change: &'c Change,
+        findings: &mut Findings<'_>,
+    ) -> ChangeStatus {
         let revision = change
             .put
             .as_ref()
@@ -252,29 +262,29 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             Some(record) => self.put_violation(step, change, record),
             None => self.removal_violation(step, change),
         };
-        if let Some((checker, problem)) = violation {
-            self.add_violation(checker, step, problem, findings);
-            return ChangeStatus::Wrong;
+        if let Some((checker, message)) = violation {
+            self.add_violation(checker, step, message, findings);
+            return ChangeStatus::Invalid;
         }
         if revision > position {
             return ChangeStatus::New;
         }
         let key = change.key.as_str();
-        let late = self.pending.get(key).filter(|pending| pending.revision == revision);
+        let late = self.overdue.get(key).filter(|pending| pending.revision == revision);
         let already_in_view = self.view.get(key).copied() == change.put.as_ref().map(|record| record.mod_revision);
-        let (checker, problem) = match late {
-            Some(pending) => (pending.late, "arrived too late"),
+        let (checker, message) = match late {
+            Some(pending) => (pending.invariant_if_late, "arrived too late"),
             None if self.just_resumed => ("W12", "is before the requested start"),
             None if already_in_view => ("W3", "was delivered twice"),
             None => ("W2", "is older than the view"),
         };
         if late.is_some() {
-            self.pending.remove(key);
+            self.overdue.remove(key);
         }
-        let problem = format!("the change to {key} at revision {revision} {problem}: the position was {position}");
-        let description = self.add_event(revision, Description::new(problem).step(self.stream, step));
+        let message = format!("the change to {key} at revision {revision} {message}: the position was {position}");
+        let description = self.add_event(revision, Description::new(message).step(self.stream, step));
         findings.add_violation(checker, description);
-        ChangeStatus::Old
+        ChangeStatus::Outdated
     }
 
     fn put_violation(&self, step: &Step, change: &Change, record: &Record) -> Option<(&'static str, String)> {
@@ -300,20 +310,20 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             _ => {}
         }
         if record.mod_revision > step.revision {
-            let problem = format!(
+            let message = format!(
                 "{key} at revision {} is newer than the step that delivered it",
                 record.mod_revision
             );
-            return Some(("W2", problem));
+            return Some(("W2", message));
         }
         // After installing a snapshot, a node sends a diff in which every change carries the step's revision.
         let is_snapshot_diff = change.revision == step.revision && record.mod_revision < step.revision;
         if change.revision != record.mod_revision && !is_snapshot_diff {
-            let problem = format!(
+            let message = format!(
                 "the change to {key} at revision {} was delivered with revision {}",
                 record.mod_revision, change.revision
             );
-            return Some(("W13", problem));
+            return Some(("W13", message));
         }
         None
     }
@@ -351,7 +361,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
     }
 
     /// Records as overdue every change in `(after, through]` that the step should have delivered but didn't.
-    fn add_pending(
+    fn record_overdue_changes(
         &mut self,
         after: i64,
         through: i64,
@@ -368,24 +378,25 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         for (revision, key) in records.changed_between(selector, after, through) {
             let (before, now) = (visible_version(key, after), visible_version(key, through));
             match delivered.get(key.as_str()) {
-                // Already reported as wrong, so don't report it as missing too.
-                Some(DeliveredChange::Wrong) => continue,
+                // The change was already reported as invalid, so don't also report it as missing.
+                Some(DeliveredChange::Invalid) => continue,
                 Some(DeliveredChange::Valid(delivery)) if *delivery == now => continue,
                 None if before.is_none() && now.is_none() => continue,
                 Some(DeliveredChange::Valid(_)) | None => {}
             }
-            // If other changes of the same revision were delivered, the revision was split.
+            // If this step delivered other changes of the same revision, a late delivery means that the revision was
+            // split across steps (W5).
             let split = delivered
                 .keys()
                 .any(|other| records.changed_at(other, revision).is_some());
             let late = if split { "W5" } else { late };
-            let pending = PendingChange {
+            let pending = OverdueChange {
                 revision,
                 step,
-                missing,
-                late,
+                invariant_if_missing: missing,
+                invariant_if_late: late,
             };
-            self.pending.insert(key, pending);
+            self.overdue.insert(key, pending);
         }
     }
 }
@@ -393,6 +404,6 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
 const LEFT_SELECTOR: &str = "LEFT_SELECTOR";
 
 /// Splits a key into its components. Keys sort by component, not as plain strings.
-fn parts(key: &Key) -> Vec<&str> {
+fn key_components(key: &Key) -> Vec<&str> {
     key.splitn(3, '/').collect()
 }

@@ -16,7 +16,7 @@ use super::{CheckInput, Findings};
 use crate::{
     description::Description,
     history::{Answer, Call},
-    replay::{EventKind, Group, Position, WriteIdentity},
+    replay::{EventKind, Position, WriteGroup, WriteIdentity},
 };
 
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
@@ -30,12 +30,17 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         findings.count_checked("N2", acknowledged.count());
         check_responses(input, identity, group, findings);
         check_command_count(input, identity, group, findings);
-        check_arguments(input, group, findings);
+        check_request_contents(input, group, findings);
     }
 }
 
-/// Checks that the log explains every response.
-fn check_responses(input: &CheckInput<'_>, identity: &WriteIdentity, group: &Group<'_>, findings: &mut Findings<'_>) {
+/// Checks that every response matches a command in the log.
+fn check_responses(
+    input: &CheckInput<'_>,
+    identity: &WriteIdentity,
+    group: &WriteGroup<'_>,
+    findings: &mut Findings<'_>,
+) {
     // Attempts that share a request id are deduplicated, so they all get the same command's outcome.
     let share_outcome = matches!(identity, WriteIdentity::Request(_));
     let mut response_counts: BTreeMap<(Position, usize), usize> = BTreeMap::new();
@@ -59,7 +64,7 @@ fn check_responses(input: &CheckInput<'_>, identity: &WriteIdentity, group: &Gro
         findings.add_violation(checker, add_commands(input, group, description));
     }
     for ((_, commands), responses) in response_counts {
-        if responses > commands && !share_outcome && !group.may_hide_retries() {
+        if responses > commands && !share_outcome && !group.may_have_unrecorded_retries() {
             let description = Description::new(format!(
                 "{responses} attempts received the same response, but the log has only {commands} matching commands"
             ));
@@ -80,7 +85,7 @@ fn is_fenced(input: &CheckInput<'_>, position: Position) -> bool {
     matches!(reply.result, Err(Rejection::Fenced { .. }))
 }
 
-fn add_commands(input: &CheckInput<'_>, group: &Group<'_>, description: Description) -> Description {
+fn add_commands(input: &CheckInput<'_>, group: &WriteGroup<'_>, description: Description) -> Description {
     let commands = group.commands.iter().take(4);
     commands.fold(description, |description, position| {
         description.event(input.replay, *position)
@@ -91,7 +96,7 @@ fn add_commands(input: &CheckInput<'_>, group: &Group<'_>, description: Descript
 fn check_command_count(
     input: &CheckInput<'_>,
     identity: &WriteIdentity,
-    group: &Group<'_>,
+    group: &WriteGroup<'_>,
     findings: &mut Findings<'_>,
 ) {
     let may_be_applied = |call: &Call| !matches!(call.answer, Answer::Failed { .. });
@@ -101,10 +106,10 @@ fn check_command_count(
         if input.history.truncated {
             return;
         }
-        format!("the log has a write that no client sent: {identity:?}")
+        format!("the log contains a write that no client sent: {identity:?}")
     } else if commands > 0 && sent == 0 {
-        "a write was reported as not applied, but the log has it".to_owned()
-    } else if commands > sent && !group.may_hide_retries() {
+        "a write was reported as not applied, but it is in the log".to_owned()
+    } else if commands > sent && !group.may_have_unrecorded_retries() {
         format!("a write appears {commands} times in the log, but only {sent} attempts could have been applied")
     } else {
         return;
@@ -119,7 +124,7 @@ fn check_command_count(
 }
 
 /// Checks that each command contains what one of the attempts requested.
-fn check_arguments(input: &CheckInput<'_>, group: &Group<'_>, findings: &mut Findings<'_>) {
+fn check_request_contents(input: &CheckInput<'_>, group: &WriteGroup<'_>, findings: &mut Findings<'_>) {
     for position in &group.commands {
         let EventKind::Command {
             request,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::{Channel, Endpoint};
 
-use super::docker::{Project, name};
+use super::docker::{Project, node_name};
 use crate::{
     history::Event,
     recorder::Recorder,
@@ -27,8 +27,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// State hashes are compared this many entries past the highest applied index. The margin is small so that the nodes
-/// get there quickly.
+/// The nodes' state hashes are compared at the highest applied index plus this margin. It is small so that all nodes
+/// reach that index quickly.
 const HASH_INDEX_MARGIN: i64 = 5;
 const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 const HASH_ATTEMPTS: u32 = 10;
@@ -50,17 +50,17 @@ impl Cluster {
         }
     }
 
-    pub(super) fn all(&self) -> Vec<usize> {
+    pub(super) fn all_nodes(&self) -> Vec<usize> {
         (0..self.nodes).collect()
     }
 
     /// Increments a node's start count. Call this immediately before or after starting the node.
-    pub(super) fn count_start(&self, node: usize) {
+    pub(super) fn increment_start_count(&self, node: usize) {
         self.starts[node].fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Runs Docker commands without blocking the clients.
-    pub(super) async fn docker<T: Send + 'static>(
+    /// Runs Docker commands on a blocking thread, so that they don't stall the test clients.
+    pub(super) async fn run_docker<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Project) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -77,7 +77,11 @@ impl Cluster {
             uri.parse().expect("an IP address and a port make a valid URI")
         };
         Target {
-            nodes: self.all().into_iter().map(|node| (name(node), uri(node))).collect(),
+            nodes: self
+                .all_nodes()
+                .into_iter()
+                .map(|node| (node_name(node), uri(node)))
+                .collect(),
             connector: Default::default(),
         }
     }
@@ -86,7 +90,7 @@ impl Cluster {
     pub(super) async fn statuses(&self) -> Vec<Option<v1::GetNodeStatusResponse>> {
         let target = self.target();
         let requests = self
-            .all()
+            .all_nodes()
             .into_iter()
             .map(|node| node_status(&target, node, STATUS_TIMEOUT));
         join_all(requests).await.into_iter().map(Result::ok).collect()
@@ -109,7 +113,10 @@ impl Cluster {
         for &node in nodes {
             while let Err(reason) = self.check_ready(node).await {
                 if Instant::now() >= deadline {
-                    return Err(format!("{} was not ready within {time_limit:?}: {reason}", name(node)));
+                    return Err(format!(
+                        "{} was not ready within {time_limit:?}: {reason}",
+                        node_name(node)
+                    ));
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -146,7 +153,7 @@ impl Cluster {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
-            let requests = self.all().into_iter().map(|node| {
+            let requests = self.all_nodes().into_iter().map(|node| {
                 let mut client = ClusterClient::new(self.channel(node));
                 async move { timeout(HASH_TIMEOUT, client.get_state_hash(GetStateHashRequest { at_index })).await }
             });
@@ -192,7 +199,7 @@ impl Cluster {
     }
 
     /// Periodically records a node's status until the returned handle is dropped.
-    pub(super) fn sample(&self, node: usize, recorder: Recorder) -> AbortOnDropHandle<()> {
+    pub(super) fn spawn_sampler(&self, node: usize, recorder: Recorder) -> AbortOnDropHandle<()> {
         let (target, starts) = (self.target(), Arc::clone(&self.starts[node]));
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
@@ -203,7 +210,7 @@ impl Cluster {
                     && starts.load(Ordering::SeqCst) == start_count
                 {
                     let sample = node_sample(
-                        &name(node),
+                        &node_name(node),
                         (sent, recorder.now()),
                         status,
                         start_count.saturating_sub(1),

@@ -13,7 +13,7 @@ use crate::processes::shell;
 const DATA_DIR: &str = "/var/lib/roster";
 /// The grace period for stopping a container, in seconds. It exceeds the node's own shutdown timeout.
 const STOP_TIMEOUT_S: &str = "15";
-/// The name of the volume that backs up a node's data during a wipe.
+/// The name of the volume that holds a backup of a node's data while its own volume is wiped.
 const BACKUP_VOLUME: &str = "saved";
 
 /// A compose project with its own name and ports. Cheap to clone. All methods block.
@@ -30,8 +30,8 @@ pub(super) struct Project {
 impl Project {
     /// Creates a project with nodes n1, n2 and so on, whose client ports are published on free host ports.
     ///
-    /// Returns an error if Compose or the image is missing, or if the name is taken, since someone else may be using
-    /// that project.
+    /// Returns an error if Compose or the image is missing. Also fails if a project with this name exists, since
+    /// someone else may be using it.
     pub(super) fn new(name: String, file: &Path, image: &str, nodes: usize) -> io::Result<Self> {
         let command = if shell::run("docker", &["compose", "version"]).is_ok() {
             vec!["docker", "compose"]
@@ -60,14 +60,14 @@ impl Project {
         self.ports[node]
     }
 
-    /// Creates everything that is missing, and starts all nodes.
+    /// Runs `compose up`, which creates any missing containers and volumes and starts all nodes.
     pub(super) fn up(&self) -> io::Result<()> {
         self.compose(&["up", "-d", "--no-build"]).map(drop)
     }
 
     /// Creates one node's container and volume without starting it.
     pub(super) fn create(&self, node: usize) -> io::Result<()> {
-        self.compose(&["up", "--no-build", "--no-start", "--no-deps", &name(node)])
+        self.compose(&["up", "--no-build", "--no-start", "--no-deps", &node_name(node)])
             .map(drop)
     }
 
@@ -76,14 +76,14 @@ impl Project {
         let mut arguments = vec!["down", "--timeout", STOP_TIMEOUT_S];
         if volumes {
             arguments.push("--volumes");
-            shell::run("docker", &["volume", "rm", "--force", &self.volume(BACKUP_VOLUME)])?;
+            shell::run("docker", &["volume", "rm", "--force", &self.volume_name(BACKUP_VOLUME)])?;
         }
         self.compose(&arguments).map(drop)
     }
 
     /// Stops nodes with SIGTERM and waits for them to exit.
     pub(super) fn stop(&self, nodes: &[usize]) -> io::Result<()> {
-        let names: Vec<String> = nodes.iter().map(|&node| name(node)).collect();
+        let names: Vec<String> = nodes.iter().map(|&node| node_name(node)).collect();
         let mut arguments = vec!["stop", "--timeout", STOP_TIMEOUT_S];
         arguments.extend(names.iter().map(String::as_str));
         self.compose(&arguments).map(drop)
@@ -91,84 +91,91 @@ impl Project {
 
     /// Removes a node's container and data volume.
     pub(super) fn wipe(&self, node: usize) -> io::Result<()> {
-        self.compose(&["rm", "--force", "--stop", &name(node)])?;
-        shell::run("docker", &["volume", "rm", &self.volume(&name(node))]).map(drop)
+        self.compose(&["rm", "--force", "--stop", &node_name(node)])?;
+        shell::run("docker", &["volume", "rm", &self.volume_name(&node_name(node))]).map(drop)
     }
 
     /// Backs up a stopped node's volume, preserving ownership and timestamps.
-    pub(super) fn save(&self, node: usize) -> io::Result<()> {
-        self.copy(&self.volume(&name(node)), &self.volume(BACKUP_VOLUME))
+    pub(super) fn back_up_volume(&self, node: usize) -> io::Result<()> {
+        self.copy_volume(&self.volume_name(&node_name(node)), &self.volume_name(BACKUP_VOLUME))
     }
 
     /// Restores the backup into a node's empty volume, then deletes the backup.
-    pub(super) fn restore(&self, node: usize) -> io::Result<()> {
-        self.copy(&self.volume(BACKUP_VOLUME), &self.volume(&name(node)))?;
-        shell::run("docker", &["volume", "rm", &self.volume(BACKUP_VOLUME)]).map(drop)
+    pub(super) fn restore_volume(&self, node: usize) -> io::Result<()> {
+        self.copy_volume(&self.volume_name(BACKUP_VOLUME), &self.volume_name(&node_name(node)))?;
+        shell::run("docker", &["volume", "rm", &self.volume_name(BACKUP_VOLUME)]).map(drop)
     }
 
     /// Copies a volume. Runs as root in a container, so the files' owners don't have to exist on the host.
-    fn copy(&self, from: &str, to: &str) -> io::Result<()> {
+    fn copy_volume(&self, from: &str, to: &str) -> io::Result<()> {
         let (from, to) = (format!("{from}:/from:ro"), format!("{to}:/to"));
         let container = ["run", "--rm", "--network", "none", "--user", "0", "--entrypoint", "cp"];
         let copy = ["--volume", &from, "--volume", &to, &self.image, "-a", "/from/.", "/to/"];
         shell::run("docker", &[&container[..], &copy[..]].concat()).map(drop)
     }
 
-    fn volume(&self, name: &str) -> String {
+    fn volume_name(&self, name: &str) -> String {
         format!("{}_{name}", self.name)
     }
 
     /// Kills a node with SIGKILL.
     pub(super) fn kill(&self, node: usize) -> io::Result<()> {
-        shell::run("docker", &["kill", &self.container(node)?]).map(drop)
+        shell::run("docker", &["kill", &self.container_id(node)?]).map(drop)
     }
 
     /// Starts a container that was killed or stopped.
     pub(super) fn start(&self, node: usize) -> io::Result<()> {
-        shell::run("docker", &["start", &self.container(node)?]).map(drop)
+        shell::run("docker", &["start", &self.container_id(node)?]).map(drop)
     }
 
     /// Pauses or unpauses a container.
-    pub(super) fn pause(&self, node: usize, paused: bool) -> io::Result<()> {
+    pub(super) fn set_paused(&self, node: usize, paused: bool) -> io::Result<()> {
         let verb = if paused { "pause" } else { "unpause" };
-        shell::run("docker", &[verb, &self.container(node)?]).map(drop)
+        shell::run("docker", &[verb, &self.container_id(node)?]).map(drop)
     }
 
     /// Disconnects a container from its network, so that neither peers nor clients reach it.
     pub(super) fn disconnect(&self, node: usize) -> io::Result<()> {
         shell::run(
             "docker",
-            &["network", "disconnect", &self.network(), &self.container(node)?],
+            &["network", "disconnect", &self.network_name(), &self.container_id(node)?],
         )
         .map(drop)
     }
 
     /// Reconnects a container under its old name. Its IP address may change.
     pub(super) fn connect(&self, node: usize) -> io::Result<()> {
-        let (alias, container) = (name(node), self.container(node)?);
-        let arguments = ["network", "connect", "--alias", &alias, &self.network(), &container];
+        let (alias, container) = (node_name(node), self.container_id(node)?);
+        let arguments = [
+            "network",
+            "connect",
+            "--alias",
+            &alias,
+            &self.network_name(),
+            &container,
+        ];
         shell::run("docker", &arguments).map(drop)
     }
 
     /// Returns a container's automatic restart count and its last exit code.
-    pub(super) fn restarts(&self, node: usize) -> io::Result<(u32, i32)> {
+    pub(super) fn restart_count_and_exit_code(&self, node: usize) -> io::Result<(u32, i32)> {
         let format = "{{.RestartCount}} {{.State.ExitCode}}";
-        let output = shell::run("docker", &["inspect", "--format", format, &self.container(node)?])?;
+        let output = shell::run("docker", &["inspect", "--format", format, &self.container_id(node)?])?;
         let mut numbers = output.split_whitespace();
         let mut next = || numbers.next().unwrap_or_default();
         Ok((next().parse().unwrap_or(0), next().parse().unwrap_or(0)))
     }
 
     /// Returns the last lines of a node's log.
-    pub(super) fn log(&self, node: usize, lines: u32) -> io::Result<String> {
-        let container = self.container(node)?;
+    pub(super) fn log_tail(&self, node: usize, lines: u32) -> io::Result<String> {
+        let container = self.container_id(node)?;
         let script = format!("docker logs --tail {lines} {container} 2>&1");
         shell::run("sh", &["-c", &script])
     }
 
     /// Copies a stopped node's data directory to `to`, which must not exist. Preserves ownership and timestamps.
-    pub(super) fn copy_out(&self, node: usize, to: &Path) -> io::Result<()> {
-        let from = format!("{}:{DATA_DIR}", self.container(node)?);
+    pub(super) fn copy_data_dir(&self, node: usize, to: &Path) -> io::Result<()> {
+        let from = format!("{}:{DATA_DIR}", self.container_id(node)?);
         shell::run(
             "docker",
             &[OsString::from("cp"), "--archive".into(), from.into(), to.into()],
@@ -176,17 +183,17 @@ impl Project {
         .map(drop)
     }
 
-    fn network(&self) -> String {
+    fn network_name(&self) -> String {
         format!("{}_default", self.name)
     }
 
     /// Returns the id of a node's container, whether it is running or not.
-    fn container(&self, node: usize) -> io::Result<String> {
+    fn container_id(&self, node: usize) -> io::Result<String> {
         let filter = |label: &str, value: &str| format!("label=com.docker.compose.{label}={value}");
-        let (project, service) = (filter("project", &self.name), filter("service", &name(node)));
+        let (project, service) = (filter("project", &self.name), filter("service", &node_name(node)));
         let ids = shell::run("docker", &["ps", "-aq", "--filter", &project, "--filter", &service])?;
         let id = ids.lines().next().map(str::to_owned);
-        id.ok_or_else(|| io::Error::other(format!("{} has no container", name(node))))
+        id.ok_or_else(|| io::Error::other(format!("{} has no container", node_name(node))))
     }
 
     fn compose(&self, arguments: &[&str]) -> io::Result<String> {
@@ -203,7 +210,7 @@ impl Project {
 }
 
 /// Returns the name of a node, which is also the name of its service in the compose file.
-pub(super) fn name(node: usize) -> String {
+pub(super) fn node_name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 

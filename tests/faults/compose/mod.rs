@@ -1,4 +1,4 @@
-//! Injects faults into the Docker Compose cluster, with the same clients and checkers as in the other harnesses.
+//! Injects faults into a Docker Compose cluster. Uses the same clients and checkers as the other test harnesses.
 //!
 //! | file | contents |
 //! |---|---|
@@ -29,11 +29,11 @@ use crate::{
     check::{CheckOptions, RequiredCoverage, check},
     history::{HISTORY_FILE, History, Run},
     processes::{
-        findings::{Findings, HARNESS},
-        gaps::Gaps,
-        ledger::{Line, other_campaigns},
+        gaps::AvailabilityGaps,
+        ledger::{LedgerRow, count_other_campaigns},
         load_monitor::LoadMonitor,
         print_line,
+        results::{HARNESS_FAILURE, RunResults},
     },
 };
 use cluster::Cluster;
@@ -115,7 +115,7 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     };
     print_line(format!("compose cluster (seed {seed}), faults by start time:"));
     let mut terminate = signal(SignalKind::terminate())?;
-    let (load_monitor, others) = (LoadMonitor::start(), other_campaigns());
+    let (load_monitor, others) = (LoadMonitor::start(), count_other_campaigns());
     let outcome = tokio::select! {
         outcome = execute(arguments, project.clone(), run, &dir) => outcome,
         _interrupted = tokio::signal::ctrl_c() => Err(io::ErrorKind::Interrupted.into()),
@@ -124,31 +124,31 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     let busy = load_monitor.was_busy();
     drop(load_monitor);
     let cleanup = tokio::task::spawn_blocking(move || project.down(true)).await;
-    let (history, mut findings) = outcome?;
+    let (history, mut results) = outcome?;
     cleanup.map_err(io::Error::other)??;
-    let options = check_history(arguments, &history, busy, &mut findings);
+    let options = check_history(arguments, &history, busy, &mut results);
     options.save(&dir.join(HISTORY_FILE))?;
-    findings.other_campaigns = others.max(other_campaigns());
-    findings.elapsed = started_at.elapsed();
-    print_line(format!("\n{findings}"));
+    results.other_campaigns = others.max(count_other_campaigns());
+    results.elapsed = started_at.elapsed();
+    print_line(format!("\n{results}"));
     if arguments.ledger {
-        Line::of("compose", &findings, seed).append()?;
+        LedgerRow::from_results("compose", &results, seed).append()?;
     }
-    let is_clean = findings.violations.is_empty();
+    let is_clean = results.violations.is_empty();
     if is_clean && !arguments.keep {
         fs::remove_dir_all(&dir)?;
     } else {
-        print_line(format!("evidence: {} ({HISTORY_FILE})", dir.display()));
+        print_line(format!("artifacts: {} ({HISTORY_FILE})", dir.display()));
         print_line(format!("to reproduce: {}", history.run.replay));
     }
     Ok(is_clean)
 }
 
 /// Starts the project, injects the faults, and returns the history.
-async fn execute(arguments: &Arguments, project: Project, run: Run, dir: &Path) -> io::Result<(History, Findings)> {
+async fn execute(arguments: &Arguments, project: Project, run: Run, dir: &Path) -> io::Result<(History, RunResults)> {
     let started_at = Instant::now();
     let mut rng = StdRng::seed_from_u64(run.seed);
-    let mut test = TestRun::open(Cluster::new(project, NODES), run, dir).await?;
+    let mut test = TestRun::start(Cluster::new(project, NODES), run, dir).await?;
     let duration = arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
     'rounds: loop {
         let mut kinds = FaultKind::ALL;
@@ -167,54 +167,55 @@ async fn execute(arguments: &Arguments, project: Project, run: Run, dir: &Path) 
     test.finish().await
 }
 
-/// Checks the history and adds the results to `findings`. Returns the checker options it used.
+/// Checks the history and adds any violations to `results`. Returns the checker options it used.
 fn check_history(
     arguments: &Arguments,
     history: &History,
     busy: Option<String>,
-    findings: &mut Findings,
+    results: &mut RunResults,
 ) -> CheckOptions {
-    findings.runs = 1;
-    findings.count(history);
-    let gaps = Gaps::of(history);
+    results.runs = 1;
+    results.count_operations(history);
+    let gaps = AvailabilityGaps::from_history(history);
     let mut options = CheckOptions::default();
     match busy {
         Some(busy) => {
-            // Mention the load as a debugging hint. The violations still fail the run.
-            for finding in &mut findings.violations {
-                finding.description = format!("{} (the machine was busy: {busy})", finding.description);
+            // The machine's load may explain the violations, so mention it. They still fail the run.
+            for violation in &mut results.violations {
+                violation.description = format!("{} (the machine was busy: {busy})", violation.description);
             }
             print_line(format!(
-                "the machine was busy, so time limits are relaxed, and A1 is not checked: {busy}"
+                "relaxing time limits and skipping the availability check (A1) because the machine was busy: {busy}"
             ));
-            options = options.on_a_busy_machine();
-            findings.busy_gaps = gaps;
+            options = options.relaxed_for_busy_machine();
+            results.unchecked_gaps = gaps;
         }
-        None => findings.gaps = gaps,
+        None => results.gaps = gaps,
     }
     if arguments.minutes.is_none() {
-        // Every fault was injected once. Require their effects in the history so that the run can't pass vacuously.
+        // This run injected each kind of fault once. Require the history to show their effects, so that the run can't
+        // pass without testing anything.
         options.coverage = RequiredCoverage {
-            done: 500,
-            done_during_faults: 50,
+            completed_calls: 500,
+            completed_during_faults: 50,
             leader_hit: true,
             majority_lost: true,
             leader_changes: 2,
-            expiry: true,
-            resume: true,
+            lease_expiry: true,
+            watch_resume: true,
             ..RequiredCoverage::default()
         };
     }
-    if history.logs.is_empty() && findings.violations.is_empty() {
+    if history.logs.is_empty() && results.violations.is_empty() {
         let description = "cannot check the history: no node's log was readable";
-        findings.violation(HARNESS, description);
+        results.add_violation(HARNESS_FAILURE, description);
     }
     let report = check(history, &options);
     if report.is_clean() {
         print_line(report.to_string());
     }
     for violation in report.violations {
-        findings.violation(violation.checker, violation.description);
+        results.add_violation(violation.checker, violation.description);
     }
     options
 }

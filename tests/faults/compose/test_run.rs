@@ -12,23 +12,22 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     cluster::Cluster,
-    docker::{Project, name},
+    docker::{Project, node_name},
 };
 use crate::{
     history::{ClientImpact, Event, Fault, HISTORY_FILE, History, NodeHash, Run, hex},
     processes::{
-        committed_log,
-        findings::{Findings, HARNESS},
-        print_line,
+        committed_log, print_line,
+        results::{HARNESS_FAILURE, RunResults},
     },
     recorder::Recorder,
-    traffic::{self, Kind},
+    traffic::{self, ClientKind},
 };
 
 /// The timeout for operations that must succeed. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of clients, enough to run two of most client kinds.
-const CLIENTS: usize = 13;
+/// The number of clients. This is enough to run every kind of client, and some kinds twice.
+const CLIENT_COUNT: usize = 13;
 /// Traffic keeps running this long after the last fault, so that the checkers can verify recovery.
 const COOLDOWN: Duration = Duration::from_secs(12);
 
@@ -36,7 +35,7 @@ const COOLDOWN: Duration = Duration::from_secs(12);
 pub(super) struct TestRun {
     pub(super) cluster: Cluster,
     pub(super) rng: StdRng,
-    pub(super) findings: Findings,
+    pub(super) results: RunResults,
     pub(super) dir: PathBuf,
     recorder: Recorder,
     options: traffic::Options,
@@ -47,23 +46,26 @@ pub(super) struct TestRun {
 
 impl TestRun {
     /// Starts the project, waits until all nodes are ready, and starts the clients.
-    pub(super) async fn open(cluster: Cluster, run: Run, dir: &Path) -> io::Result<Self> {
+    pub(super) async fn start(cluster: Cluster, run: Run, dir: &Path) -> io::Result<Self> {
         let options = traffic::Options {
             seed: run.seed,
             ..traffic::Options::default()
         };
-        cluster.docker(Project::up).await?;
-        let all = cluster.all();
-        all.iter().for_each(|&node| cluster.count_start(node));
+        cluster.run_docker(Project::up).await?;
+        let all = cluster.all_nodes();
+        all.iter().for_each(|&node| cluster.increment_start_count(node));
         cluster.wait_ready(&all, TIMEOUT).await.map_err(io::Error::other)?;
         let recorder = Recorder::to_file(run, &dir.join(HISTORY_FILE))?;
         let mut test = Self {
             rng: StdRng::seed_from_u64(options.seed),
-            findings: Findings::default(),
+            results: RunResults::default(),
             dir: dir.to_owned(),
             stop: CancellationToken::new(),
             clients: JoinSet::new(),
-            samplers: all.iter().map(|&node| cluster.sample(node, recorder.clone())).collect(),
+            samplers: all
+                .iter()
+                .map(|&node| cluster.spawn_sampler(node, recorder.clone()))
+                .collect(),
             recorder,
             options,
             cluster,
@@ -74,7 +76,7 @@ impl TestRun {
                 "cannot grant the background lease before the first fault",
             ));
         }
-        for (number, kind) in (0..).zip(Kind::mixture(CLIENTS)) {
+        for (number, kind) in (0..).zip(ClientKind::mix(CLIENT_COUNT)) {
             let (target, options) = (test.cluster.target(), test.options.clone());
             let (recorder, stop) = (test.recorder.clone(), test.stop.clone());
             test.clients
@@ -90,12 +92,12 @@ impl TestRun {
 
     /// Records the beginning of a fault.
     pub(super) fn begin_fault(&mut self, kind: &str, nodes: &[usize], leader: usize, details: String) -> Fault {
-        *self.findings.faults.entry(kind.to_owned()).or_default() += 1;
+        *self.results.faults.entry(kind.to_owned()).or_default() += 1;
         let fault = Fault {
             kind: kind.to_owned(),
-            nodes: nodes.iter().map(|&node| name(node)).collect(),
+            nodes: nodes.iter().map(|&node| node_name(node)).collect(),
             hit_leader: nodes.contains(&leader),
-            majority_left: nodes.len() * 2 < self.cluster.all().len(),
+            majority_left: nodes.len() * 2 < self.cluster.all_nodes().len(),
             from: self.recorder.now(),
             until: None,
             // Docker's port forwarding buffers requests while a container is down, and may deliver them seconds after
@@ -112,10 +114,10 @@ impl TestRun {
         fault
     }
 
-    /// Returns a second fault that covers the total outage, from now until [`Self::end_fault`]. Call this once `outer`
-    /// has reached every node. Sets `majority_left` on `outer`, because it also spans injection and recovery, when some
-    /// nodes can still respond.
-    pub(super) fn fault_reached_all(&self, outer: &mut Fault) -> Fault {
+    /// Starts a separate fault record for the period in which all nodes are down. Call this once the `outer` fault has
+    /// hit every node. `outer` also covers injection and recovery, when some nodes can still respond, so it is no
+    /// longer marked as an outage.
+    pub(super) fn begin_total_outage(&self, outer: &mut Fault) -> Fault {
         let outage = Fault {
             from: self.recorder.now(),
             majority_left: false,
@@ -132,13 +134,14 @@ impl TestRun {
     }
 
     /// Stops the clients and collects the final reads, state hashes and logs. All nodes must be running.
-    pub(super) async fn finish(mut self) -> io::Result<(History, Findings)> {
+    pub(super) async fn finish(mut self) -> io::Result<(History, RunResults)> {
         self.wait(COOLDOWN).await;
         if self.samplers.iter().any(AbortOnDropHandle::is_finished) {
-            self.findings.violation(HARNESS, "a status sampler exited unexpectedly");
+            self.results
+                .add_violation(HARNESS_FAILURE, "a status sampler exited unexpectedly");
         }
         self.stop.cancel();
-        self.findings.wait_for_clients(&mut self.clients, TIMEOUT).await;
+        self.results.wait_for_clients(&mut self.clients, TIMEOUT).await;
         let unresponsive =
             traffic::final_reads(self.cluster.target(), self.options.clone(), self.recorder.clone()).await;
         if !unresponsive.is_empty() {
@@ -146,28 +149,28 @@ impl TestRun {
                 "{} did not serve a linearizable list within a minute, with no faults active",
                 unresponsive.join(" ")
             );
-            self.findings.violation("A1", description);
+            self.results.add_violation("A1", description);
         }
-        self.hashes().await;
+        self.record_state_hashes().await;
         self.collect_logs().await?;
         self.samplers.clear();
         let history = self.recorder.clone().finish()?;
-        Ok((history, self.findings))
+        Ok((history, self.results))
     }
 
-    async fn hashes(&mut self) {
+    async fn record_state_hashes(&mut self) {
         match self.cluster.state_hashes().await {
             Ok(hashes) => {
                 for (node, hash) in hashes.iter().enumerate() {
                     self.recorder.record(Event::StateHash(NodeHash {
-                        node: name(node),
+                        node: node_name(node),
                         applied_index: hash.applied_index.unsigned_abs(),
                         revision: hash.header.as_ref().map_or(0, |header| header.revision),
                         hash: hex(&hash.hash),
                     }));
                 }
             }
-            Err(reason) => self.findings.violation("state-hashes", reason),
+            Err(reason) => self.results.add_violation("state-hashes", reason),
         }
     }
 
@@ -175,30 +178,34 @@ impl TestRun {
     async fn collect_logs(&mut self) -> io::Result<()> {
         let Some(through) = self.cluster.wait_all_applied(TIMEOUT).await else {
             let description = "the nodes did not reach the same applied index";
-            self.findings.violation("applied-everywhere", description);
+            self.results.add_violation("applied-everywhere", description);
             return Ok(());
         };
-        let all = self.cluster.all();
+        let all = self.cluster.all_nodes();
         let stopped = all.clone();
-        self.cluster.docker(move |docker| docker.stop(&stopped)).await?;
+        self.cluster.run_docker(move |docker| docker.stop(&stopped)).await?;
         for node in all {
-            let (_, code) = self.cluster.docker(move |docker| docker.restarts(node)).await?;
+            let (_, code) = self
+                .cluster
+                .run_docker(move |docker| docker.restart_count_and_exit_code(node))
+                .await?;
             if code != 0 {
-                let description = format!("{} exited with {code} after SIGTERM", name(node));
-                self.findings.violation("clean-shutdown", description);
+                let description = format!("{} exited with code {code} after SIGTERM", node_name(node));
+                self.results.add_violation("clean-shutdown", description);
             }
-            let dir = self.dir.join(name(node));
+            let dir = self.dir.join(node_name(node));
             let committed = self
                 .cluster
-                .docker(move |docker| {
-                    docker.copy_out(node, &dir)?;
-                    let committed = committed_log::read_committed_log(&name(node), &dir, 0, through)?;
+                .run_docker(move |docker| {
+                    docker.copy_data_dir(node, &dir)?;
+                    let committed = committed_log::read_committed_log(&node_name(node), &dir, 0, through)?;
                     std::fs::remove_dir_all(&dir)?;
                     Ok(committed)
                 })
                 .await?;
-            if let Some(description) = committed.lost_entry(&name(node), through) {
-                self.findings.violation(committed_log::LOST_ENTRY_CHECKER, description);
+            if let Some(description) = committed.lost_entry_error(&node_name(node), through) {
+                self.results
+                    .add_violation(committed_log::LOST_ENTRY_CHECKER, description);
             }
             for record in committed.records {
                 self.recorder.record(Event::Log(record));

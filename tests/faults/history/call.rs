@@ -24,12 +24,13 @@ pub struct Call {
     /// The request id, which all attempts share. Ids that the client library generates aren't recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// The timeout sent with the request, in nanoseconds. 0 means that the timeout wasn't recorded and isn't checked.
+    /// The timeout sent with the request, in nanoseconds. If it is 0, no timeout was recorded, and the checkers skip
+    /// the deadline check.
     #[serde(default)]
     pub deadline_ns: u64,
     /// The request.
     pub request: Request,
-    /// A digest of the fields that a Register, BatchRegister or Update sets (see `request_digest`); 0 = not recorded.
+    /// A digest of the fields that a Register, BatchRegister or Update sets, or 0 if no digest was recorded.
     #[serde(default)]
     pub request_digest: u64,
     /// The result.
@@ -44,11 +45,11 @@ pub enum Request {
     Register {
         /// The instance's key.
         key: Key,
-        /// The incarnation; 0 = not fenced.
+        /// The incarnation, or 0 to disable fencing.
         incarnation: i64,
         /// The lease to attach the instance to, if any.
         hold: Hold,
-        /// The mark that identifies this call in the log.
+        /// A unique tag that identifies this write in the log.
         mark: Mark,
         /// The required `mod_revision` of the record; 0 = the record must not exist.
         #[serde(default)]
@@ -62,16 +63,17 @@ pub enum Request {
         incarnation: i64,
         /// The shared lease to attach the instances to, or [`Hold::Permanent`].
         hold: Hold,
-        /// The mark that each instance carries.
+        /// A unique tag that identifies this write in the log. It is stored in every instance of the batch.
         mark: Mark,
     },
-    /// A partial update of a record. The mark is the only updated field that the checkers need.
+    /// A partial update of a record. Of the updated fields, only `mark` is recorded, because the checkers need no
+    /// others.
     Update {
         /// The instance's key.
         key: Key,
-        /// The caller's incarnation; 0 = not fenced.
+        /// The caller's incarnation, or 0 to disable fencing.
         incarnation: i64,
-        /// The mark that identifies this call in the log.
+        /// A unique tag that identifies this write in the log.
         mark: Mark,
         /// The required `mod_revision` of the record.
         #[serde(default)]
@@ -81,7 +83,7 @@ pub enum Request {
     Deregister {
         /// The instance's key.
         key: Key,
-        /// The caller's incarnation; 0 = not fenced.
+        /// The caller's incarnation, or 0 to disable fencing.
         incarnation: i64,
         /// The required `mod_revision` of the record.
         #[serde(default)]
@@ -137,8 +139,9 @@ pub enum Request {
     },
     /// A read of leases, services or namespaces. The client may stop before the last page.
     Overview {
-        /// The leases, services or namespaces to read.
-        of: Overview,
+        /// The RPC to call.
+        #[serde(rename = "of")]
+        kind: Overview,
         /// True if the read has consistency `STALE`.
         #[serde(default)]
         stale: bool,
@@ -228,9 +231,10 @@ pub enum Answer {
         /// The body of the response.
         reply: Reply,
     },
-    /// A rejection by the state machine, such as `FENCED`. Like a read, it depends on the state at its revision.
+    /// A rejection by the state machine, such as `FENCED`. It reveals something about the state at `revision`, so it is
+    /// checked like a read.
     Rejected {
-        /// The revision in the error's metadata; 0 = none.
+        /// The revision in the error's metadata, or 0 if there is none.
         revision: i64,
         /// The API's reason code.
         reason: String,
@@ -261,7 +265,8 @@ pub enum Reply {
         changed: bool,
     },
     /// The result of a Deregister or a Revoke.
-    Gone {
+    #[serde(rename = "gone")]
+    Removed {
         /// True if the instance or the lease existed.
         existed: bool,
     },
@@ -273,7 +278,7 @@ pub enum Reply {
         ttl_ms: u64,
     },
     /// The results of a Renew, in the order of the requested leases.
-    Renewed(Vec<Renewed>),
+    Renewed(Vec<RenewResult>),
     /// The result of a Get, a List or one of the RPCs in [`Overview`].
     Read {
         /// True if the header marks the response as stale.
@@ -284,7 +289,7 @@ pub enum Reply {
         age_ns: Option<u64>,
         /// The records, in the order received.
         records: Vec<Record>,
-        /// The rows of an [`Overview`], in the order received.
+        /// The leases, services or namespaces returned by an [`Overview`] read, in the order received.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         rows: Vec<Row>,
         /// True if the client stopped before the last page.
@@ -311,7 +316,8 @@ pub enum Row {
         instances: u32,
     },
     /// The key of an instance attached to the requested lease.
-    Held(Key),
+    #[serde(rename = "held")]
+    Instance(Key),
     /// A service that has instances.
     Service {
         /// `namespace/service`.
@@ -334,7 +340,7 @@ pub enum Row {
 
 /// The result of renewing one lease.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Renewed {
+pub struct RenewResult {
     /// The lease id.
     pub lease: i64,
     /// The outcome of the renewal.
@@ -369,13 +375,13 @@ pub struct Record {
     /// The lease id; 0 = permanent.
     #[serde(default)]
     pub lease: i64,
-    /// The mark of the call that last wrote the record.
+    /// The unique tag of the write that last changed the record.
     pub mark: Mark,
     /// The revision at which the record was created.
     pub create_revision: i64,
     /// The revision of the record's last change.
     pub mod_revision: i64,
-    /// The digest of the instance (see `digest`); 0 = not compared, as in hand-written histories.
+    /// A digest of the whole instance. Hand-written histories set it to 0, which disables the comparison.
     #[serde(default)]
     pub digest: u64,
 }

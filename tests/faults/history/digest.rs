@@ -1,4 +1,4 @@
-//! A digest of the parts of an instance that must be equal on all nodes.
+//! Computes a digest of those instance fields that must be identical on all nodes.
 
 use roster::{model::Instance, wire::instance::instance_to_proto};
 use sha2::{Digest as _, Sha256};

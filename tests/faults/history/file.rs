@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Call, Durable, Event, Fault, HeldPeriod, NodeHash, NodeLog, Run, Sample, WatchStream};
+use super::{Call, DurabilityUpdate, Event, Fault, LeaseHeldPeriod, NodeHash, NodeLogEntry, Run, Sample, WatchStream};
 
 /// Everything that one run recorded. Unless stated otherwise, events are in the order they ended.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,17 +18,17 @@ pub struct History {
     /// The watch streams.
     pub watches: Vec<WatchStream>,
     /// The periods in which the client library reported a lease as held.
-    pub held: Vec<HeldPeriod>,
+    pub held_periods: Vec<LeaseHeldPeriod>,
     /// The faults.
     pub faults: Vec<Fault>,
     /// The status samples of the nodes, in the order they were taken.
     pub samples: Vec<Sample>,
     /// The nodes' log entries, in the order they were dumped. A node's log may be dumped in several overlapping parts.
-    pub logs: Vec<NodeLog>,
+    pub logs: Vec<NodeLogEntry>,
     /// The content hashes of the nodes, in the order they were requested.
     pub hashes: Vec<NodeHash>,
     /// Updates to each node's synced index, in chronological order.
-    pub durable: Vec<Durable>,
+    pub durability_updates: Vec<DurabilityUpdate>,
     /// True if the last line was incomplete, e.g. because the recorder was killed. All earlier lines are included.
     pub truncated: bool,
 }
@@ -47,7 +47,7 @@ pub enum HistoryError {
     },
     /// A complete line failed to parse.
     #[error("line {line}: invalid event: {source}")]
-    Line {
+    InvalidLine {
         /// The line number, starting at 1.
         line: usize,
         /// The parse error.
@@ -56,7 +56,7 @@ pub enum HistoryError {
     },
     /// The `run` event is missing, duplicated or not first.
     #[error("invalid history: expected exactly one `run` event, at the start")]
-    Run,
+    InvalidRunEvent,
 }
 
 impl History {
@@ -67,12 +67,12 @@ impl History {
             run,
             calls: Vec::new(),
             watches: Vec::new(),
-            held: Vec::new(),
+            held_periods: Vec::new(),
             faults: Vec::new(),
             samples: Vec::new(),
             logs: Vec::new(),
             hashes: Vec::new(),
-            durable: Vec::new(),
+            durability_updates: Vec::new(),
             truncated: false,
         }
     }
@@ -80,12 +80,12 @@ impl History {
     /// Creates a history from a sequence of events that starts with [`Event::Run`].
     ///
     /// # Errors
-    /// [`HistoryError::Run`] if the `run` event is missing, duplicated or not first.
+    /// [`HistoryError::InvalidRunEvent`] if the `run` event is missing, duplicated or not first.
     #[cfg(test)]
     pub fn from_events(events: impl IntoIterator<Item = Event>) -> Result<Self, HistoryError> {
         let mut events = events.into_iter();
         let Some(Event::Run(run)) = events.next() else {
-            return Err(HistoryError::Run);
+            return Err(HistoryError::InvalidRunEvent);
         };
         let mut history = Self::new(run);
         events.try_for_each(|event| history.add(event))?;
@@ -95,18 +95,18 @@ impl History {
     /// Adds an event.
     ///
     /// # Errors
-    /// [`HistoryError::Run`] if the event is an [`Event::Run`].
+    /// [`HistoryError::InvalidRunEvent`] if the event is an [`Event::Run`].
     pub fn add(&mut self, event: Event) -> Result<(), HistoryError> {
         match event {
-            Event::Run(_) => return Err(HistoryError::Run),
+            Event::Run(_) => return Err(HistoryError::InvalidRunEvent),
             Event::Call(call) => self.calls.push(call),
             Event::Watch(watch) => self.watches.push(watch),
-            Event::Held(held) => self.held.push(held),
+            Event::LeaseHeld(held) => self.held_periods.push(held),
             Event::Fault(fault) => self.faults.push(fault),
             Event::Sample(sample) => self.samples.push(sample),
             Event::Log(record) => self.logs.push(record),
             Event::StateHash(hash) => self.hashes.push(hash),
-            Event::Durable(durable) => self.durable.push(durable),
+            Event::Durable(durable) => self.durability_updates.push(durable),
         }
         Ok(())
     }
@@ -140,12 +140,12 @@ impl History {
             match (serde_json::from_slice(trimmed), &mut history) {
                 (Ok(Event::Run(run)), None) => history = Some(Self::new(run)),
                 (Ok(event), Some(history)) => history.add(event)?,
-                (Ok(_), None) => return Err(HistoryError::Run),
+                (Ok(_), None) => return Err(HistoryError::InvalidRunEvent),
                 (Err(_), Some(history)) if !is_terminated => history.truncated = true,
-                (Err(source), _) => return Err(HistoryError::Line { line, source }),
+                (Err(source), _) => return Err(HistoryError::InvalidLine { line, source }),
             }
         }
-        history.ok_or(HistoryError::Run)
+        history.ok_or(HistoryError::InvalidRunEvent)
     }
 
     /// Writes the history as JSON lines, grouped by kind. Events of one kind keep their order.
@@ -165,12 +165,12 @@ impl History {
         std::iter::once(Event::Run(self.run.clone()))
             .chain(self.calls.iter().cloned().map(Event::Call))
             .chain(self.watches.iter().cloned().map(Event::Watch))
-            .chain(self.held.iter().cloned().map(Event::Held))
+            .chain(self.held_periods.iter().cloned().map(Event::LeaseHeld))
             .chain(self.faults.iter().cloned().map(Event::Fault))
             .chain(self.samples.iter().cloned().map(Event::Sample))
             .chain(self.logs.iter().cloned().map(Event::Log))
             .chain(self.hashes.iter().cloned().map(Event::StateHash))
-            .chain(self.durable.iter().cloned().map(Event::Durable))
+            .chain(self.durability_updates.iter().cloned().map(Event::Durable))
     }
 }
 
@@ -187,8 +187,8 @@ pub fn write_event(out: &mut impl Write, event: &Event) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    const RUN: &str = r#"{"run":{"harness":"test","seed":7,"nodes":3,"replay":"none"}}"#;
-    const GRANT: &str = r#"{"call":{"id":1,"client":1,"sent":5,"ended":9,"request":{"grant":{"lease":4611686018427387904,"ttl_ms":1000}},"answer":{"unknown":{"reason":"deadline"}}}}"#;
+    const RUN_EVENT: &str = r#"{"run":{"harness":"test","seed":7,"nodes":3,"replay":"none"}}"#;
+    const GRANT_EVENT: &str = r#"{"call":{"id":1,"client":1,"sent":5,"ended":9,"request":{"grant":{"lease":4611686018427387904,"ttl_ms":1000}},"answer":{"unknown":{"reason":"deadline"}}}}"#;
 
     fn read(text: &str) -> Result<History, HistoryError> {
         History::read_from(text.as_bytes(), |source| HistoryError::Io {
@@ -198,8 +198,8 @@ mod tests {
     }
 
     #[test]
-    fn history_survives_write_and_read() {
-        let history = read(&format!("{RUN}\n# comment\n\n{GRANT}\n")).unwrap();
+    fn history_round_trips_through_file() {
+        let history = read(&format!("{RUN_EVENT}\n# comment\n\n{GRANT_EVENT}\n")).unwrap();
         assert_eq!((history.calls.len(), history.truncated), (1, false));
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("history.jsonl");
@@ -210,18 +210,21 @@ mod tests {
 
     #[test]
     fn incomplete_last_line_sets_truncated() {
-        let history = read(&format!("{RUN}\n{GRANT}\n{}", &GRANT[..40])).unwrap();
+        let history = read(&format!("{RUN_EVENT}\n{GRANT_EVENT}\n{}", &GRANT_EVENT[..40])).unwrap();
         assert_eq!((history.calls.len(), history.truncated), (1, true));
-        let history = read(&format!("{RUN}\n{GRANT}")).unwrap();
+        let history = read(&format!("{RUN_EVENT}\n{GRANT_EVENT}")).unwrap();
         assert_eq!((history.calls.len(), history.truncated), (1, false));
     }
 
     #[test]
     fn invalid_histories_are_rejected() {
-        let error = read(&format!("{RUN}\n{}\n{GRANT}\n", &GRANT[..40])).unwrap_err();
-        assert!(matches!(error, HistoryError::Line { line: 2, .. }));
-        assert!(matches!(read(GRANT), Err(HistoryError::Run)));
-        assert!(matches!(read(&format!("{RUN}\n{RUN}\n")), Err(HistoryError::Run)));
-        assert!(matches!(read(""), Err(HistoryError::Run)));
+        let error = read(&format!("{RUN_EVENT}\n{}\n{GRANT_EVENT}\n", &GRANT_EVENT[..40])).unwrap_err();
+        assert!(matches!(error, HistoryError::InvalidLine { line: 2, .. }));
+        assert!(matches!(read(GRANT_EVENT), Err(HistoryError::InvalidRunEvent)));
+        assert!(matches!(
+            read(&format!("{RUN_EVENT}\n{RUN_EVENT}\n")),
+            Err(HistoryError::InvalidRunEvent)
+        ));
+        assert!(matches!(read(""), Err(HistoryError::InvalidRunEvent)));
     }
 }

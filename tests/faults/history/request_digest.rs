@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digest_ignores_order_of_fields() {
+    fn digest_ignores_field_order() {
         let field = |name, value: &str| (name, value.to_owned());
         let baseline = request_digest([vec![field("zone", "a"), field("weight", "1")]]);
         assert_eq!(

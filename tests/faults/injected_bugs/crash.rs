@@ -1,17 +1,17 @@
 //! Crashes a node at each step of writing a snapshot, installing it and purging the log, and checks that no
 //! acknowledged write is lost after a restart (`docs/reliability.md`, rows 27 to 29).
 //!
-//! The node runs in a child process, which is this binary with `FAILPOINTS` set. The child repeatedly registers
-//! instances, prints how many were acknowledged, and writes a snapshot, until it hits the crash point. To test
-//! installation, the child instead crashes while starting from an earlier child's files. Finally, a child without crash
-//! points opens the same directory and prints its instance count.
+//! The node runs in a child process, which is this binary with `FAILPOINTS` set. The child loops until it hits the
+//! crash point: it registers instances, prints how many were acknowledged, and writes a snapshot. For crash points in
+//! snapshot installation, the child instead crashes while loading the snapshot that a previous child wrote. Finally, a
+//! child without failpoints opens the same directory and prints its instance count.
 
 use std::{os::unix::process::ExitStatusExt as _, path::Path, time::Duration};
 
 use rustix::process::Signal;
 
 use super::{
-    OUTPUT_LINES,
+    MAX_OUTPUT_LINES,
     single_node::{SetupError, SingleNode},
 };
 use crate::simulate::child::{self, FAILPOINTS_VAR, ProgramOutput};
@@ -19,14 +19,14 @@ use crate::simulate::child::{self, FAILPOINTS_VAR, ProgramOutput};
 /// The number of instances that are registered between two snapshots.
 const INSTANCES_PER_SNAPSHOT: u64 = 30;
 /// The child exits normally after this many snapshots if it hasn't hit a crash point.
-const SNAPSHOTS: u64 = 3;
+const MAX_SNAPSHOTS: u64 = 3;
 /// The timeout for a child process. It is generous to allow for a busy machine.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A step at which the process may crash.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CrashPoint {
-    /// The name of the crash point in `src/`.
+    /// The name of the failpoint in `injected-bugs.patch`.
     pub(super) name: &'static str,
     /// The operation that reaches the crash point.
     pub(super) phase: Phase,
@@ -77,18 +77,18 @@ pub(super) const CRASH_POINTS: &[CrashPoint] = &[
     },
 ];
 
-/// Tests one crash point. Returns a summary, or a description of what was lost.
+/// Tests one crash point. The inner result holds a summary on success, or a description of the failure.
 pub(super) fn test_crash_point(point: &CrashPoint, dir: &Path) -> Result<Result<String, String>, SetupError> {
     let mut acknowledged = 0;
     // Crash twice, so that the second round covers the case where an older snapshot exists.
     for round in 1..=2_u64 {
         let failpoints = format!("{}={}*off->1*panic", point.name, round - 1);
         let output = match point.phase {
-            Phase::Writing => child("write", dir, Some(&failpoints))?,
+            Phase::Writing => spawn_and_wait("write", dir, Some(&failpoints))?,
             Phase::Installing => {
-                let clean_run = child("write", dir, None)?;
+                let clean_run = spawn_and_wait("write", dir, None)?;
                 acknowledged = acknowledged.max(last_acknowledged(&clean_run));
-                child("list", dir, Some(&format!("{}=1*panic", point.name)))?
+                spawn_and_wait("list", dir, Some(&format!("{}=1*panic", point.name)))?
             }
         };
         acknowledged = acknowledged.max(last_acknowledged(&output));
@@ -96,7 +96,7 @@ pub(super) fn test_crash_point(point: &CrashPoint, dir: &Path) -> Result<Result<
             return Ok(Err(format!(
                 "{}, crash {round}: expected a crash, but the process exited with {}",
                 point.name,
-                output.describe_exit(OUTPUT_LINES)
+                output.describe_exit(MAX_OUTPUT_LINES)
             )));
         }
         if acknowledged == 0 {
@@ -105,15 +105,15 @@ pub(super) fn test_crash_point(point: &CrashPoint, dir: &Path) -> Result<Result<
                 point.name
             )));
         }
-        let after = child("list", dir, None)?;
-        let lines = after.output.lines();
+        let after = spawn_and_wait("list", dir, None)?;
+        let lines = after.stdout.lines();
         let mut listed = lines.filter_map(|line| line.strip_prefix("listed ")?.parse::<u64>().ok());
         match listed.next_back() {
             Some(listed) if listed >= acknowledged => {}
             Some(listed) => {
                 return Ok(Err(format!(
-                    "{}, crash {round}: {acknowledged} registrations were acknowledged, but only {listed} instances are \
-                     left",
+                    "{}, crash {round}: {acknowledged} registrations were acknowledged, but only {listed} instances \
+                     remain",
                     point.name
                 )));
             }
@@ -121,7 +121,7 @@ pub(super) fn test_crash_point(point: &CrashPoint, dir: &Path) -> Result<Result<
                 return Ok(Err(format!(
                     "{}, crash {round}: the node failed to restart: {}",
                     point.name,
-                    after.describe_exit(OUTPUT_LINES)
+                    after.describe_exit(MAX_OUTPUT_LINES)
                 )));
             }
         }
@@ -136,16 +136,16 @@ pub(super) fn test_crash_point(point: &CrashPoint, dir: &Path) -> Result<Result<
 fn crashed_at(point: &CrashPoint, child_output: &ProgramOutput) -> bool {
     let signal = child_output.status.and_then(|status| status.signal());
     let panic_message = format!("failpoint {} panic", point.name);
-    signal == Some(Signal::ABORT.as_raw()) && child_output.errors.contains(&panic_message)
+    signal == Some(Signal::ABORT.as_raw()) && child_output.stderr.contains(&panic_message)
 }
 
 fn last_acknowledged(child_output: &ProgramOutput) -> u64 {
-    let lines = child_output.output.lines();
+    let lines = child_output.stdout.lines();
     let acknowledged = lines.filter_map(|line| line.strip_prefix("acknowledged ")?.parse().ok());
     acknowledged.max().unwrap_or(0)
 }
 
-fn child(mode: &str, dir: &Path, failpoints: Option<&str>) -> Result<ProgramOutput, SetupError> {
+fn spawn_and_wait(mode: &str, dir: &Path, failpoints: Option<&str>) -> Result<ProgramOutput, SetupError> {
     let output_dir = tempfile::tempdir_in(dir)?;
     let mut command = child::command(&std::env::current_exe()?, Signal::KILL);
     command
@@ -153,7 +153,7 @@ fn child(mode: &str, dir: &Path, failpoints: Option<&str>) -> Result<ProgramOutp
         .arg(dir.join("node"))
         .env_remove(FAILPOINTS_VAR)
         .envs(failpoints.map(|failpoints| (FAILPOINTS_VAR, failpoints)));
-    Ok(child::run_to_end(&mut command, output_dir.path(), CHILD_TIMEOUT)?)
+    Ok(child::run_with_timeout(&mut command, output_dir.path(), CHILD_TIMEOUT)?)
 }
 
 /// The entry point of the child process.
@@ -161,7 +161,7 @@ pub(super) fn run_child(mode: &str, dir: &Path) -> Result<(), SetupError> {
     let _failpoints = fail::FailScenario::setup();
     roster::telemetry::abort_on_panic();
     if mode == "power" {
-        return super::power::write_snapshot(dir);
+        return super::power_cut::write_snapshot(dir);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -174,7 +174,7 @@ pub(super) fn run_child(mode: &str, dir: &Path) -> Result<(), SetupError> {
         };
         let term = single_node.wait_until_leader().await?;
         if mode == "write" {
-            for _ in 0..SNAPSHOTS {
+            for _ in 0..MAX_SNAPSHOTS {
                 let first = single_node.hub.view().state.instance_count() as u64;
                 for number in first..first + INSTANCES_PER_SNAPSHOT {
                     single_node.register(term, number).await?;
@@ -195,11 +195,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_abort_at_the_crash_point_counts() {
+    fn crashed_at_requires_abort_with_failpoint_message() {
         let point = &CRASH_POINTS[0];
         let child_output = |status: i32, errors: &str| ProgramOutput {
-            output: String::new(),
-            errors: errors.to_owned(),
+            stdout: String::new(),
+            stderr: errors.to_owned(),
             status: Some(ExitStatus::from_raw(status)),
         };
         let expected_panic = format!("thread 'main' panicked at src/x.rs:\nfailpoint {} panic\n", point.name);

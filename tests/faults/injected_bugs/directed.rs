@@ -35,7 +35,7 @@ pub(super) type TestResult = Result<Result<String, String>, SetupError>;
 pub(super) type Test = fn(&Path) -> TestResult;
 
 /// All directed tests, keyed by the names used in the injected bug table.
-pub(super) const ALL: &[(&str, Test)] = &[
+pub(super) const TESTS: &[(&str, Test)] = &[
     ("granted_vote_survives_power_cut", granted_vote_survives_power_cut),
     ("acknowledged_write_is_synced", acknowledged_write_is_synced),
     ("confirmed_append_is_synced", confirmed_append_is_synced),
@@ -61,15 +61,18 @@ pub(super) const ALL: &[(&str, Test)] = &[
         watch_receives_acknowledged_changes,
     ),
     ("list_pages_have_one_revision", list_pages_have_one_revision),
-    (NEEDS_COMMAND_LINE, super::power::committed_snapshot_survives_power_cut),
+    (
+        SUBPROCESS_TEST_NAME,
+        super::power_cut::committed_snapshot_survives_power_cut,
+    ),
 ];
 
 /// The name of the test that re-executes the `faults` binary and therefore can't run under `cargo test`.
-const NEEDS_COMMAND_LINE: &str = "committed_snapshot_survives_power_cut";
+const SUBPROCESS_TEST_NAME: &str = "committed_snapshot_survives_power_cut";
 
 /// Returns the test with this name.
-pub(super) fn named(name: &str) -> Option<Test> {
-    ALL.iter().find(|(known, _)| *known == name).map(|(_, test)| *test)
+pub(super) fn find_test(name: &str) -> Option<Test> {
+    TESTS.iter().find(|(known, _)| *known == name).map(|(_, test)| *test)
 }
 
 /// The timeout for a test, including its child processes. It is generous to allow for a busy machine.
@@ -132,15 +135,15 @@ fn granted_vote_survives_power_cut(dir: &Path) -> TestResult {
         single_node.stop().await?;
         Ok(if voted_twice || !synced || stored.is_none() {
             Err(format!(
-                "in term {TERM}, n1 granted n2 its vote {} a sync; after a power cut, n1 restarted{} and{} granted n3 \
-                 its vote in term {TERM}: {}",
+                "n1 voted for n2 in term {TERM} {} an fsync; after a power cut, n1 restarted{} and{} voted for n3 in \
+                 the same term: {}",
                 if synced { "after" } else { "without" },
                 if stored.is_some() {
                     ""
                 } else {
-                    " without a vote on its disk"
+                    " without a persisted vote"
                 },
-                if voted_twice { "" } else { " has not yet" },
+                if voted_twice { "" } else { " has not" },
                 if voted_twice {
                     "two leaders in one term are possible"
                 } else {
@@ -149,7 +152,7 @@ fn granted_vote_survives_power_cut(dir: &Path) -> TestResult {
             ))
         } else {
             Ok(format!(
-                "after a power cut, the node rejected a second candidate of term {TERM}"
+                "after a power cut, the node rejected a second candidate in term {TERM}"
             ))
         })
     })
@@ -202,8 +205,9 @@ fn confirmed_append_is_synced(dir: &Path) -> TestResult {
     Ok(result)
 }
 
-/// Checks that the commit marker reaches the disk without a later write to flush it, so that invariant R1 holds after
-/// `kill -9` of all nodes. A cluster with leases would hide this bug, because the next tick entry flushes the marker.
+/// Checks that the commit marker (the persisted commit index) reaches the disk even if no further write follows.
+/// Otherwise revisions could regress after `kill -9` of all nodes (invariant R1). The test uses no leases, because
+/// their periodic tick entries would flush the marker and hide the bug.
 fn commit_marker_survives_kill(dir: &Path) -> TestResult {
     const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
     let directory = dir.join("node");
@@ -222,7 +226,7 @@ fn commit_marker_survives_kill(dir: &Path) -> TestResult {
             let on_disk = log.marker(Marker::Committed);
             log.flush_and_close()?;
             if marker.is_some() && on_disk == marker {
-                break Ok("the marker of the last commit reached the disk without a later write".to_owned());
+                break Ok("the commit marker was persisted without a subsequent write".to_owned());
             }
             if started_at.elapsed() > MARKER_TIMEOUT {
                 break Err(format!(
@@ -243,7 +247,7 @@ fn lease_time_does_not_jump_after_pause(_dir: &Path) -> TestResult {
     let mut checked = 0;
     for outage_ms in (0..=10_000).step_by(250) {
         let ttl = ms(2_000);
-        let mut clock = LeaseClock::begin(LeaseTime(0), ms(0));
+        let mut clock = LeaseClock::new(LeaseTime(0), ms(0));
         let renewed = clock.step(ms(outage_ms), ms(0));
         let deadline = renewed.after(ttl);
         for elapsed_ms in (0..2_000).step_by(100) {
@@ -252,9 +256,9 @@ fn lease_time_does_not_jump_after_pause(_dir: &Path) -> TestResult {
             checked += 1;
             if stamp > deadline {
                 return Ok(Err(format!(
-                    "after {outage_ms} ms without a quorum, a renewal was stamped {renewed:?}, so the deadline of its \
-                     lease (TTL {ttl:?}) is {deadline:?}; {elapsed_ms} ms later lease time was {stamp:?}, which \
-                     expires the lease {:?} early",
+                    "lease time jumped after {outage_ms} ms without a quorum: a lease renewed at {renewed:?} (TTL \
+                     {ttl:?}, deadline {deadline:?}) would expire {:?} early, because lease time reached {stamp:?} \
+                     only {elapsed_ms} ms later",
                     ttl - ms(elapsed_ms)
                 )));
             }
@@ -305,7 +309,7 @@ fn watch_receives_acknowledged_changes(dir: &Path) -> TestResult {
 }
 
 /// Builds a forwarded GrantLease request addressed to the leader of `term`.
-fn grant(term: Term, propose_by_ns: u64) -> ForwardRequest {
+fn forwarded_grant(term: Term, propose_by_ns: u64) -> ForwardRequest {
     let write = writes::grant(LeaseId::FIRST_CALLER_CHOSEN.as_i64() + term.as_i64());
     ForwardRequest {
         seq: 1,
@@ -323,22 +327,27 @@ fn forwarded_write_is_rejected_after_deadline(dir: &Path) -> TestResult {
         let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let node = single_node.node();
-        let late = node.serve_forwarded(NodeId(2), grant(term, 1)).await.response;
+        let late = node.serve_forwarded(NodeId(2), forwarded_grant(term, 1)).await.response;
         let leases_after_late = single_node.hub.view().state.lease_count();
-        let in_time = node.serve_forwarded(NodeId(2), grant(term, u64::MAX)).await.response;
+        let in_time = node
+            .serve_forwarded(NodeId(2), forwarded_grant(term, u64::MAX))
+            .await
+            .response;
         node.shut_down().await;
         drop(node);
         single_node.stop().await?;
         if !matches!(in_time, Some(Response::Command(_))) {
-            return Err(format!("a GrantLease that arrived in time got the response {in_time:?}").into());
+            return Err(
+                format!("unexpected response to a GrantLease that arrived before its deadline: {in_time:?}").into(),
+            );
         }
         Ok(
             if leases_after_late == 0 && matches!(late, Some(Response::Failure(_))) {
                 Ok("a late GrantLease was rejected and a timely one was accepted".to_owned())
             } else {
                 Err(format!(
-                    "a GrantLease that arrived after its deadline got the response {late:?}, and there are \
-                     {leases_after_late} leases now"
+                    "a GrantLease that arrived after its deadline was not rejected: response {late:?}, lease count \
+                     {leases_after_late}"
                 ))
             },
         )
@@ -353,7 +362,10 @@ fn forward_for_another_term_is_rejected(dir: &Path) -> TestResult {
         let node = single_node.node();
         let mut accepted = None;
         for other in [Term(term.0 - 1), Term(term.0 + 1), Term(0)] {
-            let response = node.serve_forwarded(NodeId(2), grant(other, u64::MAX)).await.response;
+            let response = node
+                .serve_forwarded(NodeId(2), forwarded_grant(other, u64::MAX))
+                .await
+                .response;
             let rejected = matches!(&response, Some(Response::Failure(failure)) if failure.kind() == forward_failure::Kind::NotLeader);
             if !rejected {
                 accepted = Some((other, response));
@@ -366,18 +378,19 @@ fn forward_for_another_term_is_rejected(dir: &Path) -> TestResult {
         single_node.stop().await?;
         Ok(match accepted {
             Some((other, response)) => Err(format!(
-                "the leader of term {term} accepted a GrantLease for the leader of term {other}: the response is \
-                 {response:?}, and there are {leases} leases now"
+                "the leader of term {term} accepted a GrantLease addressed to term {other}: response {response:?}, \
+                 lease count {leases}"
             )),
             None if leases > 0 => Err(format!(
-                "three GrantLease requests were rejected, but there are {leases} leases"
+                "all GrantLease requests were rejected, but {leases} leases were created"
             )),
             None => Ok("3 forwarded writes addressed to other terms were rejected and not applied".to_owned()),
         })
     })
 }
 
-/// Checks that a node confirms only the leader it voted for. Read indexes rely on these confirmations.
+/// Checks that a node answers `ConfirmLeader` positively only for the leader and term of its latest vote. Linearizable
+/// reads depend on this.
 fn node_confirms_only_the_leader_it_voted_for(dir: &Path) -> TestResult {
     block_on(async {
         let single_node = SingleNode::start(dir).await?;
@@ -412,25 +425,28 @@ fn node_confirms_only_the_leader_it_voted_for(dir: &Path) -> TestResult {
                 "node {own_id} voted for itself in term {term}, but when it was asked to confirm node {leader} in term \
                  {leader_term}, it responded {response:?}"
             )),
-            None => Ok(format!("{} requests, each answered according to the vote", cases.len())),
+            None => Ok(format!(
+                "all {} ConfirmLeader responses matched the node's vote",
+                cases.len()
+            )),
         })
     })
 }
 
 /// Checks that all pages of a list have the same revision, despite concurrent writes.
 fn list_pages_have_one_revision(dir: &Path) -> TestResult {
-    const BEFORE: u64 = 10;
-    const BETWEEN: u64 = 5;
+    const INITIAL_WRITES: u64 = 10;
+    const WRITES_BETWEEN_PAGES: u64 = 5;
     block_on(async {
         let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let node = single_node.node();
-        for number in 0..BEFORE {
+        for number in 0..INITIAL_WRITES {
             single_node.register(term, number).await?;
         }
         let first = node.state();
         let pin = node.pins().pin(first.clone());
-        for number in BEFORE..BEFORE + BETWEEN {
+        for number in INITIAL_WRITES..INITIAL_WRITES + WRITES_BETWEEN_PAGES {
             single_node.register(term, number).await?;
         }
         let (next, current) = (
@@ -443,7 +459,7 @@ fn list_pages_have_one_revision(dir: &Path) -> TestResult {
         let next = next?;
         let summary = |state: &State| (state.revision(), state.instance_count());
         if summary(&current) == summary(&first) {
-            return Err("the writes between the pages changed nothing".into());
+            return Err("invalid test: the writes between the two pages didn't change the state".into());
         }
         Ok(if summary(&next) == summary(&first) {
             Ok(format!(
@@ -452,8 +468,8 @@ fn list_pages_have_one_revision(dir: &Path) -> TestResult {
             ))
         } else {
             Err(format!(
-                "the first page of a list had {:?} (revision, instances), but {BETWEEN} registrations later the next \
-                 one has {:?}",
+                "list pages are inconsistent after {WRITES_BETWEEN_PAGES} concurrent writes: (revision, instance \
+                 count) is {:?} on the first page and {:?} on the second",
                 summary(&first),
                 summary(&next)
             ))
@@ -468,8 +484,8 @@ mod tests {
     /// Runs the tests without injected bugs. `faults injected-bugs` runs them with the bugs, too.
     #[test]
     fn directed_tests_pass_without_injected_bugs() {
-        // The skipped test has a counterpart in `tests/storage/failure.rs`.
-        for (name, test) in ALL.iter().filter(|(name, _)| *name != NEEDS_COMMAND_LINE) {
+        // Skip the test that needs the `faults` binary. `tests/storage/failure.rs` has an equivalent test.
+        for (name, test) in TESTS.iter().filter(|(name, _)| *name != SUBPROCESS_TEST_NAME) {
             let dir = tempfile::tempdir().unwrap();
             match run_with_timeout(*test, dir.path()).unwrap() {
                 Ok(checked) => println!("{name}: {checked}"),

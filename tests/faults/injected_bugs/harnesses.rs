@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::{InjectedBug, OUTPUT_LINES, single_node::SetupError};
+use super::{InjectedBug, MAX_OUTPUT_LINES, single_node::SetupError};
 use crate::simulate::{
     Seed, SeedRun,
     child::{self, FAILPOINTS_VAR, ProgramOutput, ScratchDirs},
@@ -19,7 +19,7 @@ use crate::simulate::{
 /// The number of nodes in a simulated cluster.
 const NODES: usize = 3;
 /// The length of the phase with random faults, in simulated seconds.
-const SECONDS: u64 = 12;
+const FAULT_PHASE_SECONDS: u64 = 12;
 /// The timeout for checking a history.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
 /// The prefix of a violation in the output of `check` and `run`.
@@ -37,7 +37,7 @@ pub(super) struct ReportedViolation {
 pub(super) fn simulate(
     bug: Option<&InjectedBug>,
     seed: u64,
-    delays: u32,
+    delay_rounds: u32,
     dirs: &ScratchDirs,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
     let number = Seed {
@@ -48,8 +48,8 @@ pub(super) fn simulate(
     let seed_run = run_seed(
         &program,
         number,
-        SECONDS,
-        delays,
+        FAULT_PHASE_SECONDS,
+        delay_rounds,
         dirs,
         bug.map(failpoints_value).as_deref(),
     )
@@ -58,7 +58,11 @@ pub(super) fn simulate(
     let mut findings: Vec<ReportedViolation> = violations
         .map(|(checker, description)| ReportedViolation {
             checker: checker.clone(),
-            description: description.lines().take(OUTPUT_LINES).collect::<Vec<_>>().join("\n"),
+            description: description
+                .lines()
+                .take(MAX_OUTPUT_LINES)
+                .collect::<Vec<_>>()
+                .join("\n"),
         })
         .collect();
     if let SeedRun {
@@ -68,7 +72,7 @@ pub(super) fn simulate(
     } = &seed_run
         && !report.aborted
     {
-        findings.extend(check(history, &dirs.disk)?);
+        findings.extend(check_history(history, &dirs.disk)?);
     }
     Ok(findings)
 }
@@ -88,7 +92,7 @@ pub(super) fn run_processes(
     run_command(scenario, with_bug(&mut command, bug), dir, timeout)
 }
 
-fn check(history: &Path, disk: &Path) -> Result<Vec<ReportedViolation>, SetupError> {
+fn check_history(history: &Path, disk: &Path) -> Result<Vec<ReportedViolation>, SetupError> {
     let dir = tempfile::tempdir_in(disk)?;
     let mut command = child::command(&std::env::current_exe()?, Signal::KILL);
     command.arg("check").arg(history);
@@ -107,10 +111,10 @@ fn run_command(
     dir: &Path,
     timeout: Duration,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
-    let result: ProgramOutput = child::run_to_end(command, dir, timeout)?;
-    let findings = parse_violations(&result.output);
+    let result: ProgramOutput = child::run_with_timeout(command, dir, timeout)?;
+    let findings = parse_violations(&result.stdout);
     if findings.is_empty() && !result.succeeded() {
-        return Err(format!("{label} exited with {}", result.describe_exit(OUTPUT_LINES)).into());
+        return Err(format!("{label} exited with {}", result.describe_exit(MAX_OUTPUT_LINES)).into());
     }
     Ok(findings)
 }
@@ -153,7 +157,7 @@ fn parse_violations(output: &str) -> Vec<ReportedViolation> {
         } else if line.trim().is_empty() {
             in_description = false;
         } else if let Some(last) = findings.last_mut().filter(|_| in_description)
-            && last.description.lines().count() < OUTPUT_LINES
+            && last.description.lines().count() < MAX_OUTPUT_LINES
         {
             last.description.push('\n');
             last.description.push_str(line);

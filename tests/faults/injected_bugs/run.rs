@@ -12,12 +12,12 @@ use std::{
 use super::{
     Harness, INJECTED_BUGS, InjectedBug, crash, directed, harnesses,
     single_node::SetupError,
-    verdict::{Verdict, caught, not_caught, print_error, print_line, print_summary},
+    verdict::{Verdict, not_caught_verdict, print_error, print_line, print_summary, verdict_if_caught},
 };
 use crate::simulate::child::{self, ScratchDirs};
 
 /// The minimum number of seeds that are simulated without an injected bug.
-const CONTROL_SEEDS_MIN: u64 = 10;
+const MIN_CONTROL_SEEDS: u64 = 10;
 /// The timeout for a scenario with real processes.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(400);
 
@@ -44,13 +44,13 @@ pub(crate) struct Arguments {
     skip_control_runs: bool,
     #[arg(long, hide = true)]
     child: Option<String>,
-    #[arg(long, hide = true)]
-    folder: Option<PathBuf>,
+    #[arg(long = "folder", hide = true)]
+    dir: Option<PathBuf>,
 }
 
 /// Runs the chosen injected bugs and crash points.
 pub(crate) fn run(arguments: &Arguments) -> ExitCode {
-    if let (Some(mode), Some(dir)) = (&arguments.child, &arguments.folder) {
+    if let (Some(mode), Some(dir)) = (&arguments.child, &arguments.dir) {
         return match crash::run_child(mode, dir) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
@@ -84,7 +84,7 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
     })
 }
 
-/// One run of the command.
+/// Runs the selected tests and collects their verdicts.
 struct Runner {
     arguments: Arguments,
     dirs: ScratchDirs,
@@ -93,15 +93,15 @@ struct Runner {
 impl Runner {
     fn run(&self) -> ExitCode {
         let started_at = Instant::now();
-        let verdicts = self.all();
+        let verdicts = self.run_all();
         print_summary(&verdicts, started_at.elapsed())
     }
 
-    fn all(&self) -> Vec<Verdict> {
-        let mut verdicts = self.directed();
-        verdicts.extend(self.crash_points());
-        verdicts.extend(self.simulations());
-        verdicts.extend(self.processes());
+    fn run_all(&self) -> Vec<Verdict> {
+        let mut verdicts = self.run_directed_tests();
+        verdicts.extend(self.run_crash_tests());
+        verdicts.extend(self.run_simulations());
+        verdicts.extend(self.run_scenarios());
         verdicts
     }
 
@@ -111,16 +111,16 @@ impl Runner {
             && arguments.harness.as_ref().is_none_or(|only| only == harness)
     }
 
-    fn bugs(&self, harness: &str) -> Vec<&'static InjectedBug> {
+    fn selected_bugs(&self, harness: &str) -> Vec<&'static InjectedBug> {
         INJECTED_BUGS
             .iter()
-            .filter(|bug| kind(bug.harness) == harness && self.is_selected(bug.name, harness))
+            .filter(|bug| harness_name(bug.harness) == harness && self.is_selected(bug.name, harness))
             .collect()
     }
 
     /// Runs the directed tests in this process. They run sequentially because failpoints are process-wide.
-    fn directed(&self) -> Vec<Verdict> {
-        let bugs = self.bugs("directed");
+    fn run_directed_tests(&self) -> Vec<Verdict> {
+        let bugs = self.selected_bugs("directed");
         let tests: BTreeSet<&str> = bugs
             .iter()
             .filter_map(|bug| match bug.harness {
@@ -130,14 +130,14 @@ impl Runner {
             .collect();
         let mut verdicts = Vec::new();
         for test in tests {
-            let control = (!self.arguments.skip_control_runs).then(|| match self.run_directed(test) {
-                Ok(Ok(summary)) => Verdict::of(
+            let control = (!self.arguments.skip_control_runs).then(|| match self.run_directed_test(test) {
+                Ok(Ok(summary)) => Verdict::new(
                     "no injected bug",
                     true,
                     format!("{test} found no violation: {summary}"),
                     "",
                 ),
-                Ok(Err(description)) => Verdict::of(
+                Ok(Err(description)) => Verdict::new(
                     "no injected bug",
                     false,
                     format!("{test} reported a violation"),
@@ -149,17 +149,17 @@ impl Runner {
             for bug in bugs.iter().filter(|bug| bug.caught_by == [test]) {
                 let started_at = Instant::now();
                 let failpoint = fail::FailGuard::new(bug.name, bug.actions);
-                let result = self.run_directed(test);
+                let result = self.run_directed_test(test);
                 drop(failpoint);
                 let verdict = match result {
-                    Ok(Err(description)) => Verdict::of(
+                    Ok(Err(description)) => Verdict::new(
                         bug.name,
                         true,
                         format!("caught by {test} in {:.1?}", started_at.elapsed()),
                         &description,
                     ),
                     Ok(Ok(summary)) => {
-                        Verdict::of(bug.name, false, format!("{test} found no violation: {summary}"), "")
+                        Verdict::new(bug.name, false, format!("{test} found no violation: {summary}"), "")
                     }
                     Err(error) => Verdict::not_run(bug.name, &error),
                 };
@@ -169,7 +169,7 @@ impl Runner {
         verdicts
     }
 
-    fn crash_points(&self) -> Vec<Verdict> {
+    fn run_crash_tests(&self) -> Vec<Verdict> {
         let points = crash::CRASH_POINTS
             .iter()
             .filter(|point| self.is_selected(point.name, "crash"));
@@ -177,13 +177,13 @@ impl Runner {
             let started_at = Instant::now();
             let result = self.in_temporary_directory(|dir| crash::test_crash_point(point, dir));
             let verdict = match result {
-                Ok(Ok(summary)) => Verdict::of(
+                Ok(Ok(summary)) => Verdict::new(
                     point.name,
                     true,
                     format!("passed in {:.1?}: {summary}", started_at.elapsed()),
                     "",
                 ),
-                Ok(Err(description)) => Verdict::of(point.name, false, "failed".to_owned(), &description),
+                Ok(Err(description)) => Verdict::new(point.name, false, "failed".to_owned(), &description),
                 Err(error) => Verdict::not_run(point.name, &error),
             };
             verdict.print()
@@ -191,18 +191,18 @@ impl Runner {
         verdicts.collect()
     }
 
-    /// Tests several bugs in parallel, using a separate process for each bug and seed. Then, as a control, reruns the
-    /// seeds without a bug, up to the highest seed that was needed to catch one.
-    fn simulations(&self) -> Vec<Verdict> {
-        let bugs = self.bugs("simulation");
+    /// Tests the bugs in parallel, with one process per bug and seed. Then repeats the seeds that caught a bug, and all
+    /// lower ones, with no bug enabled, to rule out false positives.
+    fn run_simulations(&self) -> Vec<Verdict> {
+        let bugs = self.selected_bugs("simulation");
         if bugs.is_empty() {
             return Vec::new();
         }
-        let delays = bugs.iter().filter_map(|bug| match bug.harness {
-            Harness::Simulation { delays, .. } => Some(delays),
+        let delay_rounds = bugs.iter().filter_map(|bug| match bug.harness {
+            Harness::Simulation { delay_rounds, .. } => Some(delay_rounds),
             Harness::Directed { .. } | Harness::Processes { .. } => None,
         });
-        let delays: BTreeSet<u32> = delays.collect();
+        let delay_rounds: BTreeSet<u32> = delay_rounds.collect();
         let (queue, done) = (Mutex::new(bugs.into_iter()), Mutex::new(Vec::new()));
         let work = || {
             while let Some(bug) = queue.lock().ok().and_then(|mut queue| queue.next()) {
@@ -228,8 +228,8 @@ impl Runner {
                 .map(|verdict| verdict.seed)
                 .max()
                 .unwrap_or(0);
-            verdicts.extend(delays.into_iter().map(|delays| {
-                let control = self.simulate_control(last, delays);
+            verdicts.extend(delay_rounds.into_iter().map(|delay_rounds| {
+                let control = self.simulate_control(last, delay_rounds);
                 control
                     .unwrap_or_else(|error| Verdict::not_run("no injected bug", &error))
                     .print()
@@ -239,36 +239,39 @@ impl Runner {
     }
 
     fn simulate(&self, bug: &'static InjectedBug) -> Result<Verdict, SetupError> {
-        let Harness::Simulation { seeds, delays } = bug.harness else {
+        let Harness::Simulation { seeds, delay_rounds } = bug.harness else {
             return Err("this bug doesn't use the simulation harness".into());
         };
         let started_at = Instant::now();
         let first = self.arguments.seed;
-        let mut others = BTreeSet::new();
+        let mut other_checkers = BTreeSet::new();
         for seed in first..first + u64::from(seeds) {
-            let findings = harnesses::simulate(Some(bug), seed, delays, &self.dirs)?;
-            if let Some(mut verdict) = caught(bug, &findings, &mut others) {
+            let findings = harnesses::simulate(Some(bug), seed, delay_rounds, &self.dirs)?;
+            if let Some(mut verdict) = verdict_if_caught(bug, &findings, &mut other_checkers) {
                 let attempt = seed - first + 1;
-                verdict.line = format!(
+                verdict.summary = format!(
                     "{} with seed {seed} (attempt {attempt} of at most {seeds}), in {:.0?}",
-                    verdict.line,
+                    verdict.summary,
                     started_at.elapsed()
                 );
                 verdict.seed = seed;
                 return Ok(verdict);
             }
         }
-        Ok(not_caught(bug, &format!("{seeds} seeds"), &others))
+        Ok(not_caught_verdict(bug, &format!("{seeds} seeds"), &other_checkers))
     }
 
-    fn simulate_control(&self, last: u64, delays: u32) -> Result<Verdict, SetupError> {
+    fn simulate_control(&self, last: u64, delay_rounds: u32) -> Result<Verdict, SetupError> {
         let first = self.arguments.seed;
-        let last = last.max(first + CONTROL_SEEDS_MIN - 1);
+        let last = last.max(first + MIN_CONTROL_SEEDS - 1);
         let started_at = Instant::now();
         for seed in first..=last {
-            if let Some(finding) = harnesses::simulate(None, seed, delays, &self.dirs)?.into_iter().next() {
+            if let Some(finding) = harnesses::simulate(None, seed, delay_rounds, &self.dirs)?
+                .into_iter()
+                .next()
+            {
                 let line = format!("seed {seed}: {} reported a violation", finding.checker);
-                return Ok(Verdict::of("no injected bug", false, line, &finding.description));
+                return Ok(Verdict::new("no injected bug", false, line, &finding.description));
             }
         }
         let line = format!(
@@ -276,16 +279,16 @@ impl Runner {
             last - first + 1,
             started_at.elapsed()
         );
-        Ok(Verdict::of("no injected bug", true, line, ""))
+        Ok(Verdict::new("no injected bug", true, line, ""))
     }
 
-    /// Runs the scenarios sequentially, because each needs the whole machine. As a control, reruns each seed without
-    /// the bug.
-    fn processes(&self) -> Vec<Verdict> {
+    /// Runs the scenarios sequentially, because each needs the whole machine. Repeats every seed with no bug enabled,
+    /// to rule out false positives.
+    fn run_scenarios(&self) -> Vec<Verdict> {
         let first = self.arguments.seed;
         let mut verdicts = Vec::new();
         let mut control = BTreeSet::new();
-        for bug in self.bugs("processes") {
+        for bug in self.selected_bugs("processes") {
             let Harness::Processes { scenario, seconds } = bug.harness else {
                 continue;
             };
@@ -318,7 +321,7 @@ impl Runner {
         dir: &Path,
     ) -> Result<Verdict, SetupError> {
         let started_at = Instant::now();
-        let mut others = BTreeSet::new();
+        let mut other_checkers = BTreeSet::new();
         for seed in self.arguments.seed.. {
             let remaining = budget.saturating_sub(started_at.elapsed());
             if remaining.is_zero() {
@@ -326,21 +329,25 @@ impl Runner {
             }
             // A run in progress isn't cut short, so the last one may exceed the budget.
             let findings = harnesses::run_processes(Some(bug), scenario, seed, SCENARIO_TIMEOUT, dir)?;
-            if let Some(mut verdict) = caught(bug, &findings, &mut others) {
-                verdict.line = format!(
+            if let Some(mut verdict) = verdict_if_caught(bug, &findings, &mut other_checkers) {
+                verdict.summary = format!(
                     "{} in scenario {scenario} with seed {seed}, in {:.0?}",
-                    verdict.line,
+                    verdict.summary,
                     started_at.elapsed()
                 );
                 verdict.seed = seed;
                 return Ok(verdict);
             }
         }
-        Ok(not_caught(bug, &format!("{budget:?} of scenario {scenario}"), &others))
+        Ok(not_caught_verdict(
+            bug,
+            &format!("{budget:?} of scenario {scenario}"),
+            &other_checkers,
+        ))
     }
 
-    fn run_directed(&self, test: &str) -> directed::TestResult {
-        let test = directed::named(test).ok_or("unknown directed test")?;
+    fn run_directed_test(&self, test: &str) -> directed::TestResult {
+        let test = directed::find_test(test).ok_or("unknown directed test")?;
         self.in_temporary_directory(|dir| directed::run_with_timeout(test, dir))
     }
 
@@ -359,19 +366,19 @@ fn run_control_scenario(scenario: &str, seed: u64, dir: &Path) -> Result<Verdict
     Ok(match result.into_iter().next() {
         None => {
             let line = format!("scenario {scenario} with seed {seed}: no violation");
-            Verdict::of("no injected bug", true, line, "")
+            Verdict::new("no injected bug", true, line, "")
         }
         Some(finding) => {
             let line = format!(
                 "scenario {scenario} with seed {seed}: {} reported a violation",
                 finding.checker
             );
-            Verdict::of("no injected bug", false, line, &finding.description)
+            Verdict::new("no injected bug", false, line, &finding.description)
         }
     })
 }
 
-fn kind(harness: Harness) -> &'static str {
+fn harness_name(harness: Harness) -> &'static str {
     match harness {
         Harness::Directed { .. } => "directed",
         Harness::Simulation { .. } => "simulation",
@@ -386,9 +393,9 @@ fn describe_bug(bug: &InjectedBug) -> String {
         Harness::Processes { scenario, seconds } => format!("{seconds} s of scenario {scenario}"),
     };
     format!(
-        "{:36} {:10} {} [to be caught by {} within {budget}]",
+        "{:36} {:10} {} [must be caught by {} within {budget}]",
         bug.name,
-        kind(bug.harness),
+        harness_name(bug.harness),
         bug.effect,
         bug.caught_by.join(" or ")
     )

@@ -4,7 +4,7 @@ use std::{error::Error, ops::Deref, path::Path, sync::Arc, time::Duration};
 
 use roster::{
     model::{LogIndex, Member, Term},
-    node::{FORMAT_DELAY, MachineClock, Node},
+    node::{FORMAT_UPGRADE_DELAY, Node, SystemClock},
     raft::CommittedEntry,
     storage::{DataDir, Identity, LogStore, SnapshotStore},
     wire::log::Proposal,
@@ -49,7 +49,7 @@ pub(super) fn identity() -> Identity {
 }
 
 impl SingleNode {
-    /// Starts the node from the contents of a directory.
+    /// Starts the node with `directory` as its data directory, loading any existing state.
     pub(super) async fn start(directory: &Path) -> Result<Self, SetupError> {
         let settings = Settings {
             log_kept_entries: RETAINED_ENTRIES,
@@ -84,9 +84,9 @@ impl SingleNode {
         Ok(lead.ok_or("the node isn't the leader")?.term)
     }
 
-    /// Starts the `node` layer. Shut it down before [`SingleNode::stop`].
+    /// Starts a [`Node`] on top of the Raft instance. The caller must shut it down before calling [`SingleNode::stop`].
     pub(super) fn node(&self) -> Node {
-        self.start_node(Arc::new(MachineClock), FORMAT_DELAY)
+        self.start_node(Arc::new(SystemClock), FORMAT_UPGRADE_DELAY)
     }
 
     /// Registers a permanent instance.

@@ -1,15 +1,18 @@
-//! The table of injected bugs: what each breaks, how to enable it, which checkers must catch it, and how soon.
+//! The table of injected bugs. Each row gives the effect of a bug, and the harness and checkers that must catch it.
 
 use super::{Harness, InjectedBug};
 
 /// Simulates up to `seeds` seeds with random faults.
 const fn simulation(seeds: u32) -> Harness {
-    Harness::Simulation { seeds, delays: 0 }
+    Harness::Simulation { seeds, delay_rounds: 0 }
 }
 
 /// Like [`simulation`], but with extra rounds of delayed messages.
-const fn late_messages(seeds: u32) -> Harness {
-    Harness::Simulation { seeds, delays: 12 }
+const fn simulation_with_delays(seeds: u32) -> Harness {
+    Harness::Simulation {
+        seeds,
+        delay_rounds: 12,
+    }
 }
 
 /// Runs a scenario with real processes for up to `seconds` seconds.
@@ -17,12 +20,12 @@ const fn processes(scenario: &'static str, seconds: u32) -> Harness {
     Harness::Processes { scenario, seconds }
 }
 
-/// A directed test.
+/// Runs the test with this name from `directed.rs`.
 const fn directed(test: &'static str) -> Harness {
     Harness::Directed { test }
 }
 
-/// The action for bugs that are always active, on every node.
+/// The failpoint action that triggers a bug every time, on every node.
 const ALWAYS: &str = "return";
 
 /// All injected bugs. A bug is caught only if a checker listed in `caught_by` reports it.
@@ -31,9 +34,9 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     // Reads.
     InjectedBug { name: "read-skips-barrier", effect: "a stale read is served as linearizable", actions: ALWAYS, harness: simulation(20), caught_by: &["I4a", "I4b"] },
     InjectedBug { name: "stale-read-index-reused", effect: "a read uses a read index that was requested before the read arrived", actions: ALWAYS, harness: simulation(40), caught_by: &["I4a", "I4b"] },
-    InjectedBug { name: "stale-confirmations-counted", effect: "a deposed leader serves a read because of an acknowledgement that is older than the read", actions: ALWAYS, harness: late_messages(40), caught_by: &["I4b"] },
+    InjectedBug { name: "stale-confirmations-counted", effect: "a deposed leader serves a read based on acknowledgements sent before the read arrived", actions: ALWAYS, harness: simulation_with_delays(40), caught_by: &["I4b"] },
     InjectedBug { name: "staleness-underreported", effect: "stale responses claim to be fresher than they are", actions: ALWAYS, harness: processes("isolate-follower", 600), caught_by: &["I6"] },
-    InjectedBug { name: "confirms-any-leader", effect: "a node confirms a leader that doesn't have its vote", actions: ALWAYS, harness: directed("node_confirms_only_the_leader_it_voted_for"), caught_by: &["node_confirms_only_the_leader_it_voted_for"] },
+    InjectedBug { name: "confirms-any-leader", effect: "a node confirms a leader that it didn't vote for", actions: ALWAYS, harness: directed("node_confirms_only_the_leader_it_voted_for"), caught_by: &["node_confirms_only_the_leader_it_voted_for"] },
     InjectedBug { name: "list-pages-mix-revisions", effect: "the pages of one list have different revisions", actions: ALWAYS, harness: simulation(40), caught_by: &["I4a", "I4b"] },
     InjectedBug { name: "list-pages-mix-revisions", effect: "the next page of a list contains writes made after the first page", actions: ALWAYS, harness: directed("list_pages_have_one_revision"), caught_by: &["list_pages_have_one_revision"] },
     // Writes.
@@ -49,7 +52,7 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "append-acknowledged-before-sync", effect: "a write is acknowledged before its fsync, and may be lost", actions: ALWAYS, harness: simulation(60), caught_by: &["D1", "D2", "I2", "I1"] },
     InjectedBug { name: "vote-not-persisted", effect: "a vote is granted before it is on disk", actions: ALWAYS, harness: directed("granted_vote_survives_power_cut"), caught_by: &["granted_vote_survives_power_cut"] },
     InjectedBug { name: "append-acknowledged-before-sync", effect: "the only voter of a cluster acknowledges a write before its sync", actions: ALWAYS, harness: directed("acknowledged_write_is_synced"), caught_by: &["acknowledged_write_is_synced"] },
-    InjectedBug { name: "log-sync-skipped", effect: "the log's writer skips its syncs", actions: ALWAYS, harness: directed("confirmed_append_is_synced"), caught_by: &["confirmed_append_is_synced"] },
+    InjectedBug { name: "log-sync-skipped", effect: "the log writer never calls fsync", actions: ALWAYS, harness: directed("confirmed_append_is_synced"), caught_by: &["confirmed_append_is_synced"] },
     InjectedBug { name: "log-sync-skipped", effect: "an acknowledged write is lost in a power cut of all nodes", actions: ALWAYS, harness: processes("power-cut-all", 180), caught_by: &["D1", "I2", "I1"] },
     InjectedBug { name: "write-error-ignored", effect: "a failed sync is ignored", actions: ALWAYS, harness: processes("sync-error", 120), caught_by: &["node-exits-on-fsync-error", "D1"] },
     InjectedBug { name: "lost-log-accepted", effect: "a node that lost acknowledged log entries rejoins the cluster unnoticed", actions: ALWAYS, harness: processes("rolled-back", 180), caught_by: &["rollback-is-detected", "D1"] },
@@ -58,7 +61,7 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     // Disks and logs.
     InjectedBug { name: "full-disk-crashes-node", effect: "a node exits because its disk is full", actions: ALWAYS, harness: processes("full-disk", 120), caught_by: &["no-unexpected-exit"] },
     InjectedBug { name: "follower-disk-space-ignored", effect: "the leader accepts data that its followers have no space for", actions: ALWAYS, harness: processes("full-disks", 300), caught_by: &["full-disk-refuses-registrations"] },
-    InjectedBug { name: "log-output-blocks", effect: "a leader stops all writes if nobody reads its log output", actions: ALWAYS, harness: processes("unread-log", 180), caught_by: &["gap", "A1", "A2"] },
+    InjectedBug { name: "log-output-blocks", effect: "writes stall when the pipe for the leader's log output is full", actions: ALWAYS, harness: processes("unread-log", 180), caught_by: &["gap", "A1", "A2"] },
     // Leases.
     InjectedBug { name: "renewal-acknowledged-before-commit", effect: "a leader confirms renewals before they are committed", actions: ALWAYS, harness: simulation(40), caught_by: &["L1", "L3"] },
     InjectedBug { name: "clock-jumps-after-pause", effect: "after a pause of all nodes, the lease clock jumps ahead", actions: ALWAYS, harness: processes("pause-all", 300), caught_by: &["L1"] },
@@ -68,7 +71,7 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "lease-clock-too-slow", effect: "leases expire too late", actions: ALWAYS, harness: simulation(40), caught_by: &["L2"] },
     InjectedBug { name: "lease-outlives-its-deadline", effect: "leases outlive their replicated deadline", actions: ALWAYS, harness: simulation(20), caught_by: &["L4", "I4a"] },
     InjectedBug { name: "unconfirmed-renewal-not-marked-stale", effect: "a response with unconfirmed renewals claims to be linearizable", actions: ALWAYS, harness: simulation(20), caught_by: &["I6"] },
-    InjectedBug { name: "ended-lease-renewed", effect: "the renewal of a lease that has ended is confirmed", actions: ALWAYS, harness: simulation(20), caught_by: &["L3"] },
+    InjectedBug { name: "ended-lease-renewed", effect: "renewing an expired or revoked lease succeeds", actions: ALWAYS, harness: simulation(20), caught_by: &["L3"] },
     InjectedBug { name: "instance-outlives-its-lease", effect: "an instance remains after its lease has ended", actions: ALWAYS, harness: simulation(20), caught_by: &["L2", "L4", "L5", "I4a", "I4b"] },
     InjectedBug { name: "lease-removal-not-atomic", effect: "ending a lease removes its instances across several revisions", actions: ALWAYS, harness: simulation(20), caught_by: &["L4", "I1", "I4a", "I4b", "W5"] },
     InjectedBug { name: "forward-skips-term-check", effect: "a leader accepts forwarded writes that are addressed to another term", actions: ALWAYS, harness: directed("forward_for_another_term_is_rejected"), caught_by: &["forward_for_another_term_is_rejected"] },
@@ -78,7 +81,7 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "member-without-log-never-votes", effect: "a member that was unreachable while the cluster formed never votes", actions: ALWAYS, harness: simulation(40), caught_by: &["A3"] },
     InjectedBug { name: "new-leader-never-proposes", effect: "a cluster accepts no writes after its first leader change", actions: ALWAYS, harness: simulation(20), caught_by: &["A3"] },
     // Fencing.
-    InjectedBug { name: "zombie-not-fenced", effect: "an old process overwrites the record of its successor", actions: ALWAYS, harness: simulation(20), caught_by: &["N2", "N3"] },
+    InjectedBug { name: "zombie-not-fenced", effect: "an old incarnation overwrites the record of a newer one", actions: ALWAYS, harness: simulation(20), caught_by: &["N2", "N3"] },
     InjectedBug { name: "ended-incarnation-not-fenced", effect: "an incarnation that has ended can register again", actions: ALWAYS, harness: simulation(40), caught_by: &["N1", "N3"] },
     // Watches.
     InjectedBug { name: "resume-loses-a-change", effect: "a resumed watch misses a change", actions: ALWAYS, harness: simulation(20), caught_by: &["W4", "W6"] },
@@ -88,7 +91,7 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "watch-splits-revision", effect: "a watch receives the changes of one revision in several steps", actions: ALWAYS, harness: simulation(20), caught_by: &["W5"] },
     InjectedBug { name: "watch-ignores-selector", effect: "a watch receives changes that its selector doesn't match", actions: ALWAYS, harness: simulation(20), caught_by: &["W1"] },
     InjectedBug { name: "resume-ignores-compaction", effect: "a watch resumes after a compacted revision as if no changes were missing", actions: ALWAYS, harness: simulation(40), caught_by: &["W6", "W4"] },
-    InjectedBug { name: "watch-stalls", effect: "a watch stays open but receives nothing more", actions: ALWAYS, harness: directed("watch_receives_acknowledged_changes"), caught_by: &["watch_receives_acknowledged_changes"] },
+    InjectedBug { name: "watch-stalls", effect: "a watch stays open but stops receiving changes", actions: ALWAYS, harness: directed("watch_receives_acknowledged_changes"), caught_by: &["watch_receives_acknowledged_changes"] },
     InjectedBug { name: "watch-ignores-max-age", effect: "a watch on an isolated node never ends", actions: ALWAYS, harness: simulation(200), caught_by: &["W11"] },
-    InjectedBug { name: "uncommitted-change-delivered", effect: "watches receive changes that were only proposed", actions: ALWAYS, harness: simulation(20), caught_by: &["W10", "W9"] },
+    InjectedBug { name: "uncommitted-change-delivered", effect: "watches receive uncommitted changes", actions: ALWAYS, harness: simulation(20), caught_by: &["W10", "W9"] },
 ];

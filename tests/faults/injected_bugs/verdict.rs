@@ -8,30 +8,30 @@ use super::{InjectedBug, harnesses::ReportedViolation, single_node::SetupError};
 pub(super) struct Verdict {
     pub(super) name: String,
     pub(super) passed: bool,
-    pub(super) line: String,
+    pub(super) summary: String,
     pub(super) description: String,
-    /// The last seed that was run, in simulations and scenarios.
+    /// The seed that caught the bug, or 0 if there is none.
     pub(super) seed: u64,
 }
 
 impl Verdict {
-    pub(super) fn of(name: &str, passed: bool, line: String, description: &str) -> Self {
+    pub(super) fn new(name: &str, passed: bool, summary: String, description: &str) -> Self {
         Self {
             name: name.to_owned(),
             passed,
-            line,
+            summary,
             description: description.to_owned(),
             seed: 0,
         }
     }
 
     pub(super) fn not_run(name: &str, error: &SetupError) -> Self {
-        Self::of(name, false, format!("couldn't run: {error}"), "")
+        Self::new(name, false, format!("couldn't run: {error}"), "")
     }
 
     pub(super) fn print(self) -> Self {
         let mark = if self.passed { "ok  " } else { "FAIL" };
-        let mut text = format!("{mark} {:36} {}", self.name, self.line);
+        let mut text = format!("{mark} {:36} {}", self.name, self.summary);
         for line in self.description.lines() {
             text.push_str("\n         ");
             text.push_str(line);
@@ -52,7 +52,7 @@ pub(super) fn print_summary(verdicts: &[Verdict], elapsed: Duration) -> ExitCode
         failures.len()
     ));
     for verdict in &failures {
-        print_line(&format!("  FAIL {}: {}", verdict.name, verdict.line));
+        print_line(&format!("  FAIL {}: {}", verdict.name, verdict.summary));
     }
     if failures.is_empty() {
         ExitCode::SUCCESS
@@ -62,18 +62,18 @@ pub(super) fn print_summary(verdicts: &[Verdict], elapsed: Duration) -> ExitCode
 }
 
 /// Returns a passing verdict if one of the expected checkers caught the bug. Otherwise adds the names of any other
-/// checkers that fired to `others`.
-pub(super) fn caught(
+/// checkers that fired to `other_checkers`.
+pub(super) fn verdict_if_caught(
     bug: &InjectedBug,
     findings: &[ReportedViolation],
-    others: &mut BTreeSet<String>,
+    other_checkers: &mut BTreeSet<String>,
 ) -> Option<Verdict> {
     let expected = findings
         .iter()
         .find(|finding| bug.caught_by.contains(&finding.checker.as_str()));
     let checkers: BTreeSet<&str> = findings.iter().map(|finding| finding.checker.as_str()).collect();
     let Some(finding) = expected else {
-        others.extend(checkers.into_iter().map(str::to_owned));
+        other_checkers.extend(checkers.into_iter().map(str::to_owned));
         return None;
     };
     let checkers: Vec<&str> = checkers.into_iter().filter(|name| *name != finding.checker).collect();
@@ -82,7 +82,7 @@ pub(super) fn caught(
     } else {
         format!(" (also reported by {})", checkers.join(", "))
     };
-    Some(Verdict::of(
+    Some(Verdict::new(
         bug.name,
         true,
         format!("caught by {}{checkers}", finding.checker),
@@ -90,18 +90,18 @@ pub(super) fn caught(
     ))
 }
 
-pub(super) fn not_caught(bug: &InjectedBug, budget: &str, others: &BTreeSet<String>) -> Verdict {
-    let others: Vec<&str> = others.iter().map(String::as_str).collect();
-    let others = if others.is_empty() {
+pub(super) fn not_caught_verdict(bug: &InjectedBug, budget: &str, other_checkers: &BTreeSet<String>) -> Verdict {
+    let other_checkers: Vec<&str> = other_checkers.iter().map(String::as_str).collect();
+    let other_checkers = if other_checkers.is_empty() {
         "none".to_owned()
     } else {
-        others.join(", ")
+        other_checkers.join(", ")
     };
     let line = format!(
-        "NOT CAUGHT by {} within {budget}; other checkers with violations: {others}",
+        "NOT CAUGHT by {} within {budget}; other checkers with violations: {other_checkers}",
         bug.caught_by.join(" or ")
     );
-    Verdict::of(bug.name, false, line, "")
+    Verdict::new(bug.name, false, line, "")
 }
 
 /// Prints a line.

@@ -12,16 +12,16 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    cluster::Plan,
-    disk::Disks,
-    findings::{Findings, HARNESS},
-    gaps::Gaps,
+    cluster::ClusterConfig,
+    disk::DiskBackend,
+    gaps::AvailabilityGaps,
     injections::InjectionCheck,
-    ledger::{Line, other_campaigns},
+    ledger::{LedgerRow, count_other_campaigns},
     load_monitor::LoadMonitor,
     random,
-    run_kind::{ROUND, RunKind},
-    scenarios::{SCENARIOS, Scenario, VERBOSE},
+    results::{HARNESS_FAILURE, RunResults},
+    run_kind::{ROUND_DURATION, RunKind},
+    scenarios::{SCENARIOS, Scenario, VERBOSE_LOG_FLAGS},
     test_run::TestRun,
 };
 use crate::{
@@ -30,20 +30,20 @@ use crate::{
     traffic,
 };
 
-/// The number of clients per cluster, enough to run two of most client kinds.
-const CLIENTS: u32 = 13;
+/// The number of clients per cluster. This is enough to run every kind of client, and some kinds twice.
+const CLIENT_COUNT: u32 = 13;
 /// Possible paths of libfaketime's library for multi-threaded programs.
 const LIBFAKETIME_PATHS: [&str; 3] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
-const REPORT: &str = "report.txt";
-/// A marker file that exists in a run's directory while the run is in progress. A leftover marker tells
-/// `scripts/faults` that the run was interrupted rather than kept on purpose, so its disk images can be deleted.
+const REPORT_FILE: &str = "report.txt";
+/// A marker file that exists in a run's directory while the run is in progress. If `scripts/faults` finds a leftover
+/// marker, the run was interrupted, and the script deletes its disk images.
 const IN_PROGRESS_MARKER: &str = "under-way";
-/// The time limit for all nodes to recover after the last fault. Not enforced on a busy machine. Nodes are down only
-/// for seconds, so none of them needs a large snapshot.
+/// The time limit for all nodes to recover after the last fault. It can be short because nodes are down only for
+/// seconds and never need a large snapshot. It isn't enforced on a busy machine.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Injects faults into real processes and checks what clients saw
@@ -88,10 +88,13 @@ pub(crate) fn print_line(line: impl AsRef<str>) {
 pub(crate) fn run(arguments: &Arguments) -> ExitCode {
     if arguments.list {
         for scenario in SCENARIOS {
-            let seconds = scenario.expected().as_secs();
-            print_line(format!("{:<28} {seconds:>4} s  {}", scenario.name, scenario.about));
+            let seconds = scenario.estimated_duration().as_secs();
+            print_line(format!(
+                "{:<28} {seconds:>4} s  {}",
+                scenario.name, scenario.description
+            ));
         }
-        print_line(expected(&SCENARIOS.iter().collect::<Vec<_>>()));
+        print_line(describe_scenarios(&SCENARIOS.iter().collect::<Vec<_>>()));
         return ExitCode::SUCCESS;
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
@@ -118,8 +121,8 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
 }
 
 /// Formats the number of scenarios and their estimated total duration.
-fn expected(scenarios: &[&Scenario]) -> String {
-    let all: Duration = scenarios.iter().map(|scenario| scenario.expected()).sum();
+fn describe_scenarios(scenarios: &[&Scenario]) -> String {
+    let all: Duration = scenarios.iter().map(|scenario| scenario.estimated_duration()).sum();
     let minutes = all.as_secs_f64() / 60.0;
     format!("{} scenarios, about {minutes:.0} minutes", scenarios.len())
 }
@@ -129,11 +132,11 @@ fn report_error(error: &io::Error) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// The settings shared by all runs.
+/// A series of test runs, and the settings that they share.
 struct Campaign<'a> {
     arguments: &'a Arguments,
-    disks: Disks,
-    fake_clock: Option<PathBuf>,
+    disks: DiskBackend,
+    libfaketime: Option<PathBuf>,
     dir: PathBuf,
     binary: PathBuf,
 }
@@ -144,15 +147,15 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-    let chosen = chosen(&arguments.only)?;
+    let scenarios = select_scenarios(&arguments.only)?;
     let dir = arguments.dir.join(format!("run-{}", std::process::id()));
     fs::create_dir_all(&dir)?;
     let binary = fs::canonicalize(&arguments.binary)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", arguments.binary.display())))?;
     let campaign = Campaign {
         arguments,
-        disks: Disks::detect(&dir),
-        fake_clock: LIBFAKETIME_PATHS
+        disks: DiskBackend::detect(&dir),
+        libfaketime: LIBFAKETIME_PATHS
             .iter()
             .map(PathBuf::from)
             .find(|library| library.exists()),
@@ -160,42 +163,42 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
         binary,
     };
     print_line(format!("seed {seed}"));
-    if let Disks::Directories(reason) = &campaign.disks {
+    if let DiskBackend::Directories(reason) = &campaign.disks {
         print_line(format!(
             "some disk faults will be skipped, because the nodes have no disk images: {reason}"
         ));
     }
-    let mut total = Findings::default();
+    let mut total = RunResults::default();
     match arguments.minutes {
         Some(minutes) => {
             let duration = Duration::from_secs_f64(minutes * 60.0);
             for round in 0.. {
                 let remaining = duration.saturating_sub(started_at.elapsed());
-                if remaining < ROUND / 4 && round > 0 {
+                if remaining < ROUND_DURATION / 4 && round > 0 {
                     break;
                 }
-                let kind = RunKind::Random(remaining.min(ROUND));
-                total.add(campaign.run_once(kind, seed.wrapping_add(round)).await?);
+                let kind = RunKind::Random(remaining.min(ROUND_DURATION));
+                total.merge(campaign.run_once(kind, seed.wrapping_add(round)).await?);
             }
         }
         None => {
-            print_line(expected(&chosen));
-            for scenario in chosen {
-                total.add(campaign.run_once(RunKind::Scenario(scenario), seed).await?);
+            print_line(describe_scenarios(&scenarios));
+            for scenario in scenarios {
+                total.merge(campaign.run_once(RunKind::Scenario(scenario), seed).await?);
             }
         }
     }
     total.elapsed = started_at.elapsed();
     print_line(format!("\n{total}"));
     if arguments.ledger {
-        Line::of("processes", &total, seed).append()?;
+        LedgerRow::from_results("processes", &total, seed).append()?;
     }
     // Remove the campaign directory only if it is empty, that is, if no run's files were kept.
     let _removed = fs::remove_dir(&campaign.dir);
     Ok(total.violations.is_empty())
 }
 
-fn chosen(only: &[String]) -> io::Result<Vec<&'static Scenario>> {
+fn select_scenarios(only: &[String]) -> io::Result<Vec<&'static Scenario>> {
     if only.is_empty() {
         return Ok(SCENARIOS.iter().collect());
     }
@@ -207,11 +210,11 @@ fn chosen(only: &[String]) -> io::Result<Vec<&'static Scenario>> {
 }
 
 impl Campaign<'_> {
-    fn plan(&self, kind: RunKind, seed: u64) -> Plan {
+    fn cluster_config(&self, kind: RunKind, seed: u64) -> ClusterConfig {
         let requested_nodes = self.arguments.nodes.as_deref().and_then(|nodes| nodes.parse().ok());
         // A quarter of the random runs enable clock jumps, and another quarter pipe their log output.
-        let (clock_jumps, piped) = match kind {
-            RunKind::Scenario(scenario) => (scenario.jumps_clocks(), scenario.leaves_output_unread()),
+        let (clock_jumps, pipe_output) = match kind {
+            RunKind::Scenario(scenario) => (scenario.needs_libfaketime(), scenario.needs_piped_output()),
             RunKind::Random(_) => (seed.is_multiple_of(4), seed % 4 == 2),
         };
         let (nodes, flags) = match kind {
@@ -219,123 +222,129 @@ impl Campaign<'_> {
             // Every third cluster has five nodes.
             RunKind::Random(_) => (
                 requested_nodes.unwrap_or(if seed.is_multiple_of(3) { 5 } else { 3 }),
-                [random::FLAGS, if piped { VERBOSE } else { &[] }].concat(),
+                [random::NODE_FLAGS, if pipe_output { VERBOSE_LOG_FLAGS } else { &[] }].concat(),
             ),
         };
-        Plan {
+        ClusterConfig {
             nodes,
-            clients: CLIENTS,
+            clients: CLIENT_COUNT,
             binary: self.binary.clone(),
             disks: self.disks.clone(),
             flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
-            fake_clock: self.fake_clock.clone().filter(|_| clock_jumps),
-            piped,
+            libfaketime: self.libfaketime.clone().filter(|_| clock_jumps),
+            pipe_output,
             late_member: matches!(kind, RunKind::Scenario(scenario) if scenario.late_member),
         }
     }
 
     /// Starts a cluster, injects the faults, and checks the history.
-    async fn run_once(&self, kind: RunKind, seed: u64) -> io::Result<Findings> {
+    async fn run_once(&self, kind: RunKind, seed: u64) -> io::Result<RunResults> {
         let started_at = Instant::now();
-        let plan = self.plan(kind, seed);
-        let dir = self.dir.join(format!("{}-{}-{seed}", kind.name(), plan.nodes));
+        let config = self.cluster_config(kind, seed);
+        let dir = self.dir.join(format!("{}-{}-{seed}", kind.name(), config.nodes));
         fs::create_dir_all(&dir)?;
         fs::write(dir.join(IN_PROGRESS_MARKER), "")?;
         let replay = match kind {
-            RunKind::Scenario(scenario) => format!("--seed {seed} --nodes {} --only {}", plan.nodes, scenario.name),
+            RunKind::Scenario(scenario) => format!("--seed {seed} --nodes {} --only {}", config.nodes, scenario.name),
             RunKind::Random(duration) => format!(
                 "--seed {seed} --nodes {} --minutes {:.1}",
-                plan.nodes,
+                config.nodes,
                 duration.as_secs_f64() / 60.0
             ),
         };
         let run = Run {
             harness: "processes".to_owned(),
             seed,
-            nodes: u32::try_from(plan.nodes).unwrap_or(u32::MAX),
+            nodes: u32::try_from(config.nodes).unwrap_or(u32::MAX),
             replay: format!("scripts/faults {replay}"),
         };
         print_line(format!(
             "\n{} ({} nodes, seed {seed}), faults by start time:",
             kind.name(),
-            plan.nodes
+            config.nodes
         ));
-        let (load_monitor, others) = (LoadMonitor::start(), other_campaigns());
-        let (history, mut findings) = match self.execute(kind, &plan, run.clone(), &dir).await {
+        let (load_monitor, others) = (LoadMonitor::start(), count_other_campaigns());
+        let (history, mut results) = match self.execute(kind, &config, run.clone(), &dir).await {
             Ok(result) => result,
             Err(error) => {
                 // Report the harness failure as a violation, and move on to the next run.
-                let mut findings = Findings::default();
-                findings.violation(HARNESS, error.to_string());
-                (History::new(run), findings)
+                let mut results = RunResults::default();
+                results.add_violation(HARNESS_FAILURE, error.to_string());
+                (History::new(run), results)
             }
         };
         let busy = load_monitor.was_busy();
         drop(load_monitor);
-        findings.other_campaigns = others.max(other_campaigns());
+        results.other_campaigns = others.max(count_other_campaigns());
         if let Some(busy) = &busy {
-            // Mention the load as a debugging hint. The violations still fail the run.
-            for finding in &mut findings.violations {
-                finding.description = format!("{} (the machine was busy: {busy})", finding.description);
+            // The machine's load may explain the violations, so mention it. They still fail the run.
+            for violation in &mut results.violations {
+                violation.description = format!("{} (the machine was busy: {busy})", violation.description);
             }
             print_line(format!(
-                "  the machine was busy, so A1, gaps and recovery are not checked, and other limits are relaxed: {busy}"
+                "  relaxing time limits and skipping availability checks because the machine was busy: {busy}"
             ));
         }
-        check_history(kind, &history, busy.is_some(), &dir, &mut findings)?;
-        findings.runs = 1;
-        findings.elapsed = started_at.elapsed();
-        findings.count(&history);
-        self.print_result(kind, &findings, &dir, &history);
-        if findings.violations.is_empty() && !self.arguments.keep {
+        check_history(kind, &history, busy.is_some(), &dir, &mut results)?;
+        results.runs = 1;
+        results.elapsed = started_at.elapsed();
+        results.count_operations(&history);
+        self.print_result(kind, &results, &dir, &history);
+        if results.violations.is_empty() && !self.arguments.keep {
             fs::remove_dir_all(&dir)?;
         } else {
             fs::remove_file(dir.join(IN_PROGRESS_MARKER))?;
         }
-        Ok(findings)
+        Ok(results)
     }
 
     /// Runs the cluster and returns its history. If the scenario fails partway through, records a violation and returns
     /// the partial history so that it is still checked.
-    async fn execute(&self, kind: RunKind, plan: &Plan, run: Run, dir: &Path) -> io::Result<(History, Findings)> {
+    async fn execute(
+        &self,
+        kind: RunKind,
+        config: &ClusterConfig,
+        run: Run,
+        dir: &Path,
+    ) -> io::Result<(History, RunResults)> {
         let options = traffic::Options {
             seed: run.seed,
             ..traffic::Options::default()
         };
-        let mut test = TestRun::open(plan, run, options, dir).await?;
-        test.wait(WARM_UP).await;
+        let mut test = TestRun::start(config, run, options, dir).await?;
+        test.wait(WARM_UP_DURATION).await;
         let result = match kind {
             RunKind::Scenario(scenario) => scenario.run(&mut test).await,
-            RunKind::Random(duration) => random::round(&mut test, duration).await,
+            RunKind::Random(duration) => random::run_round(&mut test, duration).await,
         };
         if let Err(error) = result {
             let description = format!("the run was aborted: {error}");
-            test.findings.violation(HARNESS, description);
+            test.results.add_violation(HARNESS_FAILURE, description);
         }
         test.finish(kind.cooldown()).await
     }
 
-    fn print_result(&self, kind: RunKind, findings: &Findings, dir: &Path, history: &History) {
-        let verdict = match (findings.violations.is_empty(), findings.skipped_scenarios.first()) {
+    fn print_result(&self, kind: RunKind, results: &RunResults, dir: &Path, history: &History) {
+        let verdict = match (results.violations.is_empty(), results.skipped_scenarios.first()) {
             (true, None) => format!("ok {}", kind.name()),
             (true, Some((name, reason))) => format!("SKIPPED {name} ({reason})"),
             (false, _) => format!("FAILED {}", kind.name()),
         };
         print_line(format!(
             "{verdict} in {:.0} s: {} calls, {} acknowledged, {} watch steps, {} log entries, {} faults",
-            findings.elapsed.as_secs_f64(),
-            findings.calls,
-            findings.acknowledged,
-            findings.steps,
+            results.elapsed.as_secs_f64(),
+            results.calls,
+            results.acknowledged,
+            results.steps,
             history.logs.len(),
-            findings.fault_count(),
+            results.fault_count(),
         ));
-        for finding in &findings.violations {
-            print_line(format!("VIOLATION {}: {}", finding.checker, finding.description));
+        for violation in &results.violations {
+            print_line(format!("VIOLATION {}: {}", violation.checker, violation.description));
         }
-        if !findings.violations.is_empty() || self.arguments.keep {
+        if !results.violations.is_empty() || self.arguments.keep {
             print_line(format!(
-                "evidence: {} ({HISTORY_FILE}, {REPORT}, logs, disks)",
+                "artifacts: {} ({HISTORY_FILE}, {REPORT_FILE}, logs, disks)",
                 dir.display()
             ));
             print_line(format!("to reproduce: {}", history.run.replay));
@@ -344,82 +353,82 @@ impl Campaign<'_> {
 }
 
 /// The fault-free period before the first fault.
-const WARM_UP: Duration = Duration::from_secs(2);
+const WARM_UP_DURATION: Duration = Duration::from_secs(2);
 
-/// Checks the history and adds the results to `findings`.
-fn check_history(kind: RunKind, history: &History, busy: bool, dir: &Path, findings: &mut Findings) -> io::Result<()> {
-    let injections = kind.check_injections(history, findings);
+/// Checks the history and adds any violations to `results`.
+fn check_history(kind: RunKind, history: &History, busy: bool, dir: &Path, results: &mut RunResults) -> io::Result<()> {
+    let injections = kind.check_injections(history, results);
     let mut required_coverage = kind.required_coverage();
     match &injections {
         InjectionCheck::All => {}
         InjectionCheck::Unsupported(reason) => {
-            findings
-                .skipped_scenarios
-                .push((kind.name().to_owned(), reason.clone()));
+            results.skipped_scenarios.push((kind.name().to_owned(), reason.clone()));
             // The history can't contain the effects of faults that weren't injected.
             required_coverage = RequiredCoverage {
-                done: required_coverage.done,
+                completed_calls: required_coverage.completed_calls,
                 ..RequiredCoverage::default()
             };
         }
-        // The run has already failed, possibly before it could inject every fault.
-        InjectionCheck::TooFew(_) if !findings.violations.is_empty() => {}
-        InjectionCheck::TooFew(details) => findings.violation(HARNESS, format!("{}: {details}", kind.name())),
-    }
-    let gaps = Gaps::of(history);
-    if busy {
-        findings.busy_gaps = gaps;
-    } else {
-        for description in gaps.too_long() {
-            findings.violation("gap", description.clone());
+        // Don't report missing faults if the run has already failed, because it may have stopped early.
+        InjectionCheck::FaultsMissing(_) if !results.violations.is_empty() => {}
+        InjectionCheck::FaultsMissing(details) => {
+            results.add_violation(HARNESS_FAILURE, format!("{}: {details}", kind.name()));
         }
-        findings.gaps = gaps;
-        if findings.recovery_time > RECOVERY_TIME_MAX {
+    }
+    let gaps = AvailabilityGaps::from_history(history);
+    if busy {
+        results.unchecked_gaps = gaps;
+    } else {
+        for description in gaps.violations() {
+            results.add_violation("gap", description.clone());
+        }
+        results.gaps = gaps;
+        if results.recovery_time > RECOVERY_TIME_MAX {
             let description = format!(
                 "recovery after the last fault took {:.1} s; the limit is {} s",
-                findings.recovery_time.as_secs_f64(),
+                results.recovery_time.as_secs_f64(),
                 RECOVERY_TIME_MAX.as_secs()
             );
-            findings.violation("recovers-after-all-faults", description);
+            results.add_violation("recovers-after-all-faults", description);
         }
     }
     if history.logs.is_empty() {
-        if findings.violations.is_empty() {
-            findings.violation(HARNESS, "cannot check the history: no node's log was readable");
+        if results.violations.is_empty() {
+            results.add_violation(HARNESS_FAILURE, "cannot check the history: no node's log was readable");
         }
         return Ok(());
     }
     let mut options = CheckOptions {
         coverage: required_coverage,
-        // Writing a commit marker may have to wait for a sync.
-        marker_max: Duration::from_millis(250),
+        // Allow extra time for persisting the commit index, because that write may be queued behind an fsync.
+        max_commit_marker_delay: Duration::from_millis(250),
         ..CheckOptions::default()
     };
     if busy {
-        options = options.on_a_busy_machine();
+        options = options.relaxed_for_busy_machine();
     }
     if !kind.requires_availability() {
-        options.success_min = None;
+        options.min_success_rate = None;
     }
-    run_checkers(history, &options, dir, findings)
+    run_checkers(history, &options, dir, results)
 }
 
 /// Runs all checkers on the history, and writes their report to the run's directory.
-fn run_checkers(history: &History, options: &CheckOptions, dir: &Path, findings: &mut Findings) -> io::Result<()> {
+fn run_checkers(history: &History, options: &CheckOptions, dir: &Path, results: &mut RunResults) -> io::Result<()> {
     options.save(&dir.join(HISTORY_FILE))?;
     let report = check::check(history, options);
-    fs::write(dir.join(REPORT), report.to_string())?;
+    fs::write(dir.join(REPORT_FILE), report.to_string())?;
     print_line(format!("  {}", report.coverage));
     for note in &report.notes {
         print_line(format!("  note: {note}"));
     }
     for violation in report.violations {
-        findings.violation(violation.checker, violation.description);
+        results.add_violation(violation.checker, violation.description);
     }
     Ok(())
 }
 
-/// Returns the RNG for a round's fault schedule. It is separate from the RNG that the faults themselves use.
+/// Returns the RNG that schedules random faults. Choices made while injecting a fault use a different RNG.
 pub(super) fn schedule_rng(seed: u64) -> StdRng {
     StdRng::seed_from_u64(seed ^ 0x5eed_0f0f_5eed)
 }

@@ -22,9 +22,9 @@ use tokio::{
 use tonic::transport::{Channel, Endpoint};
 
 use super::{
-    disk::Disks,
-    network::{End, Mode, Network},
-    server::{Launch, Server},
+    disk::DiskBackend,
+    network::{LinkEnd, Mode, Network},
+    server::{LaunchOptions, Server},
 };
 use crate::harness::processes::{Addresses, Node};
 
@@ -33,33 +33,33 @@ const CLIENT_PORT: u16 = 7400;
 const PEER_PORT: u16 = 7500;
 /// The proxy port of client 0. Client N uses this port plus N.
 const FIRST_PROXY_PORT: u16 = 8000;
-/// The node that may be unreachable while the cluster forms.
+/// The index of the node that the `late-member` scenario disconnects while the cluster forms.
 pub(crate) const LATE_MEMBER: usize = 1;
-/// The delay between the first node and the node that joins after [`LATE_MEMBER`]. It gives the harness time to
-/// disconnect the late member before bootstrap completes.
+/// The network delay that slows down bootstrap, so that the harness can disconnect [`LATE_MEMBER`] before bootstrap
+/// completes. It applies to the link from node 0 to the node that joins after the late member.
 const BOOTSTRAP_DELAY: Duration = Duration::from_millis(400);
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// State hashes are compared this many entries past the highest applied index, so that no node has passed the index by
-/// the time the requests arrive.
+/// The nodes' state hashes are compared at the highest applied index plus this margin. The margin ensures that no node
+/// has passed that index when the requests arrive.
 const HASH_INDEX_MARGIN: i64 = 6;
 const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 const HASH_ATTEMPTS: u32 = 12;
 
 /// The configuration of a cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct ClusterConfig {
     pub(crate) nodes: usize,
     pub(crate) clients: u32,
     pub(crate) binary: PathBuf,
-    pub(crate) disks: Disks,
+    pub(crate) disks: DiskBackend,
     pub(crate) flags: Vec<String>,
-    pub(crate) fake_clock: Option<PathBuf>,
+    pub(crate) libfaketime: Option<PathBuf>,
     /// True if the nodes write their log output to pipes.
-    pub(crate) piped: bool,
+    pub(crate) pipe_output: bool,
     /// True if [`LATE_MEMBER`] is unreachable while the cluster forms.
     pub(crate) late_member: bool,
 }
@@ -69,16 +69,16 @@ pub(crate) struct Plan {
 pub(crate) struct Cluster {
     pub(crate) servers: Vec<Server>,
     pub(crate) network: Network,
-    pub(crate) launch: Launch,
+    pub(crate) launch_options: LaunchOptions,
     channels: Vec<Channel>,
     clients: u32,
 }
 
 impl Cluster {
     /// Creates the disks and proxies without starting a node.
-    pub(crate) async fn create(plan: &Plan, dir: &Path) -> io::Result<Self> {
-        let subnet = Subnet::free(plan.nodes)?;
-        let addresses = (0..plan.nodes).map(|node| Addresses {
+    pub(crate) async fn create(config: &ClusterConfig, dir: &Path) -> io::Result<Self> {
+        let subnet = Subnet::find_unused(config.nodes)?;
+        let addresses = (0..config.nodes).map(|node| Addresses {
             client: subnet.client(node),
             peer: subnet.peer(node),
             advertised: subnet.peer_proxy(node),
@@ -86,14 +86,14 @@ impl Cluster {
         let mut cluster = Self {
             servers: Vec::new(),
             network: Network::new(),
-            launch: Launch {
-                binary: plan.binary.clone(),
-                flags: plan.flags.clone(),
-                fake_clock: plan.fake_clock.clone(),
-                piped: plan.piped,
+            launch_options: LaunchOptions {
+                binary: config.binary.clone(),
+                flags: config.flags.clone(),
+                libfaketime: config.libfaketime.clone(),
+                pipe_output: config.pipe_output,
             },
             channels: Vec::new(),
-            clients: plan.clients,
+            clients: config.clients,
         };
         for (node, process) in Node::cluster(dir, addresses).into_iter().enumerate() {
             let Addresses {
@@ -101,15 +101,15 @@ impl Cluster {
                 peer,
                 advertised,
             } = process.addresses;
-            cluster.network.add(None, node, advertised, peer).await?;
-            for number in 0..plan.clients {
+            cluster.network.add_proxy(None, node, advertised, peer).await?;
+            for number in 0..config.clients {
                 let listen = subnet.client_proxy(node, number);
                 cluster
                     .network
-                    .add(Some(End::Client(number)), node, listen, client)
+                    .add_proxy(Some(LinkEnd::Client(number)), node, listen, client)
                     .await?;
             }
-            let disk = plan.disks.make(dir, &process.name, node)?;
+            let disk = config.disks.create_disk(dir, &process.name, node)?;
             cluster.servers.push(Server::new(process, disk));
             let endpoint = Endpoint::from_shared(format!("http://{client}")).map_err(io::Error::other)?;
             cluster
@@ -144,7 +144,7 @@ impl Cluster {
     /// Starts a node on its own disk.
     pub(crate) fn start(&mut self, node: usize) -> io::Result<()> {
         let server = &mut self.servers[node];
-        let pid = server.start(&self.launch)?;
+        let pid = server.start(&self.launch_options)?;
         server.may_exit = false;
         self.network.set_pid(node, Some(pid));
         Ok(())
@@ -152,22 +152,23 @@ impl Cluster {
 
     /// Disconnects [`LATE_MEMBER`] after it has stored its identity but before it receives any log entries. Call this
     /// right after starting the nodes for the first time.
-    pub(crate) async fn cut_off_late_member(&self) -> io::Result<()> {
+    pub(crate) async fn isolate_late_member(&self) -> io::Result<()> {
         let links = self.network.links();
-        let others = self.all().into_iter().filter(|node| *node != LATE_MEMBER);
-        let pairs = others.map(|other| (End::Node(other), End::Node(LATE_MEMBER)));
-        let pairs: Vec<(End, End)> = pairs.collect();
-        // The first node contacts the others one at a time, in order, and then initializes the log.
+        let others = self.all_nodes().into_iter().filter(|node| *node != LATE_MEMBER);
+        let pairs = others.map(|other| (LinkEnd::Node(other), LinkEnd::Node(LATE_MEMBER)));
+        let pairs: Vec<(LinkEnd, LinkEnd)> = pairs.collect();
+        // During bootstrap, node 0 contacts the other nodes in order and then initializes the log. Delay its link to
+        // the next node, so that there is time to disconnect the late member.
         let next = LATE_MEMBER + 1;
-        let delayed_link = (End::Node(0), End::Node(next));
+        let delayed_link = (LinkEnd::Node(0), LinkEnd::Node(next));
         links.change(delayed_link, |flow| flow.delay = BOOTSTRAP_DELAY);
-        self.wait_identity(LATE_MEMBER).await?;
+        self.wait_for_identity(LATE_MEMBER).await?;
         for (other, member) in &pairs {
             links.change((*other, *member), |flow| flow.mode = Mode::Held);
         }
-        // Once the next node has an identity, the late member's response has arrived, so its outgoing links can be
-        // blocked too.
-        self.wait_identity(next).await?;
+        // Node 0 contacts the next node only after the late member has responded. So once the next node has an
+        // identity, it is safe to block the late member's outgoing links too.
+        self.wait_for_identity(next).await?;
         for (other, member) in &pairs {
             links.change((*member, *other), |flow| flow.mode = Mode::Held);
         }
@@ -175,13 +176,15 @@ impl Cluster {
         Ok(())
     }
 
-    async fn wait_identity(&self, node: usize) -> io::Result<()> {
-        let identity = self.servers[node].disk.data().join("identity");
+    async fn wait_for_identity(&self, node: usize) -> io::Result<()> {
+        let identity = self.servers[node].disk.data_dir().join("identity");
         let deadline = Instant::now() + FORMATION_TIMEOUT;
         while !identity.exists() {
             if Instant::now() > deadline {
                 let name = &self.servers[node].name;
-                return Err(io::Error::other(format!("{name} has not joined a cluster")));
+                return Err(io::Error::other(format!(
+                    "timed out waiting for {name} to join the cluster"
+                )));
             }
             sleep(Duration::from_millis(1)).await;
         }
@@ -252,7 +255,7 @@ impl Cluster {
     }
 
     /// Waits for a leader.
-    pub(crate) async fn wait_leader(&self, time_limit: Duration) -> Option<usize> {
+    pub(crate) async fn wait_for_leader(&self, time_limit: Duration) -> Option<usize> {
         let deadline = Instant::now() + time_limit;
         loop {
             match self.leader().await {
@@ -302,7 +305,7 @@ impl Cluster {
     }
 
     /// Returns the indices of all nodes.
-    pub(crate) fn all(&self) -> Vec<usize> {
+    pub(crate) fn all_nodes(&self) -> Vec<usize> {
         (0..self.servers.len()).collect()
     }
 
@@ -311,20 +314,21 @@ impl Cluster {
         self.servers.len() / 2 + 1
     }
 
-    /// Returns true if some running node has two-way connectivity to a majority of nodes, all of them running. The
-    /// cluster needs this to commit, although other faults may still block progress.
-    pub(crate) fn majority_left(&mut self) -> bool {
-        self.majority_of(|_| true)
+    /// Returns true if some running node can exchange messages with a majority of the nodes. This is necessary for
+    /// committing, but not sufficient.
+    pub(crate) fn has_majority(&mut self) -> bool {
+        self.has_eligible_majority(|_| true)
     }
 
-    /// Like [`Self::majority_left`], but excludes nodes with frozen disks. Writes need such a majority; reads don't.
-    pub(crate) fn majority_can_write(&mut self) -> bool {
-        self.majority_of(|server| !server.disk.is_frozen())
+    /// Like [`Self::has_majority`], but doesn't count nodes with frozen disks. Those nodes can serve reads but can't
+    /// acknowledge writes.
+    pub(crate) fn has_writable_majority(&mut self) -> bool {
+        self.has_eligible_majority(|server| !server.disk.is_frozen())
     }
 
     /// Returns true if some running node can reach a quorum of nodes that satisfy `is_eligible`. The node itself
     /// doesn't have to be eligible.
-    fn majority_of(&mut self, is_eligible: fn(&Server) -> bool) -> bool {
+    fn has_eligible_majority(&mut self, is_eligible: fn(&Server) -> bool) -> bool {
         let quorum = self.quorum();
         let running: Vec<bool> = self
             .servers
@@ -333,8 +337,8 @@ impl Cluster {
             .collect();
         let links = self.network.links();
         let connected = |a: usize, b: usize| {
-            let ends = (End::Node(a), End::Node(b));
-            a == b || (links.passes(ends.0, ends.1) && links.passes(ends.1, ends.0))
+            let ends = (LinkEnd::Node(a), LinkEnd::Node(b));
+            a == b || (links.is_connected(ends.0, ends.1) && links.is_connected(ends.1, ends.0))
         };
         let available = |b: usize| running[b] && is_eligible(&self.servers[b]);
         let all = 0..self.servers.len();
@@ -345,14 +349,14 @@ impl Cluster {
     /// Reverts all faults on the network, disks, processes and clocks, and starts the nodes that aren't running.
     pub(crate) fn heal(&mut self) -> io::Result<()> {
         self.network.links().heal();
-        for node in self.all() {
+        for node in self.all_nodes() {
             let server = &mut self.servers[node];
             server.disk.thaw()?;
-            server.disk.empty()?;
-            server.untrace();
+            server.disk.remove_ballast()?;
+            server.detach_strace();
             server.resume();
-            if self.launch.fake_clock.is_some() {
-                self.servers[node].set_clock("+0")?;
+            if self.launch_options.libfaketime.is_some() {
+                self.servers[node].set_clock_offset("+0")?;
             }
             if !self.servers[node].is_running() {
                 self.servers[node].kill();
@@ -364,8 +368,8 @@ impl Cluster {
 
     /// Returns the state hashes of all nodes at one applied index, or the last error if every attempt failed.
     ///
-    /// The log must be growing. That is the case while any lease exists, because the leader keeps proposing tick
-    /// entries.
+    /// The hashes are requested at a future index, so the log must keep growing. It does as long as any lease exists,
+    /// because the leader then proposes periodic entries to advance lease time.
     pub(crate) async fn state_hashes(&self) -> Result<Vec<GetStateHashResponse>, String> {
         let mut last_error = "no node returned its status".to_owned();
         for _ in 0..HASH_ATTEMPTS {
@@ -401,7 +405,7 @@ struct Subnet([u8; 2]);
 
 impl Subnet {
     /// Returns an unused part of 127.0.0.0/8.
-    fn free(nodes: usize) -> io::Result<Self> {
+    fn find_unused(nodes: usize) -> io::Result<Self> {
         let mut last_error = None;
         for _ in 0..100 {
             let mut rng = rand::rng();
@@ -416,7 +420,7 @@ impl Subnet {
         Err(last_error.unwrap_or_else(|| io::Error::other("no free loopback addresses")))
     }
 
-    fn at(&self, host: usize, port: u16) -> SocketAddr {
+    fn address(&self, host: usize, port: u16) -> SocketAddr {
         let [a, b] = self.0;
         SocketAddr::new(
             IpAddr::V4(Ipv4Addr::new(127, a, b, u8::try_from(host).unwrap_or(u8::MAX))),
@@ -425,18 +429,18 @@ impl Subnet {
     }
 
     fn client(&self, node: usize) -> SocketAddr {
-        self.at(node + 1, CLIENT_PORT)
+        self.address(node + 1, CLIENT_PORT)
     }
 
     fn peer(&self, node: usize) -> SocketAddr {
-        self.at(node + 1, PEER_PORT)
+        self.address(node + 1, PEER_PORT)
     }
 
     fn peer_proxy(&self, node: usize) -> SocketAddr {
-        self.at(node + 101, PEER_PORT)
+        self.address(node + 101, PEER_PORT)
     }
 
     fn client_proxy(&self, node: usize, client: u32) -> SocketAddr {
-        self.at(node + 101, FIRST_PROXY_PORT + u16::try_from(client).unwrap_or(u16::MAX))
+        self.address(node + 101, FIRST_PROXY_PORT + u16::try_from(client).unwrap_or(u16::MAX))
     }
 }

@@ -8,23 +8,24 @@ use roster::{
     wire::internal::{LogRecord, log_record::Payload as LogPayload},
 };
 
-use crate::history::{Entry, NodeLog, Payload, hex};
+use crate::history::{Entry, NodeLogEntry, Payload, hex};
 
 /// The checker name used to report a lost log entry.
 pub(crate) const LOST_ENTRY_CHECKER: &str = "log-is-complete";
-/// The maximum size of one read.
+/// The maximum number of bytes to read from the log at once.
 const READ_BYTES_MAX: usize = 4 << 20;
 
 /// The committed part of a node's log.
 pub(crate) struct CommittedLog {
-    pub(crate) records: Vec<NodeLog>,
-    /// The first index not covered by the log or a snapshot.
+    pub(crate) records: Vec<NodeLogEntry>,
+    /// The index after the last entry that is in the log or in a snapshot.
     pub(crate) until: u64,
 }
 
 impl CommittedLog {
-    /// Returns an error message if the log ends before index `through`, which the node applied before it stopped.
-    pub(crate) fn lost_entry(&self, node: &str, through: u64) -> Option<String> {
+    /// Returns an error message if the log ends before index `through`. The node applied that index before it stopped,
+    /// so the entry must be on disk.
+    pub(crate) fn lost_entry_error(&self, node: &str, through: u64) -> Option<String> {
         (self.until <= through).then(|| {
             let last = self
                 .until
@@ -55,7 +56,7 @@ pub(crate) fn read_committed_log(node: &str, data: &Path, from: u64, through: u6
             )));
         }
         for record in chunk {
-            records.push(read(node, record.index, &record.bytes)?);
+            records.push(decode_entry(node, record.index, &record.bytes)?);
             next = record.index + 1;
         }
     }
@@ -65,9 +66,9 @@ pub(crate) fn read_committed_log(node: &str, data: &Path, from: u64, through: u6
     })
 }
 
-fn read(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLog> {
-    let record =
-        LogRecord::decode(bytes).map_err(|error| io::Error::other(format!("{node}, entry {index}: {error}")))?;
+fn decode_entry(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLogEntry> {
+    let record = LogRecord::decode(bytes)
+        .map_err(|error| io::Error::other(format!("{node}: cannot decode entry {index}: {error}")))?;
     if record.index != index {
         return Err(io::Error::other(format!(
             "{node}: entry {} is stored at index {index}",
@@ -86,7 +87,7 @@ fn read(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLog> {
             })
         }
     };
-    Ok(NodeLog {
+    Ok(NodeLogEntry {
         node: node.to_owned(),
         index,
         term: record.term,

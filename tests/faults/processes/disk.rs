@@ -1,9 +1,9 @@
 //! Gives each node a disk that supports fault injection: an ext4 file system in an image file. Falls back to a plain
 //! directory without root or a loop device.
 //!
-//! The file system commits its journal only every 300 s, so unsynced data stays in memory. A copy of the image taken
-//! after `kill -9` therefore holds just what would survive a power failure. Mounting the copy replays the journal, as a
-//! reboot would.
+//! The file system is mounted with a journal commit interval of 300 s, so unsynced data stays in memory. To simulate a
+//! power failure, the harness kills the node and copies the image file, which contains only the synced data. Mounting
+//! the copy replays the journal, as a reboot would.
 
 use std::{
     fs, io,
@@ -14,24 +14,24 @@ use std::{
 
 use super::shell;
 
-/// Disk sizes, assigned to nodes round-robin. They must be well above 96 MiB, because a node rejects registrations when
-/// it has less free space than that. The image files are sparse.
-const IMAGE_MIB: [u64; 3] = [512, 448, 384];
-const BALLAST: &str = "ballast";
+/// Disk sizes, assigned to nodes round-robin. A node rejects registrations when it has less than 96 MiB free, so the
+/// sizes must be well above that. The image files are sparse.
+const IMAGE_SIZES_MIB: [u64; 3] = [512, 448, 384];
+const BALLAST_FILE: &str = "ballast";
 const FILL_ATTEMPTS: u32 = 20;
 const UNMOUNT_RETRIES: u32 = 40;
 const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kind of disk this machine can provide.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Disks {
+pub(crate) enum DiskBackend {
     /// Loop-mounted disk images.
     Images,
     /// Plain directories, with the reason why images are unavailable.
     Directories(String),
 }
 
-impl Disks {
+impl DiskBackend {
     /// Detects disk image support by creating a test image in `dir`.
     pub(crate) fn detect(dir: &Path) -> Self {
         let needed = ["mkfs.ext4", "mount", "umount", "fsfreeze", "fallocate"];
@@ -41,7 +41,7 @@ impl Disks {
         if !rustix::process::geteuid().is_root() {
             return Self::Directories("not root".to_owned());
         }
-        let probed = Disk::image(dir, "probe", IMAGE_MIB[0]).and_then(|mut disk| {
+        let probed = Disk::create_image(dir, "probe", IMAGE_SIZES_MIB[0]).and_then(|mut disk| {
             let loses_data = loses_unsynced_data(&mut disk);
             disk.close();
             fs::remove_file(&disk.require_image()?.file)?;
@@ -56,10 +56,10 @@ impl Disks {
     }
 
     /// Creates an empty disk for a node. The size varies by node.
-    pub(crate) fn make(&self, dir: &Path, name: &str, node: usize) -> io::Result<Disk> {
+    pub(crate) fn create_disk(&self, dir: &Path, name: &str, node: usize) -> io::Result<Disk> {
         match self {
-            Self::Images => Disk::image(dir, name, IMAGE_MIB[node % IMAGE_MIB.len()]),
-            Self::Directories(_) => Disk::dir(dir, name),
+            Self::Images => Disk::create_image(dir, name, IMAGE_SIZES_MIB[node % IMAGE_SIZES_MIB.len()]),
+            Self::Directories(_) => Disk::create_plain_dir(dir, name),
         }
     }
 }
@@ -87,11 +87,11 @@ struct Image {
     file: PathBuf,
     mounted: bool,
     frozen: bool,
-    cuts: u32,
+    power_cuts: u32,
 }
 
 impl Disk {
-    fn dir(dir: &Path, name: &str) -> io::Result<Self> {
+    fn create_plain_dir(dir: &Path, name: &str) -> io::Result<Self> {
         let mountpoint = dir.join(format!("{name}-disk"));
         fs::create_dir_all(&mountpoint)?;
         Ok(Self {
@@ -100,25 +100,25 @@ impl Disk {
         })
     }
 
-    fn image(dir: &Path, name: &str, mib: u64) -> io::Result<Self> {
+    fn create_image(dir: &Path, name: &str, mib: u64) -> io::Result<Self> {
         let file = dir.join(format!("{name}.img"));
         fs::File::create(&file)?.set_len(mib << 20)?;
         let options = "lazy_itable_init=0,lazy_journal_init=0,nodiscard";
         // Don't reserve blocks for root. The nodes run as root and could otherwise keep writing to a full disk.
         shell::run("mkfs.ext4", &["-q", "-m", "0", "-E", options, path_str(&file)?])?;
-        let mut disk = Self::dir(dir, name)?;
+        let mut disk = Self::create_plain_dir(dir, name)?;
         disk.image = Some(Image {
             file,
             mounted: false,
             frozen: false,
-            cuts: 0,
+            power_cuts: 0,
         });
         disk.mount()?;
         Ok(disk)
     }
 
     /// Returns the node's data directory.
-    pub(crate) fn data(&self) -> PathBuf {
+    pub(crate) fn data_dir(&self) -> PathBuf {
         self.mountpoint.join("data")
     }
 
@@ -156,21 +156,21 @@ impl Disk {
     ///
     /// The node must have been killed. If several nodes lose power at the same time, all of them must be killed first.
     pub(crate) fn cut_power(&mut self) -> io::Result<()> {
-        let was_filled = self.mountpoint.join(BALLAST).exists();
+        let was_filled = self.mountpoint.join(BALLAST_FILE).exists();
         let image = self.require_image()?;
-        image.cuts += 1;
+        image.power_cuts += 1;
         let (old, new) = (
             image.file.clone(),
-            image.file.with_extension(format!("cut{}", image.cuts)),
+            image.file.with_extension(format!("cut{}", image.power_cuts)),
         );
         shell::run("cp", &["--sparse=always", path_str(&old)?, path_str(&new)?])?;
         self.unmount()?;
         fs::remove_file(&old)?;
         self.require_image()?.file = new;
         self.mount()?;
-        // The power cut may have undone the removal of the ballast, which would leave the disk full forever. We can't
-        // sync the removal, because that would also make the node's unsynced changes durable.
-        if was_filled { Ok(()) } else { self.empty() }
+        // If the ballast file was deleted recently, the power cut may have brought it back, so delete it again. Syncing
+        // the original deletion isn't an option, because that would also flush the node's unsynced writes.
+        if was_filled { Ok(()) } else { self.remove_ballast() }
     }
 
     /// Fills the disk until only `leave_bytes` are free. Needs a disk image.
@@ -178,15 +178,15 @@ impl Disk {
         self.ballast()?.fill(leave_bytes)
     }
 
-    /// Returns the file that fills the disk. Needs a disk image.
+    /// Returns a handle to the ballast file, which is used to fill the disk. Needs a disk image.
     pub(crate) fn ballast(&mut self) -> io::Result<Ballast> {
         self.require_image()?;
         Ok(Ballast(self.mountpoint.clone()))
     }
 
-    /// Removes the file that fills the disk.
-    pub(crate) fn empty(&self) -> io::Result<()> {
-        match fs::remove_file(self.mountpoint.join(BALLAST)) {
+    /// Deletes the ballast file, if any, to free up the disk.
+    pub(crate) fn remove_ballast(&self) -> io::Result<()> {
+        match fs::remove_file(self.mountpoint.join(BALLAST_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -202,7 +202,7 @@ impl Disk {
     fn mount(&mut self) -> io::Result<()> {
         let mountpoint = self.mountpoint.clone();
         let image = self.require_image()?;
-        // The loop device is released together with the mount.
+        // With `-o loop`, unmounting also releases the loop device.
         shell::run(
             "mount",
             &["-o", "loop,commit=300", path_str(&image.file)?, path_str(&mountpoint)?],
@@ -245,7 +245,7 @@ impl Drop for Disk {
     }
 }
 
-/// The file that fills a disk.
+/// A handle to a file whose only purpose is to use up disk space. Holds the disk's mount point.
 #[derive(Clone, Debug)]
 pub(crate) struct Ballast(PathBuf);
 
@@ -258,7 +258,7 @@ impl Ballast {
 
     /// Extends the file until only `leave_bytes` are free on the disk.
     pub(crate) fn fill(&self, leave_bytes: u64) -> io::Result<()> {
-        let ballast = self.0.join(BALLAST);
+        let ballast = self.0.join(BALLAST_FILE);
         let mut filled = Ok(());
         // Retry, because the node may consume free space between the measurement and the allocation.
         for _ in 0..FILL_ATTEMPTS {
@@ -290,12 +290,14 @@ mod tests {
     #[test]
     fn power_cut_does_not_refill_an_emptied_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let mut disk = Disks::detect(dir.path()).make(dir.path(), "n1", 0).unwrap();
+        let mut disk = DiskBackend::detect(dir.path())
+            .create_disk(dir.path(), "n1", 0)
+            .unwrap();
         if !disk.is_image() {
             return print_line("skipped 1: disk images need root and a loop device");
         }
         disk.fill(64 << 20).unwrap();
-        disk.empty().unwrap();
+        disk.remove_ballast().unwrap();
         disk.cut_power().unwrap();
         assert!(disk.ballast().unwrap().free_bytes().unwrap() > 256 << 20);
     }

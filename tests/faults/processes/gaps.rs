@@ -3,23 +3,23 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use super::test_run::RECOVERY;
+use super::test_run::RECOVERY_SUFFIX;
 use crate::{
-    description::time,
-    history::{Answer, Fault, History, RenewOutcome, Renewed, Reply, Request, RunNanos},
+    description::format_time,
+    history::{Answer, Fault, History, RenewOutcome, RenewResult, Reply, Request, RunNanos},
 };
 
 /// Gaps within this window after a fault begins are attributed to that fault.
-const WINDOW: RunNanos = 12_000_000_000;
-/// The gap limit after a node is killed. It is twice the guaranteed 1.5 s, because nodes, proxies and clients share a
-/// machine that may have only two cores.
+const ATTRIBUTION_WINDOW_NS: RunNanos = 12_000_000_000;
+/// The longest allowed gap after a node is killed. Roster guarantees 1.5 s; the limit is doubled because the nodes,
+/// proxies and clients may all share two cores.
 const KILL_GAP_MAX: Duration = Duration::from_secs(3);
-/// The gap limit after a node is paused or partitioned: twice the guaranteed 2.5 s. Failover is slower than after a
-/// kill because the other nodes have to time out first.
+/// The longest allowed gap after a node is paused or partitioned: twice the guaranteed 2.5 s. Failover is slower than
+/// after a kill, because the other nodes detect the failure only through a timeout.
 const UNREACHABLE_GAP_MAX: Duration = Duration::from_secs(5);
-/// The gap limit after the leader's disk freezes: twice the guaranteed 5 s.
+/// The longest allowed gap after the leader's disk freezes: twice the guaranteed 5 s.
 const FROZEN_DISK_GAP_MAX: Duration = Duration::from_secs(10);
-/// The gap limit while the leader's output isn't being read. No gap is expected, so this is just slack for slow
+/// The longest allowed gap while the leader's log output is blocked. No gap is expected, so this is just slack for slow
 /// machines.
 const BLOCKED_OUTPUT_GAP_MAX: Duration = Duration::from_secs(2);
 
@@ -29,11 +29,11 @@ enum GapCause {
     LeaderKilled,
     FollowerKilled,
     LeaderPaused,
-    LeaderFrozen,
-    LeaderUnread,
-    LeaderCutOff,
+    LeaderDiskFrozen,
+    LeaderOutputBlocked,
+    LeaderIsolated,
     Partition,
-    Healing,
+    PartitionHealed,
 }
 
 impl GapCause {
@@ -42,11 +42,11 @@ impl GapCause {
             Self::LeaderKilled => "kill -9 of the leader",
             Self::FollowerKilled => "kill -9 of a follower",
             Self::LeaderPaused => "SIGSTOP of the leader",
-            Self::LeaderFrozen => "frozen leader disk",
-            Self::LeaderUnread => "blocked leader stderr",
-            Self::LeaderCutOff => "isolated leader",
-            Self::Partition => "another partition",
-            Self::Healing => "healing a partition",
+            Self::LeaderDiskFrozen => "frozen leader disk",
+            Self::LeaderOutputBlocked => "blocked leader stderr",
+            Self::LeaderIsolated => "isolated leader",
+            Self::Partition => "other partition",
+            Self::PartitionHealed => "healing a partition",
         }
     }
 
@@ -54,34 +54,34 @@ impl GapCause {
     fn limit(self) -> Duration {
         match self {
             Self::LeaderKilled | Self::FollowerKilled => KILL_GAP_MAX,
-            Self::LeaderUnread => BLOCKED_OUTPUT_GAP_MAX,
-            Self::LeaderPaused | Self::LeaderCutOff | Self::Partition | Self::Healing => UNREACHABLE_GAP_MAX,
-            Self::LeaderFrozen => FROZEN_DISK_GAP_MAX,
+            Self::LeaderOutputBlocked => BLOCKED_OUTPUT_GAP_MAX,
+            Self::LeaderPaused | Self::LeaderIsolated | Self::Partition | Self::PartitionHealed => UNREACHABLE_GAP_MAX,
+            Self::LeaderDiskFrozen => FROZEN_DISK_GAP_MAX,
         }
     }
 }
 
 /// The longest time without an acknowledged call during each fault, separately for writes and renewals.
 #[derive(Debug, Default)]
-pub(crate) struct Gaps {
+pub(crate) struct AvailabilityGaps {
     rows: BTreeMap<GapCause, (Vec<Duration>, Vec<Duration>)>,
     /// A message for each gap that was too long.
-    too_long: Vec<String>,
+    violations: Vec<String>,
 }
 
-impl Gaps {
+impl AvailabilityGaps {
     /// Measures the gaps of one run.
-    pub(crate) fn of(history: &History) -> Self {
+    pub(crate) fn from_history(history: &History) -> Self {
         let (writes, renewals) = (
-            acknowledged(history, is_write, is_done),
-            acknowledged(history, is_renewal, has_renewed),
+            ack_times(history, is_write, is_done),
+            ack_times(history, is_renewal, has_renewed),
         );
         let mut gaps = Self::default();
         for (index, fault) in history.faults.iter().enumerate() {
-            // If faults overlap, the cause of a gap is unclear.
-            let harmless = |kind: &str| kind.ends_with(RECOVERY) || kind == "snapshot_installed";
+            // Skip faults that overlap with others, because a gap can't be attributed to just one of them.
+            let harmless = |kind: &str| kind.ends_with(RECOVERY_SUFFIX) || kind == "snapshot_installed";
             let is_independent =
-                |other: (usize, &Fault)| other.0 == index || harmless(&other.1.kind) || !overlap(fault, other.1);
+                |other: (usize, &Fault)| other.0 == index || harmless(&other.1.kind) || !faults_overlap(fault, other.1);
             let minority = 2 * fault.nodes.len() < history.run.nodes as usize;
             if !minority || !fault.majority_left || !history.faults.iter().enumerate().all(is_independent) {
                 continue;
@@ -90,16 +90,26 @@ impl Gaps {
                 ("kill", true) => GapCause::LeaderKilled,
                 ("kill", false) => GapCause::FollowerKilled,
                 ("pause", true) => GapCause::LeaderPaused,
-                ("disk_frozen", true) => GapCause::LeaderFrozen,
-                ("unread_log", true) => GapCause::LeaderUnread,
-                ("partition", true) => GapCause::LeaderCutOff,
+                ("disk_frozen", true) => GapCause::LeaderDiskFrozen,
+                ("unread_log", true) => GapCause::LeaderOutputBlocked,
+                ("partition", true) => GapCause::LeaderIsolated,
                 ("partition", false) => GapCause::Partition,
                 _ => continue,
             };
-            let end = fault.until.unwrap_or(fault.from + WINDOW);
-            gaps.measure(cause, (&writes, &renewals), fault.from, end.min(fault.from + WINDOW));
+            let end = fault.until.unwrap_or(fault.from + ATTRIBUTION_WINDOW_NS);
+            gaps.measure(
+                cause,
+                (&writes, &renewals),
+                fault.from,
+                end.min(fault.from + ATTRIBUTION_WINDOW_NS),
+            );
             if fault.kind == "partition" {
-                gaps.measure(GapCause::Healing, (&writes, &renewals), end, end + WINDOW / 4);
+                gaps.measure(
+                    GapCause::PartitionHealed,
+                    (&writes, &renewals),
+                    end,
+                    end + ATTRIBUTION_WINDOW_NS / 4,
+                );
             }
         }
         gaps
@@ -113,44 +123,44 @@ impl Gaps {
         until: RunNanos,
     ) {
         let (write_gaps, renewal_gaps) = self.rows.entry(cause).or_default();
-        renewal_gaps.extend(longest(renewals, from, until).map(|(_, duration)| duration));
-        let Some((since, duration)) = longest(writes, from, until) else {
+        renewal_gaps.extend(longest_gap(renewals, from, until).map(|(_, duration)| duration));
+        let Some((since, duration)) = longest_gap(writes, from, until) else {
             return;
         };
         write_gaps.push(duration);
         if duration > cause.limit() {
-            self.too_long.push(format!(
+            self.violations.push(format!(
                 "no write was acknowledged for {} ms, starting at {} (fault: {}, from {} to {}); the limit is {} ms",
                 duration.as_millis(),
-                time(since),
+                format_time(since),
                 cause.name(),
-                time(from),
-                time(until),
+                format_time(from),
+                format_time(until),
                 cause.limit().as_millis(),
             ));
         }
     }
 
     /// Returns a message for each gap that was longer than its limit. The caller ignores them if the machine was busy.
-    pub(crate) fn too_long(&self) -> &[String] {
-        &self.too_long
+    pub(crate) fn violations(&self) -> &[String] {
+        &self.violations
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    pub(crate) fn add(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         for (cause, (writes, renewals)) in other.rows {
             let totals = self.rows.entry(cause).or_default();
             totals.0.extend(writes);
             totals.1.extend(renewals);
         }
-        self.too_long.extend(other.too_long);
+        self.violations.extend(other.violations);
     }
 }
 
-impl fmt::Display for Gaps {
+impl fmt::Display for AvailabilityGaps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -181,7 +191,7 @@ fn median_and_max(durations: &[Duration]) -> String {
 
 /// Returns the sorted acknowledgement times of the matching calls. Also includes the end of the last call, even if it
 /// failed, so that an outage that lasts until the end of the run shows up as a gap.
-fn acknowledged(history: &History, filter: fn(&Request) -> bool, succeeded: fn(&Answer) -> bool) -> Vec<RunNanos> {
+fn ack_times(history: &History, filter: fn(&Request) -> bool, succeeded: fn(&Answer) -> bool) -> Vec<RunNanos> {
     let calls = history.calls.iter().filter(|call| filter(&call.request));
     let mut times: Vec<RunNanos> = calls
         .clone()
@@ -194,15 +204,20 @@ fn acknowledged(history: &History, filter: fn(&Request) -> bool, succeeded: fn(&
 }
 
 /// Returns the start and length of the longest gap in `times` that overlaps `from..=until`.
-fn longest(times: &[RunNanos], from: RunNanos, until: RunNanos) -> Option<(RunNanos, Duration)> {
+fn longest_gap(times: &[RunNanos], from: RunNanos, until: RunNanos) -> Option<(RunNanos, Duration)> {
     let overlapping = times.windows(2).filter(|pair| pair[1] >= from && pair[0] <= until);
     let longest = overlapping.max_by_key(|pair| pair[1] - pair[0])?;
     Some((longest[0], Duration::from_nanos(longest[1] - longest[0])))
 }
 
-fn overlap(a: &Fault, b: &Fault) -> bool {
+fn faults_overlap(a: &Fault, b: &Fault) -> bool {
     // A fault's effects linger for a while after it ends.
-    let end = |fault: &Fault| fault.until.unwrap_or(RunNanos::MAX).saturating_add(WINDOW / 8);
+    let end = |fault: &Fault| {
+        fault
+            .until
+            .unwrap_or(RunNanos::MAX)
+            .saturating_add(ATTRIBUTION_WINDOW_NS / 8)
+    };
     a.from < end(b) && b.from < end(a)
 }
 
@@ -235,7 +250,7 @@ pub(crate) fn has_renewed(answer: &Answer) -> bool {
     else {
         return false;
     };
-    let is_renewed = |renewal: &Renewed| renewal.outcome == RenewOutcome::Renewed;
+    let is_renewed = |renewal: &RenewResult| renewal.outcome == RenewOutcome::Renewed;
     renewed.iter().any(is_renewed)
 }
 
@@ -252,10 +267,10 @@ mod tests {
     fn longest_gap_may_begin_before_the_window() {
         let times = [0, 10, 20, 70, 80, 300];
         let gap = |since, duration| Some((since, Duration::from_nanos(duration)));
-        assert_eq!(longest(&times, 15, 75), gap(20, 50));
-        assert_eq!(longest(&times, 0, 9), gap(0, 10));
-        assert_eq!(longest(&times, 75, 90), gap(80, 220));
-        assert_eq!(longest(&times[..1], 0, 90), None);
+        assert_eq!(longest_gap(&times, 15, 75), gap(20, 50));
+        assert_eq!(longest_gap(&times, 0, 9), gap(0, 10));
+        assert_eq!(longest_gap(&times, 75, 90), gap(80, 220));
+        assert_eq!(longest_gap(&times[..1], 0, 90), None);
     }
 
     /// Builds a history with a write every 100 ms and a leader fault from 10 s to 25 s. Writes fail for the first
@@ -303,27 +318,27 @@ mod tests {
             ("unread_log", 2_000),
         ] {
             assert!(
-                Gaps::of(&history_with_outage(kind, bound_ms, true))
-                    .too_long()
+                AvailabilityGaps::from_history(&history_with_outage(kind, bound_ms, true))
+                    .violations()
                     .is_empty(),
                 "{kind}, {bound_ms} ms"
             );
-            let gaps = Gaps::of(&history_with_outage(kind, bound_ms + 100, true));
-            assert_eq!(gaps.too_long().len(), 1, "{kind}, {gaps:?}");
+            let gaps = AvailabilityGaps::from_history(&history_with_outage(kind, bound_ms + 100, true));
+            assert_eq!(gaps.violations().len(), 1, "{kind}, {gaps:?}");
         }
         // There is no limit for other faults.
         assert!(
-            Gaps::of(&history_with_outage("slow_sync", 30_000, true))
-                .too_long()
+            AvailabilityGaps::from_history(&history_with_outage("slow_sync", 30_000, true))
+                .violations()
                 .is_empty()
         );
     }
 
     #[test]
-    fn gap_without_recovery_is_reported() {
+    fn outage_lasting_until_end_of_run_is_reported() {
         for kind in ["kill", "pause", "disk_frozen"] {
-            let gaps = Gaps::of(&history_with_outage(kind, 0, false));
-            assert_eq!(gaps.too_long().len(), 1, "{kind}: {gaps:?}");
+            let gaps = AvailabilityGaps::from_history(&history_with_outage(kind, 0, false));
+            assert_eq!(gaps.violations().len(), 1, "{kind}: {gaps:?}");
         }
     }
 
@@ -335,6 +350,6 @@ mod tests {
             ..history.faults[0].clone()
         };
         history.faults.push(other);
-        assert!(Gaps::of(&history).too_long().is_empty());
+        assert!(AvailabilityGaps::from_history(&history).violations().is_empty());
     }
 }

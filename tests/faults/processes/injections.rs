@@ -1,8 +1,8 @@
-//! Verifies that a scenario injected all of its faults, so that it can't pass vacuously.
+//! Verifies that a scenario injected all of its faults, so that it can't pass without testing anything.
 
 use std::collections::BTreeMap;
 
-use super::findings::{Findings, Skipped};
+use super::results::{RunResults, SkippedFaults};
 use crate::history::History;
 
 /// The number of faults of each kind.
@@ -16,19 +16,19 @@ pub(crate) enum InjectionCheck {
     /// Some faults were not injected because this machine can't inject them. Contains the reasons.
     Unsupported(String),
     /// Some supported faults were not injected. Contains a description.
-    TooFew(String),
+    FaultsMissing(String),
 }
 
 /// Compares the faults in the history with those that the scenario must inject.
-pub(crate) fn check_injections(expected: &FaultCounts, history: &History, findings: &Findings) -> InjectionCheck {
+pub(crate) fn check_injections(expected: &FaultCounts, history: &History, results: &RunResults) -> InjectionCheck {
     let mut skips = Vec::new();
     for (&kind, &times) in expected {
         let recorded = history.faults.iter().filter(|fault| fault.kind == kind).count() as u64;
         if recorded >= times {
             continue;
         }
-        let skipped = findings.skipped.get(kind).cloned().unwrap_or_default();
-        let Skipped {
+        let skipped = results.skipped.get(kind).cloned().unwrap_or_default();
+        let SkippedFaults {
             unsupported, reason, ..
         } = skipped;
         let summary = format!("{recorded} of {times} {kind} faults");
@@ -38,7 +38,7 @@ pub(crate) fn check_injections(expected: &FaultCounts, history: &History, findin
             } else {
                 format!(": {reason}")
             };
-            return InjectionCheck::TooFew(format!("{summary} were injected{reason}"));
+            return InjectionCheck::FaultsMissing(format!("{summary} were injected{reason}"));
         }
         skips.push(format!("{summary} were injected: {reason}"));
     }
@@ -78,31 +78,31 @@ mod tests {
     #[test]
     fn missing_faults_are_reported() {
         let expected = FaultCounts::from([("kill", 2), ("power_cut", 3)]);
-        let mut findings = Findings::default();
+        let mut results = RunResults::default();
         let all = ["kill", "power_cut", "kill", "power_cut", "power_cut"];
         assert_eq!(
-            check_injections(&expected, &history(&all), &findings),
+            check_injections(&expected, &history(&all), &results),
             InjectionCheck::All
         );
         // Faults are missing, and none was reported as skipped.
-        let result = check_injections(&expected, &history(&all[..1]), &findings);
+        let result = check_injections(&expected, &history(&all[..1]), &results);
         assert_eq!(
             result,
-            InjectionCheck::TooFew("1 of 2 kill faults were injected".to_owned())
+            InjectionCheck::FaultsMissing("1 of 2 kill faults were injected".to_owned())
         );
         // The machine can't cut the power.
-        findings.count_unsupported("power_cut", 3, "not root");
-        let skips = check_injections(&expected, &history(&["kill", "kill"]), &findings);
+        results.count_unsupported("power_cut", 3, "not root");
+        let skips = check_injections(&expected, &history(&["kill", "kill"]), &results);
         assert_eq!(
             skips,
             InjectionCheck::Unsupported("0 of 3 power_cut faults were injected: not root".to_owned())
         );
         // Unsupported power cuts must not mask a missing `kill`.
-        findings.count_missed("kill", "no leader");
-        let result = check_injections(&expected, &history(&["kill"]), &findings);
+        results.count_skipped("kill", "no leader");
+        let result = check_injections(&expected, &history(&["kill"]), &results);
         assert_eq!(
             result,
-            InjectionCheck::TooFew("1 of 2 kill faults were injected: no leader".to_owned())
+            InjectionCheck::FaultsMissing("1 of 2 kill faults were injected: no leader".to_owned())
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Appends a line for each campaign to `docs/faults-ledger.md`.
+//! Appends a summary row to the table in `docs/faults-ledger.md` after each fault test campaign.
 
 use std::{
     fs,
@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use super::{findings::Findings, shell};
+use super::{results::RunResults, shell};
 
-const LEDGER: &str = "docs/faults-ledger.md";
+const LEDGER_PATH: &str = "docs/faults-ledger.md";
 
-/// A ledger line, without the date and commit.
+/// A row of the table in `docs/faults-ledger.md`. The date and commit are added when it is written.
 #[derive(Clone, Debug)]
-pub(crate) struct Line<'a> {
+pub(crate) struct LedgerRow<'a> {
     pub(crate) harness: &'a str,
     /// The seeds and the number of runs.
     pub(crate) seeds: String,
@@ -25,8 +25,8 @@ pub(crate) struct Line<'a> {
     pub(crate) violations: usize,
 }
 
-impl<'a> Line<'a> {
-    pub(crate) fn of(harness: &'a str, total: &Findings, seed: u64) -> Self {
+impl<'a> LedgerRow<'a> {
+    pub(crate) fn from_results(harness: &'a str, total: &RunResults, seed: u64) -> Self {
         let mut skipped = format!("{} injections", total.skipped_count());
         if !total.skipped_scenarios.is_empty() {
             skipped += &format!(", {} scenarios skipped", total.skipped_scenarios.len());
@@ -43,15 +43,15 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Appends the line to the ledger. Needs `git` and `date`.
+    /// Appends the row to the ledger. Needs `git` and `date`.
     pub(crate) fn append(&self) -> io::Result<()> {
         let date = shell::run("date", &["-u", "+%Y-%m-%d %H:%M"])?;
         let commit = shell::run("git", &["rev-parse", "--short", "HEAD"])?;
-        let mut ledger = fs::OpenOptions::new().create(true).append(true).open(LEDGER)?;
-        writeln!(ledger, "{}", self.text(date.trim(), commit.trim()))
+        let mut ledger = fs::OpenOptions::new().create(true).append(true).open(LEDGER_PATH)?;
+        writeln!(ledger, "{}", self.to_markdown(date.trim(), commit.trim()))
     }
 
-    fn text(&self, date: &str, commit: &str) -> String {
+    fn to_markdown(&self, date: &str, commit: &str) -> String {
         let Self {
             harness,
             seeds,
@@ -75,8 +75,8 @@ impl<'a> Line<'a> {
 }
 
 /// Counts the other fault campaigns running on this machine. Concurrent campaigns slow each other down.
-pub(crate) fn other_campaigns() -> usize {
-    // `/proc/PID/comm` is the name of the program without its path, so this finds the tool wherever it was built.
+pub(crate) fn count_other_campaigns() -> usize {
+    // Compare `/proc/PID/comm`, the program name without its path, so that builds in other directories match too.
     let comm = |pid: &str| fs::read_to_string(format!("/proc/{pid}/comm")).ok();
     let Some(own_name) = comm("self") else { return 0 };
     let is_campaign = |pid: &str| {
@@ -101,20 +101,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ledger_line_matches_the_header() {
-        let mut total = Findings {
+    fn row_has_as_many_columns_as_the_header() {
+        let mut total = RunResults {
             runs: 7,
             calls: 38_963,
             other_campaigns: 1,
-            ..Findings::default()
+            ..RunResults::default()
         };
         total.count_unsupported("power_cut", 5, "not root");
-        total.count_missed("kill", "no leader");
+        total.count_skipped("kill", "no leader");
         total
             .skipped_scenarios
             .push(("power-cut-all".to_owned(), "not root".to_owned()));
-        total.violation("A1", "one");
-        let line = Line::of("processes", &total, 200).text("2026-11-21 14:32", "1aef49c");
+        total.add_violation("A1", "one");
+        let line = LedgerRow::from_results("processes", &total, 200).to_markdown("2026-11-21 14:32", "1aef49c");
         assert_eq!(
             line,
             "| 2026-11-21 14:32 | 1aef49c | processes | 200 (7 runs) | 0.0 | 38963 | 0 | 6 injections, 1 scenarios skipped \

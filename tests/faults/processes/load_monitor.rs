@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 /// The duration of each sleep.
-const SLEEP: Duration = Duration::from_millis(10);
+const SLEEP_DURATION: Duration = Duration::from_millis(10);
 /// A sleep is late if it overshoots by more than this.
 const LATE_THRESHOLD: Duration = Duration::from_millis(40);
 /// The machine is considered busy if more than this many sleeps per thousand are late.
@@ -42,8 +42,8 @@ impl LoadMonitor {
         let task = tokio::spawn(async move {
             loop {
                 let started_at = Instant::now();
-                sleep(SLEEP).await;
-                let late = started_at.elapsed().saturating_sub(SLEEP);
+                sleep(SLEEP_DURATION).await;
+                let late = started_at.elapsed().saturating_sub(SLEEP_DURATION);
                 task_stats.sleeps.fetch_add(1, Ordering::Relaxed);
                 task_stats
                     .late

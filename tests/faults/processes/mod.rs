@@ -5,7 +5,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `campaign`, `ledger` | the command and its output; the line that it adds to `docs/faults-ledger.md` |
+//! | `campaign`, `ledger` | the command and its output; the row that it adds to `docs/faults-ledger.md` |
 //! | `run_kind` | what happens to one cluster: a scenario, or random faults |
 //! | `scenarios`, `custom_scenarios/` | the scenario table; scenarios that need custom code |
 //! | `random` | random faults that overlap |
@@ -17,7 +17,7 @@
 //! | `load_monitor` | detects whether the test machine is too busy to check time limits |
 //! | `injections` | checks whether a scenario injected all of its faults |
 //! | `committed_log` | reads the committed log of a stopped node |
-//! | `gaps`, `findings` | availability gaps; the summary |
+//! | `gaps`, `results` | periods of unavailability; violations and statistics |
 //!
 //! The nodes die with the harness, even on `kill -9`. Disks are normally thawed and unmounted on drop; after a
 //! `kill -9`, `scripts/faults` cleans them up.
@@ -28,13 +28,13 @@ pub(crate) mod committed_log;
 mod custom_scenarios;
 mod disk;
 mod fault_kind;
-pub(crate) mod findings;
 pub(crate) mod gaps;
 mod injections;
 pub(crate) mod ledger;
 pub(crate) mod load_monitor;
 mod network;
 mod random;
+pub(crate) mod results;
 mod run_kind;
 mod scenarios;
 mod server;

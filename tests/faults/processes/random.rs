@@ -1,5 +1,5 @@
-//! Injects random faults, alternating between bursts of up to three concurrent faults and a single long fault. The long
-//! faults are needed because some checkers only evaluate sustained faults that don't overlap with others.
+//! Injects random faults, alternating between a burst of overlapping faults and a single long fault. Some checkers need
+//! the long faults, because they ignore faults that are short or overlap with others.
 
 use std::{io, time::Duration};
 
@@ -12,8 +12,8 @@ use super::{
     test_run::TestRun,
 };
 
-/// Flags that make nodes snapshot often but retain all log entries of a round.
-pub(crate) const FLAGS: &[&str] = &["--snapshot-after-bytes", "1000000", "--log-kept-entries", "90000"];
+/// Flags that make nodes take frequent snapshots without purging any log entries during the run.
+pub(crate) const NODE_FLAGS: &[&str] = &["--snapshot-after-bytes", "1000000", "--log-kept-entries", "90000"];
 /// The maximum number of simultaneous faults.
 const CONCURRENT_FAULTS_MAX: usize = 3;
 /// The number of faults per burst. A burst averages three faults and is followed by one long fault, so a quarter of all
@@ -21,27 +21,27 @@ const CONCURRENT_FAULTS_MAX: usize = 3;
 const FAULTS_PER_BURST: std::ops::RangeInclusive<u32> = 1..=5;
 /// The maximum duration of a burst.
 const BURST_DURATION_MAX: Duration = Duration::from_secs(18);
-const PAUSE: Duration = Duration::from_secs(4);
+const FAULT_INTERVAL: Duration = Duration::from_secs(4);
 /// The duration of a long fault in ms.
 const LONG_FAULT_MS: std::ops::RangeInclusive<u64> = 9_000..=14_000;
 
 /// Injects faults into one cluster for `duration`. The caller is responsible for the cooldown afterwards.
-pub(crate) async fn round(test: &mut TestRun, duration: Duration) -> io::Result<()> {
+pub(crate) async fn run_round(test: &mut TestRun, duration: Duration) -> io::Result<()> {
     let until = Instant::now() + duration;
     let mut rng = super::campaign::schedule_rng(test.seed());
     loop {
-        burst(test, &mut rng, until.min(Instant::now() + BURST_DURATION_MAX)).await?;
-        test.wait(PAUSE).await;
-        // There is no time left for another long fault.
+        inject_burst(test, &mut rng, until.min(Instant::now() + BURST_DURATION_MAX)).await?;
+        test.wait(FAULT_INTERVAL).await;
+        // Stop if there isn't enough time left for a long fault.
         if Instant::now() + Duration::from_millis(*LONG_FAULT_MS.start()) > until {
             return Ok(());
         }
-        long_fault(test, &mut rng).await?;
-        test.wait(PAUSE).await;
+        inject_long_fault(test, &mut rng).await?;
+        test.wait(FAULT_INTERVAL).await;
     }
 }
 
-async fn burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> io::Result<()> {
+async fn inject_burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> io::Result<()> {
     let mut active: Vec<(Instant, ActiveFault)> = Vec::new();
     let mut remaining = rng.random_range(FAULTS_PER_BURST);
     while Instant::now() < until && (remaining > 0 || !active.is_empty()) {
@@ -51,11 +51,11 @@ async fn burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> io::Resu
             revert(test, fault).await?;
         }
         if remaining > 0 && active.len() < CONCURRENT_FAULTS_MAX && rng.random_bool(0.7) {
-            let (fault, max_ms) = choose(rng, test.cluster.servers.len());
-            let excluded = active.iter().any(|(_, active)| active.excludes(fault));
+            let (fault, max_ms) = choose_fault(rng, test.cluster.servers.len());
+            let excluded = active.iter().any(|(_, active)| active.conflicts_with(fault));
             if !excluded && let Some(injected) = try_inject(test, fault).await? {
                 if fault.is_exclusive() {
-                    test.busy.extend(injected.nodes());
+                    test.reserved_nodes.extend(injected.nodes());
                 }
                 let hold = Duration::from_millis(rng.random_range(100..=max_ms));
                 active.push((Instant::now() + hold, injected));
@@ -74,30 +74,30 @@ async fn burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> io::Resu
 /// silently dropped, because the burst will soon pick another.
 async fn try_inject(test: &mut TestRun, fault: FaultKind) -> io::Result<Option<ActiveFault>> {
     match ActiveFault::inject(test, fault).await? {
-        InjectionResult::ActiveFault(active) => Ok(Some(active)),
+        InjectionResult::Injected(active) => Ok(Some(active)),
         InjectionResult::NoTarget => Ok(None),
         InjectionResult::Unsupported(reason) => {
-            test.findings.count_unsupported(fault.kind(), 1, &reason);
+            test.results.count_unsupported(fault.name(), 1, &reason);
             Ok(None)
         }
     }
 }
 
 /// Injects a single long fault, with no other faults active.
-async fn long_fault(test: &mut TestRun, rng: &mut StdRng) -> io::Result<()> {
-    let fault = choose_long(rng, test.cluster.servers.len());
+async fn inject_long_fault(test: &mut TestRun, rng: &mut StdRng) -> io::Result<()> {
+    let fault = choose_long_fault(rng, test.cluster.servers.len());
     let hold = Duration::from_millis(rng.random_range(LONG_FAULT_MS));
     match ActiveFault::inject_when_possible(test, fault).await? {
-        InjectionResult::ActiveFault(active) => {
+        InjectionResult::Injected(active) => {
             test.wait(hold).await;
             active.revert(test).await
         }
         InjectionResult::NoTarget => {
-            test.findings.count_missed(fault.kind(), "no suitable target node");
+            test.results.count_skipped(fault.name(), "no suitable target node");
             Ok(())
         }
         InjectionResult::Unsupported(reason) => {
-            test.findings.count_unsupported(fault.kind(), 1, &reason);
+            test.results.count_unsupported(fault.name(), 1, &reason);
             Ok(())
         }
     }
@@ -108,14 +108,14 @@ async fn revert(test: &mut TestRun, fault: ActiveFault) -> io::Result<()> {
     let is_exclusive = fault.fault_kind().is_exclusive();
     fault.revert(test).await?;
     if is_exclusive {
-        test.busy.retain(|node| !nodes.contains(node));
+        test.reserved_nodes.retain(|node| !nodes.contains(node));
     }
     Ok(())
 }
 
 /// Returns a random fault and its maximum duration in ms.
 #[rustfmt::skip] // one row per fault; the width of each range is its probability in percent
-fn choose(rng: &mut StdRng, nodes: usize) -> (FaultKind, u64) {
+fn choose_fault(rng: &mut StdRng, nodes: usize) -> (FaultKind, u64) {
     let targets = choose_targets(rng, nodes);
     let single = if rng.random_bool(0.5) { Targets::Leader } else { Targets::Follower };
     let full = [Targets::Leader, Targets::Follower, Targets::Followers, Targets::All][rng.random_range(0..4)];
@@ -129,7 +129,7 @@ fn choose(rng: &mut StdRng, nodes: usize) -> (FaultKind, u64) {
         21..31 => (FaultKind::Pause(targets), 6_000),
         31..33 => (FaultKind::Pause(Targets::All), 6_000),
         33..47 => (FaultKind::Isolate { targets, mode, clients: rng.random_bool(0.3) }, 7_000),
-        47..55 => (FaultKind::OneWay { targets: single, outward: coin_flip, mode }, 7_000),
+        47..55 => (FaultKind::OneWay { targets: single, outgoing: coin_flip, mode }, 7_000),
         55..59 => (FaultKind::Bridge, 7_000),
         59..62 => (FaultKind::Ring, 7_000),
         62..64 => (FaultKind::Flap(single), 6_000),
@@ -137,22 +137,25 @@ fn choose(rng: &mut StdRng, nodes: usize) -> (FaultKind, u64) {
         66..68 => (FaultKind::Delay { delay_ms: rng.random_range(1..80), jitter_ms: rng.random_range(0..100) }, 8_000),
         68..70 => (FaultKind::DelayConnections { peers: coin_flip }, 8_000),
         70..73 => (FaultKind::Throttle { targets: single, bytes_per_s: rng.random_range(10_000..200_000) }, 6_000),
-        73..77 => (FaultKind::Resets { interval_ms, peers: true }, 6_000),
-        77..81 => (FaultKind::Resets { interval_ms, peers: false }, 6_000),
-        81..83 => (FaultKind::ClientBlackhole { outward: coin_flip }, 3_000),
-        83..87 => (FaultKind::Freeze(single), 5_000),
+        73..77 => (FaultKind::ResetConnections { interval_ms, peers: true }, 6_000),
+        77..81 => (FaultKind::ResetConnections { interval_ms, peers: false }, 6_000),
+        81..83 => (FaultKind::ClientBlackhole { outgoing: coin_flip }, 3_000),
+        83..87 => (FaultKind::FreezeDisk(single), 5_000),
         87..89 => (FaultKind::SlowSync { targets: single, delay_ms: rng.random_range(50..600) }, 5_000),
         89..91 => (FaultKind::SyncError(single), 2_000),
         91..95 => (FaultKind::PowerCut(targets), 1_500),
         95 => (FaultKind::PowerCut(Targets::All), 500),
-        96..98 => (FaultKind::Full { targets: full, leave_mib: if coin_flip { 0 } else { 64 } }, 4_000),
-        98 => (if rng.random_bool(0.5) { FaultKind::Files(single) } else { FaultKind::Unread(targets) }, 4_000),
-        _ => (FaultKind::Clock { targets, hours: if coin_flip { 24 } else { -24 } }, 4_000),
+        96..98 => (FaultKind::DiskFull { targets: full, leave_mib: if coin_flip { 0 } else { 64 } }, 4_000),
+        98 => {
+            (if rng.random_bool(0.5) { FaultKind::FileLimit(single) } else { FaultKind::BlockOutput(targets) }, 4_000)
+        }
+        _ => (FaultKind::ClockJump { targets, hours: if coin_flip { 24 } else { -24 } }, 4_000),
     }
 }
 
-/// Picks a long fault. Only kills, pauses and partitions qualify, because it is clear which nodes they take out.
-fn choose_long(rng: &mut StdRng, nodes: usize) -> FaultKind {
+/// Picks a long fault. Only kills, pauses and partitions are used, because the checkers need to know exactly which
+/// nodes are unavailable.
+fn choose_long_fault(rng: &mut StdRng, nodes: usize) -> FaultKind {
     let minority = nodes.div_ceil(2) - 1;
     let targets = match rng.random_range(0..8) {
         0..3 => Targets::Leader,
@@ -201,9 +204,9 @@ mod tests {
     }
 
     #[test]
-    fn long_faults_hit_nodes_or_links() {
+    fn long_faults_are_kills_pauses_or_partitions() {
         let mut rng = super::super::campaign::schedule_rng(7);
-        let mut kinds: Vec<_> = (0..200).map(|_| choose_long(&mut rng, 5).kind()).collect();
+        let mut kinds: Vec<_> = (0..200).map(|_| choose_long_fault(&mut rng, 5).name()).collect();
         kinds.sort_unstable();
         kinds.dedup();
         assert_eq!(kinds, ["kill", "partition", "pause"]);

@@ -1,17 +1,17 @@
-//! The two kinds of runs, scenarios and random faults, and the coverage that each requires.
+//! The two kinds of runs (a named scenario or random faults), and the events that each must produce to be valid.
 
 use std::time::Duration;
 
 use super::{
-    findings::Findings,
     injections::{InjectionCheck, check_injections},
+    results::RunResults,
     scenarios::{COOLDOWN, Scenario},
 };
 use crate::{check::RequiredCoverage, history::History};
 
-/// The length of a round of random faults on one cluster. It is short enough that no log entries are purged before the
-/// harness reads them.
-pub(crate) const ROUND: Duration = Duration::from_secs(120);
+/// The time for which random faults are injected into one cluster. It is short enough that no log entries are purged
+/// before the harness reads them.
+pub(crate) const ROUND_DURATION: Duration = Duration::from_secs(120);
 
 /// The faults that are injected into one cluster.
 #[derive(Clone, Copy)]
@@ -43,11 +43,13 @@ impl RunKind {
     }
 
     /// Checks that the run injected all expected faults.
-    pub(crate) fn check_injections(self, history: &History, findings: &Findings) -> InjectionCheck {
+    pub(crate) fn check_injections(self, history: &History, results: &RunResults) -> InjectionCheck {
         match self {
-            Self::Scenario(scenario) => check_injections(&scenario.injections(), history, findings),
-            // One fault is enough here; `required_coverage` sets the other requirements for random runs.
-            Self::Random(_) if history.faults.is_empty() => InjectionCheck::TooFew("no fault was injected".to_owned()),
+            Self::Scenario(scenario) => check_injections(&scenario.expected_fault_counts(), history, results),
+            // A random run only needs to have injected one fault. `required_coverage` checks the rest.
+            Self::Random(_) if history.faults.is_empty() => {
+                InjectionCheck::FaultsMissing("no fault was injected".to_owned())
+            }
             Self::Random(_) => InjectionCheck::All,
         }
     }
@@ -57,14 +59,14 @@ impl RunKind {
         match self {
             Self::Scenario(scenario) => scenario.required_coverage(),
             // The last round of a campaign may be too short to require any coverage.
-            Self::Random(duration) if duration < ROUND => RequiredCoverage::default(),
+            Self::Random(duration) if duration < ROUND_DURATION => RequiredCoverage::default(),
             Self::Random(_) => RequiredCoverage {
-                done: 1_000,
-                done_during_faults: 100,
+                completed_calls: 1_000,
+                completed_during_faults: 100,
                 leader_hit: true,
                 leader_changes: 2,
-                expiry: true,
-                resume: true,
+                lease_expiry: true,
+                watch_resume: true,
                 ..RequiredCoverage::default()
             },
         }

@@ -26,7 +26,7 @@ pub(crate) enum Script {
     /// Injects the faults in order.
     Steps(&'static [Step]),
     /// Calls the function.
-    CustomScript(CustomScript),
+    Custom(CustomScript),
 }
 
 /// A named sequence of faults.
@@ -35,34 +35,35 @@ pub(crate) struct Scenario {
     /// The name for `--only`.
     pub(crate) name: &'static str,
     /// A one-line description for `--list`.
-    pub(crate) about: &'static str,
+    pub(crate) description: &'static str,
     /// The cluster size, if the scenario requires a specific one.
     pub(crate) nodes: Option<usize>,
     /// True if a member is unreachable while the cluster forms.
     pub(crate) late_member: bool,
     /// True if followers must install snapshots. The harness then pauses nodes to copy their logs before a purge.
     pub(crate) installs_snapshots: bool,
-    /// True if the clients keep running during the faults. Without clients, the run can't require a resumed watch.
+    /// True if the clients keep running during the faults. If false, the history isn't required to contain a resumed
+    /// watch.
     has_traffic: bool,
     /// Extra command-line flags for the nodes.
     pub(crate) flags: &'static [&'static str],
     pub(crate) script: Script,
     /// For a [`CustomScript`], the expected count of each fault kind and the approximate duration in seconds.
-    declared: (&'static [(&'static str, u64)], u64),
+    custom_expectations: (&'static [(&'static str, u64)], u64),
 }
 
 impl Scenario {
-    const fn steps(name: &'static str, about: &'static str, steps: &'static [Step]) -> Self {
+    const fn steps(name: &'static str, description: &'static str, steps: &'static [Step]) -> Self {
         Self {
             name,
-            about,
+            description,
             nodes: None,
             late_member: false,
             installs_snapshots: false,
             has_traffic: true,
             flags: &[],
             script: Script::Steps(steps),
-            declared: (&[], 0),
+            custom_expectations: (&[], 0),
         }
     }
 
@@ -93,20 +94,20 @@ impl Scenario {
 
     const fn custom(
         name: &'static str,
-        about: &'static str,
-        declared: (&'static [(&'static str, u64)], u64),
+        description: &'static str,
+        custom_expectations: (&'static [(&'static str, u64)], u64),
         script: CustomScript,
     ) -> Self {
         Self {
             name,
-            about,
+            description,
             nodes: None,
             late_member: false,
             installs_snapshots: false,
             has_traffic: true,
             flags: &[],
-            script: Script::CustomScript(script),
-            declared,
+            script: Script::Custom(script),
+            custom_expectations,
         }
     }
 
@@ -117,56 +118,56 @@ impl Scenario {
     fn fault_steps(&self) -> &'static [Step] {
         match self.script {
             Script::Steps(steps) => steps,
-            Script::CustomScript(_) => &[],
+            Script::Custom(_) => &[],
         }
     }
 
     /// Returns true if the scenario needs libfaketime.
-    pub(crate) fn jumps_clocks(&self) -> bool {
+    pub(crate) fn needs_libfaketime(&self) -> bool {
         self.fault_steps()
             .iter()
-            .any(|step| matches!(step.0, FaultKind::Clock { .. }))
+            .any(|step| matches!(step.0, FaultKind::ClockJump { .. }))
     }
 
     /// Returns true if the nodes' output must be piped.
-    pub(crate) fn leaves_output_unread(&self) -> bool {
+    pub(crate) fn needs_piped_output(&self) -> bool {
         self.fault_steps()
             .iter()
-            .any(|step| matches!(step.0, FaultKind::Unread(_)))
+            .any(|step| matches!(step.0, FaultKind::BlockOutput(_)))
     }
 
     /// Returns how many faults of each kind the scenario must inject for the run to be valid.
-    pub(crate) fn injections(&self) -> FaultCounts {
-        let mut counts: FaultCounts = self.declared.0.iter().copied().collect();
+    pub(crate) fn expected_fault_counts(&self) -> FaultCounts {
+        let mut counts: FaultCounts = self.custom_expectations.0.iter().copied().collect();
         for Step(fault, _, _, times) in self.fault_steps() {
-            *counts.entry(fault.kind()).or_default() += u64::from(*times);
+            *counts.entry(fault.name()).or_default() += u64::from(*times);
         }
         counts
     }
 
-    /// Returns how long traffic continues after the last fault. A list of steps relies on this period to show that
-    /// the cluster has recovered, whereas a [`CustomScript`] does its own checks.
+    /// Returns how long traffic continues after the last fault. Step-based scenarios need a long cooldown so that the
+    /// checkers can verify recovery. Custom scenarios verify recovery themselves.
     pub(crate) fn cooldown(&self) -> Duration {
         match self.script {
             Script::Steps(_) => COOLDOWN,
-            Script::CustomScript(_) => SHORT_COOLDOWN,
+            Script::Custom(_) => SHORT_COOLDOWN,
         }
     }
 
     /// Returns the approximate duration of the whole run.
-    pub(crate) fn expected(&self) -> Duration {
+    pub(crate) fn estimated_duration(&self) -> Duration {
         let step = |Step(_, hold_ms, pause_ms, times): &Step| {
             (Duration::from_millis(hold_ms + pause_ms) + STEP_OVERHEAD) * *times
         };
         let steps: Duration = self.fault_steps().iter().map(step).sum();
-        RUN_OVERHEAD + steps + Duration::from_secs(self.declared.1) + self.cooldown()
+        RUN_OVERHEAD + steps + Duration::from_secs(self.custom_expectations.1) + self.cooldown()
     }
 
-    /// Returns the events, besides the faults, that the history must contain for the run to be valid.
+    /// Returns the events that the history must contain for the run to be valid, in addition to the faults themselves.
     pub(crate) fn required_coverage(&self) -> RequiredCoverage {
         let any = |predicate: fn(FaultKind) -> bool| self.fault_steps().iter().any(|step| predicate(step.0));
         RequiredCoverage {
-            done: 200,
+            completed_calls: 200,
             leader_hit: any(|fault| {
                 let all = matches!(
                     fault,
@@ -188,34 +189,34 @@ impl Scenario {
             majority_lost: any(|fault| {
                 let disables_nodes = matches!(
                     fault,
-                    FaultKind::Kill(_) | FaultKind::Pause(_) | FaultKind::PowerCut(_) | FaultKind::Freeze(_)
+                    FaultKind::Kill(_) | FaultKind::Pause(_) | FaultKind::PowerCut(_) | FaultKind::FreezeDisk(_)
                 );
                 disables_nodes && matches!(fault.targets(), Targets::Quorum | Targets::All)
             }),
             snapshot_installed: self.installs_snapshots,
-            resume: self.has_traffic,
+            watch_resume: self.has_traffic,
             ..RequiredCoverage::default()
         }
     }
 
     /// Runs the scenario. The cluster must have no active faults.
     pub(crate) async fn run(&self, test: &mut TestRun) -> io::Result<()> {
-        if let Script::CustomScript(script) = self.script {
+        if let Script::Custom(script) = self.script {
             return script(test).await;
         }
         for &Step(fault, hold_ms, pause_ms, times) in self.fault_steps() {
             for done in 0..times {
                 test.wait(Duration::from_millis(pause_ms)).await;
                 match ActiveFault::inject_when_possible(test, fault).await? {
-                    InjectionResult::ActiveFault(active) => {
+                    InjectionResult::Injected(active) => {
                         test.wait(Duration::from_millis(hold_ms)).await;
                         active.revert(test).await?;
                     }
-                    InjectionResult::NoTarget => test.findings.count_missed(fault.kind(), "no suitable target node"),
+                    InjectionResult::NoTarget => test.results.count_skipped(fault.name(), "no suitable target node"),
                     InjectionResult::Unsupported(reason) => {
                         // The remaining repetitions are unsupported too, so skip them.
-                        test.findings
-                            .count_unsupported(fault.kind(), u64::from(times - done), &reason);
+                        test.results
+                            .count_unsupported(fault.name(), u64::from(times - done), &reason);
                         break;
                     }
                 }
@@ -235,14 +236,18 @@ const RUN_OVERHEAD: Duration = Duration::from_secs(8);
 const STEP_OVERHEAD: Duration = Duration::from_millis(700);
 
 /// Flags that make nodes log enough to fill a pipe quickly.
-pub(crate) const VERBOSE: &[&str] = &["--log", "h2=debug"];
+pub(crate) const VERBOSE_LOG_FLAGS: &[&str] = &["--log", "h2=debug"];
 
 const fn isolate(targets: Targets, mode: Mode, clients: bool) -> FaultKind {
     FaultKind::Isolate { targets, mode, clients }
 }
 
-const fn one_way(targets: Targets, outward: bool, mode: Mode) -> FaultKind {
-    FaultKind::OneWay { targets, outward, mode }
+const fn one_way(targets: Targets, outgoing: bool, mode: Mode) -> FaultKind {
+    FaultKind::OneWay {
+        targets,
+        outgoing,
+        mode,
+    }
 }
 
 /// All scenarios.
@@ -253,7 +258,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ]),
     Scenario::steps("kill-follower", "kill -9 followers", &[Step(FaultKind::Kill(Targets::Follower), 2_000, 2_000, 4)]),
     Scenario::steps("kill-quorum", "kill -9 enough nodes to lose quorum, for longer than a TTL", &[
-        Step(FaultKind::Kill(Targets::Quorum), 6_000, 3_000, 2), Step(FaultKind::Kill(Targets::Quorum), 1_000, 3_000, 2),
+        Step(FaultKind::Kill(Targets::Quorum), 6_000, 3_000, 2),
+        Step(FaultKind::Kill(Targets::Quorum), 1_000, 3_000, 2),
     ]),
     Scenario::steps("kill-all", "kill -9 all nodes at once", &[
         Step(FaultKind::Kill(Targets::All), 300, 3_000, 2), Step(FaultKind::Kill(Targets::All), 5_000, 3_000, 1),
@@ -265,13 +271,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         Step(FaultKind::Stop(Targets::Node(0)), 300, 1_500, 1), Step(FaultKind::Stop(Targets::Node(1)), 300, 1_500, 1),
         Step(FaultKind::Stop(Targets::Node(2)), 300, 1_500, 1), Step(FaultKind::Stop(Targets::Leader), 300, 1_500, 2),
     ]),
-    Scenario::steps("pause-leader", "pause the leader for longer than an election", &[
-        Step(FaultKind::Pause(Targets::Leader), 700, 1_500, 3), Step(FaultKind::Pause(Targets::Leader), 2_000, 2_000, 2),
+    Scenario::steps("pause-leader", "pause the leader for longer than the election timeout", &[
+        Step(FaultKind::Pause(Targets::Leader), 700, 1_500, 3),
+        Step(FaultKind::Pause(Targets::Leader), 2_000, 2_000, 2),
     ]),
     Scenario::steps("pause-leader-long", "pause the leader for longer than any TTL", &[
         Step(FaultKind::Pause(Targets::Leader), 9_000, 3_000, 2),
     ]),
-    Scenario::steps("pause-all", "pause all nodes for several TTLs: no lease may expire because of that", &[
+    Scenario::steps("pause-all", "pause all nodes for several TTLs: the pause must not expire any lease", &[
         Step(FaultKind::Pause(Targets::All), 15_000, 3_000, 1), Step(FaultKind::Pause(Targets::All), 2_000, 3_000, 2),
     ]),
     Scenario::steps("pause-all-long", "pause all nodes for a minute, like a suspended machine", &[
@@ -328,7 +335,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         Step(FaultKind::Ring, 8_000, 2_000, 2),
     ]).with_five_nodes(),
     Scenario::steps("flapping", "a node's links fail and recover every 200 ms", &[
-        Step(FaultKind::Flap(Targets::Leader), 6_000, 2_000, 2), Step(FaultKind::Flap(Targets::Follower), 5_000, 2_000, 1),
+        Step(FaultKind::Flap(Targets::Leader), 6_000, 2_000, 2),
+        Step(FaultKind::Flap(Targets::Follower), 5_000, 2_000, 1),
     ]),
     Scenario::steps("delay", "delay all traffic between nodes by up to 100 ms", &[
         Step(FaultKind::Delay { delay_ms: 50, jitter_ms: 50 }, 8_000, 2_000, 1),
@@ -351,88 +359,95 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         Step(FaultKind::Throttle { targets: Targets::Leader, bytes_per_s: 20_000 }, 8_000, 2_000, 1),
     ]),
     Scenario::steps("resets", "reset all connections between nodes repeatedly", &[
-        Step(FaultKind::Resets { interval_ms: 300, peers: true }, 8_000, 2_000, 2),
+        Step(FaultKind::ResetConnections { interval_ms: 300, peers: true }, 8_000, 2_000, 2),
     ]),
     Scenario::steps("client-resets", "reset all client connections repeatedly, so that responses are lost", &[
-        Step(FaultKind::Resets { interval_ms: 150, peers: false }, 10_000, 2_000, 2),
+        Step(FaultKind::ResetConnections { interval_ms: 150, peers: false }, 10_000, 2_000, 2),
     ]),
     Scenario::steps("client-holes", "drop all client requests, then all responses", &[
-        Step(FaultKind::ClientBlackhole { outward: true }, 4_000, 3_000, 2),
-        Step(FaultKind::ClientBlackhole { outward: false }, 4_000, 3_000, 2),
+        Step(FaultKind::ClientBlackhole { outgoing: true }, 4_000, 3_000, 2),
+        Step(FaultKind::ClientBlackhole { outgoing: false }, 4_000, 3_000, 2),
     ]),
     Scenario::steps("freeze-leader", "freeze the leader's disk, first briefly, then until the node must exit", &[
-        Step(FaultKind::Freeze(Targets::Leader), 4_000, 3_000, 1), Step(FaultKind::Freeze(Targets::Leader), 14_000, 3_000, 1),
+        Step(FaultKind::FreezeDisk(Targets::Leader), 4_000, 3_000, 1),
+        Step(FaultKind::FreezeDisk(Targets::Leader), 14_000, 3_000, 1),
     ]),
     Scenario::steps("freeze-follower", "freeze a follower's disk, first briefly, then until the node must exit", &[
-        Step(FaultKind::Freeze(Targets::Follower), 5_000, 2_000, 1), Step(FaultKind::Freeze(Targets::Follower), 13_000, 2_000, 1),
+        Step(FaultKind::FreezeDisk(Targets::Follower), 5_000, 2_000, 1),
+        Step(FaultKind::FreezeDisk(Targets::Follower), 13_000, 2_000, 1),
     ]),
     Scenario::steps("freeze-quorum", "freeze enough disks to block all writes", &[
-        Step(FaultKind::Freeze(Targets::Quorum), 8_000, 3_000, 2),
+        Step(FaultKind::FreezeDisk(Targets::Quorum), 8_000, 3_000, 2),
     ]),
     Scenario::steps("slow-sync", "delay each fsync by 400 ms, on the leader and on a follower", &[
         Step(FaultKind::SlowSync { targets: Targets::Leader, delay_ms: 400 }, 8_000, 2_000, 1),
         Step(FaultKind::SlowSync { targets: Targets::Follower, delay_ms: 400 }, 6_000, 2_000, 1),
     ]),
     Scenario::steps("sync-error", "fail each fsync: the node must exit, and no acknowledged write may be lost", &[
-        Step(FaultKind::SyncError(Targets::Follower), 3_000, 2_000, 1), Step(FaultKind::SyncError(Targets::Leader), 3_000, 3_000, 2),
+        Step(FaultKind::SyncError(Targets::Follower), 3_000, 2_000, 1),
+        Step(FaultKind::SyncError(Targets::Leader), 3_000, 3_000, 2),
     ]),
     Scenario::steps("power-cut", "cut the power of a follower, then of the leader", &[
-        Step(FaultKind::PowerCut(Targets::Follower), 500, 2_000, 2), Step(FaultKind::PowerCut(Targets::Leader), 1_500, 2_000, 3),
+        Step(FaultKind::PowerCut(Targets::Follower), 500, 2_000, 2),
+        Step(FaultKind::PowerCut(Targets::Leader), 1_500, 2_000, 3),
     ]),
     Scenario::steps("power-cut-all", "cut the power of all nodes at once", &[
         Step(FaultKind::PowerCut(Targets::All), 200, 3_000, 5),
     ]),
     Scenario::steps("full-disk", "fill a follower's disk, then the leader's, then all disks: no node may exit", &[
-        Step(FaultKind::Full { targets: Targets::Follower, leave_mib: 64 }, 3_000, 2_000, 1),
-        Step(FaultKind::Full { targets: Targets::Leader, leave_mib: 64 }, 4_000, 2_000, 1),
-        Step(FaultKind::Full { targets: Targets::Follower, leave_mib: 0 }, 5_000, 2_000, 1),
-        Step(FaultKind::Full { targets: Targets::Leader, leave_mib: 0 }, 5_000, 2_000, 1),
-        Step(FaultKind::Full { targets: Targets::All, leave_mib: 0 }, 5_000, 2_000, 1),
+        Step(FaultKind::DiskFull { targets: Targets::Follower, leave_mib: 64 }, 3_000, 2_000, 1),
+        Step(FaultKind::DiskFull { targets: Targets::Leader, leave_mib: 64 }, 4_000, 2_000, 1),
+        Step(FaultKind::DiskFull { targets: Targets::Follower, leave_mib: 0 }, 5_000, 2_000, 1),
+        Step(FaultKind::DiskFull { targets: Targets::Leader, leave_mib: 0 }, 5_000, 2_000, 1),
+        Step(FaultKind::DiskFull { targets: Targets::All, leave_mib: 0 }, 5_000, 2_000, 1),
     ]),
     Scenario::steps("full-disks", "fill disks of different sizes, first on all followers, then on all nodes", &[
-        Step(FaultKind::FillUp(Targets::Followers), 16_000, 3_000, 1), Step(FaultKind::FillUp(Targets::All), 16_000, 3_000, 1),
-        Step(FaultKind::Full { targets: Targets::Followers, leave_mib: 64 }, 5_000, 3_000, 1),
-        Step(FaultKind::Full { targets: Targets::All, leave_mib: 64 }, 5_000, 3_000, 1),
-        // Keep the default snapshot threshold. After a snapshot, a node with a full disk purges its log, and the
-        // checkers need the whole log.
+        Step(FaultKind::GradualDiskFill(Targets::Followers), 16_000, 3_000, 1),
+        Step(FaultKind::GradualDiskFill(Targets::All), 16_000, 3_000, 1),
+        Step(FaultKind::DiskFull { targets: Targets::Followers, leave_mib: 64 }, 5_000, 3_000, 1),
+        Step(FaultKind::DiskFull { targets: Targets::All, leave_mib: 64 }, 5_000, 3_000, 1),
+        // Don't lower the snapshot threshold for this scenario. A node with a full disk purges its log after a
+        // snapshot, but the checkers need the whole log.
     ]),
     Scenario::steps("unread-log", "stop draining the nodes' log output: they must keep working", &[
-        Step(FaultKind::Unread(Targets::Leader), 10_000, 3_000, 2), Step(FaultKind::Unread(Targets::All), 10_000, 3_000, 1),
-    ]).with_flags(VERBOSE),
+        Step(FaultKind::BlockOutput(Targets::Leader), 10_000, 3_000, 2),
+        Step(FaultKind::BlockOutput(Targets::All), 10_000, 3_000, 1),
+    ]).with_flags(VERBOSE_LOG_FLAGS),
     Scenario::steps("clock-jumps", "change wall clocks by a day, forwards and backwards", &[
-        Step(FaultKind::Clock { targets: Targets::Leader, hours: 24 }, 3_000, 1_500, 2),
-        Step(FaultKind::Clock { targets: Targets::Leader, hours: -24 }, 3_000, 1_500, 2),
-        Step(FaultKind::Clock { targets: Targets::Any(2), hours: 24 }, 3_000, 1_500, 1),
+        Step(FaultKind::ClockJump { targets: Targets::Leader, hours: 24 }, 3_000, 1_500, 2),
+        Step(FaultKind::ClockJump { targets: Targets::Leader, hours: -24 }, 3_000, 1_500, 2),
+        Step(FaultKind::ClockJump { targets: Targets::Any(2), hours: 24 }, 3_000, 1_500, 1),
     ]),
     Scenario::steps("no-files", "prevent a node from opening more files", &[
-        Step(FaultKind::Files(Targets::Leader), 6_000, 2_000, 1), Step(FaultKind::Files(Targets::Follower), 6_000, 2_000, 1),
+        Step(FaultKind::FileLimit(Targets::Leader), 6_000, 2_000, 1),
+        Step(FaultKind::FileLimit(Targets::Follower), 6_000, 2_000, 1),
     ]),
-    Scenario::custom("kill-all-quiet", "kill -9 all nodes while there are no writes: revisions must not regress", (&[("kill", custom_scenarios::KILLS)], 20), |test| {
-        Box::pin(custom_scenarios::killed_while_quiet(test))
+    Scenario::custom("kill-all-quiet", "kill -9 all nodes while there are no writes: revisions must not regress", (&[("kill", custom_scenarios::KILL_ROUNDS)], 20), |test| {
+        Box::pin(custom_scenarios::kill_all_while_idle(test))
     }).without_traffic(),
     Scenario::custom("late-member", "form a cluster while a member is unreachable: it must be able to vote later", (&[("late_member", 1), ("kill", 1)], 10), |test| {
         Box::pin(custom_scenarios::late_member(test))
     }).with_late_member(),
     Scenario::custom("wiped", "delete a node's data: it must exit without casting a vote", (&[("wipe", 2), ("kill", 1)], 15), |test| {
-        Box::pin(custom_scenarios::wiped(test))
+        Box::pin(custom_scenarios::wipe_data_dir(test))
     }),
     Scenario::custom("swapped", "start a node on another node's data: it must exit", (&[("swap", 2)], 15), |test| {
-        Box::pin(custom_scenarios::swapped(test))
+        Box::pin(custom_scenarios::swap_data_dirs(test))
     }),
     Scenario::custom("shared-directory", "start a second process on a data directory that is in use: it must exit", (&[("shared_directory", 3)], 12), |test| {
-        Box::pin(custom_scenarios::shared_directory(test))
+        Box::pin(custom_scenarios::share_data_dir(test))
     }),
     Scenario::custom("rolled-back", "replace a node's data with an older copy: other nodes must notice", (&[("roll_back", 2), ("kill", 1)], 25), |test| {
-        Box::pin(custom_scenarios::rolled_back(test))
+        Box::pin(custom_scenarios::roll_back_data_dir(test))
     }),
     Scenario::custom("torn-and-flipped", "damage a node's files: it must recover from a torn log, and detect a flipped byte", (&[("damage_torn", 1), ("damage_flipped", 2)], 12), |test| {
-        Box::pin(custom_scenarios::torn_and_flipped(test))
+        Box::pin(custom_scenarios::corrupt_files(test))
     }).with_flags(&["--snapshot-after-bytes", "50000"]),
     Scenario::custom("expiry-storm", "let 100,000 leases expire together while others are renewed", (&[("expiry_storm", 1)], 37), |test| {
         Box::pin(custom_scenarios::expiry_storm(test))
     }),
-    Scenario::custom("snapshots", "make followers need snapshots while leaders change and receivers are killed", (&[("kill", 6)], 60), |test| {
-        Box::pin(custom_scenarios::snapshots(test))
+    Scenario::custom("snapshots", "force followers to install snapshots, and kill nodes during the transfer", (&[("kill", 6)], 60), |test| {
+        Box::pin(custom_scenarios::catch_up_from_snapshots(test))
     }).with_flags(&["--snapshot-after-bytes", "20000", "--log-kept-entries", "1500"]).with_snapshot_installs(),
     Scenario::custom("slow-watchers", "open watches that are never read: the nodes' memory must stay bounded", (&[("slow_watchers", 1)], 30), |test| {
         Box::pin(custom_scenarios::slow_watchers(test))
@@ -444,16 +459,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_scenario_requires_its_faults() {
+    fn every_scenario_declares_expected_faults() {
         for scenario in SCENARIOS {
-            let injections = scenario.injections();
+            let injections = scenario.expected_fault_counts();
             assert!(!injections.is_empty(), "{} injects no fault", scenario.name);
             assert!(injections.values().all(|times| *times > 0), "{}", scenario.name);
         }
         let find = |name| SCENARIOS.iter().find(|scenario| scenario.name == name).unwrap();
-        assert_eq!(find("kill-leader").injections(), FaultCounts::from([("kill", 6)]));
         assert_eq!(
-            find("freeze-quorum").injections(),
+            find("kill-leader").expected_fault_counts(),
+            FaultCounts::from([("kill", 6)])
+        );
+        assert_eq!(
+            find("freeze-quorum").expected_fault_counts(),
             FaultCounts::from([("disk_frozen_quorum", 2)])
         );
         assert!(find("freeze-quorum").required_coverage().majority_lost);

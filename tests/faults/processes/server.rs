@@ -22,23 +22,23 @@ use crate::{
     simulate::child,
 };
 
-/// The timeout after SIGTERM. Roster promises that a node exits within 10 s.
+/// The time to wait for a node to exit after SIGTERM. Roster guarantees an exit within 10 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout after SIGKILL. A killed process takes longer to exit only if its disk is frozen.
+/// The time to wait for a node to exit after SIGKILL. Only a frozen disk can delay the exit for this long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The options that are the same for all nodes of a cluster.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Launch {
+pub(crate) struct LaunchOptions {
     pub(crate) binary: PathBuf,
     /// Extra command-line flags.
     pub(crate) flags: Vec<String>,
     /// The path of libfaketime, if faults change the wall clock.
-    pub(crate) fake_clock: Option<PathBuf>,
+    pub(crate) libfaketime: Option<PathBuf>,
     /// True if the node's output goes to a pipe, which the harness can stop draining.
-    pub(crate) piped: bool,
+    pub(crate) pipe_output: bool,
 }
 
 /// Copies the output of a node from a pipe to its log file. The harness can suspend it, so that the pipe fills up.
@@ -46,9 +46,9 @@ pub(crate) struct Launch {
 struct OutputReader(Arc<(Mutex<bool>, Condvar)>);
 
 impl OutputReader {
-    fn set_stopped(&self, stopped: bool) {
-        let (is_stopped, changed) = &*self.0;
-        *is_stopped.lock().unwrap_or_else(PoisonError::into_inner) = stopped;
+    fn set_suspended(&self, suspended: bool) {
+        let (is_suspended, changed) = &*self.0;
+        *is_suspended.lock().unwrap_or_else(PoisonError::into_inner) = suspended;
         changed.notify_all();
     }
 
@@ -59,9 +59,9 @@ impl OutputReader {
         thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut chunk = [0; 4_096];
             loop {
-                let (is_stopped, changed) = &*reader.0;
-                let stopped = is_stopped.lock().unwrap_or_else(PoisonError::into_inner);
-                drop(changed.wait_while(stopped, |stopped| *stopped));
+                let (is_suspended, changed) = &*reader.0;
+                let suspended = is_suspended.lock().unwrap_or_else(PoisonError::into_inner);
+                drop(changed.wait_while(suspended, |suspended| *suspended));
                 match output.read(&mut chunk) {
                     Ok(0) | Err(_) => return,
                     // Keep draining the pipe even if the log file can't be written, so that the node isn't affected.
@@ -84,7 +84,7 @@ pub(crate) struct Server {
     pub(crate) may_exit: bool,
     pub(crate) paused: bool,
     tracer: Option<Child>,
-    /// Reads the output. `None` if the node writes to the log file directly.
+    /// Copies the node's output from a pipe to its log file. `None` if the node writes to the file directly.
     reader: Option<OutputReader>,
 }
 
@@ -122,26 +122,26 @@ impl Server {
 
     /// Starts the process. The calling thread must live as long as the harness, because the kernel kills the process
     /// when that thread exits.
-    pub(crate) fn start(&mut self, launch: &Launch) -> io::Result<u32> {
-        let data = self.disk.data();
-        self.start_on(launch, &data)
+    pub(crate) fn start(&mut self, launch_options: &LaunchOptions) -> io::Result<u32> {
+        let data = self.disk.data_dir();
+        self.start_on(launch_options, &data)
     }
 
     /// Starts the process on the given data directory instead of its own.
-    pub(crate) fn start_on(&mut self, launch: &Launch, data: &Path) -> io::Result<u32> {
+    pub(crate) fn start_on(&mut self, launch_options: &LaunchOptions, data: &Path) -> io::Result<u32> {
         self.node.data_dir = data.to_owned();
         let log = open_log(&self.log_path)?;
-        self.reader = launch.piped.then(OutputReader::default);
+        self.reader = launch_options.pipe_output.then(OutputReader::default);
         let output = match &self.reader {
             Some(reader) => reader.pipe(log)?.into(),
             None => log.into(),
         };
-        let mut command = child::command(&launch.binary, Signal::KILL);
+        let mut command = child::command(&launch_options.binary, Signal::KILL);
         for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ROSTER_")) {
             command.env_remove(variable);
         }
         command.env("RUST_BACKTRACE", "1");
-        if let Some(library) = &launch.fake_clock {
+        if let Some(library) = &launch_options.libfaketime {
             fs::write(self.clock_file(), "+0")?;
             command
                 .env("LD_PRELOAD", library)
@@ -151,20 +151,20 @@ impl Server {
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
-        self.node.spawn(command, &launch.flags, output)?;
+        self.node.spawn(command, &launch_options.flags, output)?;
         self.starts.fetch_add(1, Ordering::Relaxed);
         self.paused = false;
         Ok(self.running_pid()?.as_raw_nonzero().get().cast_unsigned())
     }
 
     /// Sets the offset of the wall clock in libfaketime's format: `+1d`, `-1d`, `+0`.
-    pub(crate) fn set_clock(&self, offset: &str) -> io::Result<()> {
+    pub(crate) fn set_clock_offset(&self, offset: &str) -> io::Result<()> {
         fs::write(self.clock_file(), offset)
     }
 
     /// Sends SIGKILL and waits until the process has exited.
     pub(crate) fn kill(&mut self) {
-        self.untrace();
+        self.detach_strace();
         self.signal(Signal::KILL);
         self.reap(KILL_TIMEOUT);
     }
@@ -172,9 +172,9 @@ impl Server {
     /// Sends SIGTERM, and kills the process on timeout. Returns true if it exited cleanly in time.
     pub(crate) fn stop(&mut self) -> bool {
         self.resume();
-        self.untrace();
+        self.detach_strace();
         if !self.is_running() {
-            self.forget_process();
+            self.clean_up_process();
             return true;
         }
         self.signal(Signal::TERM);
@@ -196,35 +196,35 @@ impl Server {
         }
     }
 
-    /// Frees the space that RocksDB has preallocated for its write-ahead log. With that space, appends would keep
-    /// succeeding for the whole duration of a full-disk fault.
+    /// Frees the space that RocksDB has preallocated for its write-ahead log. Otherwise appends would keep succeeding
+    /// even though the disk is full.
     pub(crate) fn free_preallocated_space(&mut self) -> io::Result<()> {
         let pid = self.running_pid()?.as_raw_nonzero().to_string();
         // Pause the node so that the truncation can't race with an append.
         self.pause();
         let deadline = Instant::now() + ATTACH_TIMEOUT;
-        while !all_threads_have(&pid, "State:\tT") {
+        while !all_threads_have_status(&pid, "State:\tT") {
             if Instant::now() > deadline {
                 self.resume();
                 return Err(io::Error::other(format!("{} did not pause", self.name)));
             }
             thread::sleep(POLL_INTERVAL);
         }
-        let freed = truncate_logs(&self.disk.data().join("log"));
+        let freed = truncate_wal_files(&self.disk.data_dir().join("log"));
         self.resume();
         freed
     }
 
     /// Stops or resumes draining the node's output. Returns an error if the output isn't piped.
-    pub(crate) fn set_unread(&self, unread: bool) -> io::Result<()> {
+    pub(crate) fn set_output_blocked(&self, blocked: bool) -> io::Result<()> {
         let reader = self.reader.as_ref();
         let file = || io::Error::new(io::ErrorKind::Unsupported, "the node's output is not a pipe");
-        reader.ok_or_else(file)?.set_stopped(unread);
+        reader.ok_or_else(file)?.set_suspended(blocked);
         Ok(())
     }
 
     /// Sets the process's file descriptor limit.
-    pub(crate) fn limit_files(&self, limit: u64) -> io::Result<()> {
+    pub(crate) fn set_file_limit(&self, limit: u64) -> io::Result<()> {
         let pid = self.running_pid()?;
         let limits = Rlimit {
             current: Some(limit),
@@ -238,8 +238,8 @@ impl Server {
     /// `inject=fsync,fdatasync:` option. Returns once strace has attached to every thread.
     ///
     /// Returns an `Unsupported` or `NotFound` error if strace can't be used on this machine.
-    pub(crate) fn trace_syncs(&mut self, injection: &str) -> io::Result<()> {
-        self.untrace();
+    pub(crate) fn inject_fsync_faults(&mut self, injection: &str) -> io::Result<()> {
+        self.detach_strace();
         let pid = self.running_pid()?.as_raw_nonzero().to_string();
         let log = self.log_path.with_extension("strace");
         let tracer = Command::new("strace")
@@ -255,13 +255,13 @@ impl Server {
         let status_line = format!("TracerPid:\t{}\n", tracer.id());
         let tracer = self.tracer.insert(tracer);
         let deadline = Instant::now() + ATTACH_TIMEOUT;
-        while !all_threads_have(&pid, &status_line) {
+        while !all_threads_have_status(&pid, &status_line) {
             if Instant::now() > deadline || tracer.try_wait()?.is_some() {
                 let message = fs::read_to_string(&log).unwrap_or_default();
-                self.untrace();
+                self.detach_strace();
                 // Don't report strace as unsupported if it failed because the node exited.
                 if !self.is_running() {
-                    return Err(self.not_running());
+                    return Err(self.not_running_error());
                 }
                 return Err(io::Error::new(
                     io::ErrorKind::Unsupported,
@@ -273,14 +273,14 @@ impl Server {
         Ok(())
     }
 
-    /// Returns true if the last [`Server::trace_syncs`] call affected at least one fsync.
+    /// Returns true if the last [`Server::inject_fsync_faults`] call affected at least one fsync.
     pub(crate) fn injection_had_effect(&self) -> bool {
         let traced = fs::read_to_string(self.log_path.with_extension("syncs"));
         traced.is_ok_and(|traced| traced.contains("(INJECTED") || traced.contains("(DELAYED"))
     }
 
     /// Detaches strace, if it is attached.
-    pub(crate) fn untrace(&mut self) {
+    pub(crate) fn detach_strace(&mut self) {
         if let Some(mut tracer) = self.tracer.take() {
             // On SIGTERM, strace detaches from all threads.
             if let Some(pid) = Pid::from_raw(tracer.id().cast_signed()) {
@@ -300,10 +300,10 @@ impl Server {
 
     /// Returns the process id, or an error if the node isn't running.
     fn running_pid(&self) -> io::Result<Pid> {
-        self.try_pid().ok_or_else(|| self.not_running())
+        self.try_pid().ok_or_else(|| self.not_running_error())
     }
 
-    fn not_running(&self) -> io::Error {
+    fn not_running_error(&self) -> io::Error {
         io::Error::other(format!("cannot inject the fault: {} is not running", self.name))
     }
 
@@ -313,12 +313,12 @@ impl Server {
             let _thawed = self.disk.thaw();
             self.wait_for_exit(KILL_TIMEOUT);
         }
-        self.forget_process();
+        self.clean_up_process();
         self.paused = false;
     }
 
     /// Drops the handle of an exited process, and removes the shared memory that libfaketime leaks when killed.
-    fn forget_process(&mut self) {
+    fn clean_up_process(&mut self) {
         let Some(child) = self.take_child() else { return };
         for prefix in ["faketime_shm_", "sem.faketime_sem_"] {
             // The files exist only if libfaketime was loaded.
@@ -330,14 +330,14 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(reader) = &self.reader {
-            reader.set_stopped(false);
+            reader.set_suspended(false);
         }
         let _thawed = self.disk.thaw();
         self.kill();
     }
 }
 
-fn all_threads_have(pid: &str, status_line: &str) -> bool {
+fn all_threads_have_status(pid: &str, status_line: &str) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return false;
     };
@@ -347,7 +347,7 @@ fn all_threads_have(pid: &str, status_line: &str) -> bool {
 }
 
 /// Truncates each write-ahead log to its current length, which frees any preallocated blocks.
-fn truncate_logs(directory: &Path) -> io::Result<()> {
+fn truncate_wal_files(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "log") {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message as _;
 use roster::{
     model::{
-        Hold, Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Namespace, RequestId, Revision,
-        ServiceName, Status, Tags, Text, Ttl,
+        Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, Namespace, RequestId,
+        Revision, ServiceName, Status, Tags, Text, Ttl,
     },
     registry::{self, BatchRegister, Command, Deregister, Entry, Register, Update},
     wire::{internal, log::entry_from_proto},
@@ -18,7 +18,7 @@ use crate::history::{self, MARK, Mark, Request};
 ///
 /// # Errors
 /// The entry is malformed.
-pub fn entry(entry: &history::Entry) -> Result<Entry, String> {
+pub fn decode_entry(entry: &history::Entry) -> Result<Entry, String> {
     if let Some(encoded) = &entry.encoded {
         let bytes = from_hex(encoded).ok_or("invalid hex")?;
         let entry = internal::Entry::decode(bytes.as_slice()).map_err(|error| error.to_string())?;
@@ -30,7 +30,7 @@ pub fn entry(entry: &history::Entry) -> Result<Entry, String> {
     let ids = entry
         .request_ids
         .iter()
-        .map(|id| (!id.is_empty()).then(|| RequestId::of(id)));
+        .map(|id| (!id.is_empty()).then(|| RequestId::from_text(id)));
     let requests = entry.commands.iter().zip(ids.chain(std::iter::repeat(None)));
     let requests = requests.map(|(request, id)| {
         let with_id = |command| registry::Request {
@@ -38,7 +38,7 @@ pub fn entry(entry: &history::Entry) -> Result<Entry, String> {
             checksum: 0,
             command,
         };
-        command(request).map(with_id)
+        request_to_command(request).map(with_id)
     });
     Ok(Entry {
         stamp: LeaseTime(entry.stamp_ns),
@@ -57,7 +57,7 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Converts a request from a hand-written history to a command, filling in defaults for the missing fields.
-fn command(request: &Request) -> Result<Command, String> {
+fn request_to_command(request: &Request) -> Result<Command, String> {
     Ok(match request {
         Request::Register {
             key,
@@ -66,9 +66,9 @@ fn command(request: &Request) -> Result<Command, String> {
             mark,
             expected,
         } => Command::Register(Register {
-            instance: spec(key, *incarnation, mark)?,
+            instance: instance_spec(key, *incarnation, mark)?,
             hold: hold_to_model(*hold)?,
-            expected_mod_revision: expected.map(revision),
+            expected_mod_revision: expected.map(to_revision),
         }),
         Request::BatchRegister {
             keys,
@@ -78,7 +78,7 @@ fn command(request: &Request) -> Result<Command, String> {
         } => Command::BatchRegister(BatchRegister {
             instances: keys
                 .iter()
-                .map(|key| spec(key, *incarnation, mark))
+                .map(|key| instance_spec(key, *incarnation, mark))
                 .collect::<Result<_, _>>()?,
             hold: hold_to_model(*hold)?,
         }),
@@ -96,7 +96,7 @@ fn command(request: &Request) -> Result<Command, String> {
             remove_tags: BTreeSet::new(),
             set_metadata: metadata_with_mark(mark),
             remove_metadata: BTreeSet::new(),
-            expected_mod_revision: expected.map(revision),
+            expected_mod_revision: expected.map(to_revision),
             incarnation: Incarnation(incarnation.unsigned_abs()),
         }),
         Request::Deregister {
@@ -105,24 +105,24 @@ fn command(request: &Request) -> Result<Command, String> {
             expected,
         } => Command::Deregister(Deregister {
             key: parse_key(key)?,
-            expected_mod_revision: expected.map(revision),
+            expected_mod_revision: expected.map(to_revision),
             incarnation: Incarnation(incarnation.unsigned_abs()),
             lease_id: None,
         }),
         Request::Grant { lease, ttl_ms } => Command::GrantLease {
             lease_id: Some(LeaseId(lease.unsigned_abs())),
-            ttl: ttl(*ttl_ms)?,
+            ttl: parse_ttl(*ttl_ms)?,
         },
         Request::Revoke { lease } => Command::RevokeLease {
             lease_id: LeaseId(lease.unsigned_abs()),
         },
         Request::Renew { .. } | Request::Get { .. } | Request::List { .. } | Request::Overview { .. } => {
-            return Err("reads and renewals are not commands".into());
+            return Err("invalid command: reads and renewals can't appear as commands in the log".into());
         }
     })
 }
 
-fn revision(revision: i64) -> Revision {
+fn to_revision(revision: i64) -> Revision {
     Revision(revision.unsigned_abs())
 }
 
@@ -130,21 +130,23 @@ fn metadata_with_mark(mark: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(MARK.to_owned(), mark.to_owned())])
 }
 
-fn ttl(ms: u64) -> Result<Ttl, String> {
+fn parse_ttl(ms: u64) -> Result<Ttl, String> {
     Ttl::from_ms(ms).map_err(|error| error.to_string())
 }
 
-fn hold_to_model(hold: history::Hold) -> Result<Hold, String> {
+fn hold_to_model(hold: history::Hold) -> Result<LeaseMode, String> {
     Ok(match hold {
-        history::Hold::Own { ttl_ms } => Hold::Own { ttl: ttl(ttl_ms)? },
-        history::Hold::Lease(lease) => Hold::Shared {
+        history::Hold::Own { ttl_ms } => LeaseMode::Dedicated {
+            ttl: parse_ttl(ttl_ms)?,
+        },
+        history::Hold::Lease(lease) => LeaseMode::Shared {
             lease_id: LeaseId(lease.unsigned_abs()),
         },
-        history::Hold::Permanent => Hold::Permanent,
+        history::Hold::Permanent => LeaseMode::Permanent,
     })
 }
 
-fn spec(key: &str, incarnation: i64, mark: &str) -> Result<InstanceSpec, String> {
+fn instance_spec(key: &str, incarnation: i64, mark: &str) -> Result<InstanceSpec, String> {
     Ok(InstanceSpec {
         key: parse_key(key)?,
         address: Default::default(),
@@ -215,10 +217,10 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
     })
 }
 
-fn hold_from_model(hold: Hold) -> history::Hold {
+fn hold_from_model(hold: LeaseMode) -> history::Hold {
     match hold {
-        Hold::Own { ttl } => history::Hold::Own { ttl_ms: ttl.as_ms() },
-        Hold::Shared { lease_id } => history::Hold::Lease(lease_id.as_i64()),
-        Hold::Permanent => history::Hold::Permanent,
+        LeaseMode::Dedicated { ttl } => history::Hold::Own { ttl_ms: ttl.as_ms() },
+        LeaseMode::Shared { lease_id } => history::Hold::Lease(lease_id.as_i64()),
+        LeaseMode::Permanent => history::Hold::Permanent,
     }
 }

@@ -9,16 +9,16 @@ use roster::{model::RequestId, registry::Settings};
 
 use super::Position;
 
-/// The retention period for request ids, in lease time. It exceeds the 60 s that the API guarantees, because a retry
-/// that arrives in time may be queued before it is proposed.
+/// The retention period for request ids, in lease time. The API guarantees 60 s. The extra 5 s cover retries that
+/// arrive in time, but are queued before they are proposed.
 const RETENTION: Duration = Duration::from_secs(65);
 
-/// The first attempts of recent requests.
+/// Maps recent request ids to the log position of their first attempt.
 #[derive(Debug, Default)]
 pub(super) struct DedupTable {
     /// The request ids with the lease time at which they were applied, oldest first.
     recent: VecDeque<(u64, RequestId)>,
-    first: HashMap<RequestId, Position>,
+    first_attempts: HashMap<RequestId, Position>,
 }
 
 impl DedupTable {
@@ -29,17 +29,17 @@ impl DedupTable {
         while let Some((applied_ns, id)) = self.recent.front()
             && (applied_ns.saturating_add(retention_ns) < clock_ns || self.recent.len() > capacity)
         {
-            self.first.remove(id);
+            self.first_attempts.remove(id);
             self.recent.pop_front();
         }
     }
 
     /// Returns the log position of the request's first attempt. If the id is new, inserts it and returns `None`.
     pub(super) fn first_attempt(&mut self, id: RequestId, clock_ns: u64, position: Position) -> Option<Position> {
-        if let Some(first) = self.first.get(&id) {
+        if let Some(first) = self.first_attempts.get(&id) {
             return Some(*first);
         }
-        self.first.insert(id, position);
+        self.first_attempts.insert(id, position);
         self.recent.push_back((clock_ns, id));
         None
     }
@@ -53,7 +53,7 @@ mod tests {
     fn ids_are_evicted_after_65_seconds() {
         let mut dedup = DedupTable::default();
         let retention_ns = 65_000_000_000;
-        let id = RequestId::of("a");
+        let id = RequestId::from_text("a");
         assert_eq!(dedup.first_attempt(id, 7, 1), None);
         dedup.evict(7 + retention_ns);
         assert_eq!(dedup.first_attempt(id, 7 + retention_ns, 2), Some(1));

@@ -9,22 +9,22 @@ use crate::history::Key;
 
 #[derive(Debug)]
 struct LiveLease {
-    own: bool,
+    is_dedicated: bool,
     ttl_ms: u64,
     deadline_ns: u64,
     keys: BTreeSet<Key>,
 }
 
-/// The live leases.
+/// Tracks the live leases and their deadlines.
 #[derive(Debug, Default)]
 pub(super) struct LeaseModel {
     clock_ns: u64,
     live: BTreeMap<u64, LiveLease>,
-    due: BTreeSet<(u64, u64)>,
+    by_deadline: BTreeSet<(u64, u64)>,
 }
 
 impl LeaseModel {
-    /// Advances lease time to `stamp_ns` unless it is already later, and returns the new lease time.
+    /// Advances lease time to `stamp_ns`, but never moves it backwards. Returns the resulting lease time.
     pub(super) fn advance(&mut self, stamp_ns: u64) -> u64 {
         self.clock_ns = self.clock_ns.max(stamp_ns);
         self.clock_ns
@@ -34,8 +34,8 @@ impl LeaseModel {
         self.live.contains_key(&id)
     }
 
-    pub(super) fn is_own(&self, id: u64) -> bool {
-        self.live.get(&id).is_some_and(|lease| lease.own)
+    pub(super) fn is_dedicated(&self, id: u64) -> bool {
+        self.live.get(&id).is_some_and(|lease| lease.is_dedicated)
     }
 
     /// Returns the number of instances that a lease holds.
@@ -47,24 +47,24 @@ impl LeaseModel {
     pub(super) fn renew(&mut self, id: u64, ttl_ms: Option<u64>) -> Option<u64> {
         let clock = self.clock_ns;
         let lease = self.live.get_mut(&id)?;
-        self.due.remove(&(lease.deadline_ns, id));
+        self.by_deadline.remove(&(lease.deadline_ns, id));
         lease.ttl_ms = ttl_ms.unwrap_or(lease.ttl_ms);
         lease.deadline_ns = clock.saturating_add(lease.ttl_ms.saturating_mul(1_000_000));
-        self.due.insert((lease.deadline_ns, id));
+        self.by_deadline.insert((lease.deadline_ns, id));
         Some(lease.ttl_ms)
     }
 
     /// Grants a lease.
-    pub(super) fn grant(&mut self, id: u64, own: bool, ttl_ms: u64) {
+    pub(super) fn grant(&mut self, id: u64, is_dedicated: bool, ttl_ms: u64) {
         let deadline_ns = self.clock_ns.saturating_add(ttl_ms.saturating_mul(1_000_000));
         let lease = LiveLease {
-            own,
+            is_dedicated,
             ttl_ms,
             deadline_ns,
             keys: BTreeSet::new(),
         };
         self.live.insert(id, lease);
-        self.due.insert((deadline_ns, id));
+        self.by_deadline.insert((deadline_ns, id));
     }
 
     /// Attaches an instance to a lease.
@@ -74,13 +74,13 @@ impl LeaseModel {
         }
     }
 
-    /// Detaches an instance from a lease. Returns true if this ended the lease.
+    /// Detaches an instance from a lease. Returns true if the lease was dedicated, and therefore ended as well.
     pub(super) fn detach(&mut self, id: u64, key: &Key) -> bool {
         let Some(lease) = self.live.get_mut(&id) else {
             return false;
         };
         lease.keys.remove(key);
-        let ends = lease.own;
+        let ends = lease.is_dedicated;
         if ends {
             self.end(id);
         }
@@ -90,14 +90,14 @@ impl LeaseModel {
     /// Ends a lease. Returns the keys of its instances, or `None` if there is no such lease.
     pub(super) fn end(&mut self, id: u64) -> Option<BTreeSet<Key>> {
         let lease = self.live.remove(&id)?;
-        self.due.remove(&(lease.deadline_ns, id));
+        self.by_deadline.remove(&(lease.deadline_ns, id));
         Some(lease.keys)
     }
 
     /// Returns the leases that the current entry must expire, in order.
-    pub(super) fn due(&self) -> Vec<u64> {
+    pub(super) fn due_leases(&self) -> Vec<u64> {
         let (mut budget, mut ends) = (REMOVALS_PER_ENTRY as usize, Vec::new());
-        for (deadline, id) in &self.due {
+        for (deadline, id) in &self.by_deadline {
             let removals = self.instance_count(*id).max(1);
             if *deadline >= self.clock_ns || (removals > budget && !ends.is_empty()) {
                 break;

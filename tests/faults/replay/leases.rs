@@ -19,7 +19,7 @@ pub enum LeaseEnd {
 #[derive(Clone, Debug)]
 pub struct Lease {
     /// True for a dedicated lease, false for a shared lease.
-    pub own: bool,
+    pub is_dedicated: bool,
     /// The log position and TTL (in milliseconds) of the grant and of each renewal.
     pub renewals: Vec<(Position, u64)>,
     /// The log position at which the lease ended, and the reason.
@@ -30,34 +30,34 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub struct Leases {
     latest: BTreeMap<i64, Lease>,
-    /// Ended leases whose id was later reused by a retried Grant.
-    former: Vec<(i64, Lease)>,
+    /// Leases that ended, and whose id was then granted again by a retried Grant.
+    superseded: Vec<(i64, Lease)>,
     /// The log positions of renewals that failed with "not found", by lease id.
-    refused: BTreeMap<i64, Vec<Position>>,
+    failed_renewals: BTreeMap<i64, Vec<Position>>,
 }
 
 impl Leases {
-    pub(super) fn begin(&mut self, id: i64, own: bool, at: Position, ttl_ms: u64) {
+    pub(super) fn record_grant(&mut self, id: i64, is_dedicated: bool, at: Position, ttl_ms: u64) {
         let lease = Lease {
-            own,
+            is_dedicated,
             renewals: vec![(at, ttl_ms)],
             end: None,
         };
         let former = self.latest.insert(id, lease);
-        self.former.extend(former.map(|former| (id, former)));
+        self.superseded.extend(former.map(|former| (id, former)));
     }
 
-    pub(super) fn renewed(&mut self, id: i64, at: Position, ttl_ms: u64) {
+    pub(super) fn record_renewal(&mut self, id: i64, at: Position, ttl_ms: u64) {
         if let Some(lease) = self.latest.get_mut(&id) {
             lease.renewals.push((at, ttl_ms));
         }
     }
 
-    pub(super) fn refused(&mut self, id: i64, at: Position) {
-        self.refused.entry(id).or_default().push(at);
+    pub(super) fn record_failed_renewal(&mut self, id: i64, at: Position) {
+        self.failed_renewals.entry(id).or_default().push(at);
     }
 
-    pub(super) fn ended(&mut self, id: i64, at: Position, reason: LeaseEnd) {
+    pub(super) fn record_end(&mut self, id: i64, at: Position, reason: LeaseEnd) {
         if let Some(lease) = self.latest.get_mut(&id) {
             lease.end = Some((at, reason));
         }
@@ -65,8 +65,8 @@ impl Leases {
 
     /// Returns the log positions at which renewing this lease failed with "not found".
     #[must_use]
-    pub fn refusals(&self, id: i64) -> &[Position] {
-        self.refused.get(&id).map_or(&[], Vec::as_slice)
+    pub fn failed_renewals(&self, id: i64) -> &[Position] {
+        self.failed_renewals.get(&id).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the most recent lease with this id, if any.
@@ -75,11 +75,11 @@ impl Leases {
         self.latest.get(&id)
     }
 
-    /// Returns the leases that are live after a prefix of the log, by id. `is_applied` must return true for the
-    /// positions in that prefix.
+    /// Returns the leases that are live once a prefix of the log has been applied, by id. `is_applied` tells whether a
+    /// position is in that prefix.
     #[must_use]
     pub fn live(&self, is_applied: impl Fn(Position) -> bool) -> BTreeMap<i64, &Lease> {
-        let former = self.former.iter().map(|(id, lease)| (*id, lease));
+        let former = self.superseded.iter().map(|(id, lease)| (*id, lease));
         let live = |(_, lease): &(i64, &Lease)| {
             let began = lease
                 .renewals
@@ -103,9 +103,9 @@ mod tests {
     #[test]
     fn reused_lease_id_has_separate_lifetimes() {
         let mut leases = Leases::default();
-        leases.begin(7, false, 2, 1_000);
-        leases.ended(7, 4, LeaseEnd::Expired);
-        leases.begin(7, false, 6, 2_000);
+        leases.record_grant(7, false, 2, 1_000);
+        leases.record_end(7, 4, LeaseEnd::Expired);
+        leases.record_grant(7, false, 6, 2_000);
         let ttl_at = |now: Position| {
             let live = leases.live(|position| position <= now);
             live.get(&7).map(|lease| lease.renewals[0].1)

@@ -15,7 +15,7 @@ use crate::history::{self, Answer, Call, History, Request};
 pub enum WriteIdentity {
     /// The request id of a recorded call.
     Request(RequestId),
-    /// The mark of a Register, BatchRegister or Update.
+    /// The unique tag of a Register, BatchRegister or Update.
     Mark(String),
     /// The key and incarnation of a Deregister.
     Deregister(String, i64),
@@ -31,15 +31,15 @@ pub struct Attempt<'h> {
     /// The recorded call.
     pub call: &'h Call,
     /// The index into `History::calls`.
-    pub at: usize,
-    /// The commands whose revision and reply match this attempt's response. A deduplicated retry matches the original
-    /// command rather than its own.
+    pub call_index: usize,
+    /// The log positions of the commands that could have produced this attempt's response. For a deduplicated retry,
+    /// this is the command of the first attempt.
     pub matching_commands: Vec<Position>,
 }
 
 /// The attempts and commands that share a [`WriteIdentity`].
 #[derive(Clone, Debug, Default)]
-pub struct Group<'h> {
+pub struct WriteGroup<'h> {
     /// The attempts, in send order.
     pub attempts: Vec<Attempt<'h>>,
     /// The log positions of the commands, in ascending order.
@@ -50,11 +50,11 @@ pub struct Group<'h> {
 #[derive(Debug, Default)]
 pub struct Matches<'h> {
     /// The attempts and commands of each write.
-    pub groups: BTreeMap<WriteIdentity, Group<'h>>,
+    pub groups: BTreeMap<WriteIdentity, WriteGroup<'h>>,
     /// For each call, the index of the first attempt with the same request id, or its own index if it has no id.
     /// Because of deduplication, a write may have taken effect as early as its first attempt.
     pub first_attempts: Vec<usize>,
-    /// For each call, the log position of the last command with the same request id or contents; 0 = none.
+    /// For each call, the log position of the last command with the same request id or contents, or 0 if there is none.
     pub last_commands: Vec<Position>,
 }
 
@@ -62,7 +62,7 @@ impl WriteIdentity {
     /// Derives an identity from the contents of a write, for use when it has no request id. Returns `None` for reads
     /// and renewals.
     #[must_use]
-    pub fn of(request: &Request) -> Option<Self> {
+    pub fn from_request(request: &Request) -> Option<Self> {
         Some(match request {
             Request::Register { mark, .. } | Request::BatchRegister { mark, .. } | Request::Update { mark, .. } => {
                 Self::Mark(mark.clone())
@@ -77,11 +77,11 @@ impl WriteIdentity {
     }
 }
 
-impl Group<'_> {
+impl WriteGroup<'_> {
     /// Returns true if any attempt went through the client library, i.e. has no recorded node. The library retries
     /// internally, so one recorded attempt may produce several commands.
     #[must_use]
-    pub fn may_hide_retries(&self) -> bool {
+    pub fn may_have_unrecorded_retries(&self) -> bool {
         self.attempts.iter().any(|attempt| attempt.call.node.is_none())
     }
 }
@@ -89,9 +89,9 @@ impl Group<'_> {
 impl<'h> Matches<'h> {
     /// Matches the calls of a history with the commands of its log.
     #[must_use]
-    pub fn of(history: &'h History, replay: &LogReplay) -> Self {
-        let mut groups: BTreeMap<WriteIdentity, Group<'h>> = BTreeMap::new();
-        let id_of = |call: &Call| call.request_id.as_deref().map(RequestId::of);
+    pub fn new(history: &'h History, replay: &LogReplay) -> Self {
+        let mut groups: BTreeMap<WriteIdentity, WriteGroup<'h>> = BTreeMap::new();
+        let id_of = |call: &Call| call.request_id.as_deref().map(RequestId::from_text);
         let ids: Vec<Option<RequestId>> = history.calls.iter().map(id_of).collect();
         let recorded: BTreeSet<RequestId> = ids.iter().flatten().copied().collect();
         for (at, event) in replay.events.iter().enumerate() {
@@ -100,7 +100,10 @@ impl<'h> Matches<'h> {
             } = &event.kind
             {
                 let id = request_id.filter(|id| recorded.contains(id));
-                if let Some(identity) = id.map(WriteIdentity::Request).or_else(|| WriteIdentity::of(request)) {
+                if let Some(identity) = id
+                    .map(WriteIdentity::Request)
+                    .or_else(|| WriteIdentity::from_request(request))
+                {
                     groups.entry(identity).or_default().commands.push(at + 1);
                 }
             }
@@ -108,14 +111,14 @@ impl<'h> Matches<'h> {
         for ((at, call), id) in history.calls.iter().enumerate().zip(&ids) {
             if let Some(identity) = id
                 .map(WriteIdentity::Request)
-                .or_else(|| WriteIdentity::of(&call.request))
+                .or_else(|| WriteIdentity::from_request(&call.request))
             {
                 let group = groups.entry(identity).or_default();
                 let is_match = |position: &&Position| response_matches(call, replay, **position);
                 let matching_commands = group.commands.iter().filter(is_match).copied().collect();
                 group.attempts.push(Attempt {
                     call,
-                    at,
+                    call_index: at,
                     matching_commands,
                 });
             }
@@ -125,9 +128,12 @@ impl<'h> Matches<'h> {
         for (identity, group) in &mut groups {
             group.attempts.sort_by_key(|attempt| attempt.call.sent);
             let last = group.commands.last().copied().unwrap_or(0);
-            group.attempts.iter().for_each(|it| last_commands[it.at] = last);
+            group.attempts.iter().for_each(|it| last_commands[it.call_index] = last);
             if let (WriteIdentity::Request(_), Some(first)) = (identity, group.attempts.first()) {
-                group.attempts.iter().for_each(|it| first_attempts[it.at] = first.at);
+                group
+                    .attempts
+                    .iter()
+                    .for_each(|it| first_attempts[it.call_index] = first.call_index);
             }
         }
         Self {
@@ -171,10 +177,10 @@ fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
                     ..
                 },
             ),
-        ) => is_same_record(record, &ExpectedRecord::of(instance)),
+        ) => is_same_record(record, &ExpectedRecord::from_instance(instance)),
         (Reported::Batch { changed: reported }, Ok(Outcome::BatchRegistered { changed })) => reported == changed,
         (
-            Reported::Gone { existed: reported },
+            Reported::Removed { existed: reported },
             Ok(Outcome::Deregistered { existed } | Outcome::Revoked { existed, .. }),
         ) => reported == existed,
         (Reported::Lease { lease, ttl_ms }, Ok(Outcome::Granted(granted))) => {

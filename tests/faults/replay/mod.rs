@@ -1,18 +1,16 @@
 //! Replays the committed log to establish the ground truth that client observations are checked against.
 //!
-//! [`join`] merges the nodes' logs into one, [`decode`] decodes its entries, and [`fold`] applies them to the registry
-//! itself, to a simple reference implementation (the *naive model*) and to a separate model of leases. All three must
-//! agree. The result is a sequence of [`Event`]s, each with a [`Position`], plus the history of every record
-//! ([`Records`]) and every lease ([`Leases`]). [`matching`] assigns the commands of the log to calls, by request id or
-//! contents.
+//! [`merge`] merges the nodes' logs into one, and [`decode`] decodes its entries. [`replayer`] applies them to the real
+//! registry, to a simple reference implementation (the *naive model*) and to a separate lease model, all of which must
+//! agree. The result is a sequence of [`Event`]s, plus the history of every record ([`Records`]) and every lease
+//! ([`Leases`]). Finally, [`matching`] pairs the commands in the log with client calls.
 
 mod decode;
 mod dedup;
-mod fold;
-mod join;
 mod lease_model;
 mod leases;
 mod matching;
+mod merge;
 #[path = "../../registry/support/naive.rs"]
 #[allow(
     clippy::unwrap_used,
@@ -23,6 +21,7 @@ mod matching;
 )]
 mod naive;
 mod records;
+mod replayer;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -34,9 +33,9 @@ use roster::{
 use crate::history::{History, Key, NodeHash, Request};
 
 #[cfg(test)]
-pub use decode::entry as decode_entry;
+pub use decode::decode_entry;
 pub use leases::{Lease, LeaseEnd, Leases};
-pub use matching::{Attempt, Group, Matches, WriteIdentity};
+pub use matching::{Attempt, Matches, WriteGroup, WriteIdentity};
 #[cfg(test)]
 pub(crate) use naive::NaiveModel;
 pub use records::{ExpectedRecord, Records, Version, is_same_record, matches, service_of};
@@ -85,7 +84,7 @@ pub enum EventKind {
     },
 }
 
-/// A change of one record.
+/// A change to one record.
 #[derive(Clone, Debug)]
 pub struct RecordChange {
     /// The record's key.
@@ -94,7 +93,7 @@ pub struct RecordChange {
     pub before: Option<Arc<ExpectedRecord>>,
     /// The record after the change.
     pub after: Option<Arc<ExpectedRecord>>,
-    /// The reason for the removal.
+    /// The reason why the record was removed, if it was.
     pub reason: Option<RemoveReason>,
 }
 
@@ -124,7 +123,7 @@ pub struct LogReplay {
     pub log_entries: usize,
     /// The first log index of each term, as (index, term) in ascending order.
     pub terms: Vec<(u64, u64)>,
-    /// The first position at which the revision is at least `r`, for each `r`.
+    /// Indexed by revision: the first position at which the registry has reached that revision.
     first_positions: Vec<Position>,
     /// Notes about checks that couldn't be completed.
     pub notes: Vec<String>,
@@ -135,32 +134,32 @@ pub struct LogReplay {
 /// The limits of the replay.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayOptions {
-    /// The naive model's budget, in records scanned. The model scans every record for each command, so once the budget
-    /// runs out, the replay continues without it and adds a note.
-    pub naive_steps_max: u64,
+    /// Limits the work of the naive reference model, which scans every record for each command. After this many scanned
+    /// records, the replay continues without the model and says so in the report.
+    pub max_naive_steps: u64,
 }
 
 impl Default for ReplayOptions {
     fn default() -> Self {
         Self {
-            naive_steps_max: 200_000_000,
+            max_naive_steps: 200_000_000,
         }
     }
 }
 
 impl LogReplay {
-    /// Joins and replays the logs of a history.
+    /// Merges and replays the node logs in a history.
     #[must_use]
-    pub fn of(history: &History, options: ReplayOptions) -> Self {
+    pub fn new(history: &History, options: ReplayOptions) -> Self {
         let mut replay = Self::default();
-        let (log, is_complete) = join::join(&history.logs, &mut replay.violations);
+        let (log, is_complete) = merge::merge_logs(&history.logs, &mut replay.violations);
         replay.is_complete = is_complete;
         let hash_indexes = history
             .hashes
             .iter()
             .map(|hash: &NodeHash| hash.applied_index)
             .collect();
-        fold::fold(&log, &hash_indexes, options, &mut replay);
+        replayer::replay_log(&log, &hash_indexes, options, &mut replay);
         replay
     }
 
@@ -179,15 +178,15 @@ impl LogReplay {
     /// Returns the first position at which the registry has reached `revision`, or `None` if `revision` is invalid or
     /// was never reached.
     #[must_use]
-    pub fn first_at(&self, revision: i64) -> Option<Position> {
+    pub fn first_position_at(&self, revision: i64) -> Option<Position> {
         let at = usize::try_from(revision).ok()?;
         self.first_positions.get(at).copied()
     }
 
     /// Returns the last position whose revision is at most `revision`.
     #[must_use]
-    pub fn last_at(&self, revision: i64) -> Position {
-        let next = self.first_at(revision.saturating_add(1).max(0));
+    pub fn last_position_at(&self, revision: i64) -> Position {
+        let next = self.first_position_at(revision.saturating_add(1).max(0));
         next.map_or(self.end(), |next| next.saturating_sub(1))
     }
 
@@ -209,8 +208,8 @@ impl LogReplay {
 
     /// Returns the event that created a revision, with its position.
     #[must_use]
-    pub fn event_of(&self, revision: i64) -> Option<(Position, &Event)> {
-        let position = self.first_at(revision)?;
+    pub fn event_for_revision(&self, revision: i64) -> Option<(Position, &Event)> {
+        let position = self.first_position_at(revision)?;
         (position > 0 && self.event(position).revision == revision).then(|| (position, self.event(position)))
     }
 

@@ -37,12 +37,12 @@ pub struct Version {
 pub struct Records {
     versions: HashMap<Key, Vec<Version>>,
     /// The services, by `namespace/service`.
-    services: BTreeMap<String, Service>,
+    services: BTreeMap<String, ServiceHistory>,
 }
 
 /// The changes within one service.
 #[derive(Debug, Default)]
-struct Service {
+struct ServiceHistory {
     /// The revision and the key of each change, in order.
     changes: Vec<(i64, Key)>,
     /// All keys that have ever existed.
@@ -52,7 +52,7 @@ struct Service {
 impl ExpectedRecord {
     /// Builds the expected record for an instance in the registry.
     #[must_use]
-    pub fn of(instance: &Arc<Instance>) -> Arc<Self> {
+    pub fn from_instance(instance: &Arc<Instance>) -> Arc<Self> {
         let spec = &instance.spec;
         let record = Record {
             key: spec.key.to_string(),
@@ -81,7 +81,7 @@ impl Records {
         versions.push(version);
     }
 
-    /// Returns all versions of a record, in order. Before the first one, the record didn't exist.
+    /// Returns all versions of a record, oldest first.
     #[must_use]
     pub fn versions(&self, key: &str) -> &[Version] {
         self.versions.get(key).map_or(&[], Vec::as_slice)
@@ -108,12 +108,12 @@ impl Records {
             .filter(|version| version.revision == revision)
     }
 
-    /// Returns the keys that changed in `(after, through]` as sorted pairs of (last revision, key). Only filters by the
-    /// selector's services, ignoring its other conditions.
+    /// Returns each key that changed in the revision range `(after, through]` together with the revision of its last
+    /// change, sorted by revision. Only the selector's service filter is applied.
     #[must_use]
     pub fn changed_between(&self, selector: &Selector, after: i64, through: i64) -> Vec<(i64, &Key)> {
         let mut changed = Vec::new();
-        for service in self.services_of(selector) {
+        for service in self.selected_services(selector) {
             let from = service.changes.partition_point(|(revision, _)| *revision <= after);
             let to = service.changes.partition_point(|(revision, _)| *revision <= through);
             let in_range = service.changes.get(from..to).unwrap_or_default();
@@ -135,11 +135,13 @@ impl Records {
     }
 
     /// Returns the services that a selector includes.
-    fn services_of(&self, selector: &Selector) -> Vec<&Service> {
+    fn selected_services(&self, selector: &Selector) -> Vec<&ServiceHistory> {
         if !selector.services.is_empty() {
             let names: BTreeSet<String> = selector.services.iter().map(|name| format!("default/{name}")).collect();
             let services = names.iter().filter_map(|name| self.services.get(name));
-            return services.filter(|service| covers(selector, &service.keys[0])).collect();
+            return services
+                .filter(|service| selects_service(selector, &service.keys[0]))
+                .collect();
         }
         let from = format!("default/{}", selector.prefix.as_deref().unwrap_or_default());
         let range = self.services.range(from.clone()..);
@@ -157,7 +159,7 @@ pub fn service_of(key: &str) -> &str {
 }
 
 /// Returns true if a selector includes the key's service.
-fn covers(selector: &Selector, key: &str) -> bool {
+fn selects_service(selector: &Selector, key: &str) -> bool {
     let Some(service) = service_of(key).strip_prefix("default/") else {
         return false;
     };
@@ -173,7 +175,7 @@ fn covers(selector: &Selector, key: &str) -> bool {
 #[must_use]
 pub fn matches(selector: &Selector, stored: &ExpectedRecord) -> bool {
     let spec = &stored.instance.spec;
-    covers(selector, &stored.record.key)
+    selects_service(selector, &stored.record.key)
         && (!selector.serving || (spec.status == Status::Up && spec.weight > 0))
         && selector.tag.as_ref().is_none_or(|tag| spec.tags.contains(&tag.into()))
 }

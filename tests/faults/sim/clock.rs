@@ -7,33 +7,33 @@ use std::{
 
 use roster::node::Clock;
 
-use crate::overlapping::Overlapping;
+use crate::overlapping::OverlappingFaults;
 
 /// The wall clock at the beginning of every simulation, in milliseconds of Unix time.
 const WALL_START_MS: i64 = 1_700_000_000_000;
 
 /// The clocks of one machine. They keep running while its node is down.
 #[derive(Clone, Debug)]
-pub(super) struct SkewedClock(Arc<Mutex<State>>);
+pub(super) struct SkewedClock(Arc<Mutex<ClockState>>);
 
 #[derive(Debug)]
-struct State {
+struct ClockState {
     /// The simulated time at which the clock showed `reading`.
     since: Duration,
     reading: Duration,
-    /// Active overrides of the normal rate of 1. A rate of 0 stops the clock.
-    rates: Overlapping<f64>,
-    wall_ahead_ms: i64,
+    /// The clock rates set by active faults. The normal rate is 1, and a rate of 0 stops the clock.
+    rates: OverlappingFaults<f64>,
+    wall_offset_ms: i64,
 }
 
 impl SkewedClock {
     /// Creates the clocks, with the monotonic clock starting at `reading`.
     pub(super) fn new(reading: Duration) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(ClockState {
             since: Duration::ZERO,
             reading,
-            rates: Overlapping::default(),
-            wall_ahead_ms: 0,
+            rates: OverlappingFaults::default(),
+            wall_offset_ms: 0,
         })))
     }
 
@@ -47,7 +47,7 @@ impl SkewedClock {
         self.change(now, |rates| rates.end(id));
     }
 
-    fn change<T>(&self, now: Duration, change: impl FnOnce(&mut Overlapping<f64>) -> T) -> T {
+    fn change<T>(&self, now: Duration, change: impl FnOnce(&mut OverlappingFaults<f64>) -> T) -> T {
         let mut state = self.lock();
         state.reading = state.read(now);
         state.since = now;
@@ -61,15 +61,15 @@ impl SkewedClock {
 
     /// Moves the wall clock in either direction.
     pub(super) fn jump_wall(&self, by_ms: i64) {
-        self.lock().wall_ahead_ms += by_ms;
+        self.lock().wall_offset_ms += by_ms;
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ClockState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl ClockState {
     fn read(&self, now: Duration) -> Duration {
         let rate = self.rates.current().copied().unwrap_or(1.0);
         self.reading + now.saturating_sub(self.since).mul_f64(rate)
@@ -85,7 +85,7 @@ impl Clock for SkewedClock {
 
     fn wall_ms(&self) -> u64 {
         let elapsed = turmoil::sim_elapsed().unwrap_or_default().as_millis();
-        let ahead = self.lock().wall_ahead_ms;
+        let ahead = self.lock().wall_offset_ms;
         let wall = WALL_START_MS + ahead + i64::try_from(elapsed).unwrap_or(0);
         u64::try_from(wall).unwrap_or(0)
     }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rate_applies_from_when_it_is_set() {
+    fn rate_change_affects_only_later_time() {
         let clock = SkewedClock::new(Duration::from_secs(100));
         let slow = clock.set_rate(Duration::from_secs(10), 0.5);
         let stopped = clock.set_rate(Duration::from_secs(20), 0.0);
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(
             read(41),
             Duration::from_secs(122),
-            "the clock must stay stopped until that fault ends, too"
+            "the clock must stay stopped while the second fault is active"
         );
         clock.end_rate(Duration::from_secs(50), stopped);
         assert_eq!(read(51), Duration::from_secs(123));

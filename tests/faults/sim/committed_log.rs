@@ -8,19 +8,19 @@ use roster::wire::{
     snapshot::state_hash,
 };
 
-use super::member::Machine;
+use super::machine::Machine;
 use crate::{
-    history::{Entry, Event, NodeHash, NodeLog, Payload, Sample, hex},
+    history::{Entry, Event, NodeHash, NodeLogEntry, Payload, Sample, hex},
     recorder::Recorder,
 };
 
 /// Records every committed log entry of the running nodes, including purged ones.
-pub(super) fn dump(machines: &[Machine], recorder: &Recorder) {
+pub(super) fn record_logs(machines: &[Machine], recorder: &Recorder) {
     for machine in machines {
         let Some(running) = machine.running() else { continue };
         // Stop at the applied index: a snapshot may still replace later entries, even those below the commit index.
         let applied = running.node.raft().status().applied_index;
-        for (index, bytes) in machine.disk.archive(applied.0) {
+        for (index, bytes) in machine.disk.entries_through(applied.0) {
             let record = match LogRecord::decode(bytes) {
                 Ok(record) => record,
                 Err(error) => panic!("{} wrote an invalid log entry at index {index}: {error}", machine.name),
@@ -34,7 +34,7 @@ pub(super) fn dump(machines: &[Machine], recorder: &Recorder) {
                     ..Entry::default()
                 }),
             };
-            recorder.record(Event::Log(NodeLog {
+            recorder.record(Event::Log(NodeLogEntry {
                 node: machine.name.clone(),
                 index,
                 term: record.term,
@@ -66,7 +66,7 @@ pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
             revision: view.state.revision().as_i64(),
             log_index: i64::try_from(status.last_log_index.0).unwrap_or(i64::MAX),
             applied_index: i64::try_from(view.applied.0).unwrap_or(i64::MAX),
-            life: u32::try_from(running.life).unwrap_or(u32::MAX),
+            restart_count: u32::try_from(running.restart_count).unwrap_or(u32::MAX),
         }));
         recorder.record(Event::StateHash(NodeHash {
             node: machine.name.clone(),

@@ -1,13 +1,14 @@
 //! A simulated disk that loses unsynced writes when its node crashes.
 //!
 //! ```text
-//! append, mark, truncate, purge ──► view (readable immediately) and queue ──► writer (waits for a sync) ──► platter
-//!                                                                                     └──► done
+//! write ──► visible image (readable immediately)
+//!   └─────► queue ──► writer task (simulates an fsync) ──► durable image ──► completion callback
 //! ```
 //!
-//! The view is what the node reads, and the platter is what survives a crash. Each node keeps its [`Disk`] across
-//! restarts. On a crash, a random prefix of the queue reaches the platter and the rest is lost. After a power cut, the
-//! prefix may be empty. After a `kill -9`, it includes every write that was queued for at least [`WRITE_DELAY_MAX`].
+//! The node reads the `visible` image, and only the `durable` image survives a crash. Each node keeps its [`Disk`]
+//! across restarts. On a crash, a random prefix of the queued writes becomes durable and the rest are lost. After a
+//! power cut, the prefix may be empty. After a `kill -9`, it includes every write that was queued for at least
+//! [`WRITE_DELAY_MAX`].
 //!
 //! A disk can be slowed down, frozen, or made to fail until its node restarts. It archives purged entries, because the
 //! checkers need the whole log.
@@ -32,12 +33,12 @@ use roster::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-use self::image::{Change, Image, marker_key};
-use crate::overlapping::Overlapping;
+use self::image::{LogImage, LogMutation, marker_key};
+use crate::overlapping::OverlappingFaults;
 
 /// Writes that don't need an fsync are buffered until this many are queued.
 const UNSYNCED_WRITES_MAX: usize = 64;
-/// The maximum time to buffer a write that doesn't need an fsync, such as the commit marker.
+/// The maximum time to buffer a write that doesn't need an fsync, such as an update of the commit index.
 pub(super) const WRITE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The maximum duration of a sync without faults, in microseconds.
 const SYNC_MAX_US: u64 = 2_500;
@@ -47,7 +48,7 @@ const CACHED_ENTRIES: u64 = 32;
 /// The disk of one node.
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<DiskState>>,
     /// Signals that there is something to write, or that the disk is no longer frozen.
     work: Arc<Notify>,
     /// Signals that the disk failed.
@@ -55,18 +56,18 @@ pub(super) struct Disk {
 }
 
 #[derive(Debug)]
-struct Inner {
-    platter: Image,
-    view: Image,
+struct DiskState {
+    durable: LogImage,
+    visible: LogImage,
     queue: VecDeque<QueuedWrite>,
-    /// Incremented on every open and crash, so that the previous process's writer knows to stop.
+    /// Incremented on every open and crash. A writer task stops when it sees that its generation is outdated.
     generation: u64,
     /// Extra latency added to each sync.
-    extra_latency: Overlapping<Duration>,
-    frozen: Overlapping<()>,
+    extra_latency: OverlappingFaults<Duration>,
+    frozen: OverlappingFaults<()>,
     /// True if the next sync fails.
     fail_next_sync: bool,
-    stopped: Option<StorageError>,
+    failure: Option<StorageError>,
     purged: BTreeMap<u64, Bytes>,
     rng: StdRng,
     syncs: u64,
@@ -75,13 +76,13 @@ struct Inner {
 #[derive(Debug)]
 struct QueuedWrite {
     since: Duration,
-    change: Change,
-    done: Option<NoDebug>,
+    change: LogMutation,
+    done: Option<OpaqueCallback>,
 }
 
-struct NoDebug(WriteCallback);
+struct OpaqueCallback(WriteCallback);
 
-impl std::fmt::Debug for NoDebug {
+impl std::fmt::Debug for OpaqueCallback {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("done")
     }
@@ -89,34 +90,34 @@ impl std::fmt::Debug for NoDebug {
 
 /// The type of crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Crash {
+pub(super) enum CrashKind {
     /// `kill -9`: completed writes survive, even if they weren't synced.
     Process,
     /// A power cut: only synced writes are guaranteed to survive.
     Power,
 }
 
-/// The contents of the platter at a log index.
+/// The durable contents of the log at one index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DurableRecord {
     Record(Bytes),
     /// The entry was purged and is covered by a snapshot.
     Purged,
-    Nothing,
+    Missing,
 }
 
 impl Disk {
     /// Creates an empty disk. `seed` determines the duration of its syncs.
     pub(super) fn new(seed: u64) -> Self {
-        let inner = Inner {
-            platter: Image::default(),
-            view: Image::default(),
+        let inner = DiskState {
+            durable: LogImage::default(),
+            visible: LogImage::default(),
             queue: VecDeque::new(),
             generation: 0,
-            extra_latency: Overlapping::default(),
-            frozen: Overlapping::default(),
+            extra_latency: OverlappingFaults::default(),
+            frozen: OverlappingFaults::default(),
             fail_next_sync: false,
-            stopped: None,
+            failure: None,
             purged: BTreeMap::new(),
             rng: StdRng::seed_from_u64(seed),
             syncs: 0,
@@ -132,25 +133,25 @@ impl Disk {
     pub(super) fn open(&self) -> SimulatedLog {
         let generation = {
             let mut inner = self.lock();
-            inner.view = inner.platter.clone();
+            inner.visible = inner.durable.clone();
             inner.queue.clear();
-            inner.stopped = None;
+            inner.failure = None;
             inner.fail_next_sync = false;
             inner.generation += 1;
             inner.generation
         };
-        tokio::spawn(self.clone().write_all(generation));
+        tokio::spawn(self.clone().run_writer(generation));
         SimulatedLog(self.clone())
     }
 
     /// Simulates a crash. Returns true if all writes older than [`WRITE_DELAY_MAX`] are guaranteed to have survived.
-    pub(super) fn crash(&self, crash_kind: Crash, now: Duration) -> bool {
+    pub(super) fn crash(&self, crash_kind: CrashKind, now: Duration) -> bool {
         let mut guard = self.lock();
         let inner = &mut *guard;
         inner.generation += 1;
         let is_healthy =
-            inner.extra_latency.current().is_none() && inner.frozen.current().is_none() && inner.stopped.is_none();
-        let old_writes_survive = crash_kind == Crash::Process && is_healthy;
+            inner.extra_latency.current().is_none() && inner.frozen.current().is_none() && inner.failure.is_none();
+        let old_writes_survive = crash_kind == CrashKind::Process && is_healthy;
         let is_old = |queued: &&QueuedWrite| old_writes_survive && queued.since + WRITE_DELAY_MAX <= now;
         let written = inner.queue.iter().take_while(is_old).count();
         let surviving = match inner.rng.random_range(0..4) {
@@ -160,10 +161,10 @@ impl Disk {
         };
         let queued: Vec<QueuedWrite> = inner.queue.drain(..).collect();
         for queued in queued.iter().take(surviving) {
-            let purged = inner.platter.apply(&queued.change);
+            let purged = inner.durable.apply(&queued.change);
             inner.purged.extend(purged);
         }
-        inner.view = inner.platter.clone();
+        inner.visible = inner.durable.clone();
         // Dropping queued writes drops their callbacks, which can run arbitrary code, so release the lock first.
         drop(guard);
         drop(queued);
@@ -210,7 +211,7 @@ impl Disk {
     pub(super) async fn wait_failed(&self) {
         loop {
             let failed = self.failed.notified();
-            if self.lock().stopped.is_some() {
+            if self.lock().failure.is_some() {
                 return;
             }
             failed.await;
@@ -219,7 +220,7 @@ impl Disk {
 
     /// Returns true if the disk has failed since it was opened.
     pub(super) fn has_failed(&self) -> bool {
-        self.lock().stopped.is_some()
+        self.lock().failure.is_some()
     }
 
     /// Returns the age of the oldest queued write that a caller is waiting for.
@@ -232,57 +233,57 @@ impl Disk {
     /// Returns the durable contents of the log at `index`.
     pub(super) fn durable_record(&self, index: u64) -> DurableRecord {
         let inner = self.lock();
-        match inner.platter.get(index) {
+        match inner.durable.get(index) {
             Some(record) => DurableRecord::Record(record.clone()),
-            None if inner.platter.is_purged && index < inner.platter.start => DurableRecord::Purged,
-            None => DurableRecord::Nothing,
+            None if inner.durable.is_purged && index < inner.durable.start => DurableRecord::Purged,
+            None => DurableRecord::Missing,
         }
     }
 
     /// Returns the vote that would survive a power cut.
     pub(super) fn durable_vote(&self) -> Option<Vote> {
         let inner = self.lock();
-        let bytes = inner.platter.markers.get(&marker_key(Marker::Vote))?;
+        let bytes = inner.durable.markers.get(&marker_key(Marker::Vote))?;
         Some(Vote::decode(bytes.as_ref()).expect("markers are stored unchanged"))
     }
 
     /// Returns the term of the node's current vote, which may not be durable yet.
-    pub(super) fn term_in_view(&self) -> u64 {
+    pub(super) fn current_term(&self) -> u64 {
         let inner = self.lock();
-        let bytes = inner.view.markers.get(&marker_key(Marker::Vote));
+        let bytes = inner.visible.markers.get(&marker_key(Marker::Vote));
         let vote = bytes.map(|bytes| Vote::decode(bytes.as_ref()).expect("markers are stored unchanged"));
         vote.map_or(0, |vote| vote.term)
     }
 
-    /// Returns the last index of the log, whether it is on the platter or still queued.
+    /// Returns the index of the last log entry, which may not be durable yet.
     pub(super) fn last_index(&self) -> u64 {
         let inner = self.lock();
-        inner.view.end().max(inner.platter.end()).saturating_sub(1)
+        inner.visible.end().max(inner.durable.end()).saturating_sub(1)
     }
 
     /// Returns the entry at `index`, which may not be durable yet.
     pub(super) fn record(&self, index: u64) -> Option<Bytes> {
-        self.lock().view.get(index).cloned()
+        self.lock().visible.get(index).cloned()
     }
 
     /// Returns the last purged index.
     pub(super) fn purged_through(&self) -> Option<u64> {
         let inner = self.lock();
-        inner.view.is_purged.then(|| inner.view.start.saturating_sub(1))
+        inner.visible.is_purged.then(|| inner.visible.start.saturating_sub(1))
     }
 
     /// Returns true if the log has ever contained an entry.
     pub(super) fn has_log(&self) -> bool {
         let inner = self.lock();
-        inner.view.is_purged || !inner.view.records.is_empty()
+        inner.visible.is_purged || !inner.visible.records.is_empty()
     }
 
     /// Returns all entries up to `through`, including purged ones.
-    pub(super) fn archive(&self, through: u64) -> BTreeMap<u64, Bytes> {
+    pub(super) fn entries_through(&self, through: u64) -> BTreeMap<u64, Bytes> {
         let inner = self.lock();
         let mut all = inner.purged.clone();
-        all.extend((inner.platter.start..).zip(inner.platter.records.iter().cloned()));
-        all.extend((inner.view.start..).zip(inner.view.records.iter().cloned()));
+        all.extend((inner.durable.start..).zip(inner.durable.records.iter().cloned()));
+        all.extend((inner.visible.start..).zip(inner.visible.records.iter().cloned()));
         all.retain(|index, _| *index <= through);
         all
     }
@@ -292,9 +293,9 @@ impl Disk {
         self.lock().syncs
     }
 
-    async fn write_all(self, generation: u64) {
+    async fn run_writer(self, generation: u64) {
         loop {
-            let Some(count) = self.wait_due(generation).await else {
+            let Some(count) = self.wait_until_flush_due(generation).await else {
                 return;
             };
             if !self.sync(generation, count).await {
@@ -305,18 +306,18 @@ impl Disk {
 
     /// Waits until the queue needs flushing. Returns the number of writes to sync, or `None` if the node has crashed or
     /// the disk has failed.
-    async fn wait_due(&self, generation: u64) -> Option<usize> {
+    async fn wait_until_flush_due(&self, generation: u64) -> Option<usize> {
         let mut since: Option<Instant> = None;
         loop {
             let work = self.work.notified();
             let overdue = since.is_some_and(|since| since.elapsed() >= WRITE_DELAY_MAX);
             {
                 let inner = self.lock();
-                if inner.generation != generation || inner.stopped.is_some() {
+                if inner.generation != generation || inner.failure.is_some() {
                     return None;
                 }
                 let needs_sync = inner.queue.iter().any(|queued| {
-                    queued.done.is_some() || matches!(queued.change, Change::Append(_) | Change::Purge(..))
+                    queued.done.is_some() || matches!(queued.change, LogMutation::Append(_) | LogMutation::Purge(..))
                 });
                 if needs_sync || overdue || inner.queue.len() >= UNSYNCED_WRITES_MAX {
                     return Some(inner.queue.len());
@@ -360,16 +361,16 @@ impl Disk {
                     action: "sync",
                     source,
                 };
-                inner.stopped = Some(error.clone());
-                // Writes may reach the disk even though the sync failed. Keep them queued, and let the ensuing crash
-                // decide which ones survive.
+                inner.failure = Some(error.clone());
+                // Writes may reach the disk even though the sync failed. Keep them queued: the node is about to crash,
+                // and `Disk::crash` picks the ones that survive.
                 let done: Vec<WriteCallback> = inner.queue.iter_mut().filter_map(|w| Some(w.done.take()?.0)).collect();
                 (done, Err(error))
             } else {
                 inner.syncs += 1;
                 let mut done = Vec::new();
                 for mut queued in inner.queue.drain(..count) {
-                    let purged = inner.platter.apply(&queued.change);
+                    let purged = inner.durable.apply(&queued.change);
                     inner.purged.extend(purged);
                     done.extend(queued.done.take().map(|done| done.0));
                 }
@@ -385,7 +386,7 @@ impl Disk {
         outcome.is_ok()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -395,16 +396,16 @@ impl Disk {
 pub(super) struct SimulatedLog(Disk);
 
 impl SimulatedLog {
-    /// Applies a change to the view and queues it, unless the disk has failed.
-    fn apply_and_queue(&self, change: Change, done: Option<WriteCallback>) -> Result<(), StorageError> {
+    /// Applies a change to the visible image and queues it, unless the disk has failed.
+    fn apply_and_queue(&self, change: LogMutation, done: Option<WriteCallback>) -> Result<(), StorageError> {
         let error = {
             let mut inner = self.0.lock();
-            match inner.stopped.clone() {
+            match inner.failure.clone() {
                 Some(error) => Some(StorageError::Stopped(Arc::new(error))),
                 None => {
-                    inner.view.apply(&change);
+                    inner.visible.apply(&change);
                     let since = turmoil::sim_elapsed().unwrap_or_default();
-                    let done = done.map(NoDebug);
+                    let done = done.map(OpaqueCallback);
                     inner.queue.push_back(QueuedWrite { since, change, done });
                     self.0.work.notify_one();
                     return Ok(());
@@ -423,11 +424,11 @@ impl LogStorage for SimulatedLog {
     fn append(&self, records: Vec<RawEntry>, done: WriteCallback) {
         let expected = {
             let inner = self.0.lock();
-            let is_pristine = inner.view.records.is_empty() && !inner.view.is_purged;
+            let is_pristine = inner.visible.records.is_empty() && !inner.visible.is_purged;
             if is_pristine {
                 records.first().map_or(0, |first| first.index)
             } else {
-                inner.view.end()
+                inner.visible.end()
             }
         };
         if let Some((expected, record)) = (expected..).zip(&records).find(|(due, record)| record.index != *due) {
@@ -435,40 +436,40 @@ impl LogStorage for SimulatedLog {
             return done(Err(StorageError::OutOfOrder { expected, found }));
         }
         // Errors are reported through `done`.
-        let _result = self.apply_and_queue(Change::Append(records), Some(done));
+        let _result = self.apply_and_queue(LogMutation::Append(records), Some(done));
     }
 
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<WriteCallback>) {
-        let _result = self.apply_and_queue(Change::Mark(marker, bytes), done);
+        let _result = self.apply_and_queue(LogMutation::SetMarker(marker, bytes), done);
     }
 
     fn marker(&self, marker: Marker) -> Option<Bytes> {
-        self.0.lock().view.markers.get(&marker_key(marker)).cloned()
+        self.0.lock().visible.markers.get(&marker_key(marker)).cloned()
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        self.apply_and_queue(Change::Truncate(index), None)
+        self.apply_and_queue(LogMutation::Truncate(index), None)
     }
 
     fn purge_through(&self, index: u64, purged_marker: Bytes) -> Result<(), StorageError> {
         {
             let inner = self.0.lock();
-            if inner.view.is_purged && index < inner.view.start {
+            if inner.visible.is_purged && index < inner.visible.start {
                 return Ok(());
             }
         }
-        self.apply_and_queue(Change::Purge(index, purged_marker), None)
+        self.apply_and_queue(LogMutation::Purge(index, purged_marker), None)
     }
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError> {
         let inner = self.0.lock();
-        if let Some(error) = inner.stopped.clone() {
+        if let Some(error) = inner.failure.clone() {
             return Err(StorageError::Stopped(Arc::new(error)));
         }
         let mut records = Vec::new();
         let mut bytes = 0;
-        for index in range.start.max(inner.view.start)..range.end.min(inner.view.end()) {
-            let Some(record) = inner.view.get(index) else { break };
+        for index in range.start.max(inner.visible.start)..range.end.min(inner.visible.end()) {
+            let Some(record) = inner.visible.get(index) else { break };
             bytes += record.len();
             if !records.is_empty() && bytes > max_bytes {
                 break;
@@ -481,17 +482,17 @@ impl LogStorage for SimulatedLog {
         Ok(records)
     }
 
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
-        let recent = range.start + CACHED_ENTRIES >= self.0.lock().view.end();
+    fn read_cached(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
+        let recent = range.start + CACHED_ENTRIES >= self.0.lock().visible.end();
         recent.then(|| self.read(range, max_bytes)).transpose()
     }
 
     fn bounds(&self) -> (Option<u64>, Option<u64>) {
         let inner = self.0.lock();
-        if inner.view.records.is_empty() {
+        if inner.visible.records.is_empty() {
             (None, None)
         } else {
-            (Some(inner.view.start), Some(inner.view.end() - 1))
+            (Some(inner.visible.start), Some(inner.visible.end() - 1))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The kinds of faults in the simulation: how each is injected and undone.
+//! The faults that the simulation can inject, and the code that injects and reverts them.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use rand::{
 };
 use roster::raft::DiskSpace;
 
-use super::{disk::Crash, network::DelayId, world::World};
-use crate::{flow::Flow, links::FlowOverride, stragglers::Stragglers};
+use super::{cluster::SimCluster, disk::CrashKind, network::DelayId};
+use crate::{flow::Flow, links::FlowOverride, stragglers::StragglerFault};
 
 /// An injected fault: the nodes that it hit, how to undo it, and details for the history.
-pub(super) type InjectedFault = (Vec<usize>, Undo, String);
+pub(super) type InjectedFault = (Vec<usize>, UndoAction, String);
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,8 +31,8 @@ pub(super) enum FaultKind {
     DelayStreams,
     DelayRequests,
     Stragglers,
-    BrokenStreams,
-    ClientCut,
+    ResetStreams,
+    ClientPartition,
     SlowDisk,
     FrozenDisk,
     FailedDisk,
@@ -60,8 +60,8 @@ impl FaultKind {
         Self::DelayStreams,
         Self::DelayRequests,
         Self::Stragglers,
-        Self::BrokenStreams,
-        Self::ClientCut,
+        Self::ResetStreams,
+        Self::ClientPartition,
         Self::SlowDisk,
         Self::FrozenDisk,
         Self::FailedDisk,
@@ -75,8 +75,8 @@ impl FaultKind {
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Kill | Self::KillSeveral => kind_of(Crash::Process),
-            Self::PowerCut | Self::PowerCutSeveral => kind_of(Crash::Power),
+            Self::Kill | Self::KillSeveral => crash_fault_name(CrashKind::Process),
+            Self::PowerCut | Self::PowerCutSeveral => crash_fault_name(CrashKind::Power),
             Self::Partition | Self::IsolatedLeader => "partition",
             Self::Bridge => "bridge",
             Self::Ring => "ring",
@@ -86,8 +86,8 @@ impl FaultKind {
             Self::DelayStreams => "delay_connection",
             Self::DelayRequests => "client_delay_connection",
             Self::Stragglers => "delay_stragglers",
-            Self::BrokenStreams => "broken_streams",
-            Self::ClientCut => "client_cut",
+            Self::ResetStreams => "broken_streams",
+            Self::ClientPartition => "client_cut",
             Self::SlowDisk => "disk_slow",
             Self::FrozenDisk => "disk_frozen",
             Self::FailedDisk => "disk_failed",
@@ -102,7 +102,7 @@ impl FaultKind {
 
     /// Returns true if the fault ends immediately.
     pub(super) fn is_instant(self) -> bool {
-        matches!(self, Self::BrokenStreams | Self::ClockJump | Self::WallClockJump)
+        matches!(self, Self::ResetStreams | Self::ClockJump | Self::WallClockJump)
     }
 
     /// Returns true if the fault delays individual streams.
@@ -113,87 +113,87 @@ impl FaultKind {
     /// Injects the fault. Returns `None` if it isn't possible now, for example because the node to kill is already
     /// down.
     #[allow(clippy::too_many_lines, reason = "one arm for each kind of fault")]
-    pub(super) fn inject(self, world: &mut World) -> Option<InjectedFault> {
+    pub(super) fn inject(self, cluster: &mut SimCluster) -> Option<InjectedFault> {
         Some(match self {
-            Self::Kill => crash_some(world, 1, Crash::Process)?,
-            Self::PowerCut => crash_some(world, 1, Crash::Power)?,
+            Self::Kill => crash_random_nodes(cluster, 1, CrashKind::Process)?,
+            Self::PowerCut => crash_random_nodes(cluster, 1, CrashKind::Power)?,
             Self::KillSeveral | Self::PowerCutSeveral => {
-                let count = world.rng.random_range(2..=world.machines.len());
+                let count = cluster.rng.random_range(2..=cluster.machines.len());
                 let crash_kind = if self == Self::KillSeveral {
-                    Crash::Process
+                    CrashKind::Process
                 } else {
-                    Crash::Power
+                    CrashKind::Power
                 };
-                crash_some(world, count, crash_kind)?
+                crash_random_nodes(cluster, count, crash_kind)?
             }
             Self::Partition => {
-                let count = world.rng.random_range(1..world.machines.len());
-                let side = world.random_nodes(count);
-                isolate(world, side)
+                let count = cluster.rng.random_range(1..cluster.machines.len());
+                let side = cluster.random_nodes(count);
+                isolate(cluster, side)
             }
             Self::IsolatedLeader => {
-                let leader = world.leader().unwrap_or(0);
-                isolate(world, vec![leader])
+                let leader = cluster.leader().unwrap_or(0);
+                isolate(cluster, vec![leader])
             }
-            Self::Bridge => bridge(world),
-            Self::Ring => ring(world),
-            Self::OneWay => one_way(world),
-            Self::Hold => hold_some(world),
-            Self::Delay => delay(world),
+            Self::Bridge => bridge(cluster),
+            Self::Ring => ring(cluster),
+            Self::OneWay => one_way(cluster),
+            Self::Hold => hold_random_link(cluster),
+            Self::Delay => delay(cluster),
             Self::DelayStreams => {
-                let nodes = world.machines.iter().map(|machine| machine.name.clone()).collect();
-                delay_streams(world, nodes)?
+                let nodes = cluster.machines.iter().map(|machine| machine.name.clone()).collect();
+                delay_streams(cluster, nodes)?
             }
             Self::DelayRequests => {
-                let clients = world.clients.clone();
-                delay_streams(world, clients)?
+                let clients = cluster.clients.clone();
+                delay_streams(cluster, clients)?
             }
-            Self::Stragglers => stragglers(world)?,
-            Self::BrokenStreams => break_streams(world),
-            Self::ClientCut => cut_client(world),
-            Self::SlowDisk => slow_disk(world),
-            Self::FrozenDisk => on_random_node(world, |world, node| (freeze(world, node), String::new())),
-            Self::FailedDisk => on_running_node(world, fail_disk)?,
+            Self::Stragglers => stragglers(cluster)?,
+            Self::ResetStreams => reset_streams(cluster),
+            Self::ClientPartition => partition_client(cluster),
+            Self::SlowDisk => slow_disk(cluster),
+            Self::FrozenDisk => on_random_node(cluster, |cluster, node| (freeze(cluster, node), String::new())),
+            Self::FailedDisk => on_running_node(cluster, fail_disk)?,
             Self::FullDisks => {
-                let count = world.rng.random_range(1..=world.machines.len());
-                let nodes = world.random_nodes(count);
-                let space = if world.rng.random() {
+                let count = cluster.rng.random_range(1..=cluster.machines.len());
+                let nodes = cluster.random_nodes(count);
+                let space = if cluster.rng.random() {
                     DiskSpace::Full
                 } else {
                     DiskSpace::Exhausted
                 };
                 let full = nodes
                     .iter()
-                    .map(|node| (*node, world.machines[*node].limit_disk(space)));
+                    .map(|node| (*node, cluster.machines[*node].limit_disk(space)));
                 let full = full.collect();
-                (nodes, Undo::FreeDisks(full), format!("{space:?}"))
+                (nodes, UndoAction::FreeDisks(full), format!("{space:?}"))
             }
             Self::ClockRate => {
-                let rate = world.rng.random_range(0.9..1.1);
-                set_rate(world, rate)
+                let rate = cluster.rng.random_range(0.9..1.1);
+                set_rate(cluster, rate)
             }
-            Self::StoppedClock => set_rate(world, 0.0),
+            Self::StoppedClock => set_rate(cluster, 0.0),
             Self::ClockJump => {
-                let by = Duration::from_millis(world.rng.random_range(100..600_000));
-                on_random_node(world, |world, node| {
-                    world.machines[node].clock.jump(by);
-                    (Undo::Nothing, format!("{by:?} forward"))
+                let by = Duration::from_millis(cluster.rng.random_range(100..600_000));
+                on_random_node(cluster, |cluster, node| {
+                    cluster.machines[node].clock.jump(by);
+                    (UndoAction::Nothing, format!("{by:?} forward"))
                 })
             }
             Self::WallClockJump => {
-                let by = world.rng.random_range(-90_000_000..90_000_000);
-                on_random_node(world, |world, node| {
-                    world.machines[node].clock.jump_wall(by);
-                    (Undo::Nothing, format!("{by} ms"))
+                let by = cluster.rng.random_range(-90_000_000..90_000_000);
+                on_random_node(cluster, |cluster, node| {
+                    cluster.machines[node].clock.jump_wall(by);
+                    (UndoAction::Nothing, format!("{by} ms"))
                 })
             }
             Self::DuplicateMessages => {
-                let per_million = world.rng.random_range(1_000..50_000);
-                let id = world.duplication.begin_duplicating(per_million);
-                let all = (0..world.machines.len()).collect();
+                let per_million = cluster.rng.random_range(1_000..50_000);
+                let id = cluster.duplication.start(per_million);
+                let all = (0..cluster.machines.len()).collect();
                 (
                     all,
-                    Undo::EndDuplication(id),
+                    UndoAction::EndDuplication(id),
                     format!("{per_million} per million messages"),
                 )
             }
@@ -202,133 +202,145 @@ impl FaultKind {
 }
 
 /// The action that reverts a fault.
-pub(super) enum Undo {
+pub(super) enum UndoAction {
     Nothing,
-    Start(Vec<usize>),
-    UncutLinks(Vec<(String, String)>),
-    Release(Vec<(String, String)>),
+    RestartNodes(Vec<usize>),
+    RepairLinks(Vec<(String, String)>),
+    ReleaseLinks(Vec<(String, String)>),
     EndDelays(Vec<DelayId>),
     ReleaseStreams(Vec<FlowOverride<String>>),
     /// The fault's start time and state.
-    Stragglers(Duration, Stragglers<String>),
+    EndStragglers(Duration, StragglerFault<String>),
     EndSlowDisk(usize, u64),
     Thaw(usize, u64),
     CancelDiskFailure(usize),
     FreeDisks(Vec<(usize, u64)>),
-    Clock(usize, u64),
+    RestoreClockRate(usize, u64),
     EndDuplication(u64),
 }
 
-impl Undo {
+impl UndoAction {
     /// Runs any stages of a multi-stage fault that are due.
     pub(super) fn advance(&mut self, now: Duration) {
-        if let Self::Stragglers(started_at, stragglers) = self {
+        if let Self::EndStragglers(started_at, stragglers) = self {
             stragglers.advance(now.saturating_sub(*started_at));
         }
     }
 
     /// Ends the fault.
-    pub(super) fn apply(self, world: &mut World) {
+    pub(super) fn apply(self, cluster: &mut SimCluster) {
         match self {
-            // Dropping `Stragglers` ends that fault.
-            Self::Nothing | Self::Stragglers(..) => {}
+            // The straggler fault ends when its state is dropped.
+            Self::Nothing | Self::EndStragglers(..) => {}
             Self::ReleaseStreams(overrides) => drop(overrides),
-            Self::Start(nodes) => nodes.into_iter().for_each(|node| world.start(node)),
-            Self::UncutLinks(links) => links
+            Self::RestartNodes(nodes) => nodes.into_iter().for_each(|node| cluster.start(node)),
+            Self::RepairLinks(links) => links
                 .iter()
-                .for_each(|(from, to)| world.link_faults.uncut(&world.sim, from, to)),
-            Self::Release(pairs) => pairs
+                .for_each(|(from, to)| cluster.link_faults.repair(&cluster.sim, from, to)),
+            Self::ReleaseLinks(pairs) => pairs
                 .iter()
-                .for_each(|(a, b)| world.link_faults.release(&world.sim, a, b)),
+                .for_each(|(a, b)| cluster.link_faults.release(&cluster.sim, a, b)),
             Self::EndDelays(delayed) => delayed
                 .iter()
-                .for_each(|id| world.link_faults.end_delay(&world.sim, id)),
-            Self::EndSlowDisk(node, id) => world.machines[node].disk.end_slow_down(id),
-            Self::Thaw(node, id) => world.machines[node].disk.thaw(id),
-            Self::CancelDiskFailure(node) => world.machines[node].disk.cancel_failure(),
-            Self::FreeDisks(full) => full.iter().for_each(|(node, id)| world.machines[*node].free_disk(*id)),
-            Self::Clock(node, id) => world.machines[node].clock.end_rate(world.now(), id),
-            Self::EndDuplication(id) => world.duplication.end_duplicating(id),
+                .for_each(|id| cluster.link_faults.end_delay(&cluster.sim, id)),
+            Self::EndSlowDisk(node, id) => cluster.machines[node].disk.end_slow_down(id),
+            Self::Thaw(node, id) => cluster.machines[node].disk.thaw(id),
+            Self::CancelDiskFailure(node) => cluster.machines[node].disk.cancel_failure(),
+            Self::FreeDisks(full) => full
+                .iter()
+                .for_each(|(node, id)| cluster.machines[*node].free_disk(*id)),
+            Self::RestoreClockRate(node, id) => cluster.machines[node].clock.end_rate(cluster.now(), id),
+            Self::EndDuplication(id) => cluster.duplication.stop(id),
         }
     }
 }
 
 /// Returns the fault kind to record for a crash.
-pub(super) fn kind_of(crash_kind: Crash) -> &'static str {
+pub(super) fn crash_fault_name(crash_kind: CrashKind) -> &'static str {
     match crash_kind {
-        Crash::Process => "kill",
-        Crash::Power => "power_cut",
+        CrashKind::Process => "kill",
+        CrashKind::Power => "power_cut",
     }
 }
 
-pub(super) fn crash(world: &mut World, nodes: Vec<usize>, crash_kind: Crash) -> Undo {
-    nodes.iter().for_each(|node| world.crash(*node, crash_kind));
-    Undo::Start(nodes)
+pub(super) fn crash(cluster: &mut SimCluster, nodes: Vec<usize>, crash_kind: CrashKind) -> UndoAction {
+    nodes.iter().for_each(|node| cluster.crash(*node, crash_kind));
+    UndoAction::RestartNodes(nodes)
 }
 
-pub(super) fn cut(world: &mut World, links: Vec<(String, String)>) -> Undo {
+pub(super) fn cut(cluster: &mut SimCluster, links: Vec<(String, String)>) -> UndoAction {
     links
         .iter()
-        .for_each(|(from, to)| world.link_faults.cut(&world.sim, from, to));
-    Undo::UncutLinks(links)
+        .for_each(|(from, to)| cluster.link_faults.cut(&cluster.sim, from, to));
+    UndoAction::RepairLinks(links)
 }
 
-pub(super) fn hold(world: &mut World, pairs: Vec<(String, String)>) -> Undo {
-    pairs.iter().for_each(|(a, b)| world.link_faults.hold(&world.sim, a, b));
-    Undo::Release(pairs)
+pub(super) fn hold(cluster: &mut SimCluster, pairs: Vec<(String, String)>) -> UndoAction {
+    pairs
+        .iter()
+        .for_each(|(a, b)| cluster.link_faults.hold(&cluster.sim, a, b));
+    UndoAction::ReleaseLinks(pairs)
 }
 
-pub(super) fn freeze(world: &World, node: usize) -> Undo {
-    Undo::Thaw(node, world.machines[node].disk.freeze())
+pub(super) fn freeze(cluster: &SimCluster, node: usize) -> UndoAction {
+    UndoAction::Thaw(node, cluster.machines[node].disk.freeze())
 }
 
-fn on_random_node(world: &mut World, inject: impl FnOnce(&mut World, usize) -> (Undo, String)) -> InjectedFault {
-    let node = world.random_node();
-    let (undo, details) = inject(world, node);
+fn on_random_node(
+    cluster: &mut SimCluster,
+    inject: impl FnOnce(&mut SimCluster, usize) -> (UndoAction, String),
+) -> InjectedFault {
+    let node = cluster.random_node();
+    let (undo, details) = inject(cluster, node);
     (vec![node], undo, details)
 }
 
 /// Injects a fault into a running node. Returns `None` if the chosen node is down.
-fn on_running_node(world: &mut World, inject: impl FnOnce(&World, usize) -> Undo) -> Option<InjectedFault> {
-    let node = world.random_node();
-    world.machines[node].running()?;
-    let undo = inject(world, node);
+fn on_running_node(
+    cluster: &mut SimCluster,
+    inject: impl FnOnce(&SimCluster, usize) -> UndoAction,
+) -> Option<InjectedFault> {
+    let node = cluster.random_node();
+    cluster.machines[node].running()?;
+    let undo = inject(cluster, node);
     Some((vec![node], undo, String::new()))
 }
 
-/// Makes a node's next sync fail. Reverting cancels the failure, in case an idle node didn't sync during the fault.
-fn fail_disk(world: &World, node: usize) -> Undo {
-    world.machines[node].disk.fail_next_sync();
-    Undo::CancelDiskFailure(node)
+/// Makes a node's next sync fail. If the node doesn't sync before the fault ends, the pending failure is cancelled.
+fn fail_disk(cluster: &SimCluster, node: usize) -> UndoAction {
+    cluster.machines[node].disk.fail_next_sync();
+    UndoAction::CancelDiskFailure(node)
 }
 
-fn crash_some(world: &mut World, count: usize, crash_kind: Crash) -> Option<InjectedFault> {
-    let mut hit = world.random_nodes(count);
-    hit.retain(|node| !world.down.contains(node));
-    (!hit.is_empty()).then(|| (hit.clone(), crash(world, hit, crash_kind), String::new()))
+fn crash_random_nodes(cluster: &mut SimCluster, count: usize, crash_kind: CrashKind) -> Option<InjectedFault> {
+    let mut hit = cluster.random_nodes(count);
+    hit.retain(|node| !cluster.down.contains(node));
+    (!hit.is_empty()).then(|| (hit.clone(), crash(cluster, hit, crash_kind), String::new()))
 }
 
 /// Isolates some nodes from the others.
-fn isolate(world: &mut World, side: Vec<usize>) -> InjectedFault {
-    let others: Vec<usize> = (0..world.machines.len()).filter(|node| !side.contains(node)).collect();
-    let links = links_between(world, &side, &others);
-    (side, cut(world, links), "in both directions".to_owned())
+fn isolate(cluster: &mut SimCluster, side: Vec<usize>) -> InjectedFault {
+    let others: Vec<usize> = (0..cluster.machines.len())
+        .filter(|node| !side.contains(node))
+        .collect();
+    let links = links_between(cluster, &side, &others);
+    (side, cut(cluster, links), "in both directions".to_owned())
 }
 
 /// Splits all nodes except one into two groups that can't reach each other.
-fn bridge(world: &mut World) -> InjectedFault {
-    let bridge = world.random_node();
-    let rest: Vec<usize> = (0..world.machines.len()).filter(|node| *node != bridge).collect();
+fn bridge(cluster: &mut SimCluster) -> InjectedFault {
+    let bridge = cluster.random_node();
+    let rest: Vec<usize> = (0..cluster.machines.len()).filter(|node| *node != bridge).collect();
     let (left, right) = rest.split_at(rest.len() / 2);
-    let links = links_between(world, left, right);
-    let details = format!("connected through {}", world.name(bridge));
-    (rest, cut(world, links), details)
+    let links = links_between(cluster, left, right);
+    let details = format!("connected through {}", cluster.name(bridge));
+    (rest, cut(cluster, links), details)
 }
 
 /// Lets each node reach only its neighbours. A ring of three is fully connected, so in that case one link is cut.
-fn ring(world: &mut World) -> InjectedFault {
-    let nodes = world.machines.len();
-    let first = world.rng.random_range(0..nodes);
+fn ring(cluster: &mut SimCluster) -> InjectedFault {
+    let nodes = cluster.machines.len();
+    let first = cluster.rng.random_range(0..nodes);
     let adjacent = |a: usize, b: usize| (a + 1) % nodes == b || (b + 1) % nodes == a;
     let is_cut = |a: usize, b: usize| {
         a != b
@@ -340,21 +352,27 @@ fn ring(world: &mut World) -> InjectedFault {
     };
     let pairs = (0..nodes).flat_map(|a| (0..nodes).map(move |b| (a, b)));
     let pairs: Vec<(usize, usize)> = pairs.filter(|(a, b)| is_cut(*a, *b)).collect();
-    let links = pairs.into_iter().map(|(a, b)| (world.name(a), world.name(b))).collect();
-    ((0..nodes).collect(), cut(world, links), String::new())
+    let links = pairs
+        .into_iter()
+        .map(|(a, b)| (cluster.name(a), cluster.name(b)))
+        .collect();
+    ((0..nodes).collect(), cut(cluster, links), String::new())
 }
 
-fn one_way(world: &mut World) -> InjectedFault {
-    let (node, count) = (world.random_node(), world.rng.random_range(1..=world.machines.len()));
-    let others: Vec<usize> = world
+fn one_way(cluster: &mut SimCluster) -> InjectedFault {
+    let (node, count) = (
+        cluster.random_node(),
+        cluster.rng.random_range(1..=cluster.machines.len()),
+    );
+    let others: Vec<usize> = cluster
         .random_nodes(count)
         .into_iter()
         .filter(|other| *other != node)
         .collect();
-    let outgoing: bool = world.rng.random();
+    let outgoing: bool = cluster.rng.random();
     let link = |other: usize| {
         let (from, to) = if outgoing { (node, other) } else { (other, node) };
-        (world.name(from), world.name(to))
+        (cluster.name(from), cluster.name(to))
     };
     let links = others.into_iter().map(link).collect();
     let details = if outgoing {
@@ -362,109 +380,116 @@ fn one_way(world: &mut World) -> InjectedFault {
     } else {
         "incoming messages"
     };
-    (vec![node], cut(world, links), details.to_owned())
+    (vec![node], cut(cluster, links), details.to_owned())
 }
 
-fn hold_some(world: &mut World) -> InjectedFault {
-    let nodes = world.machines.len();
-    let (node, step) = (world.random_node(), world.rng.random_range(1..nodes));
+fn hold_random_link(cluster: &mut SimCluster) -> InjectedFault {
+    let nodes = cluster.machines.len();
+    let (node, step) = (cluster.random_node(), cluster.rng.random_range(1..nodes));
     let other = (node + step) % nodes;
-    let pair = (world.name(node), world.name(other));
-    (vec![node, other], hold(world, vec![pair]), String::new())
+    let pair = (cluster.name(node), cluster.name(other));
+    (vec![node, other], hold(cluster, vec![pair]), String::new())
 }
 
-fn delay(world: &mut World) -> InjectedFault {
-    let node = world.random_node();
-    let latency = Duration::from_millis(world.rng.random_range(10..250));
-    let others = (0..world.machines.len()).filter(|other| *other != node);
-    let pairs: Vec<_> = others.map(|other| (world.name(node), world.name(other))).collect();
-    let delay = |(a, b): &(String, String)| world.link_faults.delay(&world.sim, a, b, latency);
+fn delay(cluster: &mut SimCluster) -> InjectedFault {
+    let node = cluster.random_node();
+    let latency = Duration::from_millis(cluster.rng.random_range(10..250));
+    let others = (0..cluster.machines.len()).filter(|other| *other != node);
+    let pairs: Vec<_> = others.map(|other| (cluster.name(node), cluster.name(other))).collect();
+    let delay = |(a, b): &(String, String)| cluster.link_faults.delay(&cluster.sim, a, b, latency);
     let delayed = pairs.iter().map(delay).collect();
-    (vec![node], Undo::EndDelays(delayed), format!("up to {latency:?}"))
+    (vec![node], UndoAction::EndDelays(delayed), format!("up to {latency:?}"))
 }
 
 /// Delays one direction of some streams between a random node and one of `hosts`. Other streams are unaffected.
-fn delay_streams(world: &mut World, mut hosts: Vec<String>) -> Option<InjectedFault> {
-    let delays = world.streams.delays()?;
-    let node = world.random_node();
-    let name = world.name(node);
+fn delay_streams(cluster: &mut SimCluster, mut hosts: Vec<String>) -> Option<InjectedFault> {
+    let delays = cluster.streams.delays()?;
+    let node = cluster.random_node();
+    let name = cluster.name(node);
     hosts.retain(|host| *host != name);
-    let other = hosts.choose(&mut world.rng)?.clone();
-    let link = if world.rng.random() {
+    let other = hosts.choose(&mut cluster.rng)?.clone();
+    let link = if cluster.rng.random() {
         (name, other)
     } else {
         (other, name)
     };
     let mut halves = delays.half_connections(|from, to| (from, to) == (&link.0, &link.1));
-    let carries_responses = world.rng.random();
+    let carries_responses = cluster.rng.random();
     halves.retain(|half| half.carries_responses == carries_responses);
-    halves.shuffle(&mut world.rng);
-    if world.rng.random() {
-        halves.truncate(world.rng.random_range(0..halves.len().max(1)) + 1);
+    halves.shuffle(&mut cluster.rng);
+    if cluster.rng.random() {
+        halves.truncate(cluster.rng.random_range(0..halves.len().max(1)) + 1);
     }
     let overrides = halves
         .iter()
-        .map(|half| delays.override_flow(half.clone(), Flow::held_in_pieces()))
+        .map(|half| delays.override_flow(half.clone(), Flow::held_with_paced_release()))
         .collect();
     let direction = if carries_responses { "responses" } else { "requests" };
     let details = format!("{direction} of {} streams from {} to {}", halves.len(), link.0, link.1);
-    (!halves.is_empty()).then(|| (vec![node], Undo::ReleaseStreams(overrides), details))
+    (!halves.is_empty()).then(|| (vec![node], UndoAction::ReleaseStreams(overrides), details))
 }
 
-fn stragglers(world: &mut World) -> Option<InjectedFault> {
-    let delays = world.streams.delays()?;
-    let node = world.leader()?;
-    let name = world.name(node);
-    let others: Vec<String> = world.machines.iter().map(|machine| machine.name.clone()).collect();
+fn stragglers(cluster: &mut SimCluster) -> Option<InjectedFault> {
+    let delays = cluster.streams.delays()?;
+    let node = cluster.leader()?;
+    let name = cluster.name(node);
+    let others: Vec<String> = cluster.machines.iter().map(|machine| machine.name.clone()).collect();
     let others: Vec<String> = others.into_iter().filter(|other| *other != name).collect();
-    let stragglers = Stragglers::begin(&delays, &name, &others, &mut world.rng);
-    Some((vec![node], Undo::Stragglers(world.now(), stragglers), String::new()))
+    let stragglers = StragglerFault::begin(&delays, &name, &others, &mut cluster.rng);
+    Some((
+        vec![node],
+        UndoAction::EndStragglers(cluster.now(), stragglers),
+        String::new(),
+    ))
 }
 
-fn break_streams(world: &mut World) -> InjectedFault {
-    let node = world.random_node();
-    let name = world.name(node);
-    let machines = world.machines.iter().map(|machine| machine.name.clone());
-    let hosts: Vec<String> = machines.chain(world.clients.iter().cloned()).collect();
+fn reset_streams(cluster: &mut SimCluster) -> InjectedFault {
+    let node = cluster.random_node();
+    let name = cluster.name(node);
+    let machines = cluster.machines.iter().map(|machine| machine.name.clone());
+    let hosts: Vec<String> = machines.chain(cluster.clients.iter().cloned()).collect();
     for host in hosts {
-        if world.rng.random() {
-            world.streams.break_all(&name, &host);
-            world.streams.break_all(&host, &name);
+        if cluster.rng.random() {
+            cluster.streams.reset_all(&name, &host);
+            cluster.streams.reset_all(&host, &name);
         }
     }
-    (vec![node], Undo::Nothing, String::new())
+    (vec![node], UndoAction::Nothing, String::new())
 }
 
-fn cut_client(world: &mut World) -> InjectedFault {
-    let node = world.random_node();
-    let name = world.name(node);
-    let client = world.clients.choose(&mut world.rng).cloned().unwrap_or_default();
+fn partition_client(cluster: &mut SimCluster) -> InjectedFault {
+    let node = cluster.random_node();
+    let name = cluster.name(node);
+    let client = cluster.clients.choose(&mut cluster.rng).cloned().unwrap_or_default();
     let mut links = vec![(name.clone(), client.clone())];
-    if world.rng.random() {
+    if cluster.rng.random() {
         links.push((client.clone(), name));
     }
-    (vec![node], cut(world, links), client)
+    (vec![node], cut(cluster, links), client)
 }
 
-fn slow_disk(world: &mut World) -> InjectedFault {
-    let slow = Duration::from_millis(world.rng.random_range(20..600));
-    on_random_node(world, |world, node| {
-        let id = world.machines[node].disk.slow_down(slow);
-        (Undo::EndSlowDisk(node, id), format!("{slow:?} more per sync"))
+fn slow_disk(cluster: &mut SimCluster) -> InjectedFault {
+    let slow = Duration::from_millis(cluster.rng.random_range(20..600));
+    on_random_node(cluster, |cluster, node| {
+        let id = cluster.machines[node].disk.slow_down(slow);
+        (
+            UndoAction::EndSlowDisk(node, id),
+            format!("{slow:?} extra latency per sync"),
+        )
     })
 }
 
-fn set_rate(world: &mut World, rate: f64) -> InjectedFault {
-    on_random_node(world, |world, node| {
-        let id = world.machines[node].clock.set_rate(world.now(), rate);
-        (Undo::Clock(node, id), format!("rate {rate:.3}"))
+fn set_rate(cluster: &mut SimCluster, rate: f64) -> InjectedFault {
+    on_random_node(cluster, |cluster, node| {
+        let id = cluster.machines[node].clock.set_rate(cluster.now(), rate);
+        (UndoAction::RestoreClockRate(node, id), format!("rate {rate:.3}"))
     })
 }
 
 /// Returns all links between `left` and `right`, in both directions.
-pub(super) fn links_between(world: &World, left: &[usize], right: &[usize]) -> Vec<(String, String)> {
+pub(super) fn links_between(cluster: &SimCluster, left: &[usize], right: &[usize]) -> Vec<(String, String)> {
     let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b)));
     pairs
-        .flat_map(|(a, b)| [(world.name(a), world.name(b)), (world.name(b), world.name(a))])
+        .flat_map(|(a, b)| [(cluster.name(a), cluster.name(b)), (cluster.name(b), cluster.name(a))])
         .collect()
 }

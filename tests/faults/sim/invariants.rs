@@ -1,5 +1,6 @@
-//! Checks invariants while a simulation runs: terms and indexes regress only as far as a crash allows, no two nodes
-//! commit different entries at the same index, and committed entries are durable on a majority of disks.
+//! Checks three invariants while a simulation runs. A node's term and indexes never decrease, except for unsynced state
+//! lost in a crash. No two nodes commit different entries at the same index. Committed entries are durable on a
+//! majority of disks.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,7 +14,7 @@ use roster::{
 
 use super::{
     disk::{Disk, DurableRecord, WRITE_DELAY_MAX},
-    member::Machine,
+    machine::Machine,
     trace::{Trace, digest},
 };
 
@@ -22,24 +23,25 @@ pub(super) struct InvariantChecker {
     /// The digest of the committed entry at each log index.
     committed: BTreeMap<u64, u64>,
     nodes: Vec<NodeObservation>,
-    /// Each node's recent applied indexes with timestamps. They go back as far as a `kill -9` can lose writes.
+    /// Each node's recent applied indexes, with timestamps. They cover the last [`WRITE_DELAY_MAX`], which is the
+    /// period whose writes a `kill -9` may lose.
     applied: Vec<VecDeque<(Duration, LogIndex)>>,
     /// The highest index that a node committed.
-    pub(super) highest: u64,
+    pub(super) max_committed_index: u64,
     pub(super) leaders: u64,
 }
 
 #[derive(Clone, Copy, Default)]
 struct NodeObservation {
-    life: u64,
+    restart_count: u64,
     term: Term,
     committed: LogIndex,
     applied: LogIndex,
-    /// The minimum applied index after a restart.
+    /// The lowest applied index that the node may have after a restart.
     min_applied: LogIndex,
     /// The index up to which this node's log has been compared with the other nodes' logs.
     compared: u64,
-    last_led_term: Term,
+    last_leader_term: Term,
 }
 
 impl InvariantChecker {
@@ -48,19 +50,19 @@ impl InvariantChecker {
             committed: BTreeMap::new(),
             nodes: vec![NodeObservation::default(); nodes],
             applied: vec![VecDeque::new(); nodes],
-            highest: 0,
+            max_committed_index: 0,
             leaders: 0,
         }
     }
 
     /// Records a crash, in which the node may lose state that wasn't durable. If `old_writes_survive` is true, the node
     /// must recover everything it applied more than [`WRITE_DELAY_MAX`] before the crash.
-    pub(super) fn crashed(&mut self, at: usize, disk: &Disk, old_writes_survive: bool, now: Duration) {
-        let applied = std::mem::take(&mut self.applied[at]);
+    pub(super) fn record_crash(&mut self, node: usize, disk: &Disk, old_writes_survive: bool, now: Duration) {
+        let applied = std::mem::take(&mut self.applied[node]);
         let mut before = applied.iter().rev().filter(|(at, _)| *at + WRITE_DELAY_MAX < now);
         let min_applied = before.next().map_or(LogIndex(0), |(_, applied)| *applied);
-        self.nodes[at].min_applied = if old_writes_survive { min_applied } else { LogIndex(0) };
-        self.nodes[at].term = Term(disk.durable_vote().map_or(0, |vote| vote.term));
+        self.nodes[node].min_applied = if old_writes_survive { min_applied } else { LogIndex(0) };
+        self.nodes[node].term = Term(disk.durable_vote().map_or(0, |vote| vote.term));
     }
 
     /// Checks all running nodes.
@@ -68,21 +70,21 @@ impl InvariantChecker {
     /// # Errors
     /// An invariant is violated. The message starts with the invariant's name.
     pub(super) fn check(&mut self, machines: &[Machine], now: Duration, trace: &Trace) -> Result<(), String> {
-        for (at, machine) in machines.iter().enumerate() {
+        for (node, machine) in machines.iter().enumerate() {
             let Some(running) = machine.running() else { continue };
             let status = running.node.raft().status();
-            let previous = self.nodes[at];
+            let previous = self.nodes[node];
             if status.term < previous.term {
                 return Err(format!(
-                    "R1: {} went back from term {} to term {}",
+                    "R1: the term of {} decreased from {} to {}",
                     machine.name, previous.term.0, status.term.0
                 ));
             }
-            let same_process = running.life == previous.life;
+            let same_process = running.restart_count == previous.restart_count;
             if same_process && (status.committed_index < previous.committed || status.applied_index < previous.applied)
             {
                 return Err(format!(
-                    "R1: the commit index or the applied index of {} went back: {status:?}",
+                    "R1: the commit index or the applied index of {} decreased: {status:?}",
                     machine.name
                 ));
             }
@@ -93,7 +95,7 @@ impl InvariantChecker {
                     machine.name, previous.min_applied.0
                 ));
             }
-            let recent = &mut self.applied[at];
+            let recent = &mut self.applied[node];
             recent.push_back((now, status.applied_index));
             while recent.get(1).is_some_and(|(at, _)| *at + WRITE_DELAY_MAX < now) {
                 recent.pop_front();
@@ -113,23 +115,23 @@ impl InvariantChecker {
                 status.applied_index
             };
             self.check_agreement(machine, from + 1, through.0)?;
-            let mut last_led_term = previous.last_led_term;
+            let mut last_leader_term = previous.last_leader_term;
             if is_leader {
-                if last_led_term != status.term {
-                    last_led_term = status.term;
+                if last_leader_term != status.term {
+                    last_leader_term = status.term;
                     self.leaders += 1;
-                    trace.note(format_args!("{} leads term {}", machine.name, status.term.0));
+                    trace.record(format_args!("{} leads term {}", machine.name, status.term.0));
                 }
                 self.check_majority_synced(machines, machine, status.committed_index.0)?;
             }
-            self.nodes[at] = NodeObservation {
-                life: running.life,
+            self.nodes[node] = NodeObservation {
+                restart_count: running.restart_count,
                 term: status.term,
                 committed: status.committed_index,
                 applied: status.applied_index,
                 min_applied: LogIndex(0),
                 compared: from.max(through.0),
-                last_led_term,
+                last_leader_term,
             };
         }
         Ok(())
@@ -137,7 +139,7 @@ impl InvariantChecker {
 
     /// Checks that a node's newly committed entries match what other nodes committed.
     fn check_agreement(&mut self, machine: &Machine, from: u64, through: u64) -> Result<(), String> {
-        self.highest = self.highest.max(through);
+        self.max_committed_index = self.max_committed_index.max(through);
         for index in from..=through {
             // Skip entries that were already purged or arrived in a snapshot.
             let Some(record) = machine.disk.record(index) else {
@@ -147,7 +149,7 @@ impl InvariantChecker {
             let known = *self.committed.entry(index).or_insert(record);
             if known != record {
                 return Err(format!(
-                    "D2: {} committed an entry at index {index} that differs from other nodes",
+                    "D2: {} committed an entry at index {index} that differs from the entry on other nodes",
                     machine.name
                 ));
             }
@@ -162,7 +164,7 @@ impl InvariantChecker {
         let has_entry = |machine: &&Machine| match machine.disk.durable_record(index) {
             DurableRecord::Record(bytes) => digest(&bytes) == record,
             DurableRecord::Purged => true,
-            DurableRecord::Nothing => false,
+            DurableRecord::Missing => false,
         };
         let has_snapshot = |machine: &&Machine| {
             let covered = machine

@@ -2,7 +2,7 @@
 //! thread and from one seed. The nodes run the same code as in production.
 //!
 //! ```text
-//! nemesis ── faults ──► world: machines with their nodes, clients, and the network between them
+//! nemesis ── faults ──► cluster: machines with their nodes, clients, and the network between them
 //!                         │
 //!                         ├──► invariant checks, every few steps
 //!                         ├──► trace: a hash of everything that happens
@@ -14,8 +14,8 @@
 //! 1. In some runs, the cluster forms while one member is unreachable.
 //! 2. In the *safety phase*, random faults overlap.
 //! 3. In some runs, messages are then delayed without any other fault.
-//! 4. In some runs, a *long phase* follows with a single fault, which lasts long enough to check the guarantees that
-//!    apply to sustained faults.
+//! 4. In some runs, a *long phase* follows with a single fault. It lasts long enough to check the guarantees for
+//!    sustained faults.
 //! 5. In the *liveness phase*, at least a majority is healthy and must commit.
 //! 6. Finally everything is healed, the clients stop, and every node must answer a list of all instances.
 //!
@@ -26,16 +26,16 @@
 //! `simulation.rs`).
 
 mod clock;
+mod cluster;
 mod committed_log;
 mod disk;
 mod fault_kind;
 mod invariants;
-mod member;
+mod machine;
 mod nemesis;
 mod network;
 mod peer_wrapper;
 mod trace;
-mod world;
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -47,58 +47,59 @@ use roster_client::Client;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    disk::Crash,
+    cluster::SimCluster,
+    disk::CrashKind,
     fault_kind::FaultKind,
-    member::CLIENT_PORT,
-    nemesis::{LATE_MEMBER, Nemesis},
+    machine::CLIENT_PORT,
+    nemesis::{LATE_MEMBER_KIND, Nemesis},
     trace::Trace,
-    world::World,
 };
 use crate::{
     history::{Answer, Event, History, NodeHash, Run, hex},
     recorder::Recorder,
     simulate::{Report, Seed},
-    traffic::{self, Kind, Target},
+    traffic::{self, ClientKind, Target},
 };
 
 /// The number of hosts on which clients run.
 const CLIENT_HOSTS: usize = 3;
-/// The default number of rounds in the message delay phase, for runs with per-stream delays enabled.
+/// The default number of rounds in the message delay phase. That phase runs only if per-stream delays are enabled.
 const DELAY_ROUNDS: u32 = 3;
 const PAUSE_AFTER_DELAY: Duration = Duration::from_millis(500);
-/// The length of the long phase for quorum loss and for an isolated minority, respectively. Checkers A1, A2 and W11
-/// ignore the first seconds and the end of a fault, so shorter phases would leave nothing to check.
-const NO_MAJORITY_DURATION: Duration = Duration::from_secs(9);
+/// The durations of the two kinds of long fault. The checkers for sustained faults (A1, A2 and W11) ignore the first
+/// seconds and the end of a fault, so a shorter fault would leave nothing to check.
+const QUORUM_LOSS_DURATION: Duration = Duration::from_secs(9);
 const ISOLATED_MINORITY_DURATION: Duration = Duration::from_secs(14);
-/// The pause before the long phase, so that earlier faults don't affect it.
+/// The pause before the long fault, which lets the cluster recover from earlier faults.
 const PAUSE_BEFORE_LONG_PHASE: Duration = Duration::from_millis(500);
-/// The timeout for a healthy majority to commit. A campaign also checks the 99th percentile across seeds.
+/// The timeout for a healthy majority to commit a command. A stricter limit applies to the 99th percentile over all
+/// seeds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients keep running this long after the last fault.
-const TRAFFIC_AFTER_HEALING: Duration = Duration::from_millis(1_500);
-/// Replaces `TRAFFIC_AFTER_HEALING` in runs that test steady-state behaviour. It is longer because the checkers allow
+const COOLDOWN: Duration = Duration::from_millis(1_500);
+/// Replaces [`COOLDOWN`] in runs that test steady-state behaviour. It is longer because the checkers allow
 /// several seconds for recovery after a fault.
 const STEADY_STATE_DURATION: Duration = Duration::from_secs(7);
 /// The timeout for the clients to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for a healed cluster to converge on the same applied index.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for the final reads.
 const FINAL_READS_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// The parameters of a simulation.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct SimulationConfig {
     /// The seed for all random choices.
     pub(crate) seed: u64,
     /// The number of nodes.
     pub(crate) nodes: usize,
     /// The number of clients.
     pub(crate) clients: usize,
-    /// The length of the safety phase, in simulated time.
-    pub(crate) safety: Duration,
+    /// The length of the phase with random faults, in simulated time.
+    pub(crate) random_faults_duration: Duration,
     /// The minimum number of rounds in the message delay phase. If 0, the seed decides whether the phase runs.
-    pub(crate) delays: u32,
+    pub(crate) delay_rounds: u32,
     /// The file to write the trace to, if any.
     pub(crate) trace: Option<PathBuf>,
     /// The directory for the nodes' snapshots.
@@ -106,17 +107,17 @@ pub(crate) struct Plan {
 }
 
 /// The result of a simulation.
-pub(crate) struct Outcome {
+pub(crate) struct SimulationResult {
     /// The recorded history.
     pub(crate) history: History,
     /// The violation that ended the run early, if any.
-    pub(crate) problem: Option<String>,
+    pub(crate) violation: Option<String>,
     /// A hash of everything that happened. Two runs of the same seed have the same hash.
     pub(crate) trace: u64,
     /// The number of events: messages delivered, faults, elections.
     pub(crate) events: u64,
-    /// The simulated time.
-    pub(crate) simulated: Duration,
+    /// The duration of the run in simulated time.
+    pub(crate) simulated_time: Duration,
     /// The number of committed log entries.
     pub(crate) committed: u64,
     /// The number of elections won.
@@ -126,29 +127,29 @@ pub(crate) struct Outcome {
     /// The total number of disk syncs.
     pub(crate) syncs: u64,
     /// The time it took a healthy majority to commit a command after the faults.
-    pub(crate) recovered: Option<Duration>,
+    pub(crate) recovery_time: Option<Duration>,
 }
 
-impl Outcome {
+impl SimulationResult {
     /// Summarizes the run. The results of the checkers are added later.
-    pub(crate) fn report(&self, plan: &Plan) -> Report {
+    pub(crate) fn report(&self, config: &SimulationConfig) -> Report {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let mut report = Report {
-            seed: plan.seed,
-            nodes: plan.nodes,
+            seed: config.seed,
+            nodes: config.nodes,
             trace: format!("{:016x}", self.trace),
             events: self.events,
-            simulated_ms: millis(self.simulated),
+            simulated_ms: millis(self.simulated_time),
             committed: self.committed,
             leaders: self.leaders,
             snapshots_sent: self.snapshots_sent,
             syncs: self.syncs,
-            recovered_ms: self.recovered.map(millis),
-            aborted: self.problem.is_some(),
+            recovered_ms: self.recovery_time.map(millis),
+            aborted: self.violation.is_some(),
             ..Report::default()
         };
-        // Report a zero count for unused fault kinds, so that a campaign can detect kinds that no seed covered.
-        for kind in FaultKind::ALL.iter().map(|kind| kind.name()).chain([LATE_MEMBER]) {
+        // Include unused fault kinds with a count of zero, so that the summary can report kinds that no seed injected.
+        for kind in FaultKind::ALL.iter().map(|kind| kind.name()).chain([LATE_MEMBER_KIND]) {
             report.faults.entry(kind.to_owned()).or_default();
         }
         for fault in &self.history.faults {
@@ -166,8 +167,8 @@ impl Outcome {
         report
             .calls
             .insert("watches".to_owned(), self.history.watches.len() as u64);
-        if let Some(problem) = &self.problem {
-            let (checker, description) = problem.split_once(": ").unwrap_or(("problem", problem));
+        if let Some(violation) = &self.violation {
+            let (checker, description) = violation.split_once(": ").unwrap_or(("simulation", violation));
             report.violations.push((checker.to_owned(), description.to_owned()));
         }
         report
@@ -178,166 +179,172 @@ impl Outcome {
 ///
 /// # Errors
 /// The simulation couldn't be set up. This is a harness failure, not a violation.
-pub(crate) fn simulate(plan: &Plan) -> Result<Outcome, String> {
-    let trace = match &plan.trace {
+pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, String> {
+    let trace = match &config.trace {
         Some(path) => Trace::to_file(path).map_err(|error| error.to_string())?,
         None => Trace::default(),
     };
     let recorder = Recorder::with_clock(
         Run {
             harness: Run::SIMULATION.to_owned(),
-            seed: plan.seed,
-            nodes: u32::try_from(plan.nodes).unwrap_or(0),
+            seed: config.seed,
+            nodes: u32::try_from(config.nodes).unwrap_or(0),
             replay: Seed {
-                number: plan.seed,
-                nodes: plan.nodes,
+                number: config.seed,
+                nodes: config.nodes,
             }
-            .replay(),
+            .replay_command(),
         },
         || u64::try_from(turmoil::sim_elapsed()?.as_nanos()).ok(),
     );
-    // Include the hash map keys in the trace, to detect if they differ between runs of the same seed.
-    trace.note(format_args!("keys {:016x}", RandomState::new().hash_one(plan.seed)));
-    let mut world = World::new(plan, &plan.dir, trace.clone(), &recorder)?;
-    let mut nemesis = Nemesis::new(&mut world, recorder.clone());
-    if plan.delays > 0 {
-        world.streams.make_delayable();
+    // Trace a hash that depends on the random `HashMap` keys. If the keys differ between two runs of the same seed, so
+    // will the traces.
+    trace.record(format_args!("keys {:016x}", RandomState::new().hash_one(config.seed)));
+    let mut cluster = SimCluster::new(config, &config.dir, trace.clone(), &recorder)?;
+    let mut nemesis = Nemesis::new(&mut cluster, recorder.clone());
+    if config.delay_rounds > 0 {
+        cluster.streams.enable_delays();
     }
-    let mut recovered = None;
-    let problem = run(plan, &mut world, &mut nemesis, &recorder, &mut recovered).err();
-    nemesis.record_active();
-    committed_log::dump(&world.machines, &recorder);
-    let (simulated, committed, leaders) = (world.now(), world.invariants.highest, world.invariants.leaders);
-    let syncs = world.machines.iter().map(|machine| machine.disk.syncs()).sum();
-    let snapshots_sent = world.duplication.snapshots_sent();
-    if problem.is_none() {
-        (0..world.machines.len()).for_each(|at| world.crash(at, Crash::Process));
+    let mut recovery_time = None;
+    let violation = run(config, &mut cluster, &mut nemesis, &recorder, &mut recovery_time).err();
+    nemesis.record_active_faults();
+    committed_log::record_logs(&cluster.machines, &recorder);
+    let (simulated_time, committed, leaders) = (
+        cluster.now(),
+        cluster.invariants.max_committed_index,
+        cluster.invariants.leaders,
+    );
+    let syncs = cluster.machines.iter().map(|machine| machine.disk.syncs()).sum();
+    let snapshots_sent = cluster.duplication.snapshots_sent();
+    if violation.is_none() {
+        (0..cluster.machines.len()).for_each(|at| cluster.crash(at, CrashKind::Process));
     }
     // Dropping the clients records their in-flight calls as unknown.
-    drop(world);
+    drop(cluster);
     let history = recorder.finish().map_err(|error| error.to_string())?;
     let (trace, events) = trace.hash_and_count();
-    Ok(Outcome {
+    Ok(SimulationResult {
         history,
-        problem,
+        violation,
         trace,
         events,
-        simulated,
+        simulated_time,
         committed,
         leaders,
         snapshots_sent,
         syncs,
-        recovered,
+        recovery_time,
     })
 }
 
 fn run(
-    plan: &Plan,
-    world: &mut World,
+    config: &SimulationConfig,
+    cluster: &mut SimCluster,
     nemesis: &mut Nemesis,
     recorder: &Recorder,
-    recovered: &mut Option<Duration>,
+    recovery_time: &mut Option<Duration>,
 ) -> Result<(), String> {
     let stop = CancellationToken::new();
-    start_clients(plan, world, recorder, &stop);
-    if world.random_ratio(1, 8) {
-        form_without_a_member(world, nemesis)?;
+    start_clients(config, cluster, recorder, &stop);
+    if cluster.random_ratio(1, 8) {
+        form_cluster_with_late_member(cluster, nemesis)?;
     }
-    while world.now() < plan.safety {
-        nemesis.update_and_inject(world);
-        world.step()?;
+    while cluster.now() < config.random_faults_duration {
+        nemesis.update_and_inject(cluster);
+        cluster.step()?;
     }
 
-    nemesis.heal(world);
-    if world.streams.delays().is_some() {
-        for _ in 0..plan.delays.max(DELAY_ROUNDS) {
-            let until = world.now() + nemesis.delay_messages(world) + PAUSE_AFTER_DELAY;
-            while world.now() < until {
-                nemesis.update(world);
-                world.step()?;
+    nemesis.heal(cluster);
+    if cluster.streams.delays().is_some() {
+        for _ in 0..config.delay_rounds.max(DELAY_ROUNDS) {
+            let until = cluster.now() + nemesis.delay_messages(cluster) + PAUSE_AFTER_DELAY;
+            while cluster.now() < until {
+                nemesis.update(cluster);
+                cluster.step()?;
             }
         }
     }
     // The checkers evaluate the long fault in isolation, so let the cluster recover from earlier faults first.
-    run_for(world, PAUSE_BEFORE_LONG_PHASE)?;
-    let long_phase = if world.random_ratio(1, 5) {
-        nemesis.remove_majority(world);
-        NO_MAJORITY_DURATION
-    } else if world.random_ratio(1, 4) {
-        nemesis.isolate_minority(world);
+    run_for(cluster, PAUSE_BEFORE_LONG_PHASE)?;
+    let long_phase = if cluster.random_ratio(1, 5) {
+        nemesis.break_quorum(cluster);
+        QUORUM_LOSS_DURATION
+    } else if cluster.random_ratio(1, 4) {
+        nemesis.isolate_minority(cluster);
         ISOLATED_MINORITY_DURATION
     } else {
         Duration::ZERO
     };
-    run_for_with_faults(world, nemesis, long_phase)?;
+    run_for_with_faults(cluster, nemesis, long_phase)?;
 
-    nemesis.heal(world);
-    let faulty = if world.random_ratio(1, 2) {
-        nemesis.fault_minority(world)
+    nemesis.heal(cluster);
+    let faulty = if cluster.random_ratio(1, 2) {
+        nemesis.inject_minority_faults(cluster)
     } else {
         Vec::new()
     };
-    *recovered = Some(wait_for_commit(world, nemesis, &faulty)?);
-    nemesis.heal(world);
-    let cooldown = if world.random_ratio(1, 3) {
+    *recovery_time = Some(wait_for_commit(cluster, nemesis, &faulty)?);
+    nemesis.heal(cluster);
+    let cooldown = if cluster.random_ratio(1, 3) {
         STEADY_STATE_DURATION
     } else {
-        TRAFFIC_AFTER_HEALING
+        COOLDOWN
     };
-    run_for(world, cooldown)?;
+    run_for(cluster, cooldown)?;
 
     stop.cancel();
-    let until = world.now() + STOP_TIMEOUT;
-    while !world.step()? {
-        if world.now() >= until {
+    let until = cluster.now() + STOP_TIMEOUT;
+    while !cluster.step()? {
+        if cluster.now() >= until {
             return Err(format!("A2: a client didn't stop within {STOP_TIMEOUT:?}"));
         }
     }
-    wait_until_settled(world)?;
-    final_reads(plan, world, recorder)
+    wait_for_convergence(cluster)?;
+    final_reads(config, cluster, recorder)
 }
 
-/// Forms the cluster while a member is unreachable. Then makes the others depend on that member's vote.
-fn form_without_a_member(world: &mut World, nemesis: &mut Nemesis) -> Result<(), String> {
-    let member = nemesis.isolate_member(world);
-    wait_for_commit(world, nemesis, &[member])?;
-    let killed = nemesis.require_late_member(world, member);
-    wait_for_commit(world, nemesis, &killed)?;
-    nemesis.heal(world);
+/// Forms the cluster while one member is unreachable, then kills enough other nodes that an election needs that
+/// member's vote.
+fn form_cluster_with_late_member(cluster: &mut SimCluster, nemesis: &mut Nemesis) -> Result<(), String> {
+    let member = nemesis.isolate_member(cluster);
+    wait_for_commit(cluster, nemesis, &[member])?;
+    let killed = nemesis.force_late_member_vote(cluster, member);
+    wait_for_commit(cluster, nemesis, &killed)?;
+    nemesis.heal(cluster);
     Ok(())
 }
 
-/// Runs the simulation for a while.
-fn run_for(world: &mut World, duration: Duration) -> Result<(), String> {
-    let until = world.now() + duration;
-    while world.now() < until {
-        world.step()?;
+/// Runs the simulation for `duration`.
+fn run_for(cluster: &mut SimCluster, duration: Duration) -> Result<(), String> {
+    let until = cluster.now() + duration;
+    while cluster.now() < until {
+        cluster.step()?;
     }
     Ok(())
 }
 
 /// Runs the simulation for `duration` with the current faults active, and records when a restarted node restores
 /// quorum.
-fn run_for_with_faults(world: &mut World, nemesis: &mut Nemesis, duration: Duration) -> Result<(), String> {
-    let until = world.now() + duration;
-    while world.now() < until {
-        nemesis.note_restored_majority(world);
-        world.step()?;
+fn run_for_with_faults(cluster: &mut SimCluster, nemesis: &mut Nemesis, duration: Duration) -> Result<(), String> {
+    let until = cluster.now() + duration;
+    while cluster.now() < until {
+        nemesis.record_majority_restored(cluster);
+        cluster.step()?;
     }
     Ok(())
 }
 
 /// Starts clients of all kinds on a few hosts.
-fn start_clients(plan: &Plan, world: &mut World, recorder: &Recorder, stop: &CancellationToken) {
-    let mut hosts: Vec<Vec<(u32, Kind)>> = vec![Vec::new(); CLIENT_HOSTS];
-    for (number, kind) in (1..).zip(Kind::mixture(plan.clients)) {
+fn start_clients(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &Recorder, stop: &CancellationToken) {
+    let mut hosts: Vec<Vec<(u32, ClientKind)>> = vec![Vec::new(); CLIENT_HOSTS];
+    for (number, kind) in (1..).zip(ClientKind::mix(config.clients)) {
         hosts[number as usize % CLIENT_HOSTS].push((number, kind));
     }
     for (at, kinds) in hosts.into_iter().enumerate() {
         let name = format!("c{}", at + 1);
-        let (target, options) = (target(plan, world, &name), options(plan));
+        let (target, options) = (target(config, cluster, &name), options(config));
         let (recorder, stop) = (recorder.clone(), stop.clone());
-        world.sim.client(name.as_str(), async move {
+        cluster.sim.client(name.as_str(), async move {
             let clients = kinds.into_iter().map(|(number, kind)| {
                 let client = traffic::run_client(
                     kind,
@@ -354,11 +361,11 @@ fn start_clients(plan: &Plan, world: &mut World, recorder: &Recorder, stop: &Can
             }
             Ok(())
         });
-        world.clients.push(name);
+        cluster.clients.push(name);
     }
 }
 
-fn target(plan: &Plan, world: &World, host: &str) -> Target {
+fn target(config: &SimulationConfig, cluster: &SimCluster, host: &str) -> Target {
     let node = |number: usize| {
         let uri = format!("http://n{number}:{CLIENT_PORT}")
             .parse()
@@ -366,49 +373,50 @@ fn target(plan: &Plan, world: &World, host: &str) -> Target {
         (format!("n{number}"), uri)
     };
     Target {
-        nodes: (1..=plan.nodes).map(node).collect(),
-        connector: world.streams.connector(host),
+        nodes: (1..=config.nodes).map(node).collect(),
+        connector: cluster.streams.connector(host),
     }
 }
 
-fn options(plan: &Plan) -> traffic::Options {
+fn options(config: &SimulationConfig) -> traffic::Options {
     traffic::Options {
-        seed: plan.seed,
+        seed: config.seed,
         library_clock: roster_client::Clock::Runtime,
         ..traffic::Options::default()
     }
 }
 
-/// Waits until a healthy node applies a client command appended after the wait began. Returns the elapsed time.
-fn wait_for_commit(world: &mut World, nemesis: &mut Nemesis, faulty: &[usize]) -> Result<Duration, String> {
-    let (started_at, before) = (world.now(), world.last_index());
+/// Waits until a healthy node applies a new client command, and returns the elapsed time. Commands that are already in
+/// a log don't count.
+fn wait_for_commit(cluster: &mut SimCluster, nemesis: &mut Nemesis, faulty: &[usize]) -> Result<Duration, String> {
+    let (started_at, before) = (cluster.now(), cluster.last_index());
     loop {
-        nemesis.note_restored_majority(world);
-        world.step()?;
-        let elapsed = world.now() - started_at;
-        if world.has_applied_command(before, faulty) {
+        nemesis.record_majority_restored(cluster);
+        cluster.step()?;
+        let elapsed = cluster.now() - started_at;
+        if cluster.has_applied_command(before, faulty) {
             return Ok(elapsed);
         }
         if elapsed > COMMIT_TIMEOUT {
-            let faulty: Vec<String> = faulty.iter().map(|at| world.name(*at)).collect();
+            let faulty: Vec<String> = faulty.iter().map(|at| cluster.name(*at)).collect();
             return Err(format!(
                 "A3: a healthy majority (all nodes except {faulty:?}) applied no command after index {before} within \
                  {COMMIT_TIMEOUT:?}: {}",
-                world.status()
+                cluster.describe_nodes()
             ));
         }
     }
 }
 
 /// Waits until all nodes have the same applied index. The cluster must be healed and the clients stopped.
-fn wait_until_settled(world: &mut World) -> Result<(), String> {
-    let until = world.now() + SETTLE_TIMEOUT;
-    while !world.is_settled() {
-        world.step()?;
-        if world.now() >= until {
+fn wait_for_convergence(cluster: &mut SimCluster) -> Result<(), String> {
+    let until = cluster.now() + CONVERGENCE_TIMEOUT;
+    while !cluster.has_converged() {
+        cluster.step()?;
+        if cluster.now() >= until {
             return Err(format!(
-                "converges: the nodes didn't apply the same index within {SETTLE_TIMEOUT:?}: {}",
-                world.status()
+                "converges: the nodes didn't reach the same applied index within {CONVERGENCE_TIMEOUT:?}: {}",
+                cluster.describe_nodes()
             ));
         }
     }
@@ -416,9 +424,9 @@ fn wait_until_settled(world: &mut World) -> Result<(), String> {
 }
 
 /// Requests a list of all instances and the hash of the state from every node.
-fn final_reads(plan: &Plan, world: &mut World, recorder: &Recorder) -> Result<(), String> {
-    let (target, options, recorder) = (target(plan, world, "last"), options(plan), recorder.clone());
-    world.sim.client("last", async move {
+fn final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &Recorder) -> Result<(), String> {
+    let (target, options, recorder) = (target(config, cluster, "last"), options(config), recorder.clone());
+    cluster.sim.client("last", async move {
         let unresponsive = traffic::final_reads(target.clone(), options, recorder.clone()).await;
         if !unresponsive.is_empty() {
             return Err(
@@ -441,11 +449,11 @@ fn final_reads(plan: &Plan, world: &mut World, recorder: &Recorder) -> Result<()
         }
         Ok(())
     });
-    let until = world.now() + FINAL_READS_TIMEOUT;
-    while !world.step()? {
-        if world.now() >= until {
+    let until = cluster.now() + FINAL_READS_TIMEOUT;
+    while !cluster.step()? {
+        if cluster.now() >= until {
             return Err(format!(
-                "A1: the final reads weren't answered within {FINAL_READS_TIMEOUT:?}"
+                "A1: the final reads didn't complete within {FINAL_READS_TIMEOUT:?}"
             ));
         }
     }

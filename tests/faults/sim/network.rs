@@ -1,4 +1,5 @@
-//! The simulated network. Individual streams can be broken or delayed, and whole links can be cut, held or slowed down.
+//! The simulated network. A single stream can be reset or delayed. A link between two hosts can drop, hold back or
+//! delay all of its messages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,8 +17,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 use turmoil::net::{TcpListener, TcpStream};
 
-use super::world::LATENCY_MAX;
-use crate::{flow::copy_bidirectional, links, overlapping::Overlapping};
+use super::cluster::LATENCY_MAX;
+use crate::{flow::copy_bidirectional, links, overlapping::OverlappingFaults};
 
 /// A directed link `(from, to)`. For streams, `from` is the host that connected; for faults, it is the sender.
 type Link = (String, String);
@@ -27,12 +28,12 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// The latency of a "connection refused" error.
 const REFUSAL_LATENCY: Duration = Duration::from_millis(2);
 
-/// The open streams of each link, and the hosts that refuse new ones.
+/// The simulated network's streams, shared by all hosts. Faults use it to reset, delay or refuse connections.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Streams(Arc<Mutex<Links>>);
+pub(super) struct Streams(Arc<Mutex<StreamsState>>);
 
 #[derive(Debug, Default)]
-struct Links {
+struct StreamsState {
     open: BTreeMap<Link, CancellationToken>,
     /// Hosts that refuse connections because no node runs on them.
     refusing: BTreeSet<String>,
@@ -63,17 +64,18 @@ impl Streams {
                 if streams.lock().cut.contains(&link(&to, &from)) {
                     return std::future::pending().await;
                 }
-                let broken = streams.token(&from, &to);
+                let reset = streams.reset_token(&from, &to);
                 let started_at = turmoil::sim_elapsed();
                 match TcpStream::connect((to.as_str(), port)).await {
-                    Ok(stream) => Ok(BreakableStream {
+                    Ok(stream) => Ok(ResettableStream {
                         stream: match streams.delays() {
-                            Some(delays) => Box::new(delayable(&delays, &from, &to, stream)),
+                            Some(delays) => Box::new(with_delays(&delays, &from, &to, stream)),
                             None => Box::new(stream),
                         },
-                        broken: Box::pin(broken.cancelled_owned()),
+                        reset: Box::pin(reset.cancelled_owned()),
                     }),
-                    // turmoil fails immediately when the link is cut. A real network gives no response.
+                    // turmoil fails the connection immediately if the link is cut. Hang instead, because a real network
+                    // wouldn't respond.
                     Err(_lost) if turmoil::sim_elapsed() == started_at => std::future::pending().await,
                     Err(error) => Err(error),
                 }
@@ -82,7 +84,7 @@ impl Streams {
     }
 
     /// Enables per-stream delays for streams opened from now on.
-    pub(super) fn make_delayable(&self) {
+    pub(super) fn enable_delays(&self) {
         self.lock().delays.get_or_insert_default();
     }
 
@@ -91,12 +93,12 @@ impl Streams {
         self.lock().delays.clone()
     }
 
-    /// Breaks every stream that one host opened to another.
-    pub(super) fn break_all(&self, from: &str, to: &str) {
+    /// Resets every stream that one host opened to another.
+    pub(super) fn reset_all(&self, from: &str, to: &str) {
         let link = (from.to_owned(), to.to_owned());
-        let broken = self.lock().open.remove(&link);
-        if let Some(broken) = broken {
-            broken.cancel();
+        let reset = self.lock().open.remove(&link);
+        if let Some(reset) = reset {
+            reset.cancel();
         }
     }
 
@@ -120,7 +122,7 @@ impl Streams {
         }
     }
 
-    fn token(&self, from: &str, to: &str) -> CancellationToken {
+    fn reset_token(&self, from: &str, to: &str) -> CancellationToken {
         self.lock()
             .open
             .entry((from.to_owned(), to.to_owned()))
@@ -128,14 +130,14 @@ impl Streams {
             .clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Links> {
+    fn lock(&self) -> MutexGuard<'_, StreamsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Routes a stream through a [`Flow`](crate::flow::Flow) that can delay it. As on a real network, bytes in flight are
 /// delivered even if the sender has given up.
-fn delayable(delays: &Delays, from: &String, to: &String, stream: TcpStream) -> DuplexStream {
+fn with_delays(delays: &Delays, from: &String, to: &String, stream: TcpStream) -> DuplexStream {
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
     let (forward, back) = delays.open(from, to);
     tokio::spawn(async move {
@@ -156,31 +158,31 @@ trait ReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ReadWrite for S {}
 
 /// A stream that fault injection can reset.
-struct BreakableStream {
+struct ResettableStream {
     stream: Box<dyn ReadWrite>,
-    broken: Pin<Box<WaitForCancellationFutureOwned>>,
+    reset: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl BreakableStream {
-    /// Returns an error if the stream is broken. Otherwise registers the task to be woken when it breaks.
-    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self.broken.as_mut().poll(cx) {
+impl ResettableStream {
+    /// Returns an error if the stream has been reset. Otherwise registers the task to be woken by a reset.
+    fn check_reset(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        match self.reset.as_mut().poll(cx) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionReset.into()),
             Poll::Pending => Ok(()),
         }
     }
 }
 
-impl AsyncRead for BreakableStream {
+impl AsyncRead for ResettableStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.check(cx)?;
+        self.check_reset(cx)?;
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for BreakableStream {
+impl AsyncWrite for ResettableStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.check(cx)?;
+        self.check_reset(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -194,21 +196,21 @@ impl AsyncWrite for BreakableStream {
 }
 
 /// An accepted connection, without information about its peer.
-pub(super) struct Accepted(TcpStream);
+pub(super) struct AcceptedStream(TcpStream);
 
-impl Connected for Accepted {
+impl Connected for AcceptedStream {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Accepted {
+impl AsyncRead for AcceptedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Accepted {
+impl AsyncWrite for AcceptedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
@@ -226,10 +228,10 @@ impl AsyncWrite for Accepted {
 ///
 /// # Errors
 /// The port is in use.
-pub(super) async fn listen(port: u16) -> io::Result<impl Stream<Item = io::Result<Accepted>> + Send> {
+pub(super) async fn listen(port: u16) -> io::Result<impl Stream<Item = io::Result<AcceptedStream>> + Send> {
     let listener = TcpListener::bind(("0.0.0.0", port)).await?;
     Ok(stream::unfold(listener, |listener| async move {
-        let accepted = listener.accept().await.map(|(stream, _)| Accepted(stream));
+        let accepted = listener.accept().await.map(|(stream, _)| AcceptedStream(stream));
         Some((accepted, listener))
     }))
 }
@@ -241,14 +243,14 @@ pub(super) struct LinkFaults {
     streams: Streams,
     cuts: BTreeMap<Link, u32>,
     holds: BTreeMap<Link, u32>,
-    delays: BTreeMap<Link, Overlapping<Duration>>,
+    delays: BTreeMap<Link, OverlappingFaults<Duration>>,
 }
 
 /// Identifies a delay between two hosts.
 pub(super) type DelayId = (String, String, u64);
 
 impl LinkFaults {
-    /// Starts with all links healthy.
+    /// Creates a tracker with no active faults.
     pub(super) fn new(streams: Streams) -> Self {
         Self {
             streams,
@@ -273,7 +275,7 @@ impl LinkFaults {
     }
 
     /// Undoes one cut.
-    pub(super) fn uncut(&mut self, sim: &turmoil::Sim<'_>, from: &str, to: &str) {
+    pub(super) fn repair(&mut self, sim: &turmoil::Sim<'_>, from: &str, to: &str) {
         let count = self.cuts.entry(link(from, to)).or_default();
         *count = count.saturating_sub(1);
         if *count == 0 {
@@ -285,9 +287,9 @@ impl LinkFaults {
         }
     }
 
-    /// Holds all messages between two hosts.
+    /// Holds back all messages between two hosts until [`Self::release`] is called.
     pub(super) fn hold(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str) {
-        let count = self.holds.entry(pair(a, b)).or_default();
+        let count = self.holds.entry(unordered_link(a, b)).or_default();
         *count += 1;
         if *count == 1 && !self.is_cut(a, b) && !self.is_cut(b, a) {
             sim.hold(a, b);
@@ -296,7 +298,7 @@ impl LinkFaults {
 
     /// Undoes one hold. Held messages are delivered once no hold remains.
     pub(super) fn release(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str) {
-        let count = self.holds.entry(pair(a, b)).or_default();
+        let count = self.holds.entry(unordered_link(a, b)).or_default();
         *count = count.saturating_sub(1);
         if *count == 0 && !self.is_cut(a, b) && !self.is_cut(b, a) {
             sim.release(a, b);
@@ -305,20 +307,20 @@ impl LinkFaults {
 
     /// Sets the maximum latency of messages between two hosts.
     pub(super) fn delay(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str, latency: Duration) -> DelayId {
-        let id = self.delays.entry(pair(a, b)).or_default().begin(latency);
+        let id = self.delays.entry(unordered_link(a, b)).or_default().begin(latency);
         sim.set_link_max_message_latency(a, b, latency);
         (a.to_owned(), b.to_owned(), id)
     }
 
     /// Undoes one delay.
     pub(super) fn end_delay(&mut self, sim: &turmoil::Sim<'_>, (a, b, id): &DelayId) {
-        let delays = self.delays.entry(pair(a, b)).or_default();
+        let delays = self.delays.entry(unordered_link(a, b)).or_default();
         delays.end(*id);
         let latency = delays.current().copied().unwrap_or(LATENCY_MAX);
         sim.set_link_max_message_latency(a.as_str(), b.as_str(), latency);
     }
 
-    /// Returns true if messages arrive in this direction.
+    /// Returns true if messages from `from` are delivered to `to`.
     pub(super) fn is_open(&self, from: &str, to: &str) -> bool {
         !self.is_cut(from, to) && !self.is_held(from, to)
     }
@@ -328,7 +330,7 @@ impl LinkFaults {
     }
 
     fn is_held(&self, a: &str, b: &str) -> bool {
-        self.holds.get(&pair(a, b)).is_some_and(|count| *count > 0)
+        self.holds.get(&unordered_link(a, b)).is_some_and(|count| *count > 0)
     }
 }
 
@@ -336,6 +338,6 @@ fn link(from: &str, to: &str) -> Link {
     (from.to_owned(), to.to_owned())
 }
 
-fn pair(a: &str, b: &str) -> Link {
+fn unordered_link(a: &str, b: &str) -> Link {
     if a < b { link(a, b) } else { link(b, a) }
 }

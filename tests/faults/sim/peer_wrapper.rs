@@ -25,40 +25,40 @@ use tonic::Status;
 
 use super::{
     disk::{Disk, DurableRecord},
-    member::Machine,
+    machine::Machine,
     trace::{Trace, digest},
 };
 use crate::{
     history::{Event, Fault},
-    overlapping::Overlapping,
+    overlapping::OverlappingFaults,
     recorder::Recorder,
 };
 
 /// The maximum delay before a duplicate is delivered.
 const DUPLICATE_DELAY_MAX_MS: u64 = 2_000;
 
-/// The cluster-wide message duplication rate. Also counts snapshot transfers.
+/// The rate at which messages are duplicated, shared by all nodes. Also holds the count of snapshot transfers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MessageDuplication(Arc<Shared>);
+pub(super) struct MessageDuplication(Arc<DuplicationState>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    rates_per_million: Mutex<Overlapping<u64>>,
+struct DuplicationState {
+    rates_per_million: Mutex<OverlappingFaults<u64>>,
     snapshots: AtomicU64,
 }
 
 impl MessageDuplication {
-    /// Starts duplicating messages at the given rate. Returns an id for [`Self::end_duplicating`].
-    pub(super) fn begin_duplicating(&self, per_million: u64) -> u64 {
+    /// Starts duplicating messages at the given rate. Returns an id for [`Self::stop`].
+    pub(super) fn start(&self, per_million: u64) -> u64 {
         self.rates().begin(per_million)
     }
 
-    /// Undoes one call to [`Self::begin_duplicating`].
-    pub(super) fn end_duplicating(&self, id: u64) {
+    /// Undoes one call to [`Self::start`].
+    pub(super) fn stop(&self, id: u64) {
         self.rates().end(id);
     }
 
-    fn rates(&self) -> MutexGuard<'_, Overlapping<u64>> {
+    fn rates(&self) -> MutexGuard<'_, OverlappingFaults<u64>> {
         self.0.rates_per_million.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -86,11 +86,11 @@ pub(super) struct PeerWrapper {
 pub(super) struct FirstViolation(Arc<Mutex<Option<String>>>);
 
 impl FirstViolation {
-    fn set(&self, problem: String) {
+    fn set(&self, violation: String) {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .get_or_insert(problem);
+            .get_or_insert(violation);
     }
 
     /// Returns the first violation.
@@ -100,8 +100,8 @@ impl FirstViolation {
 }
 
 impl PeerWrapper {
-    pub(super) fn new(machine: &Machine, raft: Raft, life: u64) -> Self {
-        let seed = machine.seed ^ life;
+    pub(super) fn new(machine: &Machine, raft: Raft, restart_count: u64) -> Self {
+        let seed = machine.seed ^ restart_count;
         Self {
             name: machine.name.as_str().into(),
             raft,
@@ -114,9 +114,9 @@ impl PeerWrapper {
         }
     }
 
-    fn note(&self, kind: &str, from: NodeId, message: &impl Message) {
+    fn trace_message(&self, kind: &str, from: NodeId, message: &impl Message) {
         let bytes = message.encode_to_vec();
-        self.trace.note(format_args!(
+        self.trace.record(format_args!(
             "{} receives {kind} from {from}: {:016x}",
             self.name,
             digest(&bytes)
@@ -130,7 +130,8 @@ impl PeerWrapper {
         let elected = durable.is_some_and(|vote| vote.committed);
         let (granted, durable) = (key(granted), key(durable));
         let terms = (durable.map(|(term, _)| term), granted.map(|(term, _)| term));
-        // The vote on disk may already be newer: for a later term, or for the winner of this term.
+        // The node may have stored a newer vote since then: either one from a later term, or one for the elected leader
+        // of this term.
         let superseded = terms.0 > terms.1 || (terms.0 == terms.1 && elected);
         if granted != durable && !superseded {
             self.report_violation(format!(
@@ -157,11 +158,11 @@ impl PeerWrapper {
                 Err(error) => format!("an invalid entry ({error})"),
             },
             DurableRecord::Purged => return,
-            DurableRecord::Nothing => "no entry".to_owned(),
+            DurableRecord::Missing => "no entry".to_owned(),
         };
         // A newer leader may have overwritten the entry before this response was sent.
-        let superseded = self.disk.term_in_view() > leader_term;
-        if !superseded && !self.covers(*index) {
+        let superseded = self.disk.current_term() > leader_term;
+        if !superseded && !self.snapshot_covers(*index) {
             self.report_violation(format!(
                 "D1: {} acknowledged the entry of term {term} at index {index} to the leader of term {leader_term}, \
                  but its disk contains {on_disk} there",
@@ -171,15 +172,15 @@ impl PeerWrapper {
     }
 
     /// Returns true if an installed snapshot covers the index. The log may not be purged yet.
-    fn covers(&self, index: u64) -> bool {
+    fn snapshot_covers(&self, index: u64) -> bool {
         self.raft
             .status()
             .snapshot_index
             .is_some_and(|covered| covered.0 >= index)
     }
 
-    /// Records a snapshot installation as a pseudo-fault, which the checkers treat as harmless.
-    fn note_installed(&self) {
+    /// Records a snapshot installation in the history. It is stored as a fault, but the checkers treat it as harmless.
+    fn record_snapshot_install(&self) {
         let now = self.recorder.now();
         self.recorder.record(Event::Fault(Fault {
             kind: "snapshot_installed".to_owned(),
@@ -193,9 +194,9 @@ impl PeerWrapper {
         }));
     }
 
-    fn report_violation(&self, problem: String) {
-        self.trace.note(&problem);
-        self.violation.set(problem);
+    fn report_violation(&self, violation: String) {
+        self.trace.record(&violation);
+        self.violation.set(violation);
     }
 
     /// Decides whether to duplicate a message, and if so returns the delay for the duplicate.
@@ -207,13 +208,13 @@ impl PeerWrapper {
     }
 
     /// Traces an append request, and may deliver a duplicate on a separate stream.
-    fn note_append(&self, from: NodeId, request: &AppendRequest) {
-        self.note("append", from, request);
+    fn trace_append(&self, from: NodeId, request: &AppendRequest) {
+        self.trace_message("append", from, request);
         if let Some(delay) = self.duplicate_delay() {
             let (wrapper, request) = (self.clone(), request.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(delay).await;
-                wrapper.note("repeated append", from, &request);
+                wrapper.trace_message("repeated append", from, &request);
                 let mut responses = wrapper.raft.append(from, stream::iter([Ok(request)]).boxed());
                 // Drain the responses so that the request is processed.
                 while responses.next().await.is_some() {}
@@ -224,13 +225,13 @@ impl PeerWrapper {
 
 impl Consensus for PeerWrapper {
     fn vote(&self, from: NodeId, request: VoteRequest) -> BoxFuture<'static, Result<VoteResponse, Status>> {
-        self.note("vote", from, &request);
+        self.trace_message("vote", from, &request);
         if let Some(delay) = self.duplicate_delay() {
             let wrapper = self.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(delay).await;
-                wrapper.note("repeated vote", from, &request);
-                // The candidate never sees this response.
+                wrapper.trace_message("repeated vote", from, &request);
+                // Discard the response, because the candidate didn't send this duplicate.
                 let _response = wrapper.raft.vote(from, request).await;
             });
         }
@@ -251,7 +252,7 @@ impl Consensus for PeerWrapper {
         let requests = requests.inspect(move |request| {
             if let Ok(request) = request {
                 term.get_or_init(|| request.vote.map_or(0, |vote| vote.term));
-                wrapper.note_append(from, request);
+                wrapper.trace_append(from, request);
             }
         });
         let wrapper = self.clone();
@@ -273,13 +274,13 @@ impl Consensus for PeerWrapper {
         let wrapper = self.clone();
         let chunks = chunks.inspect(move |chunk| {
             if let Ok(chunk) = chunk {
-                wrapper.note("snapshot", from, chunk);
+                wrapper.trace_message("snapshot", from, chunk);
             }
         });
         let (wrapper, response) = (self.clone(), self.raft.install_snapshot(from, chunks.boxed()));
         Box::pin(async move {
             let response = response.await?;
-            wrapper.note_installed();
+            wrapper.record_snapshot_install();
             Ok(response)
         })
     }
@@ -293,7 +294,7 @@ impl Consensus for PeerWrapper {
         from: NodeId,
         request: TransferLeaderRequest,
     ) -> BoxFuture<'static, Result<TransferLeaderResponse, Status>> {
-        self.note("transfer", from, &request);
+        self.trace_message("transfer", from, &request);
         self.raft.transfer_leader(from, request)
     }
 }

@@ -11,10 +11,10 @@ use std::{
 
 /// Collects the events of a simulation in order. Clones share the same state.
 #[derive(Clone, Default)]
-pub(super) struct Trace(Arc<Mutex<State>>);
+pub(super) struct Trace(Arc<Mutex<TraceState>>);
 
 #[derive(Default)]
-struct State {
+struct TraceState {
     hash: DefaultHasher,
     count: u64,
     /// An optional text log of the events, for finding where two runs diverge.
@@ -24,15 +24,15 @@ struct State {
 impl Trace {
     /// Creates a trace that also writes the events to a file.
     pub(super) fn to_file(path: &Path) -> io::Result<Self> {
-        let state = State {
+        let state = TraceState {
             file: Some(BufWriter::new(File::create(path)?)),
-            ..State::default()
+            ..TraceState::default()
         };
         Ok(Self(Arc::new(Mutex::new(state))))
     }
 
     /// Adds an event at the current simulated time.
-    pub(super) fn note(&self, event: impl fmt::Display) {
+    pub(super) fn record(&self, event: impl fmt::Display) {
         let at = turmoil::sim_elapsed().unwrap_or_default();
         let line = format!("{} {event}", at.as_micros());
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,5 +1,4 @@
-//! Runs child processes with a timeout, makes sure they don't outlive this process, and cleans up their temporary
-//! files.
+//! Runs child processes with a timeout, makes sure they don't outlive the parent, and cleans up their temporary files.
 //!
 //! Ctrl-C, SIGTERM and SIGHUP trigger a graceful shutdown: no new children start, running children get SIGTERM, and the
 //! temporary directories are removed. After `kill -9`, the kernel terminates the children but the directories remain.
@@ -22,7 +21,7 @@ use tokio::{
     sync::oneshot,
 };
 
-/// The environment variable that the `fail` crate reads to enable injected bugs and crash points.
+/// The environment variable that the `fail` crate reads to enable failpoints.
 pub const FAILPOINTS_VAR: &str = "FAILPOINTS";
 /// The grace period between SIGTERM and SIGKILL.
 const SIGTERM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,14 +30,14 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval for polling a child's exit status.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The conventional exit code for an interrupted process.
-const INTERRUPTED: u8 = 130;
+const INTERRUPTED_EXIT_CODE: u8 = 130;
 
 /// Set when this process receives a termination signal.
 static INTERRUPTED_BY_SIGNAL: AtomicBool = AtomicBool::new(false);
 
 /// Temporary directories, which are removed when this value is dropped.
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchSpace {
     memory: TempDir,
     disk: TempDir,
 }
@@ -52,7 +51,7 @@ pub struct ScratchDirs {
     pub disk: PathBuf,
 }
 
-impl Scratch {
+impl ScratchSpace {
     /// Creates new, empty directories.
     ///
     /// # Errors
@@ -80,7 +79,7 @@ impl Scratch {
 /// # Errors
 /// The directories can't be created, or the signal handlers can't be installed.
 pub fn with_scratch(work: impl FnOnce(&ScratchDirs) -> ExitCode + Send + 'static) -> io::Result<ExitCode> {
-    let scratch = Scratch::new()?;
+    let scratch = ScratchSpace::new()?;
     let dirs = scratch.dirs();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async move {
@@ -103,11 +102,12 @@ pub fn with_scratch(work: impl FnOnce(&ScratchDirs) -> ExitCode + Send + 'static
         // On timeout, abandon the worker thread. It dies with the process.
         let _result = tokio::time::timeout(SHUTDOWN_TIMEOUT, finished).await;
         drop(scratch);
-        Ok(ExitCode::from(INTERRUPTED))
+        Ok(ExitCode::from(INTERRUPTED_EXIT_CODE))
     })
 }
 
-/// Returns true if this process was interrupted. If so, callers should start no new work and ignore further failures.
+/// Returns true if this process has received a termination signal. Callers should then start no new work and ignore
+/// further failures.
 #[must_use]
 pub fn is_interrupted() -> bool {
     INTERRUPTED_BY_SIGNAL.load(Ordering::Relaxed)
@@ -117,9 +117,9 @@ pub fn is_interrupted() -> bool {
 #[derive(Debug)]
 pub struct ProgramOutput {
     /// The standard output.
-    pub output: String,
+    pub stdout: String,
     /// The standard error.
-    pub errors: String,
+    pub stderr: String,
     /// The exit status, or `None` if the program timed out.
     pub status: Option<ExitStatus>,
 }
@@ -134,7 +134,7 @@ impl ProgramOutput {
     /// Formats the exit status and the last lines of output.
     #[must_use]
     pub fn describe_exit(&self, lines: usize) -> String {
-        let all = self.output.lines().chain(self.errors.lines());
+        let all = self.stdout.lines().chain(self.stderr.lines());
         let output: Vec<&str> = all.filter(|line| !line.trim().is_empty()).collect();
         let last = output[output.len().saturating_sub(lines)..].join("\n");
         match self.status {
@@ -166,7 +166,7 @@ pub fn command(program: &Path, signal_if_orphaned: Signal) -> Command {
 ///
 /// # Errors
 /// The program can't be started, or this process was interrupted.
-pub fn run_to_end(command: &mut Command, dir: &Path, timeout: Duration) -> io::Result<ProgramOutput> {
+pub fn run_with_timeout(command: &mut Command, dir: &Path, timeout: Duration) -> io::Result<ProgramOutput> {
     let (out, errors) = (dir.join("out"), dir.join("errors"));
     let mut child = command
         .stdin(Stdio::null())
@@ -192,8 +192,8 @@ pub fn run_to_end(command: &mut Command, dir: &Path, timeout: Duration) -> io::R
     }
     let read = |path: &Path| fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     Ok(ProgramOutput {
-        output: read(&out)?,
-        errors: read(&errors)?,
+        stdout: read(&out)?,
+        stderr: read(&errors)?,
         status,
     })
 }
@@ -224,30 +224,30 @@ mod tests {
 
     #[test]
     fn timeout_kills_the_whole_process_group() {
-        let scratch = Scratch::new().unwrap();
+        let scratch = ScratchSpace::new().unwrap();
         let dir = scratch.dirs().disk;
         let mut shell = command(Path::new("/bin/sh"), Signal::KILL);
         shell.args(["-c", "echo begun; sleep 600 & sleep 600; echo over"]);
-        let output = run_to_end(&mut shell, &dir, Duration::from_millis(300)).unwrap();
-        assert_eq!((output.output.as_str(), output.status), ("begun\n", None));
+        let output = run_with_timeout(&mut shell, &dir, Duration::from_millis(300)).unwrap();
+        assert_eq!((output.stdout.as_str(), output.status), ("begun\n", None));
         assert!(output.describe_exit(3).starts_with("a timeout\nbegun"));
     }
 
     #[test]
     fn output_and_exit_status_are_returned() {
-        let scratch = Scratch::new().unwrap();
+        let scratch = ScratchSpace::new().unwrap();
         let dir = scratch.dirs().memory;
         let mut shell = command(Path::new("/bin/sh"), Signal::TERM);
         shell.args(["-c", "echo good; echo bad >&2; exit 3"]);
-        let output = run_to_end(&mut shell, &dir, Duration::from_secs(60)).unwrap();
-        assert_eq!((output.output.as_str(), output.errors.as_str()), ("good\n", "bad\n"));
+        let output = run_with_timeout(&mut shell, &dir, Duration::from_secs(60)).unwrap();
+        assert_eq!((output.stdout.as_str(), output.stderr.as_str()), ("good\n", "bad\n"));
         assert_eq!(output.status.and_then(|status| status.code()), Some(3));
         assert!(!output.succeeded());
     }
 
     #[test]
-    fn scratch_removes_its_directories() {
-        let scratch = Scratch::new().unwrap();
+    fn scratch_directories_are_removed_on_drop() {
+        let scratch = ScratchSpace::new().unwrap();
         let ScratchDirs { memory, disk } = scratch.dirs();
         fs::write(memory.join("one"), "1").unwrap();
         assert!(memory.is_dir() && disk.is_dir() && memory != disk);

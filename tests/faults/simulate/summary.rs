@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{DESCRIPTION_LINES, Report, Seed};
+use super::{MAX_DESCRIPTION_LINES, Report, Seed};
 
 /// Coverage is checked only in campaigns with at least this many seeds.
 const COVERAGE_SEEDS_MIN: usize = 100;
-/// The events that a campaign must cover: the key in [`Report::seen`], and the error message if it never occurred.
+/// The events that must occur in at least one seed. Each pair holds a key in [`Report::coverage`] and the error to
+/// report if the event never occurred.
 const REQUIRED_EVENTS: [(&str, &str); 9] = [
     ("expired leases", "no lease expired"),
-    ("compacted watches", "no watch was reset by COMPACTED"),
+    ("compacted watches", "no watch was reset with reason COMPACTED"),
     ("installed snapshots", "no snapshot was installed"),
     ("resumed watches", "no watch was resumed"),
     ("unknown writes applied", "no write with an unknown outcome was applied"),
@@ -58,7 +59,7 @@ impl Summary {
             (&mut total.faults, report.faults),
             (&mut total.calls, report.calls),
             (&mut total.checked, report.checked),
-            (&mut total.seen, report.seen),
+            (&mut total.coverage, report.coverage),
         ] {
             for (name, count) in from {
                 *into.entry(name).or_default() += count;
@@ -69,14 +70,14 @@ impl Summary {
         }
     }
 
-    /// Returns campaign-wide violations (missing coverage or slow recovery) as pairs of checker name and description.
-    /// Small campaigns are exempt.
+    /// Returns the violations that concern all seeds together (missing coverage or slow recovery), as pairs of checker
+    /// name and description. Returns none if fewer than `COVERAGE_SEEDS_MIN` seeds have run.
     #[must_use]
     pub fn campaign_violations(&self) -> Vec<(&'static str, String)> {
         if self.seeds < COVERAGE_SEEDS_MIN {
             return Vec::new();
         }
-        let seen = |name: &str| self.total.seen.get(name).copied().unwrap_or(0);
+        let seen = |name: &str| self.total.coverage.get(name).copied().unwrap_or(0);
         let missing = REQUIRED_EVENTS.iter().filter(|(name, _)| seen(name) == 0);
         let mut violations: Vec<_> = missing
             .map(|(_, message)| ("coverage", (*message).to_owned()))
@@ -84,7 +85,7 @@ impl Summary {
         let unused = self.total.faults.iter().filter(|(_, count)| **count == 0);
         violations.extend(unused.map(|(kind, _)| ("coverage", format!("no fault of kind {kind} occurred"))));
         if self.total.faults.is_empty() {
-            violations.push(("coverage", "there were no faults".to_owned()));
+            violations.push(("coverage", "no faults were injected".to_owned()));
         }
         let [_, p99, _] = self.recovery_percentiles();
         if u128::from(p99) > P99_COMMIT_MAX.as_millis() {
@@ -106,7 +107,7 @@ impl Summary {
 
     /// Returns a one-line summary.
     #[must_use]
-    pub fn line(&self) -> String {
+    pub fn short_report(&self) -> String {
         format!(
             "{} seeds, {:.0} simulated minutes, {} events, {} faults, {} calls, {} log entries, {} elections, {} \
              failed seeds",
@@ -123,7 +124,7 @@ impl Summary {
 
     /// Returns the full statistics and a description of each violation.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn full_report(&self) -> String {
         let list = |counts: &BTreeMap<String, u64>| {
             let items = counts.iter().map(|(name, count)| format!("{name} {count}"));
             items.collect::<Vec<_>>().join(", ")
@@ -134,11 +135,11 @@ impl Summary {
              snapshots sent:    {}; disk syncs: {}\n\
              time until a healthy majority committed: median {p50} ms, 99th percentile {p99} ms, maximum {max} ms, in \
              {} seeds\n",
-            self.line(),
+            self.short_report(),
             list(&self.total.faults),
             list(&self.total.calls),
             list(&self.total.checked),
-            list(&self.total.seen),
+            list(&self.total.coverage),
             self.total.snapshots_sent,
             self.total.syncs,
             self.recovered_ms.len(),
@@ -148,10 +149,10 @@ impl Summary {
                 "\nseed {} with {} nodes failed; to reproduce: {}\n",
                 seed.number,
                 seed.nodes,
-                seed.replay()
+                seed.replay_command()
             );
             for (checker, description) in violations {
-                let description: Vec<&str> = description.lines().take(DESCRIPTION_LINES).collect();
+                let description: Vec<&str> = description.lines().take(MAX_DESCRIPTION_LINES).collect();
                 text += &format!("  {checker}: {}\n", description.join("\n    "));
             }
         }
@@ -170,7 +171,7 @@ mod tests {
     fn complete_report(recovered_ms: u64) -> Report {
         Report {
             faults: [("kill".to_owned(), 1), ("hold".to_owned(), 1)].into(),
-            seen: REQUIRED_EVENTS
+            coverage: REQUIRED_EVENTS
                 .iter()
                 .map(|(name, _)| ((*name).to_owned(), 1))
                 .collect(),
@@ -192,7 +193,7 @@ mod tests {
         assert_eq!(
             summary((0..99).map(|_| Report::default())).campaign_violations(),
             [],
-            "too few seeds to require anything"
+            "coverage must not be checked for fewer than 100 seeds"
         );
         assert_eq!(
             summary((0..100).map(|_| Report::default())).campaign_violations().len(),
@@ -201,7 +202,7 @@ mod tests {
         for (name, message) in REQUIRED_EVENTS {
             let mut reports: Vec<_> = (0..100).map(|_| complete_report(7)).collect();
             for report in &mut reports {
-                report.seen.remove(name);
+                report.coverage.remove(name);
             }
             assert_eq!(
                 summary(reports.into_iter()).campaign_violations(),
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_recovery_in_100_is_allowed() {
+    fn p99_limit_tolerates_one_slow_seed() {
         let slow = |count: u64| summary((0..100).map(|at| complete_report(if at < count { 9_000 } else { 100 + at })));
         assert_eq!(slow(1).recovery_percentiles(), [150, 199, 9_000]);
         assert_eq!(slow(1).campaign_violations(), []);

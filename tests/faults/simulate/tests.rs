@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Campaign, Report, Seed, child::Scratch, run};
+use super::{Campaign, Report, Seed, child::ScratchSpace, run};
 
 /// Returns the path of the `simulation` binary. It is an example target, so Cargo builds it with the tests.
-fn simulation() -> PathBuf {
+fn simulation_binary() -> PathBuf {
     let test_binary = std::env::current_exe().unwrap();
     let profile_dir = test_binary.parent().and_then(Path::parent).unwrap();
     let path = profile_dir.join("examples").join("simulation");
@@ -13,9 +13,9 @@ fn simulation() -> PathBuf {
     path
 }
 
-fn campaign(seeds: Vec<Seed>, seconds: u64, scratch: &Scratch) -> Campaign {
+fn campaign(seeds: Vec<Seed>, seconds: u64, scratch: &ScratchSpace) -> Campaign {
     Campaign {
-        program: simulation(),
+        program: simulation_binary(),
         seeds,
         seconds,
         parallel: 2,
@@ -44,21 +44,22 @@ fn regression_seeds() -> Vec<Seed> {
 #[test]
 fn regression_seeds_pass() {
     let seeds = regression_seeds();
-    let scratch = Scratch::new().unwrap();
+    let scratch = ScratchSpace::new().unwrap();
     let summary = run(&campaign(seeds.clone(), 12, &scratch), |_| {});
     assert_eq!(summary.seeds, seeds.len());
-    assert!(summary.failed.is_empty(), "{}", summary.text());
+    assert!(summary.failed.is_empty(), "{}", summary.full_report());
     assert!(
         summary.total.events > 0 && summary.total.committed > 0,
         "{}",
-        summary.text()
+        summary.full_report()
     );
 }
 
-/// Also covers hash map ordering: each run is a separate process, and the trace includes its hash map keys.
+/// Also verifies that `HashMap` iteration order is deterministic: each run is a separate process, and the trace depends
+/// on that process's random hash keys.
 #[test]
 fn same_seed_gives_identical_runs() {
-    let scratch = Scratch::new().unwrap();
+    let scratch = ScratchSpace::new().unwrap();
     let reports: Vec<Report> = (0..2)
         .map(|_| run(&campaign(vec![Seed { number: 3, nodes: 3 }], 6, &scratch), |_| {}).total)
         .collect();

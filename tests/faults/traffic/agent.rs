@@ -8,16 +8,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    content,
-    renewals::{ActiveLeases, renew},
+    keep_alive_stream::{ActiveLeases, renew},
     session::Session,
+    test_data,
 };
 use crate::history::{Answer, Hold, Key, Request};
 
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 3;
 /// The lifetime of each lease, in multiples of its TTL.
-const LIFETIME_TTLS: std::ops::Range<u32> = 1..6;
+const LEASE_LIFETIME_IN_TTLS: std::ops::Range<u32> = 1..6;
 
 /// A lease and the instances that the agent registered with it.
 struct SharedLease {
@@ -39,25 +39,25 @@ pub(super) async fn run(mut session: Session) {
 
 /// Grants a lease and registers a batch of instances under it.
 async fn register_instances(session: &mut Session) -> Option<SharedLease> {
-    let (lease, ttl_ms) = (session.lease_id(), session.ttl_ms());
-    let mut grant = session.call(Request::Grant { lease, ttl_ms });
+    let (lease, ttl_ms) = (session.next_lease_id(), session.random_ttl_ms());
+    let mut grant = session.new_call(Request::Grant { lease, ttl_ms });
     let granted = session.call_with_retries(&mut grant, ATTEMPTS_MAX).await;
     if !matches!(granted, Answer::Done { .. }) {
         return None;
     }
-    let incarnation = session.incarnation();
+    let incarnation = session.next_incarnation();
     let count = session.rng.random_range(session.options.lease_instances.clone());
     let mut keys: Vec<Key> = (0..count)
         .map(|id| {
-            let service = content::random_service(&mut session.rng, &session.options);
-            content::key(&service, &format!("a{}-{id}", session.client_id))
+            let service = test_data::random_service(&mut session.rng, &session.options);
+            test_data::key(&service, &format!("a{}-{id}", session.client_id))
         })
         .collect();
     if session.rng.random_bool(0.5) {
         // Another client may already have registered this key. If so, the batch takes the instance over.
-        keys.push(content::contended_key(&mut session.rng, &session.options));
+        keys.push(test_data::contended_key(&mut session.rng, &session.options));
     }
-    let mut batch = session.batch(keys.clone(), incarnation, Hold::Lease(lease));
+    let mut batch = session.new_batch_register(keys.clone(), incarnation, Hold::Lease(lease));
     session.call_with_retries(&mut batch, ATTEMPTS_MAX).await;
     Some(SharedLease {
         lease,
@@ -72,7 +72,7 @@ async fn keep_alive(session: &mut Session, mut shared: SharedLease) {
     let active_leases = ActiveLeases::default();
     active_leases.add(shared.lease);
     let stop_renewals = CancellationToken::new();
-    let until = Instant::now() + shared.ttl * session.rng.random_range(LIFETIME_TTLS);
+    let until = Instant::now() + shared.ttl * session.rng.random_range(LEASE_LIFETIME_IN_TTLS);
     let renew_loop = renew(
         session.fork(),
         active_leases.clone(),
@@ -81,7 +81,7 @@ async fn keep_alive(session: &mut Session, mut shared: SharedLease) {
     );
     let change_loop = async {
         while session.is_running() && active_leases.contains(shared.lease) && Instant::now() < until {
-            change(session, &mut shared).await;
+            random_write(session, &mut shared).await;
             session.think().await;
             let pause = session.rng.random_range(Duration::ZERO..shared.ttl / 8);
             session.sleep(pause).await;
@@ -90,13 +90,13 @@ async fn keep_alive(session: &mut Session, mut shared: SharedLease) {
     };
     tokio::join!(renew_loop, change_loop);
     if session.rng.random_bool(0.5) {
-        let mut revoke = session.call(Request::Revoke { lease: shared.lease });
+        let mut revoke = session.new_call(Request::Revoke { lease: shared.lease });
         session.call_with_retries(&mut revoke, ATTEMPTS_MAX).await;
     }
 }
 
 /// Changes one instance of the lease, or several in one batch.
-async fn change(session: &mut Session, shared: &mut SharedLease) {
+async fn random_write(session: &mut Session, shared: &mut SharedLease) {
     if shared.keys.is_empty() {
         return;
     }
@@ -104,22 +104,22 @@ async fn change(session: &mut Session, shared: &mut SharedLease) {
     let key = shared.keys[index].clone();
     match session.rng.random_range(0..10) {
         0..4 => {
-            let mut update = session.update(&key, shared.incarnation, None);
+            let mut update = session.new_update(&key, shared.incarnation, None);
             session.call_with_retries(&mut update, 1).await;
         }
         4..6 => {
-            let mut register = session.register(&key, shared.incarnation, Hold::Lease(shared.lease), None);
+            let mut register = session.new_register(&key, shared.incarnation, Hold::Lease(shared.lease), None);
             session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
         }
         6..8 => {
             let count = session.rng.random_range(1..=shared.keys.len());
             let keys = shared.keys[..count].to_vec();
-            let mut batch = session.batch(keys, shared.incarnation, Hold::Lease(shared.lease));
+            let mut batch = session.new_batch_register(keys, shared.incarnation, Hold::Lease(shared.lease));
             session.call_with_retries(&mut batch, ATTEMPTS_MAX).await;
         }
         8 => {
             shared.keys.swap_remove(index);
-            let mut deregister = session.call(Request::Deregister {
+            let mut deregister = session.new_call(Request::Deregister {
                 key,
                 incarnation: shared.incarnation,
                 expected: None,

@@ -1,7 +1,7 @@
 //! Classifies failed calls.
 //!
-//! A write is only known to have had no effect if the state machine rejected it, its `outcome` is `not_applied`, or the
-//! client couldn't connect. Any other failed write may have been applied.
+//! A failed write is known to have had no effect in three cases: the state machine rejected it, the error's `outcome`
+//! is `not_applied`, or the client couldn't connect. In all other cases it may have been applied.
 
 use std::error::Error as _;
 
@@ -10,18 +10,18 @@ use tonic::{ConnectError, Status};
 
 use crate::history::Answer;
 
-/// There was no connection, so nothing was sent.
+/// The failure reason if the client couldn't connect, so nothing was sent.
 pub(super) const UNREACHABLE: &str = "UNREACHABLE";
-/// There was no response within the deadline.
+/// The failure reason if no response arrived before the deadline.
 pub(super) const DEADLINE: &str = "DEADLINE";
-/// The client stopped waiting for the response.
+/// The failure reason if the client stopped waiting for the response.
 pub(super) const GIVEN_UP: &str = "GIVEN_UP";
 
-/// The call went through the client library, whose individual attempts aren't visible.
-pub(super) const LIBRARY: &str = "LIBRARY";
+/// The reason for an unknown outcome if the call went through the client library, which hides its individual attempts.
+pub(super) const VIA_LIBRARY: &str = "LIBRARY";
 
 /// The rejections that depend on the state of the registry.
-const REJECTIONS: [Reason; 8] = [
+const REJECTION_REASONS: [Reason; 8] = [
     Reason::InstanceNotFound,
     Reason::LeaseNotFound,
     Reason::LeaseExists,
@@ -43,7 +43,7 @@ pub(super) fn classify_write(status: &Status) -> Answer {
             Answer::Unknown { reason }
         };
     };
-    if let Some(rejected) = rejected(&detail) {
+    if let Some(rejected) = as_rejection(&detail) {
         return rejected;
     }
     match detail.outcome {
@@ -54,13 +54,13 @@ pub(super) fn classify_write(status: &Status) -> Answer {
 
 /// Classifies a failed read. Reads have no side effects, so the result is never `Unknown`.
 pub(super) fn classify_read(status: &Status) -> Answer {
-    let rejected = ApiError::from_status(status).and_then(|detail| rejected(&detail));
+    let rejected = ApiError::from_status(status).and_then(|detail| as_rejection(&detail));
     rejected.unwrap_or_else(|| Answer::Failed { reason: reason(status) })
 }
 
 /// Classifies the error that the client library returned once it stopped retrying.
 pub(super) fn classify_library_call(error: &roster_client::Error, is_read: bool) -> Answer {
-    if let Some(rejected) = error.detail().and_then(rejected) {
+    if let Some(rejected) = error.detail().and_then(as_rejection) {
         return rejected;
     }
     let reason = match error.reason() {
@@ -74,9 +74,9 @@ pub(super) fn classify_library_call(error: &roster_client::Error, is_read: bool)
     }
 }
 
-fn rejected(detail: &ApiError) -> Option<Answer> {
+fn as_rejection(detail: &ApiError) -> Option<Answer> {
     let revision = i64::try_from(detail.revision?).ok()?;
-    REJECTIONS.contains(&detail.reason).then(|| Answer::Rejected {
+    REJECTION_REASONS.contains(&detail.reason).then(|| Answer::Rejected {
         revision,
         reason: detail.reason.name().to_owned(),
     })
@@ -137,7 +137,7 @@ mod tests {
         assert!(unknown(status(Reason::NoQuorum, Some(Unknown), None)));
         assert!(unknown(status(Reason::LeaderChanged, None, None)));
         assert!(unknown(Status::unavailable("connection reset")));
-        assert!(unknown(Status::invalid_argument("not an error of the registry")));
+        assert!(unknown(Status::invalid_argument("not a registry error")));
         assert!(unknown(Status::deadline_exceeded("timeout")));
     }
 

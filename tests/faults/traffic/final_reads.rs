@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// This client's id in the history.
-const CLIENT_ID: u32 = 1_000_000;
+const CLIENT_ID: u32 = 1_000_002;
 /// The time each node is given to serve the list, including retries.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts.
@@ -24,7 +24,7 @@ pub async fn final_reads(target: Target, options: Options, recorder: Recorder) -
     let mut session = Session::new(CLIENT_ID, target.clone(), options, recorder, CancellationToken::new());
     let mut unresponsive = Vec::new();
     for (node, (name, _)) in target.nodes.iter().enumerate() {
-        let mut list = session.call(Request::List {
+        let mut list = session.new_call(Request::List {
             selector: Selector::default(),
             stale: false,
             max_age_ns: None,

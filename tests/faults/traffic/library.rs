@@ -1,9 +1,9 @@
 //! An application that uses the client library: it registers an instance, runs watches and looks up other instances.
 //!
-//! The library retries internally, so the test can't see individual attempts. Each Register is therefore recorded as
-//! one attempt with an unknown outcome, spanning the whole time the library might send it, plus one completed attempt
-//! for each response that the library exposes. Reads and the final Deregister are recorded as one call each. The
-//! periods in which the library reports the lease as held are recorded as [`HeldPeriod`]s.
+//! The library retries internally, so the test can't see individual attempts. Instead, each Register is recorded as one
+//! attempt with an unknown outcome, which lasts for as long as the library might send it. Each response that the
+//! library exposes is recorded as a further, completed attempt. Reads and the final Deregister are recorded as one call
+//! each. The periods in which the library reports the instance as registered are recorded as [`LeaseHeldPeriod`]s.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,19 +13,19 @@ use roster_client::{Client, Endpoint, Options, Registration, RegistrationState, 
 use tokio::time::Instant;
 
 use super::{
-    classify::{LIBRARY, classify_library_call},
-    content::{contended_key, key, key_to_wire, random_selector, random_service, record, selector_to_wire},
+    classify::{VIA_LIBRARY, classify_library_call},
     reads::{age_ns, read_options},
     send::INVALID_REVISION,
-    session::{LogicalCall, OpenCall, Session},
-    steps::{AssemblyResult, OpenWatch, StepAssembler},
+    session::{LogicalCall, PendingAttempt, Session},
+    steps::{AssemblyResult, StepAssembler, WatchRecording},
+    test_data::{contended_key, key, key_to_wire, random_selector, random_service, record_from_wire, selector_to_wire},
 };
-use crate::history::{Answer, Event, HeldPeriod, Hold, MARK, Reply, Request, RunNanos, Selector, Start};
+use crate::history::{Answer, Event, Hold, LeaseHeldPeriod, MARK, Reply, Request, RunNanos, Selector, Start};
 
 /// The interval for polling the registration's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The lifetime of a registration, in multiples of its TTL.
-const LIFETIME_TTLS: std::ops::Range<u32> = 1..6;
+const LIFETIME_IN_TTLS: std::ops::Range<u32> = 1..6;
 /// The duration of a watch.
 const WATCH_DURATION: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(30);
 
@@ -37,7 +37,7 @@ pub(super) async fn run(mut session: Session) {
         timeout: session.options.deadline.end * 2,
         connector: session.target.connector.clone(),
         // All randomness must come from the seed, and all time from the run's clock.
-        spread: false,
+        random_start: false,
         jitter_seed: Some(session.rng.random()),
         clock: session.options.library_clock,
         ..Options::default()
@@ -46,12 +46,12 @@ pub(super) async fn run(mut session: Session) {
     let (watch_session, read_session) = (session.fork(), session.fork());
     tokio::join!(
         register_repeatedly(session, client.clone()),
-        watch(watch_session, client.clone()),
+        watch_repeatedly(watch_session, client.clone()),
         read_repeatedly(read_session, client),
     );
 }
 
-/// Registers one incarnation after another.
+/// Repeatedly registers an instance with a new incarnation, keeps it alive for a while, and ends the registration.
 async fn register_repeatedly(mut session: Session, client: Client) {
     while session.is_running() {
         let key = if session.rng.random_bool(0.1) {
@@ -60,12 +60,12 @@ async fn register_repeatedly(mut session: Session, client: Client) {
             let service = random_service(&mut session.rng, &session.options);
             key(&service, &format!("l{}", session.client_id))
         };
-        let (incarnation, ttl_ms) = (session.incarnation(), session.ttl_ms());
+        let (incarnation, ttl_ms) = (session.next_incarnation(), session.random_ttl_ms());
         let mut registration = LibraryRegistration::begin(&mut session, &client, key, incarnation, ttl_ms);
-        let until = Instant::now() + Duration::from_millis(ttl_ms) * session.rng.random_range(LIFETIME_TTLS);
+        let until = Instant::now() + Duration::from_millis(ttl_ms) * session.rng.random_range(LIFETIME_IN_TTLS);
         while session.is_running() && Instant::now() < until && !registration.poll_state(&session) {
             if session.rng.random_bool(0.01) {
-                registration.change(&mut session);
+                registration.update_instance(&mut session);
             }
             session.sleep(POLL_INTERVAL).await;
         }
@@ -80,20 +80,21 @@ struct LibraryRegistration {
     incarnation: i64,
     ttl_ms: u64,
     registration: Registration,
-    /// A Register for each version of the instance. The library may send any of them until the registration ends.
-    registers: Vec<(LogicalCall, OpenCall)>,
+    /// One Register call for each version of the instance. The library may send any of them until the registration
+    /// ends.
+    registers: Vec<(LogicalCall, PendingAttempt)>,
     /// The most recent response exposed by the library.
     last_response: Option<Arc<v1::RegisterResponse>>,
-    held_period: Option<HeldPeriod>,
+    held_period: Option<LeaseHeldPeriod>,
 }
 
 impl LibraryRegistration {
     fn begin(session: &mut Session, client: &Client, key: String, incarnation: i64, ttl_ms: u64) -> Self {
-        let mut call = session.register(&key, incarnation, Hold::Own { ttl_ms }, None);
-        let open = session.begin(&mut call, None);
+        let mut call = session.new_register(&key, incarnation, Hold::Own { ttl_ms }, None);
+        let open = session.begin_attempt(&mut call, None);
         let instance = call.fields.instance(&key, incarnation, mark_of(&call.request));
         Self {
-            registration: Registration::begin(client.clone(), instance, Some(Duration::from_millis(ttl_ms))),
+            registration: Registration::spawn(client.clone(), instance, Some(Duration::from_millis(ttl_ms))),
             key,
             incarnation,
             ttl_ms,
@@ -104,14 +105,14 @@ impl LibraryRegistration {
     }
 
     /// Changes the instance that the library should keep registered.
-    fn change(&mut self, session: &mut Session) {
+    fn update_instance(&mut self, session: &mut Session) {
         let ttl_ms = self.ttl_ms;
-        let mut call = session.register(&self.key, self.incarnation, Hold::Own { ttl_ms }, None);
-        let open = session.begin(&mut call, None);
-        let wanted = call
+        let mut call = session.new_register(&self.key, self.incarnation, Hold::Own { ttl_ms }, None);
+        let open = session.begin_attempt(&mut call, None);
+        let desired = call
             .fields
             .instance(&self.key, self.incarnation, mark_of(&call.request));
-        self.registration.update(|instance| *instance = wanted);
+        self.registration.update(|instance| *instance = desired);
         self.registers.push((call, open));
     }
 
@@ -120,7 +121,7 @@ impl LibraryRegistration {
         let polled_at = session.recorder.now();
         let state = self.registration.state();
         match &state {
-            RegistrationState::Held { response, .. } => {
+            RegistrationState::Registered { response, .. } => {
                 let known = self
                     .last_response
                     .as_ref()
@@ -132,11 +133,11 @@ impl LibraryRegistration {
                 }
                 self.extend_held_period(session, polled_at, response);
             }
-            RegistrationState::Registering { .. } | RegistrationState::Lost | RegistrationState::Ended(_) => {
+            RegistrationState::Registering { .. } | RegistrationState::Lost | RegistrationState::Failed(_) => {
                 self.end_held_period(session);
             }
         }
-        matches!(state, RegistrationState::Ended(_))
+        matches!(state, RegistrationState::Failed(_))
     }
 
     /// Records a Register response exposed by the library.
@@ -144,22 +145,23 @@ impl LibraryRegistration {
         let instance = response.instance.clone().unwrap_or_default();
         let mark = instance.metadata.get(MARK).cloned().unwrap_or_default();
         let header = response.header.clone().unwrap_or_default();
-        let wanted = self
+        let matching = self
             .registers
             .iter_mut()
             .find(|(call, _)| mark_of(&call.request) == mark);
-        // If no Register has this mark, another client has updated the record, so the response can't be matched.
-        let Some((call, open)) = wanted else { return };
-        session.begin_at(call, None, open.sent()).end(Answer::Done {
+        // Each Register tags the instance with a unique mark. If none matches, another client has updated the record
+        // since, and the response can't be attributed to a call.
+        let Some((call, open)) = matching else { return };
+        session.begin_attempt_at(call, None, open.sent()).end(Answer::Done {
             revision: header.revision,
             term: header.term,
-            reply: Reply::Record(record(instance)),
+            reply: Reply::Record(record_from_wire(instance)),
         });
     }
 
-    /// Starts or extends the current [`HeldPeriod`]. `polled_at` must be taken before the state is read.
+    /// Starts or extends the current [`LeaseHeldPeriod`]. `polled_at` must be taken before the state is read.
     fn extend_held_period(&mut self, session: &Session, polled_at: RunNanos, response: &v1::RegisterResponse) {
-        let period = self.held_period.get_or_insert_with(|| HeldPeriod {
+        let period = self.held_period.get_or_insert_with(|| LeaseHeldPeriod {
             client: session.client_id,
             key: self.key.clone(),
             incarnation: self.incarnation,
@@ -171,10 +173,10 @@ impl LibraryRegistration {
         period.until = polled_at.max(period.from);
     }
 
-    /// Ends and records the current [`HeldPeriod`], if any.
+    /// Ends and records the current [`LeaseHeldPeriod`], if any.
     fn end_held_period(&mut self, session: &Session) {
         if let Some(period) = self.held_period.take() {
-            session.recorder.record(Event::Held(period));
+            session.recorder.record(Event::LeaseHeld(period));
         }
     }
 
@@ -182,19 +184,19 @@ impl LibraryRegistration {
     async fn end(mut self, session: &mut Session) {
         self.end_held_period(session);
         if session.rng.random_bool(0.6) {
-            let mut deregister = session.call(Request::Deregister {
+            let mut deregister = session.new_call(Request::Deregister {
                 key: self.key.clone(),
                 incarnation: self.incarnation,
                 expected: None,
             });
-            let open = session.begin(&mut deregister, None);
+            let open = session.begin_attempt(&mut deregister, None);
             open.end(close_registration(self.registration).await);
         } else {
             drop(self.registration);
         }
         for (_, open) in self.registers {
             open.end(Answer::Unknown {
-                reason: LIBRARY.to_owned(),
+                reason: VIA_LIBRARY.to_owned(),
             });
         }
     }
@@ -208,11 +210,12 @@ async fn close_registration(registration: Registration) -> Answer {
         }) => Answer::Done {
             revision: header.revision,
             term: header.term,
-            reply: Reply::Gone { existed },
+            reply: Reply::Removed { existed },
         },
-        // The instance was fenced or never registered. The library doesn't say which.
+        // Either a newer incarnation has replaced the instance, or it was never registered. The library doesn't say
+        // which.
         Ok(_) => Answer::Unknown {
-            reason: LIBRARY.to_owned(),
+            reason: VIA_LIBRARY.to_owned(),
         },
         Err(error) => classify_library_call(&error, false),
     }
@@ -226,16 +229,16 @@ fn mark_of(request: &Request) -> &str {
 }
 
 /// Watches through the library, which fails over to other nodes automatically.
-async fn watch(mut session: Session, client: Client) {
+async fn watch_repeatedly(mut session: Session, client: Client) {
     while session.is_running() {
         let selector = random_selector(&mut session.rng, &session.options);
         let until = Instant::now() + session.rng.random_range(WATCH_DURATION);
-        follow(&session, &client, selector, until).await;
+        run_watch(&session, &client, selector, until).await;
         session.think().await;
     }
 }
 
-async fn follow(session: &Session, client: &Client, selector: Selector, until: Instant) {
+async fn run_watch(session: &Session, client: &Client, selector: Selector, until: Instant) {
     let recorder = &session.recorder;
     let watcher_id = recorder.next_id();
     let request = v1::WatchRequest {
@@ -244,7 +247,7 @@ async fn follow(session: &Session, client: &Client, selector: Selector, until: I
         ..v1::WatchRequest::default()
     };
     let mut watcher = Watcher::new(client.clone(), request).without_view();
-    let mut open = OpenWatch::begin(recorder, watcher_id, None, selector.clone(), Start::Snapshot);
+    let mut open = WatchRecording::begin(recorder, watcher_id, None, selector.clone(), Start::Snapshot);
     let mut assembler = StepAssembler::default();
     // The last revision delivered to the application, tracked independently of the library's resume position.
     let mut last_delivered: Option<i64> = None;
@@ -258,13 +261,13 @@ async fn follow(session: &Session, client: &Client, selector: Selector, until: I
             Ok(WatchEvent::Step(step)) => step.messages,
             Ok(WatchEvent::Progress(message)) => vec![message],
             Ok(WatchEvent::Resumed(endpoint)) => {
-                open.set_node(node_of(session, &endpoint));
+                open.set_node(node_name(session, &endpoint));
                 continue;
             }
             Ok(WatchEvent::Interrupted(error)) => {
                 open.end(error.to_string());
                 let start = last_delivered.map_or(Start::Snapshot, Start::After);
-                open = OpenWatch::begin(recorder, watcher_id, None, selector.clone(), start);
+                open = WatchRecording::begin(recorder, watcher_id, None, selector.clone(), start);
                 continue;
             }
             Err(error) => return open.end(error.to_string()),
@@ -272,13 +275,13 @@ async fn follow(session: &Session, client: &Client, selector: Selector, until: I
         for message in messages {
             if let AssemblyResult::Step(step) = assembler.add(message, recorder.now()) {
                 last_delivered = Some(step.revision);
-                open.step(step);
+                open.add_step(step);
             }
         }
     }
 }
 
-fn node_of(session: &Session, endpoint: &Endpoint) -> Option<String> {
+fn node_name(session: &Session, endpoint: &Endpoint) -> Option<String> {
     let address = endpoint.to_string();
     let mut nodes = session.target.nodes.iter();
     let node = nodes.find(|(_, uri)| uri.authority().is_some_and(|authority| *authority == *address.as_str()));
@@ -290,13 +293,13 @@ async fn read_repeatedly(mut session: Session, client: Client) {
     while session.is_running() {
         let (request, is_get) = if session.rng.random_bool(0.5) {
             let key = contended_key(&mut session.rng, &session.options);
-            (get(key), true)
+            (get_request(key), true)
         } else {
             let selector = random_selector(&mut session.rng, &session.options);
-            (list(selector), false)
+            (list_request(selector), false)
         };
-        let mut call = session.call(request);
-        let open = session.begin(&mut call, None);
+        let mut call = session.new_call(request);
+        let open = session.begin_attempt(&mut call, None);
         let answer = if is_get {
             let request = v1::GetRequest {
                 key: key_of(&call.request).map(key_to_wire),
@@ -326,7 +329,7 @@ fn read_answer(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> Answ
     let reply = Reply::Read {
         stale: header.as_ref().is_some_and(|header| header.stale),
         age_ns: header.as_ref().and_then(age_ns),
-        records: instances.into_iter().map(record).collect(),
+        records: instances.into_iter().map(record_from_wire).collect(),
         rows: Vec::new(),
         partial: false,
     };
@@ -337,7 +340,7 @@ fn read_answer(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> Answ
     }
 }
 
-fn get(key: String) -> Request {
+fn get_request(key: String) -> Request {
     Request::Get {
         key,
         stale: false,
@@ -346,7 +349,7 @@ fn get(key: String) -> Request {
     }
 }
 
-fn list(selector: Selector) -> Request {
+fn list_request(selector: Selector) -> Request {
     Request::List {
         selector,
         stale: false,

@@ -1,38 +1,38 @@
 //! Test clients that generate traffic during fault injection and record everything they observe.
 //!
-//! Each client is a single future with a seeded RNG, an injected connector, and no threads or clock of its own, so the
-//! same code runs against real processes and in the simulation. Clients call the generated gRPC stubs in `roster::wire`
-//! directly, so that every attempt is recorded. The exception is [`Kind::LibraryUser`], which goes through
-//! `roster_client` and records only what an application would see.
+//! Each client is a single future with a seeded RNG and an injected connector. It has no threads or clock of its own,
+//! so the same code runs against real processes and in the simulation. Clients call the generated gRPC stubs in
+//! `roster::wire` directly, so that every attempt is recorded. The exception is [`ClientKind::LibraryUser`], which goes
+//! through `roster_client` and records only what an application would see.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `link` | the nodes of a cluster and the channels to them |
+//! | `target` | the nodes of a cluster and the channels to them |
 //! | `session` | per-client state; sending, retrying and recording calls |
 //! | `send`, `reads` | conversion of requests and responses to and from protobuf |
 //! | `classify` | classification of failed calls: rejected, failed, or unknown |
-//! | `content` | the instances that clients register, and the selectors that they use |
-//! | `renewals` | KeepAlive streams, with each message recorded as a call |
+//! | `test_data` | the instances that clients register, and the selectors that they use |
+//! | `keep_alive_stream` | KeepAlive streams, with each message recorded as a call |
 //! | `steps` | assembly of a watch's messages into steps |
 //! | others | one module for each kind of client |
 
 mod agent;
 mod background_lease;
 mod classify;
-mod content;
-mod editor;
 mod final_reads;
+mod keep_alive_stream;
 mod library;
-mod link;
-mod many_watcher;
+mod multi_watcher;
 mod reader;
 mod reads;
 mod registrar;
-mod renewals;
 mod renewer;
 mod send;
 mod session;
 mod steps;
+mod target;
+mod test_data;
+mod updater;
 mod watcher;
 mod zombie;
 
@@ -49,11 +49,11 @@ use crate::recorder::Recorder;
 
 pub use background_lease::grant_background_lease;
 pub use final_reads::final_reads;
-pub use link::{Target, node_sample, node_status};
+pub use target::{Target, node_sample, node_status};
 
 /// The behaviour of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ClientKind {
     /// Registers instances with dedicated leases, and renews them with Renew or by resending the Register. Also starts
     /// new incarnations, takes over other clients' instances, and deregisters instances or lets them expire.
     Registrar,
@@ -61,14 +61,14 @@ pub enum Kind {
     /// lease or lets it expire.
     Agent,
     /// Reads records and updates them, with and without an expected revision.
-    Editor,
+    Updater,
     /// Sends linearizable and stale reads to all nodes: Get, paginated List, and reads of leases, services and
     /// namespaces.
     Reader,
     /// Runs one watch at a time and resumes it on random nodes. Some of these clients read slowly.
     Watcher,
     /// Multiplexes many watches on one stream.
-    ManyWatcher,
+    MultiWatcher,
     /// Registers, watches and reads through the client library.
     LibraryUser,
     /// Sends writes with outdated incarnations.
@@ -77,15 +77,15 @@ pub enum Kind {
     Renewer,
 }
 
-impl Kind {
+impl ClientKind {
     /// All kinds.
     pub const ALL: [Self; 9] = [
         Self::Registrar,
         Self::Agent,
-        Self::Editor,
+        Self::Updater,
         Self::Reader,
         Self::Watcher,
-        Self::ManyWatcher,
+        Self::MultiWatcher,
         Self::LibraryUser,
         Self::Zombie,
         Self::Renewer,
@@ -94,13 +94,13 @@ impl Kind {
     /// Returns a kind for each client, in a mix that is chosen to exercise every checker. The first nine clients cover
     /// all kinds.
     #[must_use]
-    pub fn mixture(clients: usize) -> Vec<Self> {
+    pub fn mix(clients: usize) -> Vec<Self> {
         let extra_kinds = [
             Self::Registrar,
             Self::Reader,
             Self::Watcher,
             Self::Registrar,
-            Self::Editor,
+            Self::Updater,
             Self::Watcher,
         ];
         Self::ALL
@@ -123,12 +123,13 @@ pub struct Options {
     /// The number of services.
     pub services: u32,
     /// The number of instance ids per service that clients contend for.
-    pub shared_ids: u32,
+    pub contended_ids: u32,
     /// The number of instances per shared lease.
     pub lease_instances: Range<u32>,
     /// The number of leases that a `Renewer` keeps alive.
     pub renewer_leases: u32,
-    /// The timeout for most calls. A few calls use a longer timeout, to exercise the server's own 5 s limit.
+    /// The range of timeouts for most calls. A few calls use a longer timeout, so that the server's own 5 s timeout
+    /// fires first.
     pub deadline: Range<Duration>,
     /// The length of a slow watcher's pauses.
     pub slow_watcher_pause: Range<Duration>,
@@ -144,7 +145,7 @@ impl Default for Options {
             think: ms(2)..ms(60),
             ttl: ms(1_000)..ms(3_000),
             services: 6,
-            shared_ids: 6,
+            contended_ids: 6,
             lease_instances: 3..25,
             renewer_leases: 60,
             deadline: ms(500)..ms(3_000),
@@ -159,7 +160,7 @@ impl Default for Options {
 ///
 /// `client_id` must be unique within the run.
 pub async fn run_client(
-    kind: Kind,
+    kind: ClientKind,
     client_id: u32,
     target: Target,
     options: Options,
@@ -168,14 +169,14 @@ pub async fn run_client(
 ) {
     let session = Session::new(client_id, target, options, recorder, stop);
     match kind {
-        Kind::Registrar => registrar::run(session).await,
-        Kind::Agent => agent::run(session).await,
-        Kind::Editor => editor::run(session).await,
-        Kind::Reader => reader::run(session).await,
-        Kind::Watcher => watcher::run(session).await,
-        Kind::ManyWatcher => many_watcher::run(session).await,
-        Kind::LibraryUser => library::run(session).await,
-        Kind::Zombie => zombie::run(session).await,
-        Kind::Renewer => renewer::run(session).await,
+        ClientKind::Registrar => registrar::run(session).await,
+        ClientKind::Agent => agent::run(session).await,
+        ClientKind::Updater => updater::run(session).await,
+        ClientKind::Reader => reader::run(session).await,
+        ClientKind::Watcher => watcher::run(session).await,
+        ClientKind::MultiWatcher => multi_watcher::run(session).await,
+        ClientKind::LibraryUser => library::run(session).await,
+        ClientKind::Zombie => zombie::run(session).await,
+        ClientKind::Renewer => renewer::run(session).await,
     }
 }

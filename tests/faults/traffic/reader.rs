@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use rand::{Rng as _, seq::IndexedRandom as _};
 
-use super::{content, session::Session};
+use super::{session::Session, test_data};
 use crate::history::{Answer, Overview, Reply, Request, Row};
 
 /// The fraction of reads that request leases, services or namespaces rather than instances.
 const OVERVIEW_FRACTION: f64 = 0.2;
-/// The number of recently seen lease ids to keep for lookups. Some of these leases will have ended when they are looked
-/// up.
+/// The number of recently seen lease ids to remember for GetLease calls. Some of the leases will have ended by then,
+/// which tests lookups of missing leases.
 const RECENT_LEASES_MAX: usize = 200;
 
 /// Runs the client until it is stopped.
@@ -20,19 +20,19 @@ pub(super) async fn run(mut session: Session) {
         if session.rng.random_bool(0.5) {
             session.switch_node();
         }
-        read(&mut session, &mut leases).await;
+        random_read(&mut session, &mut leases).await;
         session.think().await;
     }
 }
 
 /// The read options of a request.
-struct Freshness {
+struct ReadOptions {
     stale: bool,
     max_age_ns: Option<u64>,
     min_revision: i64,
 }
 
-impl Freshness {
+impl ReadOptions {
     fn random(session: &mut Session) -> Self {
         let stale = session.rng.random_bool(0.35);
         let max_age_ns = (stale && session.rng.random_bool(0.6)).then(|| {
@@ -55,35 +55,35 @@ impl Freshness {
 }
 
 /// Performs one random read. `leases` holds the most recently seen lease ids.
-async fn read(session: &mut Session, leases: &mut Vec<i64>) {
-    let Freshness {
+async fn random_read(session: &mut Session, leases: &mut Vec<i64>) {
+    let ReadOptions {
         stale,
         max_age_ns,
         min_revision,
-    } = Freshness::random(session);
+    } = ReadOptions::random(session);
     let request = if session.rng.random_bool(OVERVIEW_FRACTION) {
         Request::Overview {
-            of: overview(session, leases),
+            kind: random_overview(session, leases),
             stale,
             max_age_ns,
             min_revision,
         }
     } else if session.rng.random_bool(0.5) {
         Request::Get {
-            key: content::contended_key(&mut session.rng, &session.options),
+            key: test_data::contended_key(&mut session.rng, &session.options),
             stale,
             max_age_ns,
             min_revision,
         }
     } else {
         Request::List {
-            selector: content::random_selector(&mut session.rng, &session.options),
+            selector: test_data::random_selector(&mut session.rng, &session.options),
             stale,
             max_age_ns,
             min_revision,
         }
     };
-    let mut call = session.call(request);
+    let mut call = session.new_call(request);
     // Use small pages, so that pagination races with other clients' writes.
     call.page_size = session.rng.random_range(0..3) * session.rng.random_range(1..8);
     if let Answer::Done {
@@ -101,7 +101,7 @@ async fn read(session: &mut Session, leases: &mut Vec<i64>) {
     }
 }
 
-fn overview(session: &mut Session, leases: &[i64]) -> Overview {
+fn random_overview(session: &mut Session, leases: &[i64]) -> Overview {
     match session.rng.random_range(0..8) {
         0 => Overview::Namespaces,
         1 | 2 => Overview::Services,

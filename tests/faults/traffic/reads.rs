@@ -9,9 +9,9 @@ use roster::wire::{
 use tonic::{Status, transport::Channel};
 
 use super::{
-    content::{key_from_wire, key_to_wire, record, selector_to_wire},
     send::{ApiResponse, INVALID_REVISION, api_response, into_message, with_timeout},
     session::LogicalCall,
+    test_data::{key_from_wire, key_to_wire, record_from_wire, selector_to_wire},
 };
 use crate::history::{Overview, Record, Reply, Request, Row};
 
@@ -24,8 +24,8 @@ const OVERVIEW_PAGES_MAX: usize = 20;
 /// A page of a response.
 struct Page {
     header: Option<v1::Header>,
-    /// The row for the lease itself, which every page of a GetLease response repeats.
-    head: Option<Row>,
+    /// The lease's own details, which are repeated on every page of a GetLease response.
+    lease_row: Option<Row>,
     records: Vec<Record>,
     rows: Vec<Row>,
     /// The token for the next page. Empty on the last page.
@@ -33,20 +33,20 @@ struct Page {
 }
 
 impl Page {
-    fn of_records(header: Option<v1::Header>, instances: Vec<v1::Instance>, next: String) -> Self {
+    fn from_instances(header: Option<v1::Header>, instances: Vec<v1::Instance>, next: String) -> Self {
         Self {
             header,
-            head: None,
-            records: instances.into_iter().map(record).collect(),
+            lease_row: None,
+            records: instances.into_iter().map(record_from_wire).collect(),
             rows: Vec::new(),
             next,
         }
     }
 
-    fn of_rows(header: Option<v1::Header>, rows: impl IntoIterator<Item = Row>, next: String) -> Self {
+    fn from_rows(header: Option<v1::Header>, rows: impl IntoIterator<Item = Row>, next: String) -> Self {
         Self {
             header,
-            head: None,
+            lease_row: None,
             records: Vec::new(),
             rows: rows.into_iter().collect(),
             next,
@@ -59,7 +59,7 @@ impl Page {
             stale: header.is_some_and(|header| header.stale),
             age_ns: header.and_then(age_ns),
             records: self.records,
-            rows: self.head.into_iter().chain(self.rows).collect(),
+            rows: self.lease_row.into_iter().chain(self.rows).collect(),
             partial: !self.next.is_empty(),
         };
         api_response(self.header, reply)
@@ -88,7 +88,7 @@ pub(super) async fn read(
             };
             let response = into_message(registry.get(with_timeout(get, timeout))).await?;
             let found = response.instance.into_iter().collect();
-            Ok(Page::of_records(response.header, found, String::new()).into_response())
+            Ok(Page::from_instances(response.header, found, String::new()).into_response())
         }
         Request::List {
             selector,
@@ -112,7 +112,7 @@ pub(super) async fn read(
             read_all_pages(page, LIST_PAGES_MAX).await
         }
         Request::Overview {
-            of,
+            kind,
             stale,
             max_age_ns,
             min_revision,
@@ -120,11 +120,11 @@ pub(super) async fn read(
             let page = |page_token| {
                 let (registry, leases) = (registry.clone(), leases.clone());
                 let read = Some(read_options(*stale, *max_age_ns, *min_revision));
-                overview(registry, leases, *of, read, page_size, page_token, timeout)
+                overview_page(registry, leases, *kind, read, page_size, page_token, timeout)
             };
             read_all_pages(page, OVERVIEW_PAGES_MAX).await
         }
-        _ => Err(Status::internal("not a read")),
+        _ => Err(Status::internal("expected a read request")),
     }
 }
 
@@ -140,7 +140,7 @@ where
         }
         let next = page(std::mem::take(&mut merged.next)).await?;
         let revision = |header: &Option<v1::Header>| header.as_ref().map(|header| header.revision);
-        let is_consistent = revision(&next.header) == revision(&merged.header) && next.head == merged.head;
+        let is_consistent = revision(&next.header) == revision(&merged.header) && next.lease_row == merged.lease_row;
         if !is_consistent && let Some(header) = &mut merged.header {
             header.revision = INVALID_REVISION;
         }
@@ -157,24 +157,24 @@ async fn list_page(
     timeout: Duration,
 ) -> Result<Page, Status> {
     let response = into_message(registry.list(with_timeout(list, timeout))).await?;
-    Ok(Page::of_records(
+    Ok(Page::from_instances(
         response.header,
         response.instances,
         response.next_page_token,
     ))
 }
 
-/// Requests one page of an [`Overview`] read.
-async fn overview(
+/// Requests one page of a lease's instances, or of the list of leases, services or namespaces.
+async fn overview_page(
     mut registry: RegistryClient<Channel>,
     mut leases: LeasesClient<Channel>,
-    of: Overview,
+    kind: Overview,
     read: Option<v1::ReadOptions>,
     page_size: i32,
     page_token: String,
     timeout: Duration,
 ) -> Result<Page, Status> {
-    match of {
+    match kind {
         Overview::Lease(lease_id) => {
             let get = v1::GetLeaseRequest {
                 lease_id,
@@ -183,10 +183,10 @@ async fn overview(
                 page_token,
             };
             let response = into_message(leases.get_lease(with_timeout(get, timeout))).await?;
-            let rows = response.instances.iter().map(|key| Row::Held(key_from_wire(key)));
+            let rows = response.instances.iter().map(|key| Row::Instance(key_from_wire(key)));
             Ok(Page {
-                head: response.lease.as_ref().map(lease),
-                ..Page::of_rows(response.header, rows, response.next_page_token)
+                lease_row: response.lease.as_ref().map(lease_row),
+                ..Page::from_rows(response.header, rows, response.next_page_token)
             })
         }
         Overview::Leases => {
@@ -196,8 +196,8 @@ async fn overview(
                 page_token,
             };
             let response = into_message(leases.list_leases(with_timeout(list, timeout))).await?;
-            let rows = response.leases.iter().map(lease);
-            Ok(Page::of_rows(response.header, rows, response.next_page_token))
+            let rows = response.leases.iter().map(lease_row);
+            Ok(Page::from_rows(response.header, rows, response.next_page_token))
         }
         Overview::Services => {
             let list = v1::ListServicesRequest {
@@ -208,8 +208,8 @@ async fn overview(
                 page_token,
             };
             let response = into_message(registry.list_services(with_timeout(list, timeout))).await?;
-            let rows = response.services.iter().map(service);
-            Ok(Page::of_rows(response.header, rows, response.next_page_token))
+            let rows = response.services.iter().map(service_row);
+            Ok(Page::from_rows(response.header, rows, response.next_page_token))
         }
         Overview::Namespaces => {
             let list = v1::ListNamespacesRequest {
@@ -218,45 +218,45 @@ async fn overview(
                 page_token,
             };
             let response = into_message(registry.list_namespaces(with_timeout(list, timeout))).await?;
-            let rows = response.namespaces.iter().map(namespace);
-            Ok(Page::of_rows(response.header, rows, response.next_page_token))
+            let rows = response.namespaces.iter().map(namespace_row);
+            Ok(Page::from_rows(response.header, rows, response.next_page_token))
         }
     }
 }
 
-fn lease(lease: &v1::Lease) -> Row {
+fn lease_row(lease: &v1::Lease) -> Row {
     let duration = |duration: Option<_>| duration.and_then(duration_from_proto);
     Row::Lease {
         lease: lease.lease_id,
         own: lease.own,
         ttl_ms: duration(lease.ttl).map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
-        remaining_ns: duration(lease.remaining).map_or(u64::MAX, ns),
-        instances: count(lease.instances),
+        remaining_ns: duration(lease.remaining).map_or(u64::MAX, to_nanos),
+        instances: to_count(lease.instances),
     }
 }
 
-fn service(summary: &v1::ServiceSummary) -> Row {
+fn service_row(summary: &v1::ServiceSummary) -> Row {
     Row::Service {
         service: format!("{}/{}", summary.namespace, summary.service),
-        by_status: [summary.starting, summary.up, summary.draining, summary.down].map(count),
+        by_status: [summary.starting, summary.up, summary.draining, summary.down].map(to_count),
         mod_revision: summary.mod_revision,
     }
 }
 
-fn namespace(summary: &v1::NamespaceSummary) -> Row {
+fn namespace_row(summary: &v1::NamespaceSummary) -> Row {
     Row::Namespace {
         namespace: summary.namespace.clone(),
-        services: count(summary.services),
-        instances: count(summary.instances),
+        services: to_count(summary.services),
+        instances: to_count(summary.instances),
     }
 }
 
 /// Converts a count, mapping negative values to `u32::MAX` so that the checkers reject them.
-fn count(value: i32) -> u32 {
+fn to_count(value: i32) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
-fn ns(duration: Duration) -> u64 {
+fn to_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -276,5 +276,5 @@ pub(super) fn read_options(stale: bool, max_age_ns: Option<u64>, min_revision: i
 
 /// Returns the age in the header of a stale response.
 pub(super) fn age_ns(header: &v1::Header) -> Option<u64> {
-    header.age.and_then(duration_from_proto).map(ns)
+    header.age.and_then(duration_from_proto).map(to_nanos)
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use rand::Rng as _;
 use tokio::time::Instant;
 
-use super::content;
-use super::session::{LogicalCall, Session, is_rejected, record_of};
+use super::session::{LogicalCall, Session, first_record, is_rejected};
+use super::test_data;
 use crate::history::{Answer, Hold, Key, RenewOutcome, Reply, Request};
 
 /// The maximum number of instances that the client owns at once.
@@ -14,7 +14,7 @@ const INSTANCES_MAX: usize = 5;
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The client revisits an abandoned instance up to this long before or after its expiry.
+/// After abandoning an instance, the client may try to renew it up to this long before or after it expires.
 const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
 /// One incarnation of an instance, from its first Register to its end.
@@ -24,9 +24,9 @@ struct OwnedInstance {
     /// The most recent Register. Resending it renews the lease.
     register: LogicalCall,
     ttl: Duration,
-    /// The lease id in the last response; 0 = permanent or unknown.
+    /// The lease id from the last response, or 0 if the instance is permanent or the id is unknown.
     lease: i64,
-    /// The time of the next renewal or, for an abandoned instance, the time to revisit it.
+    /// The time of the next renewal. For an abandoned instance, this is close to the time at which it expires.
     due: Instant,
     /// True if the client has stopped renewing the instance.
     abandoned: bool,
@@ -42,7 +42,7 @@ pub(super) async fn run(mut session: Session) {
             .position(|instance| instance.abandoned && instance.due <= now)
         {
             let instance = instances.swap_remove(index);
-            revisit_abandoned(&mut session, instance).await;
+            race_with_expiry(&mut session, instance).await;
         }
         if instances
             .iter()
@@ -56,12 +56,13 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Revisits an abandoned instance. Sometimes sends a renewal or a Register that races with the instance's expiry.
-async fn revisit_abandoned(session: &mut Session, mut instance: OwnedInstance) {
+/// Handles an abandoned instance that is about to expire. Half of the time, sends a Renew or a Register that races with
+/// the expiry.
+async fn race_with_expiry(session: &mut Session, mut instance: OwnedInstance) {
     match session.rng.random_range(0..4) {
         0 => {
             let leases = vec![instance.lease];
-            let mut renew = session.call(Request::Renew { leases, stream: false });
+            let mut renew = session.new_call(Request::Renew { leases, stream: false });
             session.attempt(&mut renew).await;
         }
         1 => {
@@ -77,7 +78,7 @@ async fn random_action(session: &mut Session, instances: &mut Vec<OwnedInstance>
     let target = (!instances.is_empty()).then(|| session.rng.random_range(0..instances.len()));
     match (roll, target) {
         (0..30, _) if instances.len() < INSTANCES_MAX => instances.extend(register_instance(session).await),
-        (30..50, Some(index)) => change(session, &mut instances[index]).await,
+        (30..50, Some(index)) => reregister(session, &mut instances[index]).await,
         (50..62, Some(index)) => {
             let instance = instances.swap_remove(index);
             deregister_instance(session, instance).await;
@@ -95,14 +96,14 @@ async fn random_action(session: &mut Session, instances: &mut Vec<OwnedInstance>
 /// Registers a new incarnation, under either a private key or a key that other clients contend for.
 async fn register_instance(session: &mut Session) -> Option<OwnedInstance> {
     let key = if session.rng.random_bool(0.6) {
-        content::contended_key(&mut session.rng, &session.options)
+        test_data::contended_key(&mut session.rng, &session.options)
     } else {
-        let service = content::random_service(&mut session.rng, &session.options);
+        let service = test_data::random_service(&mut session.rng, &session.options);
         let id = format!("c{}-{}", session.client_id, session.rng.random_range(0..4));
-        content::key(&service, &id)
+        test_data::key(&service, &id)
     };
-    let incarnation = session.incarnation();
-    let ttl_ms = session.ttl_ms();
+    let incarnation = session.next_incarnation();
+    let ttl_ms = session.random_ttl_ms();
     let hold = match session.rng.random_range(0..10) {
         0 => Hold::Permanent,
         _ => Hold::Own { ttl_ms },
@@ -113,7 +114,7 @@ async fn register_instance(session: &mut Session) -> Option<OwnedInstance> {
         _ => None,
     };
     let mut instance = OwnedInstance {
-        register: session.register(&key, incarnation, hold, expected),
+        register: session.new_register(&key, incarnation, hold, expected),
         key,
         incarnation,
         ttl: Duration::from_millis(ttl_ms),
@@ -131,20 +132,21 @@ async fn register_instance(session: &mut Session) -> Option<OwnedInstance> {
 async fn send_register(session: &mut Session, instance: &mut OwnedInstance, max_attempts: u32) -> bool {
     let sent_at = Instant::now();
     if instance.register.was_sent() {
-        instance.register = session.same_request(&instance.register);
+        instance.register = session.repeat_call(&instance.register);
     }
     let answer = session.call_with_retries(&mut instance.register, max_attempts).await;
     match &answer {
         Answer::Done { .. } => {
-            instance.lease = record_of(&answer).map_or(0, |record| record.lease);
+            instance.lease = first_record(&answer).map_or(0, |record| record.lease);
             instance.due = sent_at + instance.ttl / 3;
             if let Request::Register { expected, .. } = &mut instance.register.request
                 && expected.is_some()
             {
-                // Later Registers only renew the lease, so they need a new request without the expected revision.
+                // The Register will be resent to renew the lease, and the expected revision would no longer match.
+                // Replace it with an unconditional one.
                 let (key, incarnation, ttl_ms) = (instance.key.clone(), instance.incarnation, millis(instance.ttl));
                 let fields = instance.register.fields.clone();
-                instance.register = session.register(&key, incarnation, Hold::Own { ttl_ms }, None);
+                instance.register = session.new_register(&key, incarnation, Hold::Own { ttl_ms }, None);
                 instance.register.fields = fields;
             }
             true
@@ -183,22 +185,23 @@ async fn renew(session: &mut Session, instances: &mut Vec<OwnedInstance>) {
         .collect();
     let mut answer = None;
     if !leases.is_empty() {
-        let mut call = session.call(Request::Renew { leases, stream: false });
+        let mut call = session.new_call(Request::Renew { leases, stream: false });
         answer = Some(session.attempt(&mut call).await);
     }
     for index in due {
         let instance = &mut instances[index];
-        match answer.as_ref().and_then(|answer| outcome(answer, instance.lease)) {
+        match answer.as_ref().and_then(|answer| renew_outcome(answer, instance.lease)) {
             Some(RenewOutcome::Renewed) => instance.due = now + instance.ttl / 3,
             Some(RenewOutcome::NotFound) => instance.lease = 0,
-            // Retry an unconfirmed renewal by leaving it due. If the lease id is unknown, wait for another TTL.
+            // Leave `due` unchanged, so that an unconfirmed renewal is retried right away. If the lease id is unknown,
+            // there is nothing to retry, so wait for one TTL.
             Some(RenewOutcome::Unconfirmed) | None if instance.lease != 0 => {}
             Some(RenewOutcome::Unconfirmed) | None => instance.due = now + instance.ttl,
         }
     }
 }
 
-fn outcome(answer: &Answer, lease: i64) -> Option<RenewOutcome> {
+fn renew_outcome(answer: &Answer, lease: i64) -> Option<RenewOutcome> {
     let Answer::Done {
         reply: Reply::Renewed(results),
         ..
@@ -215,7 +218,7 @@ fn outcome(answer: &Answer, lease: i64) -> Option<RenewOutcome> {
 }
 
 /// Re-registers the same incarnation with different fields.
-async fn change(session: &mut Session, instance: &mut OwnedInstance) {
+async fn reregister(session: &mut Session, instance: &mut OwnedInstance) {
     if instance.abandoned {
         return;
     }
@@ -226,15 +229,15 @@ async fn change(session: &mut Session, instance: &mut OwnedInstance) {
         } => Hold::Permanent,
         _ => Hold::Own { ttl_ms },
     };
-    instance.register = session.register(&instance.key, instance.incarnation, hold, None);
+    instance.register = session.new_register(&instance.key, instance.incarnation, hold, None);
     if !send_register(session, instance, ATTEMPTS_MAX).await {
         instance.abandoned = true;
     }
 }
 
-/// Deregisters an instance. Sometimes follows up with a Register, which must be fenced.
+/// Deregisters an instance. Sometimes registers the same incarnation again afterwards, which the server must reject.
 async fn deregister_instance(session: &mut Session, instance: OwnedInstance) {
-    let mut deregister = session.call(Request::Deregister {
+    let mut deregister = session.new_call(Request::Deregister {
         key: instance.key.clone(),
         incarnation: instance.incarnation,
         expected: None,
@@ -242,9 +245,9 @@ async fn deregister_instance(session: &mut Session, instance: OwnedInstance) {
     let answer = session.call_with_retries(&mut deregister, ATTEMPTS_MAX).await;
     let ended = matches!(answer, Answer::Done { .. }) || is_rejected(&answer, "FENCED");
     if ended && session.rng.random_bool(0.3) {
-        // The fence must outlive the record.
+        // The server must reject this incarnation even though its record is gone.
         let ttl_ms = millis(instance.ttl);
-        let mut late_register = session.register(&instance.key, instance.incarnation, Hold::Own { ttl_ms }, None);
+        let mut late_register = session.new_register(&instance.key, instance.incarnation, Hold::Own { ttl_ms }, None);
         session.call_with_retries(&mut late_register, ATTEMPTS_MAX).await;
     }
 }

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    content,
-    renewals::{ActiveLeases, renew},
+    keep_alive_stream::{ActiveLeases, renew},
     session::Session,
+    test_data,
 };
 use crate::history::{Answer, Hold, Request};
 
@@ -25,7 +25,7 @@ const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
 /// The TTL of each lease that may still exist, and the times at which abandoned leases are renewed again.
 #[derive(Default)]
-struct Leases {
+struct LeaseSchedule {
     ttl: BTreeMap<i64, Duration>,
     renew_again_at: BTreeMap<i64, Instant>,
 }
@@ -33,7 +33,7 @@ struct Leases {
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let active_leases = ActiveLeases::default();
-    let mut leases = Leases::default();
+    let mut leases = LeaseSchedule::default();
     let stop_renewals = CancellationToken::new();
     let period = session.options.ttl.start / 4;
     let renew_loop = renew(session.fork(), active_leases.clone(), period, stop_renewals.clone());
@@ -48,7 +48,7 @@ pub(super) async fn run(mut session: Session) {
 }
 
 /// Grants, revokes or abandons leases, and renews abandoned ones again when they are due.
-async fn change_leases(session: &mut Session, active_leases: &ActiveLeases, leases: &mut Leases) {
+async fn change_leases(session: &mut Session, active_leases: &ActiveLeases, leases: &mut LeaseSchedule) {
     let now = Instant::now();
     while let Some(lease) = first_due(&leases.renew_again_at, now) {
         leases.renew_again_at.remove(&lease);
@@ -63,11 +63,12 @@ async fn change_leases(session: &mut Session, active_leases: &ActiveLeases, leas
         grant(session, active_leases, leases).await;
     } else if let Some(&lease) = lease_ids.choose(&mut session.rng) {
         if session.rng.random_bool(0.3) {
-            // The stream continues to renew the lease until a response says that it doesn't exist.
-            let mut revoke = session.call(Request::Revoke { lease });
+            // Keep the lease in `active_leases`, so that the stream keeps renewing it until the server returns "not
+            // found".
+            let mut revoke = session.new_call(Request::Revoke { lease });
             session.call_with_retries(&mut revoke, ATTEMPTS_MAX).await;
         } else if session.rng.random_bool(0.3) {
-            abandon_some(session, active_leases, leases, lease_ids);
+            abandon_random_leases(session, active_leases, leases, lease_ids);
         }
     }
 }
@@ -78,7 +79,12 @@ fn first_due(schedule: &BTreeMap<i64, Instant>, now: Instant) -> Option<i64> {
 }
 
 /// Abandons several leases at once, and schedules about half of them for a renewal that races with their expiry.
-fn abandon_some(session: &mut Session, active_leases: &ActiveLeases, leases: &mut Leases, mut lease_ids: Vec<i64>) {
+fn abandon_random_leases(
+    session: &mut Session,
+    active_leases: &ActiveLeases,
+    leases: &mut LeaseSchedule,
+    mut lease_ids: Vec<i64>,
+) {
     lease_ids.shuffle(&mut session.rng);
     lease_ids.truncate(session.rng.random_range(1..=lease_ids.len()));
     for lease in lease_ids {
@@ -93,9 +99,9 @@ fn abandon_some(session: &mut Session, active_leases: &ActiveLeases, leases: &mu
     }
 }
 
-async fn grant(session: &mut Session, active_leases: &ActiveLeases, leases: &mut Leases) {
-    let (lease, ttl_ms) = (session.lease_id(), session.ttl_ms());
-    let mut grant = session.call(Request::Grant { lease, ttl_ms });
+async fn grant(session: &mut Session, active_leases: &ActiveLeases, leases: &mut LeaseSchedule) {
+    let (lease, ttl_ms) = (session.next_lease_id(), session.random_ttl_ms());
+    let mut grant = session.new_call(Request::Grant { lease, ttl_ms });
     let answer = session.call_with_retries(&mut grant, ATTEMPTS_MAX).await;
     if !matches!(answer, Answer::Done { .. }) {
         return;
@@ -103,13 +109,13 @@ async fn grant(session: &mut Session, active_leases: &ActiveLeases, leases: &mut
     active_leases.add(lease);
     leases.ttl.insert(lease, Duration::from_millis(ttl_ms));
     if session.rng.random_bool(0.5) {
-        let service = content::random_service(&mut session.rng, &session.options);
-        let key = content::key(
+        let service = test_data::random_service(&mut session.rng, &session.options);
+        let key = test_data::key(
             &service,
             &format!("r{}-{}", session.client_id, session.rng.random_range(0..20)),
         );
-        let incarnation = session.incarnation();
-        let mut register = session.register(&key, incarnation, Hold::Lease(lease), None);
+        let incarnation = session.next_incarnation();
+        let mut register = session.new_register(&key, incarnation, Hold::Lease(lease), None);
         session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
     }
 }

@@ -13,11 +13,11 @@ use tonic::{Response, Status, transport::Channel};
 
 use super::{
     classify::{DEADLINE, classify_read, classify_write},
-    content::{key_to_wire, record},
     reads::read,
     session::LogicalCall,
+    test_data::{key_to_wire, record_from_wire},
 };
-use crate::history::{Answer, Hold, RenewOutcome, Renewed, Reply, Request};
+use crate::history::{Answer, Hold, RenewOutcome, RenewResult, Reply, Request};
 
 /// The client keeps waiting for a response this long past the request's deadline.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ pub(super) struct ApiResponse {
 /// Sends a request once and waits for the response until the deadline.
 pub(super) async fn send(channel: Channel, call: &LogicalCall, timeout: Duration) -> AttemptResult {
     let is_read = call.request.is_read();
-    match tokio::time::timeout(timeout + GRACE_PERIOD, exchange(channel, call, timeout)).await {
+    match tokio::time::timeout(timeout + GRACE_PERIOD, call_rpc(channel, call, timeout)).await {
         Ok(Ok(ApiResponse { header, reply })) => AttemptResult {
             answer: Answer::Done {
                 revision: header.revision,
@@ -73,7 +73,7 @@ pub(super) async fn send(channel: Channel, call: &LogicalCall, timeout: Duration
 }
 
 #[allow(clippy::too_many_lines, reason = "one arm for each method of the API")]
-async fn exchange(channel: Channel, call: &LogicalCall, timeout: Duration) -> Result<ApiResponse, Status> {
+async fn call_rpc(channel: Channel, call: &LogicalCall, timeout: Duration) -> Result<ApiResponse, Status> {
     let mut registry = RegistryClient::new(channel.clone());
     let mut leases = LeasesClient::new(channel);
     let request_id = call.request_id.clone().unwrap_or_default();
@@ -117,7 +117,7 @@ async fn exchange(channel: Channel, call: &LogicalCall, timeout: Duration) -> Re
             };
             let response = into_message(registry.deregister(with_timeout(deregister, timeout))).await?;
             let existed = response.existed;
-            Ok(api_response(response.header, Reply::Gone { existed }))
+            Ok(api_response(response.header, Reply::Removed { existed }))
         }
         Request::Grant { lease, ttl_ms } => {
             let grant = v1::GrantLeaseRequest {
@@ -141,7 +141,7 @@ async fn exchange(channel: Channel, call: &LogicalCall, timeout: Duration) -> Re
             };
             let response = into_message(leases.revoke_lease(with_timeout(revoke, timeout))).await?;
             let existed = response.existed;
-            Ok(api_response(response.header, Reply::Gone { existed }))
+            Ok(api_response(response.header, Reply::Removed { existed }))
         }
         Request::Renew { leases: ids, .. } => {
             let renew = v1::RenewRequest {
@@ -149,7 +149,7 @@ async fn exchange(channel: Channel, call: &LogicalCall, timeout: Duration) -> Re
                 lease_ids: ids.clone(),
             };
             let response = into_message(leases.renew(with_timeout(renew, timeout))).await?;
-            let results = renewed(response.header.as_ref(), &response.results);
+            let results = renew_results_from_wire(response.header.as_ref(), &response.results);
             Ok(api_response(response.header, Reply::Renewed(results)))
         }
         Request::Get { .. } | Request::List { .. } | Request::Overview { .. } => {
@@ -208,8 +208,8 @@ fn batch_to_wire(call: &LogicalCall) -> v1::BatchRegisterRequest {
 }
 
 /// Converts the results of a renewal.
-pub(super) fn renewed(header: Option<&v1::Header>, results: &[v1::RenewResult]) -> Vec<Renewed> {
-    let convert = |result: &v1::RenewResult| Renewed {
+pub(super) fn renew_results_from_wire(header: Option<&v1::Header>, results: &[v1::RenewResult]) -> Vec<RenewResult> {
+    let convert = |result: &v1::RenewResult| RenewResult {
         lease: result.lease_id,
         outcome: match result.outcome() {
             Outcome::Renewed => RenewOutcome::Renewed,
@@ -223,7 +223,7 @@ pub(super) fn renewed(header: Option<&v1::Header>, results: &[v1::RenewResult]) 
 }
 
 fn record_response(header: Option<v1::Header>, instance: Option<v1::Instance>) -> ApiResponse {
-    api_response(header, Reply::Record(record(instance.unwrap_or_default())))
+    api_response(header, Reply::Record(record_from_wire(instance.unwrap_or_default())))
 }
 
 /// Creates a response, using [`INVALID_REVISION`] if the header is missing.

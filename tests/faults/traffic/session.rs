@@ -10,23 +10,23 @@ use tonic::transport::Channel;
 use super::{
     Options, Target,
     classify::{GIVEN_UP, UNREACHABLE},
-    content,
-    content::InstanceFields,
-    link::Link,
     send::{AttemptResult, send},
+    target::NodeChannel,
+    test_data,
+    test_data::InstanceFields,
 };
 use crate::{
     history::{Answer, Call, Event, Hold, Key, Mark, Reply, Request, RunNanos, request_digest},
     recorder::Recorder,
 };
 
-/// The retry budget for a write with a request id. Together with [`ATTEMPT_TIMEOUT`] and [`ROUND_BACKOFF`], it mirrors
-/// the client library's retry policy (`crates/client/src/retry.rs`).
+/// The total time to keep retrying a write that has a request id. This value, [`ATTEMPT_TIMEOUT`] and [`ROUND_BACKOFF`]
+/// match the client library's retry policy (`crates/client/src/retry.rs`).
 const RETRY_DURATION: Duration = Duration::from_secs(10);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(25)..=Duration::from_millis(200);
 /// Failures that are worth retrying on another node.
-const RETRYABLE: [&str; 7] = [
+const RETRYABLE_REASONS: [&str; 7] = [
     "NO_LEADER",
     "NO_QUORUM",
     "LEADER_CHANGED",
@@ -39,7 +39,7 @@ const RETRYABLE: [&str; 7] = [
 const RETRY_BACKOFF: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(80);
 /// The percentage of calls that use a [`LONG_DEADLINE`].
 const LONG_DEADLINE_PERCENT: u32 = 12;
-/// Deadlines long enough for the server's own 5 s limit to fire first.
+/// The range of long deadlines. They exceed the server's own 5 s timeout, so that it fires first.
 const LONG_DEADLINE: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::from_secs(8);
 /// A multiplier that maps consecutive client ids to well-separated RNG seeds.
 const SEED_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
@@ -54,7 +54,7 @@ pub(super) struct LogicalCall {
     pub(super) request: Request,
     /// The fields of the instances that the call registers or updates.
     pub(super) fields: InstanceFields,
-    /// The page size of a list; 0 = the server chooses it.
+    /// The page size of a list, or 0 for the server's default.
     pub(super) page_size: i32,
 }
 
@@ -67,7 +67,7 @@ impl LogicalCall {
     /// Returns the digest of the fields that the request sets.
     fn digest(&self) -> u64 {
         let instance = |key: &str, incarnation, mark: &str| {
-            content::instance_digest_fields(&self.fields.instance(key, incarnation, mark))
+            test_data::instance_digest_fields(&self.fields.instance(key, incarnation, mark))
         };
         match &self.request {
             Request::Register {
@@ -81,7 +81,7 @@ impl LogicalCall {
             } => request_digest(keys.iter().map(|key| instance(key, *incarnation, mark))),
             Request::Update {
                 key, incarnation, mark, ..
-            } => request_digest([content::update_digest_fields(&self.fields.update(
+            } => request_digest([test_data::update_digest_fields(&self.fields.update(
                 key,
                 *incarnation,
                 mark,
@@ -91,7 +91,7 @@ impl LogicalCall {
     }
 }
 
-/// One client.
+/// The state of one test client: its connections, its RNG, and the recorder for its calls.
 pub(super) struct Session {
     pub(super) client_id: u32,
     pub(super) options: Options,
@@ -103,9 +103,9 @@ pub(super) struct Session {
     pub(super) last_revision: i64,
     /// The cluster id, once the client has received it.
     pub(super) cluster_id: String,
-    links: Vec<Link>,
+    channels: Vec<NodeChannel>,
     node_index: usize,
-    marks: u64,
+    mark_count: u64,
 }
 
 impl Session {
@@ -117,8 +117,8 @@ impl Session {
         stop: CancellationToken,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(options.seed ^ (u64::from(client_id) + 1).wrapping_mul(SEED_MULTIPLIER));
-        let links = Link::all(&target);
-        let node_index = rng.random_range(0..links.len());
+        let channels = NodeChannel::for_all_nodes(&target);
+        let node_index = rng.random_range(0..channels.len());
         Self {
             client_id,
             options,
@@ -128,18 +128,18 @@ impl Session {
             target,
             last_revision: 0,
             cluster_id: String::new(),
-            links,
+            channels,
             node_index,
-            marks: 0,
+            mark_count: 0,
         }
     }
 
     /// Creates a second session for the same client, with its own connections and RNG, e.g. to run a stream
-    /// concurrently. The fork must not generate [`Mark`]s (the tags that identify calls in the log), because they would
-    /// collide with the parent's.
+    /// concurrently. The new session must not send Registers or Updates, because it would tag them with the same
+    /// [`Mark`]s as this session.
     pub(super) fn fork(&mut self) -> Self {
         let mut rng = StdRng::seed_from_u64(self.rng.next_u64());
-        let node_index = rng.random_range(0..self.links.len());
+        let node_index = rng.random_range(0..self.channels.len());
         Self {
             client_id: self.client_id,
             options: self.options.clone(),
@@ -149,9 +149,9 @@ impl Session {
             target: self.target.clone(),
             last_revision: self.last_revision,
             cluster_id: self.cluster_id.clone(),
-            links: Link::all(&self.target),
+            channels: NodeChannel::for_all_nodes(&self.target),
             node_index,
-            marks: 0,
+            mark_count: 0,
         }
     }
 
@@ -176,13 +176,13 @@ impl Session {
 
     /// Returns the name of the current node and the channel to it.
     pub(super) fn node(&self) -> (String, Channel) {
-        let link = &self.links[self.node_index];
-        (link.name.clone(), link.channel.clone())
+        let node_channel = &self.channels[self.node_index];
+        (node_channel.name.clone(), node_channel.channel.clone())
     }
 
     /// Switches to another node, if there is one.
     pub(super) fn switch_node(&mut self) {
-        let nodes = self.links.len();
+        let nodes = self.channels.len();
         if nodes > 1 {
             self.node_index = (self.node_index + self.rng.random_range(1..nodes)) % nodes;
         }
@@ -195,36 +195,36 @@ impl Session {
 
     /// Opens a new connection to the current node, because some servers and proxies enforce per-connection limits.
     pub(super) fn reconnect(&mut self) {
-        self.links[self.node_index].reconnect();
+        self.channels[self.node_index].reconnect();
     }
 
-    /// Chooses the deadline of a call.
-    pub(super) fn deadline(&mut self) -> Duration {
+    /// Returns a random timeout for a call.
+    pub(super) fn random_timeout(&mut self) -> Duration {
         if self.rng.random_ratio(LONG_DEADLINE_PERCENT, 100) {
             return self.rng.random_range(LONG_DEADLINE);
         }
         self.rng.random_range(self.options.deadline.clone())
     }
 
-    /// Chooses a TTL in whole milliseconds.
-    pub(super) fn ttl_ms(&mut self) -> u64 {
+    /// Returns a random TTL in whole milliseconds.
+    pub(super) fn random_ttl_ms(&mut self) -> u64 {
         let ttl = self.rng.random_range(self.options.ttl.clone());
         u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Returns a new incarnation, higher than any that a client has used so far.
-    pub(super) fn incarnation(&self) -> i64 {
+    pub(super) fn next_incarnation(&self) -> i64 {
         i64::try_from(self.recorder.next_id()).unwrap_or(i64::MAX)
     }
 
-    /// Returns a new mark, which identifies one call in the log.
-    pub(super) fn mark(&mut self) -> Mark {
-        self.marks += 1;
-        format!("{}-{}", self.client_id, self.marks)
+    /// Returns a new mark: a unique tag in an instance's metadata that lets the checkers find the call in the Raft log.
+    pub(super) fn next_mark(&mut self) -> Mark {
+        self.mark_count += 1;
+        format!("{}-{}", self.client_id, self.mark_count)
     }
 
     /// Creates a call without sending it. Two thirds of writes get a request id.
-    pub(super) fn call(&mut self, request: Request) -> LogicalCall {
+    pub(super) fn new_call(&mut self, request: Request) -> LogicalCall {
         let id = self.recorder.next_id();
         let is_write = !request.is_read() && !matches!(request, Request::Renew { .. });
         let has_id = is_write && self.rng.random_ratio(2, 3);
@@ -239,18 +239,24 @@ impl Session {
     }
 
     /// Creates a new call with the same request as `call`. Used to renew a lease by resending its Register.
-    pub(super) fn same_request(&mut self, call: &LogicalCall) -> LogicalCall {
-        let new_call = self.call(call.request.clone());
+    pub(super) fn repeat_call(&mut self, call: &LogicalCall) -> LogicalCall {
+        let new_call = self.new_call(call.request.clone());
         LogicalCall {
             fields: call.fields.clone(),
             ..new_call
         }
     }
 
-    /// Creates a Register with a new mark.
-    pub(super) fn register(&mut self, key: &str, incarnation: i64, hold: Hold, expected: Option<i64>) -> LogicalCall {
-        let mark = self.mark();
-        self.call(Request::Register {
+    /// Creates a Register call, tagged with a unique [`Mark`], without sending it.
+    pub(super) fn new_register(
+        &mut self,
+        key: &str,
+        incarnation: i64,
+        hold: Hold,
+        expected: Option<i64>,
+    ) -> LogicalCall {
+        let mark = self.next_mark();
+        self.new_call(Request::Register {
             key: key.to_owned(),
             incarnation,
             hold,
@@ -259,10 +265,10 @@ impl Session {
         })
     }
 
-    /// Creates a BatchRegister with a new mark.
-    pub(super) fn batch(&mut self, keys: Vec<Key>, incarnation: i64, hold: Hold) -> LogicalCall {
-        let mark = self.mark();
-        self.call(Request::BatchRegister {
+    /// Creates a BatchRegister call, tagged with a unique [`Mark`], without sending it.
+    pub(super) fn new_batch_register(&mut self, keys: Vec<Key>, incarnation: i64, hold: Hold) -> LogicalCall {
+        let mark = self.next_mark();
+        self.new_call(Request::BatchRegister {
             keys,
             incarnation,
             hold,
@@ -270,10 +276,10 @@ impl Session {
         })
     }
 
-    /// Creates an Update with a new [`Mark`], which identifies the call in the log.
-    pub(super) fn update(&mut self, key: &str, incarnation: i64, expected: Option<i64>) -> LogicalCall {
-        let mark = self.mark();
-        self.call(Request::Update {
+    /// Creates an Update call, tagged with a unique [`Mark`], without sending it.
+    pub(super) fn new_update(&mut self, key: &str, incarnation: i64, expected: Option<i64>) -> LogicalCall {
+        let mark = self.next_mark();
+        self.new_call(Request::Update {
             key: key.to_owned(),
             incarnation,
             mark,
@@ -283,7 +289,7 @@ impl Session {
 
     /// Makes one attempt. After a failure, the client usually switches to another node.
     pub(super) async fn attempt(&mut self, call: &mut LogicalCall) -> Answer {
-        let timeout = self.deadline();
+        let timeout = self.random_timeout();
         let answer = self.send(call, timeout).await;
         self.choose_next_node(&answer);
         if matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. }) {
@@ -296,7 +302,7 @@ impl Session {
 
     async fn send(&mut self, call: &mut LogicalCall, timeout: Duration) -> Answer {
         let (node, channel) = self.node();
-        let open = self.begin(call, Some(node)).with_timeout(timeout);
+        let open = self.begin_attempt(call, Some(node)).with_timeout(timeout);
         let AttemptResult { answer, cluster_id } = send(channel, call, timeout).await;
         open.end(answer.clone());
         if let Some(cluster_id) = cluster_id {
@@ -330,11 +336,11 @@ impl Session {
         let until = Instant::now() + RETRY_DURATION;
         let (mut failed, mut pause) = (0, *ROUND_BACKOFF.start());
         loop {
-            let timeout = self.deadline().min(ATTEMPT_TIMEOUT);
+            let timeout = self.random_timeout().min(ATTEMPT_TIMEOUT);
             let answer = self.send(call, timeout).await;
             let is_retryable = match &answer {
                 Answer::Done { .. } | Answer::Rejected { .. } => false,
-                Answer::Failed { reason } => RETRYABLE.contains(&reason.as_str()),
+                Answer::Failed { reason } => RETRYABLE_REASONS.contains(&reason.as_str()),
                 Answer::Unknown { .. } => true,
             };
             if !is_retryable || !self.is_running() || Instant::now() >= until {
@@ -342,8 +348,8 @@ impl Session {
                 return answer;
             }
             failed += 1;
-            self.node_index = (self.node_index + 1) % self.links.len();
-            if failed % self.links.len() == 0 {
+            self.node_index = (self.node_index + 1) % self.channels.len();
+            if failed % self.channels.len() == 0 {
                 self.sleep(pause).await;
                 pause = (pause * 2).min(*ROUND_BACKOFF.end());
             }
@@ -351,15 +357,20 @@ impl Session {
     }
 
     /// Starts recording an attempt. The returned guard writes it to the history when dropped.
-    pub(super) fn begin(&self, call: &mut LogicalCall, node: Option<String>) -> OpenCall {
-        self.begin_at(call, node, self.recorder.now())
+    pub(super) fn begin_attempt(&self, call: &mut LogicalCall, node: Option<String>) -> PendingAttempt {
+        self.begin_attempt_at(call, node, self.recorder.now())
     }
 
     /// Starts recording an attempt that may have been sent as early as `sent`.
-    pub(super) fn begin_at(&self, call: &mut LogicalCall, node: Option<String>, sent: RunNanos) -> OpenCall {
+    pub(super) fn begin_attempt_at(
+        &self,
+        call: &mut LogicalCall,
+        node: Option<String>,
+        sent: RunNanos,
+    ) -> PendingAttempt {
         let attempt = call.attempts;
         call.attempts += 1;
-        OpenCall {
+        PendingAttempt {
             recorder: self.recorder.clone(),
             call: Some(Call {
                 id: call.id,
@@ -367,7 +378,7 @@ impl Session {
                 client: self.client_id,
                 sent,
                 ended: sent,
-                // The client library chooses its own request ids.
+                // `node` is `None` for calls through the client library, which generates its own request ids.
                 request_id: call.request_id.clone().filter(|_| node.is_some()),
                 deadline_ns: 0,
                 node,
@@ -393,18 +404,18 @@ impl Session {
     }
 
     /// Returns a lease id that no other client uses.
-    pub(super) fn lease_id(&self) -> i64 {
-        content::lease_id(self.recorder.next_id())
+    pub(super) fn next_lease_id(&self) -> i64 {
+        test_data::lease_id(self.recorder.next_id())
     }
 }
 
 /// An in-flight attempt, written to the history on drop. If `end` isn't called, a write's outcome is unknown.
-pub(super) struct OpenCall {
+pub(super) struct PendingAttempt {
     recorder: Recorder,
     call: Option<Call>,
 }
 
-impl OpenCall {
+impl PendingAttempt {
     /// Records the timeout sent with the request.
     fn with_timeout(mut self, timeout: Duration) -> Self {
         if let Some(call) = &mut self.call {
@@ -426,7 +437,7 @@ impl OpenCall {
     }
 }
 
-impl Drop for OpenCall {
+impl Drop for PendingAttempt {
     fn drop(&mut self) {
         if let Some(mut call) = self.call.take() {
             call.ended = self.recorder.now();
@@ -441,7 +452,7 @@ impl Drop for OpenCall {
 }
 
 /// Returns the first record in a response, if any.
-pub(super) fn record_of(answer: &Answer) -> Option<&crate::history::Record> {
+pub(super) fn first_record(answer: &Answer) -> Option<&crate::history::Record> {
     match answer {
         Answer::Done {
             reply: Reply::Record(record),

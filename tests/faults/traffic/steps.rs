@@ -1,4 +1,5 @@
-//! Assembles a watch's messages into steps, and records a watch stream while it is open.
+//! Groups a watch's messages into steps (sets of changes that are applied together), and records each watch stream in
+//! the history.
 
 use roster::wire::{
     ApiError,
@@ -6,22 +7,22 @@ use roster::wire::{
 };
 
 use super::{
-    content::{key_from_wire, record},
     reads::age_ns,
     send::INVALID_REVISION,
+    test_data::{key_from_wire, record_from_wire},
 };
 use crate::{
-    history::{Change, Ended, Event, Selector, Start, Step, StepKind, WatchStream},
+    history::{Change, Event, Selector, Start, Step, StepKind, StreamEnd, WatchStream},
     recorder::Recorder,
 };
 
 /// The end reason recorded when the client cancels a watch.
 const CANCELED: &str = "CANCELED";
 
-/// The result of adding a message.
+/// The result of adding a message to a [`StepAssembler`].
 pub(super) enum AssemblyResult {
     /// The step is incomplete.
-    Staged,
+    Incomplete,
     /// The step is complete.
     Step(Step),
     /// The watch ended with the given reason.
@@ -41,8 +42,8 @@ impl StepAssembler {
             Kind::Snapshot => StepKind::Snapshot,
             Kind::Changes => StepKind::Changes,
             Kind::Progress => StepKind::Progress,
-            Kind::Canceled => return AssemblyResult::Canceled(reason(message.status)),
-            Kind::Unspecified => return AssemblyResult::Canceled("a message without a kind".to_owned()),
+            Kind::Canceled => return AssemblyResult::Canceled(cancel_reason(message.status)),
+            Kind::Unspecified => return AssemblyResult::Canceled("message kind is unspecified".to_owned()),
         };
         let position = message.position.as_ref().map(|position| position.revision);
         let age_ns = message.header.as_ref().and_then(age_ns);
@@ -54,15 +55,15 @@ impl StepAssembler {
                 kind,
                 revision: INVALID_REVISION,
                 age_ns: None,
-                reset: message.reset.as_ref().map(|reset| reset_name(reset.reason())),
+                reset: message.reset.as_ref().map(|reset| reset_reason_name(reset.reason())),
                 changes: Vec::new(),
             },
         };
         (step.at, step.age_ns) = (at, age_ns);
-        step.changes.extend(message.changes.into_iter().map(change));
+        step.changes.extend(message.changes.into_iter().map(change_from_wire));
         if message.more {
             self.step = Some(step);
-            return AssemblyResult::Staged;
+            return AssemblyResult::Incomplete;
         }
         // A step without a position gets an invalid revision, which the checkers reject.
         step.revision = position.unwrap_or(INVALID_REVISION);
@@ -70,7 +71,7 @@ impl StepAssembler {
     }
 }
 
-fn change(change: v1::Change) -> Change {
+fn change_from_wire(change: v1::Change) -> Change {
     let reason = match change.reason() {
         change::Reason::Unspecified => None,
         change::Reason::Deregistered => Some("DEREGISTERED"),
@@ -78,7 +79,7 @@ fn change(change: v1::Change) -> Change {
         change::Reason::Revoked => Some("REVOKED"),
         change::Reason::LeftSelector => Some("LEFT_SELECTOR"),
     };
-    let put = (change.kind() == change::Kind::Put).then(|| record(change.instance.unwrap_or_default()));
+    let put = (change.kind() == change::Kind::Put).then(|| record_from_wire(change.instance.unwrap_or_default()));
     Change {
         revision: change.revision,
         key: match &put {
@@ -91,7 +92,7 @@ fn change(change: v1::Change) -> Change {
 }
 
 /// Returns the API's name for a reset reason.
-pub(super) fn reset_name(reason: reset::Reason) -> String {
+pub(super) fn reset_reason_name(reason: reset::Reason) -> String {
     match reason {
         reset::Reason::Unspecified => "UNSPECIFIED",
         reset::Reason::Compacted => "COMPACTED",
@@ -101,7 +102,7 @@ pub(super) fn reset_name(reason: reset::Reason) -> String {
     .to_owned()
 }
 
-fn reason(status: Option<tonic_types::Status>) -> String {
+fn cancel_reason(status: Option<tonic_types::Status>) -> String {
     let status = status.unwrap_or_default();
     match ApiError::from_proto(&status) {
         Some(detail) => detail.reason.name().to_owned(),
@@ -112,12 +113,12 @@ fn reason(status: Option<tonic_types::Status>) -> String {
 
 /// An open watch stream, written to the history on drop. If `end` isn't called, the stream is recorded as still open at
 /// the end of the run.
-pub(super) struct OpenWatch {
+pub(super) struct WatchRecording {
     recorder: Recorder,
     stream: Option<WatchStream>,
 }
 
-impl OpenWatch {
+impl WatchRecording {
     /// Starts recording a stream. Call this before the request is sent.
     pub(super) fn begin(
         recorder: &Recorder,
@@ -151,8 +152,8 @@ impl OpenWatch {
         self
     }
 
-    /// Sets whether the client sometimes stops reading.
-    pub(super) fn slow(mut self, slow: bool) -> Self {
+    /// Marks the watcher as slow, which means that it sometimes stops reading for a while.
+    pub(super) fn with_slow_reader(mut self, slow: bool) -> Self {
         if let Some(stream) = &mut self.stream {
             stream.slow = slow;
         }
@@ -167,7 +168,7 @@ impl OpenWatch {
     }
 
     /// Adds a step.
-    pub(super) fn step(&mut self, step: Step) {
+    pub(super) fn add_step(&mut self, step: Step) {
         if let Some(stream) = &mut self.stream {
             stream.steps.push(step);
         }
@@ -183,7 +184,7 @@ impl OpenWatch {
     pub(super) fn end(mut self, reason: impl Into<String>) {
         let at = self.recorder.now();
         if let Some(stream) = &mut self.stream {
-            stream.ended = Some(Ended {
+            stream.ended = Some(StreamEnd {
                 at,
                 reason: reason.into(),
             });
@@ -191,7 +192,7 @@ impl OpenWatch {
     }
 }
 
-impl Drop for OpenWatch {
+impl Drop for WatchRecording {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.take() {
             self.recorder.record(Event::Watch(stream));
@@ -225,7 +226,7 @@ mod tests {
     fn step(result: AssemblyResult) -> Step {
         match result {
             AssemblyResult::Step(step) => step,
-            AssemblyResult::Staged => panic!("staged"),
+            AssemblyResult::Incomplete => panic!("the step is incomplete"),
             AssemblyResult::Canceled(reason) => panic!("{reason}"),
         }
     }
@@ -235,7 +236,7 @@ mod tests {
         let mut assembler = StepAssembler::default();
         assert!(matches!(
             assembler.add(message(Kind::Changes, &[5, 6], true, None), 1),
-            AssemblyResult::Staged
+            AssemblyResult::Incomplete
         ));
         let assembled = step(assembler.add(message(Kind::Changes, &[7], false, Some(7)), 2));
         assert_eq!((assembled.at, assembled.revision, assembled.changes.len()), (2, 7, 3));

@@ -10,7 +10,7 @@ use std::{
 use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{Kind, Options, Target, final_reads, run_client};
+use super::{ClientKind, Options, Target, final_reads, run_client};
 use crate::{
     check::{CheckOptions, check},
     harness::processes::{Cluster, Node},
@@ -20,9 +20,9 @@ use crate::{
 };
 
 /// Clients run for at least this long both before and after a node is killed.
-const RUN_MIN: Duration = Duration::from_secs(6);
+const PHASE_DURATION: Duration = Duration::from_secs(6);
 /// The maximum time to wait for all expected calls to occur. It is generous, to allow for busy machines.
-const OCCURRENCE_TIMEOUT: Duration = Duration::from_secs(150);
+const COVERAGE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The requests and results that must occur.
 const EXPECTED_CALLS: [&str; 27] = [
     "register: done record",
@@ -81,7 +81,7 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
         harness: "traffic".into(),
         seed,
         nodes: 3,
-        replay: "cargo nextest run --example faults traffic".into(),
+        replay: "cargo nextest run --workspace traffic".into(),
     });
     let options = Options {
         seed,
@@ -89,15 +89,15 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     };
     let (target, stop) = (target(cluster), CancellationToken::new());
     let mut clients = JoinSet::new();
-    for (number, kind) in (1..).zip(Kind::mixture(14)) {
+    for (number, kind) in (1..).zip(ClientKind::mix(14)) {
         let (target, options, recorder, stop) = (target.clone(), options.clone(), recorder.clone(), stop.clone());
         clients.spawn(run_client(kind, number, target, options, recorder, stop));
     }
-    tokio::time::sleep(RUN_MIN).await;
+    tokio::time::sleep(PHASE_DURATION).await;
     let leader = cluster.leader().await;
     let from = recorder.now();
     cluster.nodes[leader].kill();
-    tokio::time::sleep(RUN_MIN / 2).await;
+    tokio::time::sleep(PHASE_DURATION / 2).await;
     cluster.nodes[leader].start();
     recorder.record(Event::Fault(Fault {
         kind: "kill".into(),
@@ -109,12 +109,12 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
         client_impact: Default::default(),
         details: "kill -9 and restart".into(),
     }));
-    tokio::time::sleep(RUN_MIN / 2).await;
-    let until = Instant::now() + OCCURRENCE_TIMEOUT;
+    tokio::time::sleep(PHASE_DURATION / 2).await;
+    let until = Instant::now() + COVERAGE_TIMEOUT;
     while Instant::now() < until
-        && !recorder.with_history(|history| missing(&event_counts(history), &EXPECTED_CALLS).is_empty())
+        && !recorder.with_history(|history| missing_events(&event_counts(history), &EXPECTED_CALLS).is_empty())
     {
-        tokio::time::sleep(RUN_MIN / 8).await;
+        tokio::time::sleep(PHASE_DURATION / 8).await;
     }
     stop.cancel();
     while let Some(ended) = clients.join_next().await {
@@ -126,7 +126,7 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
 }
 
 /// Returns the expected events that never occurred.
-fn missing<'a>(event_counts: &BTreeMap<String, usize>, expected: &[&'a str]) -> Vec<&'a str> {
+fn missing_events<'a>(event_counts: &BTreeMap<String, usize>, expected: &[&'a str]) -> Vec<&'a str> {
     let absent = expected.iter().filter(|&&name| !event_counts.contains_key(name));
     absent.copied().collect()
 }
@@ -151,12 +151,12 @@ fn event_counts(history: &History) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     let mut count = |name: String| *counts.entry(name).or_insert(0) += 1;
     for call in &history.calls {
-        let request = name_of(&call.request);
+        let request = request_name(&call.request);
         let answer = match &call.answer {
-            Answer::Done { reply, .. } => format!("done {}", details(reply)),
+            Answer::Done { reply, .. } => format!("done {}", describe_reply(reply)),
             Answer::Rejected { reason, .. } => format!("rejected {reason}"),
-            Answer::Failed { reason } => format!("failed {}", first_word(reason)),
-            Answer::Unknown { reason } => format!("unknown {}", first_word(reason)),
+            Answer::Failed { reason } => format!("failed {}", reason_code(reason)),
+            Answer::Unknown { reason } => format!("unknown {}", reason_code(reason)),
         };
         count(format!("{request}: {answer}"));
         if call.attempt > 0 {
@@ -173,7 +173,7 @@ fn event_counts(history: &History) -> BTreeMap<String, usize> {
             }
         ));
         match &watch.ended {
-            Some(ended) => count(format!("watch ended {}", first_word(&ended.reason))),
+            Some(ended) => count(format!("watch ended {}", reason_code(&ended.reason))),
             None => count("watch open".into()),
         }
         for step in &watch.steps {
@@ -184,11 +184,11 @@ fn event_counts(history: &History) -> BTreeMap<String, usize> {
             }
         }
     }
-    count(format!("held: {}", history.held.len()));
+    count(format!("held: {}", history.held_periods.len()));
     counts
 }
 
-fn name_of(request: &Request) -> &'static str {
+fn request_name(request: &Request) -> &'static str {
     match request {
         Request::Register { expected: None, .. } => "register",
         Request::Register { .. } => "register expected",
@@ -204,7 +204,7 @@ fn name_of(request: &Request) -> &'static str {
         Request::Get { .. } => "get",
         Request::List { stale: true, .. } => "stale list",
         Request::List { .. } => "list",
-        Request::Overview { of, .. } => match of {
+        Request::Overview { kind, .. } => match kind {
             Overview::Lease(_) => "one lease",
             Overview::Leases => "leases",
             Overview::Services => "services",
@@ -213,11 +213,11 @@ fn name_of(request: &Request) -> &'static str {
     }
 }
 
-fn details(reply: &Reply) -> String {
+fn describe_reply(reply: &Reply) -> String {
     match reply {
         Reply::Record(_) => "record".into(),
         Reply::Batch { changed } => format!("changed {changed}"),
-        Reply::Gone { existed } => format!("existed {existed}"),
+        Reply::Removed { existed } => format!("existed {existed}"),
         Reply::Lease { .. } => "lease".into(),
         Reply::Renewed(results) => {
             let has_outcome = |outcome| results.iter().any(|result| result.outcome == outcome);
@@ -232,12 +232,12 @@ fn details(reply: &Reply) -> String {
     }
 }
 
-fn first_word(reason: &str) -> &str {
+fn reason_code(reason: &str) -> &str {
     reason.split(':').next().unwrap_or(reason)
 }
 
-/// Asserts that calls can be identified without a request id: marks are unique, and each incarnation is deregistered by
-/// only one call. The exception is a Register resent to renew its lease, which keeps its mark.
+/// Asserts that the checkers can identify each write even without a request id. No two different requests may share a
+/// mark (the tag in an instance's metadata), and only one call may deregister each incarnation.
 fn assert_calls_identifiable(history: &History) {
     let mut marks: BTreeMap<&str, &Request> = BTreeMap::new();
     let mut deregistrations: BTreeMap<(&str, i64), u64> = BTreeMap::new();
@@ -274,7 +274,7 @@ fn assert_calls_identifiable(history: &History) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn traffic_gives_every_checker_work() {
+async fn traffic_covers_all_expected_events() {
     let seed = std::env::var("SEED")
         .ok()
         .and_then(|seed| seed.parse().ok())
@@ -291,8 +291,8 @@ async fn traffic_gives_every_checker_work() {
         history.write(Path::new(&path)).unwrap();
     }
     assert_calls_identifiable(&history);
-    let missing = missing(&counts, &[&EXPECTED_CALLS[..], &EXPECTED_WATCH_EVENTS[..]].concat());
-    assert!(missing.is_empty(), "never occurred: {missing:?}");
+    let missing = missing_events(&counts, &[&EXPECTED_CALLS[..], &EXPECTED_WATCH_EVENTS[..]].concat());
+    assert!(missing.is_empty(), "expected events never occurred: {missing:?}");
     let unknown = history
         .calls
         .iter()
@@ -302,12 +302,12 @@ async fn traffic_gives_every_checker_work() {
         "a node was killed, but no call has an unknown outcome"
     );
     assert!(
-        !history.held.is_empty(),
+        !history.held_periods.is_empty(),
         "the client library never reported an instance as held"
     );
     let options = CheckOptions {
         // The run is too short for a meaningful success rate, given the kill and a possibly busy machine.
-        success_min: None,
+        min_success_rate: None,
         ..CheckOptions::default()
     };
     let report = check(&history, &options);

@@ -12,13 +12,13 @@ use tonic::{Status, Streaming};
 
 use super::{
     classify::{DEADLINE, reason},
-    content::{random_selector, selector_to_wire},
     session::Session,
-    steps::{AssemblyResult, OpenWatch, StepAssembler},
+    steps::{AssemblyResult, StepAssembler, WatchRecording},
+    test_data::{random_selector, selector_to_wire},
 };
 use crate::history::{Answer, Request, Selector, Start};
 
-/// The base timeout for a silent stream. [`WatchSpec::silence_timeout`] adds a few progress intervals.
+/// The base timeout for receiving the next message. [`WatchSpec::silence_timeout`] adds four progress intervals to it.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before the watch is resumed.
 const RECONNECT_DELAY: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(150);
@@ -31,7 +31,7 @@ pub(super) struct WatchSpec {
     pub(super) selector: Selector,
     pub(super) start: Start,
     max_age: Option<Duration>,
-    interval: Duration,
+    progress_interval: Duration,
 }
 
 impl WatchSpec {
@@ -48,7 +48,7 @@ impl WatchSpec {
             },
             max_age: [None, None, Some(Duration::ZERO), Some(ms(1_000)), Some(ms(3_000))]
                 [session.rng.random_range(0..5)],
-            interval: [ms(100), ms(500), ms(2_000)][session.rng.random_range(0..3)],
+            progress_interval: [ms(100), ms(500), ms(2_000)][session.rng.random_range(0..3)],
         }
     }
 
@@ -64,15 +64,15 @@ impl WatchSpec {
                     revision,
                 }),
             }),
-            progress_interval: Some(duration_to_proto(self.interval)),
+            progress_interval: Some(duration_to_proto(self.progress_interval)),
             max_age: self.max_age.map(duration_to_proto),
         }
     }
 
     /// Starts recording a stream of this watch.
-    pub(super) fn begin(&self, session: &Session) -> OpenWatch {
+    pub(super) fn begin(&self, session: &Session) -> WatchRecording {
         let (node, _) = session.node();
-        OpenWatch::begin(
+        WatchRecording::begin(
             &session.recorder,
             self.watcher,
             Some(node),
@@ -87,7 +87,7 @@ impl WatchSpec {
 
     /// Returns how long to wait for a message before abandoning the stream.
     pub(super) fn silence_timeout(&self) -> Duration {
-        self.interval * 4 + SILENCE_TIMEOUT
+        self.progress_interval * 4 + SILENCE_TIMEOUT
     }
 }
 
@@ -122,7 +122,7 @@ async fn new_watch(session: &mut Session, old_positions: &[i64]) -> WatchSpec {
     match session.rng.random_range(0..10) {
         0..3 => {
             let stale = session.rng.random_bool(0.3);
-            let mut list = session.call(Request::List {
+            let mut list = session.new_call(Request::List {
                 selector: spec.selector.clone(),
                 stale,
                 max_age_ns: None,
@@ -142,8 +142,8 @@ async fn new_watch(session: &mut Session, old_positions: &[i64]) -> WatchSpec {
 
 /// Runs one stream until it ends or the client randomly disconnects. Returns the resume position.
 async fn run_stream(session: &mut Session, spec: &WatchSpec, slow: bool) -> Option<i64> {
-    let mut open = spec.begin(session).slow(slow);
-    let end = follow(session, spec, slow, &mut open).await;
+    let mut open = spec.begin(session).with_slow_reader(slow);
+    let end = read_stream(session, spec, slow, &mut open).await;
     let position = open.position();
     match end {
         Some(reason) => open.end(reason),
@@ -154,7 +154,7 @@ async fn run_stream(session: &mut Session, spec: &WatchSpec, slow: bool) -> Opti
 }
 
 /// Reads the stream. Returns why it ended, or `None` if the run ended.
-async fn follow(session: &mut Session, spec: &WatchSpec, slow: bool, open: &mut OpenWatch) -> Option<String> {
+async fn read_stream(session: &mut Session, spec: &WatchSpec, slow: bool, open: &mut WatchRecording) -> Option<String> {
     let stop = session.stop.clone();
     let opened = tokio::select! {
         opened = open_stream(session, spec) => opened,
@@ -180,8 +180,8 @@ async fn follow(session: &mut Session, spec: &WatchSpec, slow: bool, open: &mut 
             session.cluster_id.clone_from(&header.cluster_id);
         }
         match assembler.add(message, session.recorder.now()) {
-            AssemblyResult::Staged => {}
-            AssemblyResult::Step(step) => open.step(step),
+            AssemblyResult::Incomplete => {}
+            AssemblyResult::Step(step) => open.add_step(step),
             AssemblyResult::Canceled(reason) => return Some(reason),
         }
         if session.rng.random_bool(0.004) {

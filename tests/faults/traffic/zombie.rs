@@ -3,7 +3,7 @@
 
 use rand::Rng as _;
 
-use super::{content, session::Session};
+use super::{session::Session, test_data};
 use crate::history::{Answer, Hold, Key, Request};
 
 /// The maximum number of attempts for an idempotent call.
@@ -13,10 +13,10 @@ const ATTEMPTS_MAX: u32 = 3;
 pub(super) async fn run(mut session: Session) {
     while session.is_running() {
         let key = if session.rng.random_bool(0.3) {
-            content::contended_key(&mut session.rng, &session.options)
+            test_data::contended_key(&mut session.rng, &session.options)
         } else {
-            let service = content::random_service(&mut session.rng, &session.options);
-            content::key(&service, &format!("z{}", session.client_id))
+            let service = test_data::random_service(&mut session.rng, &session.options);
+            test_data::key(&service, &format!("z{}", session.client_id))
         };
         send_late_writes(&mut session, key).await;
         session.think().await;
@@ -25,23 +25,24 @@ pub(super) async fn run(mut session: Session) {
 
 /// Registers two incarnations of an instance, then keeps writing as the older one.
 async fn send_late_writes(session: &mut Session, key: Key) {
-    let first = session.incarnation();
+    let first = session.next_incarnation();
     register(session, &key, first).await;
     session.think().await;
-    let second = session.incarnation();
+    let second = session.next_incarnation();
     register(session, &key, second).await;
     for _ in 0..session.rng.random_range(1..4) {
         session.switch_node();
         match session.rng.random_range(0..2) {
             0 => {
-                let mut stale_update = session.update(&key, first, None);
+                let mut stale_update = session.new_update(&key, first, None);
                 session.call_with_retries(&mut stale_update, 1).await;
             }
             _ => register(session, &key, first).await,
         }
         session.think().await;
     }
-    // Deregister each incarnation with only one call, in either order.
+    // Deregister the incarnations in random order. Use at most one call for each, so that the checkers can match the
+    // log entries to calls.
     let order = if session.rng.random_bool(0.5) {
         [first, second]
     } else {
@@ -52,20 +53,20 @@ async fn send_late_writes(session: &mut Session, key: Key) {
             deregister(session, &key, incarnation).await;
         }
         if session.rng.random_bool(0.3) {
-            // A deregistered incarnation must be fenced too.
+            // The server must also reject an incarnation that was deregistered.
             register(session, &key, incarnation).await;
         }
     }
 }
 
 async fn register(session: &mut Session, key: &str, incarnation: i64) {
-    let ttl_ms = session.ttl_ms();
-    let mut register = session.register(key, incarnation, Hold::Own { ttl_ms }, None);
+    let ttl_ms = session.random_ttl_ms();
+    let mut register = session.new_register(key, incarnation, Hold::Own { ttl_ms }, None);
     session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
 }
 
 async fn deregister(session: &mut Session, key: &str, incarnation: i64) {
-    let mut deregister = session.call(Request::Deregister {
+    let mut deregister = session.new_call(Request::Deregister {
         key: key.to_owned(),
         incarnation,
         expected: None,

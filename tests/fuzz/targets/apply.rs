@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use roster::{
-    model::{Hold, Incarnation, InstanceKey, InstanceSpec, LeaseId, LeaseTime, RequestId, Revision, Status, Ttl},
+    model::{Incarnation, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status, Ttl},
     registry::{
-        Applied, BatchRegister, Change, Command, Deregister, Entry, FieldProblem, InvalidSnapshot, Register, Registry,
-        Rejection, Request, Settings, SnapshotItem, State, Update,
+        ApplyResult, BatchRegister, Change, Command, Deregister, Entry, InvalidFieldReason, InvalidSnapshot, Register,
+        Registry, Rejection, Request, Settings, SnapshotItem, State, Update,
     },
     wire::{internal, log},
 };
 
 use super::invariants::assert_invariants;
-use super::{Verdict, input::Input, sample};
+use super::{Verdict, input::FuzzInput, sample};
 
 #[path = "../../registry/support/naive.rs"]
 #[allow(
@@ -26,22 +26,22 @@ use super::{Verdict, input::Input, sample};
 )]
 mod naive;
 
-use naive::{NaiveModel, unify_attempts};
+use naive::{NaiveModel, make_retries_identical};
 
 /// The maximum number of entries per input, to keep each run fast.
 const ENTRIES_MAX: usize = 24;
 /// The upper bound on generated lease timestamps. The naive model doesn't handle overflow.
 const TIMESTAMP_MAX: u64 = 1 << 60;
 
-/// If the first byte is even, the input drives an entry generator. If it is odd, the input is decoded as Protobuf
-/// entries. The second byte selects default or tight limits.
+/// Runs the target. If the first byte is even, the input drives an entry generator. If it is odd, the input is decoded
+/// as Protobuf entries. The second byte selects between default and low limits.
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
-    let mut input = Input::new(bytes);
-    let use_generator = input.byte().is_multiple_of(2);
-    let settings = if input.byte().is_multiple_of(2) {
+    let mut input = FuzzInput::new(bytes);
+    let use_generator = input.next_u8().is_multiple_of(2);
+    let settings = if input.next_u8().is_multiple_of(2) {
         Settings::default()
     } else {
-        sample::TIGHT_LIMITS
+        sample::LOW_LIMITS
     };
     let entries = if use_generator {
         generate_entries(input)
@@ -69,8 +69,8 @@ struct Replicas {
 impl Replicas {
     fn new(settings: Settings, with_naive: bool) -> Self {
         Self {
-            first: sample::registry(settings.clone()),
-            second: sample::registry(settings.clone()),
+            first: sample::empty_registry(settings.clone()),
+            second: sample::empty_registry(settings.clone()),
             naive: with_naive.then(|| NaiveModel::new(settings)),
             view: BTreeMap::new(),
         }
@@ -87,10 +87,10 @@ impl Replicas {
         assert_eq!(applied.revision, self.first.state().revision());
         self.replay(&applied.changes);
         assert_eq!(self.second.apply(entry), applied);
-        assert_eq!(items(self.first.state()), items(self.second.state()));
+        assert_eq!(snapshot_items(self.first.state()), snapshot_items(self.second.state()));
         assert_eq!(self.first.next_deadline(), self.second.next_deadline());
         if let Some(naive) = &mut self.naive {
-            assert_eq!(normalize_problems(applied), naive.apply(entry));
+            assert_eq!(normalize_rejections(applied), naive.apply(entry));
         }
     }
 
@@ -110,20 +110,21 @@ impl Replicas {
     }
 }
 
-fn items(state: &State) -> Vec<SnapshotItem> {
+fn snapshot_items(state: &State) -> Vec<SnapshotItem> {
     state.items().collect()
 }
 
 fn restore_from_snapshot(state: &State) -> State {
-    let items = items(state).into_iter().map(Ok::<_, InvalidSnapshot>);
+    let items = snapshot_items(state).into_iter().map(Ok::<_, InvalidSnapshot>);
     State::from_items(items).expect("snapshot of a valid state")
 }
 
-/// Normalizes the `problem` in `InvalidField` rejections, because the naive model doesn't distinguish between problems.
-fn normalize_problems(mut applied: Applied) -> Applied {
+/// Replaces the details of every `InvalidField` rejection with a fixed value, because the naive model doesn't predict
+/// them.
+fn normalize_rejections(mut applied: ApplyResult) -> ApplyResult {
     for reply in &mut applied.replies {
-        if let Err(Rejection::InvalidField { problem, .. }) = &mut reply.result {
-            *problem = FieldProblem::DuplicateKey;
+        if let Err(Rejection::InvalidField { reason, .. }) = &mut reply.result {
+            *reason = InvalidFieldReason::DuplicateKey;
         }
     }
     applied
@@ -143,19 +144,19 @@ fn decode_entries(mut bytes: &[u8]) -> Vec<Entry> {
     entries
 }
 
-fn generate_entries(mut input: Input<'_>) -> Vec<Entry> {
+fn generate_entries(mut input: FuzzInput<'_>) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut now_ms = 0_u64;
     while !input.is_empty() && entries.len() < ENTRIES_MAX {
-        now_ms = match input.byte() {
+        now_ms = match input.next_u8() {
             step @ 0..200 => now_ms + u64::from(step) * 20,
             step @ 200..240 => now_ms.saturating_sub(u64::from(step) * 10),
             240..252 => now_ms + 24 * 60 * 60 * 1_000,
-            _ => input.number() % (TIMESTAMP_MAX / 1_000_000),
+            _ => input.next_u64() % (TIMESTAMP_MAX / 1_000_000),
         };
         now_ms = now_ms.min(TIMESTAMP_MAX / 1_000_000);
-        let renewals: BTreeSet<LeaseId> = (0..input.below(6)).map(|_| lease_id(&mut input)).collect();
-        let requests = (0..input.below(6)).map(|_| request(&mut input)).collect();
+        let renewals: BTreeSet<LeaseId> = (0..input.next_below(6)).map(|_| lease_id(&mut input)).collect();
+        let requests = (0..input.next_below(6)).map(|_| generate_request(&mut input)).collect();
         entries.push(Entry {
             stamp: LeaseTime(now_ms * 1_000_000),
             wall_ms: now_ms + 7,
@@ -163,11 +164,11 @@ fn generate_entries(mut input: Input<'_>) -> Vec<Entry> {
             requests,
         });
     }
-    unify_attempts(&mut entries);
+    make_retries_identical(&mut entries);
     entries
 }
 
-fn key(input: &mut Input<'_>) -> InstanceKey {
+fn key(input: &mut FuzzInput<'_>) -> InstanceKey {
     let (service, id) = input.one_of(&[
         ("api", "1"),
         ("api", "2"),
@@ -179,81 +180,83 @@ fn key(input: &mut Input<'_>) -> InstanceKey {
     sample::key(service, id)
 }
 
-fn ttl(input: &mut Input<'_>) -> Ttl {
+fn ttl(input: &mut FuzzInput<'_>) -> Ttl {
     Ttl::from_ms(input.one_of(&[1_000, 2_000, 3_500, 86_400_000])).expect("valid TTL")
 }
 
-fn lease_id(input: &mut Input<'_>) -> LeaseId {
-    LeaseId(match input.byte() {
+fn lease_id(input: &mut FuzzInput<'_>) -> LeaseId {
+    LeaseId(match input.next_u8() {
         id @ 0..200 => u64::from(id % 32),
         id @ 200..250 => LeaseId::FIRST_CALLER_CHOSEN.0 + u64::from(id % 4),
-        _ => input.number(),
+        _ => input.next_u64(),
     })
 }
 
-fn incarnation(input: &mut Input<'_>) -> Incarnation {
-    Incarnation(match input.byte() {
+fn incarnation(input: &mut FuzzInput<'_>) -> Incarnation {
+    Incarnation(match input.next_u8() {
         byte @ 0..250 => u64::from(byte % 5),
-        _ => input.number() >> 1,
+        _ => input.next_u64() >> 1,
     })
 }
 
-fn expected_revision(input: &mut Input<'_>) -> Option<Revision> {
-    input.with_probability(40).then(|| Revision(u64::from(input.below(16))))
+fn expected_revision(input: &mut FuzzInput<'_>) -> Option<Revision> {
+    input
+        .with_probability(40)
+        .then(|| Revision(u64::from(input.next_below(16))))
 }
 
-fn spec(input: &mut Input<'_>) -> InstanceSpec {
+fn generate_spec(input: &mut FuzzInput<'_>) -> InstanceSpec {
     let key = key(input);
     InstanceSpec {
         incarnation: incarnation(input),
         status: input.one_of(&[Status::Up, Status::Starting, Status::Draining, Status::Down]),
-        weight: u32::from(input.below(2)),
+        weight: u32::from(input.next_below(2)),
         ..sample::spec(key.service.as_str(), key.id.as_str())
     }
 }
 
-fn words(input: &mut Input<'_>) -> BTreeSet<String> {
-    let count = input.below(4);
-    (0..count).map(|_| format!("w{}", input.below(80))).collect()
+fn generate_strings(input: &mut FuzzInput<'_>) -> BTreeSet<String> {
+    let count = input.next_below(4);
+    (0..count).map(|_| format!("w{}", input.next_below(80))).collect()
 }
 
 /// Generates a request. Half of the requests get an id from a pool of four, to exercise deduplication.
-fn request(input: &mut Input<'_>) -> Request {
-    let id = match input.below(8) {
+fn generate_request(input: &mut FuzzInput<'_>) -> Request {
+    let id = match input.next_below(8) {
         number @ 0..4 => Some(RequestId([number; 16])),
         _ => None,
     };
     Request {
         id,
-        checksum: u32::from(input.below(2)),
-        command: command(input),
+        checksum: u32::from(input.next_below(2)),
+        command: generate_command(input),
     }
 }
 
-fn command(input: &mut Input<'_>) -> Command {
-    match input.below(16) {
+fn generate_command(input: &mut FuzzInput<'_>) -> Command {
+    match input.next_below(16) {
         0..6 => Command::Register(Register {
-            instance: spec(input),
-            hold: match input.below(8) {
-                0..4 => Hold::Own { ttl: ttl(input) },
-                4..7 => Hold::Shared {
+            instance: generate_spec(input),
+            hold: match input.next_below(8) {
+                0..4 => LeaseMode::Dedicated { ttl: ttl(input) },
+                4..7 => LeaseMode::Shared {
                     lease_id: lease_id(input),
                 },
-                _ => Hold::Permanent,
+                _ => LeaseMode::Permanent,
             },
             expected_mod_revision: expected_revision(input),
         }),
         6..8 => Command::BatchRegister(BatchRegister {
-            instances: (0..input.below(5)).map(|_| spec(input)).collect(),
-            hold: match input.below(4) {
-                0 => Hold::Permanent,
-                1 => Hold::Own { ttl: ttl(input) },
-                _ => Hold::Shared {
+            instances: (0..input.next_below(5)).map(|_| generate_spec(input)).collect(),
+            hold: match input.next_below(4) {
+                0 => LeaseMode::Permanent,
+                1 => LeaseMode::Dedicated { ttl: ttl(input) },
+                _ => LeaseMode::Shared {
                     lease_id: lease_id(input),
                 },
             },
         }),
-        8..11 => Command::Update(update(input)),
+        8..11 => Command::Update(generate_update(input)),
         11..13 => Command::Deregister(Deregister {
             key: key(input),
             expected_mod_revision: expected_revision(input),
@@ -270,16 +273,19 @@ fn command(input: &mut Input<'_>) -> Command {
     }
 }
 
-fn update(input: &mut Input<'_>) -> Update {
+fn generate_update(input: &mut FuzzInput<'_>) -> Update {
     Update {
         key: key(input),
         status: input.with_probability(128).then_some(Status::Down),
-        weight: input.with_probability(128).then(|| u32::from(input.below(3))),
+        weight: input.with_probability(128).then(|| u32::from(input.next_below(3))),
         version: input.with_probability(64).then(|| "v".to_owned()),
-        add_tags: words(input),
-        remove_tags: words(input),
-        set_metadata: words(input).into_iter().map(|word| (word.clone(), word)).collect(),
-        remove_metadata: words(input),
+        add_tags: generate_strings(input),
+        remove_tags: generate_strings(input),
+        set_metadata: generate_strings(input)
+            .into_iter()
+            .map(|word| (word.clone(), word))
+            .collect(),
+        remove_metadata: generate_strings(input),
         expected_mod_revision: expected_revision(input),
         incarnation: incarnation(input),
     }

@@ -17,9 +17,9 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let Ok(settings) = toml::from_str::<settings::Settings>(text) else {
         return Verdict::Rejected;
     };
-    let config = settings.check();
+    let config = settings.validate();
     match &config {
-        Err(error) => assert!(!error.setting.is_empty() && !error.problem.is_empty()),
+        Err(error) => assert!(!error.setting.is_empty() && !error.reason.is_empty()),
         Ok(config) => {
             let names: BTreeSet<&NodeName> = config.initial_cluster.iter().map(|(name, _)| name).collect();
             let addresses: BTreeSet<&String> = config.initial_cluster.iter().map(|(_, address)| address).collect();

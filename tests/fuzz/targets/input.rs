@@ -1,10 +1,10 @@
 //! Turns fuzzer input into a stream of choices for targets that generate structured data. Yields zeros once the input
 //! is exhausted.
 
-/// The remaining bytes.
-pub(crate) struct Input<'a>(&'a [u8]);
+/// A cursor over the unread bytes of a fuzzer input.
+pub(crate) struct FuzzInput<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> FuzzInput<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -18,7 +18,7 @@ impl<'a> Input<'a> {
         self.0
     }
 
-    pub(crate) fn byte(&mut self) -> u8 {
+    pub(crate) fn next_u8(&mut self) -> u8 {
         match self.0.split_first() {
             Some((&byte, rest)) => {
                 self.0 = rest;
@@ -28,22 +28,22 @@ impl<'a> Input<'a> {
         }
     }
 
-    pub(crate) fn number(&mut self) -> u64 {
-        u64::from_le_bytes(std::array::from_fn(|_| self.byte()))
+    pub(crate) fn next_u64(&mut self) -> u64 {
+        u64::from_le_bytes(std::array::from_fn(|_| self.next_u8()))
     }
 
     /// Returns true with probability `numerator / 256`.
     pub(crate) fn with_probability(&mut self, numerator: u8) -> bool {
-        self.byte().wrapping_sub(1) < numerator
+        self.next_u8().wrapping_sub(1) < numerator
     }
 
     /// Picks an element of `choices`, which must not be empty.
     pub(crate) fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[usize::from(self.byte()) % choices.len()]
+        choices[usize::from(self.next_u8()) % choices.len()]
     }
 
-    /// Returns a number below `end`.
-    pub(crate) fn below(&mut self, end: u8) -> u8 {
-        self.byte() % end
+    /// Returns a number in `0..end`.
+    pub(crate) fn next_below(&mut self, end: u8) -> u8 {
+        self.next_u8() % end
     }
 }

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use prost::Message as _;
 use roster::{
-    model::{Hold, LeaseId, LeaseTime},
+    model::{LeaseId, LeaseMode, LeaseTime},
     registry::{Command, Entry, Format},
     wire::{
-        decode_known,
+        decode_strict,
         internal::{self, log_record::Payload},
         log::{Proposal, entry_from_proto},
         request::{Write, WriteRequest},
@@ -17,25 +17,25 @@ use roster::{
 use super::{Verdict, sample};
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
-    match decode_known::<internal::LogRecord>(Bytes::copy_from_slice(bytes)).map(|record| record.payload) {
-        Ok(Some(Payload::Entry(entry))) => Verdict::from_result(&entry_from_proto(entry).inspect(check)),
-        // The `peer` target covers the other payload types.
+    match decode_strict::<internal::LogRecord>(Bytes::copy_from_slice(bytes)).map(|record| record.payload) {
+        Ok(Some(Payload::Entry(entry))) => Verdict::from_result(&entry_from_proto(entry).inspect(check_entry)),
+        // The `peer` fuzz target covers the other payload types.
         _ => Verdict::Rejected,
     }
 }
 
-/// Checks the properties of an entry that `apply` relies on.
-pub(crate) fn check(entry: &Entry) {
+/// Checks the invariants that `Registry::apply` assumes for a decoded entry.
+pub(crate) fn check_entry(entry: &Entry) {
     assert!(entry.renewals.is_sorted_by(|a, b| a < b));
     assert!(entry.renewals.iter().all(|id| id.0 > 0 && i64::try_from(id.0).is_ok()));
     for request in &entry.requests {
         if let Command::BatchRegister(batch) = &request.command {
-            assert!(!matches!(batch.hold, Hold::Own { .. }));
+            assert!(!matches!(batch.hold, LeaseMode::Dedicated { .. }));
         }
     }
 }
 
-/// Returns an entry that contains every command.
+/// Returns an entry with one command of each type.
 pub(crate) fn entry() -> internal::Entry {
     let instance = |id| sample::instance("web", id);
     let lease = LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 1);

@@ -1,14 +1,12 @@
 //! Fuzz targets for the state machine and for every parser of network, disk or user input.
 //!
-//! A target receives bytes and reports whether it accepted them. It panics if it finds a bug. No input may make the
-//! code under test panic, and accepted input must pass the target's checks. libFuzzer runs the targets with coverage
-//! feedback (`scripts/fuzz`). The normal tests run them with their seeds, the stored corpus, and mutations of both
-//! (`main.rs`).
+//! Each target takes a byte string and reports whether the code under test accepted it. Any panic or failed assertion
+//! indicates a bug. `scripts/fuzz` runs the targets under libFuzzer with coverage feedback. `cargo test` runs them on
+//! their seeds, the stored corpus, and mutations of both (see `main.rs`).
 //!
 //! Seeds are valid inputs produced by the current encoders, so they never go stale. Every target must accept its own
 //! seeds, which guards against a target that rejects all input and tests nothing.
 
-mod answer;
 mod apply;
 mod config;
 mod input;
@@ -19,6 +17,7 @@ mod name;
 mod page_token;
 pub(crate) mod raft;
 mod request;
+mod response;
 mod sample;
 mod selector;
 mod snapshot_body;
@@ -26,7 +25,7 @@ mod storage;
 
 use roster::registry::{InvalidSnapshot, State};
 
-/// The result of a target.
+/// Indicates whether the code under test accepted an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Accepted,
@@ -53,7 +52,7 @@ impl Target {
         (self.run)(bytes)
     }
 
-    /// Returns inputs that the target must accept.
+    /// Returns the seed inputs, all of which the target must accept.
     pub(crate) fn seeds(&self) -> Vec<Vec<u8>> {
         (self.seeds)()
     }
@@ -62,7 +61,7 @@ impl Target {
 /// All targets. `Cargo.toml` has a binary for each of them.
 #[rustfmt::skip] // a table is easier to read with one row per line
 pub(crate) const TARGETS: &[Target] = &[
-    Target { name: "answer", run: answer::run, seeds: answer::seeds },
+    Target { name: "answer", run: response::run, seeds: response::seeds },
     Target { name: "apply", run: apply::run, seeds: apply::seeds },
     Target { name: "config", run: config::run, seeds: config::seeds },
     Target { name: "identity", run: storage::run_identity, seeds: storage::identity_seeds },
@@ -82,7 +81,7 @@ pub(crate) const TARGETS: &[Target] = &[
 ///
 /// # Panics
 /// Panics if the target is unknown.
-pub(crate) fn by_name(name: &str) -> &'static Target {
+pub(crate) fn find_by_name(name: &str) -> &'static Target {
     let found = TARGETS.iter().find(|target| target.name == name);
     found.unwrap_or_else(|| panic!("unknown target {name}"))
 }

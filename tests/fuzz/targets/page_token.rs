@@ -9,11 +9,11 @@ use super::{Verdict, sample};
 
 /// If the input starts with this byte, the target appends a valid checksum. Most mutations would otherwise fail the
 /// checksum and never reach the parser.
-const ADD_CHECKSUM: u8 = 0;
+const ADD_CHECKSUM_MARKER: u8 = 0;
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let text = match bytes.split_first() {
-        Some((&ADD_CHECKSUM, payload)) => {
+        Some((&ADD_CHECKSUM_MARKER, payload)) => {
             let checksum = crc32c::crc32c(payload).to_be_bytes();
             payload
                 .iter()
@@ -68,7 +68,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     .flat_map(|text| {
         let payload = (0..text.len() / 2 - 4)
             .map(|index| u8::from_str_radix(&text[index * 2..index * 2 + 2], 16).expect("valid hex"));
-        let raw = std::iter::once(ADD_CHECKSUM).chain(payload).collect();
+        let raw = std::iter::once(ADD_CHECKSUM_MARKER).chain(payload).collect();
         [text.clone().into_bytes(), raw]
     })
     .collect()

@@ -10,7 +10,7 @@ use roster::{
 
 use super::{Verdict, log_record};
 
-/// The peer message codec, which depends on openraft but not on the storage layer.
+/// The peer message codec. It can be included here because it doesn't depend on the storage layer.
 #[path = "../../../src/raft/codec.rs"]
 #[allow(dead_code, reason = "included from src/")]
 mod codec;
@@ -27,19 +27,19 @@ mod snapshot {
     pub(super) enum SnapshotData {}
 }
 
-/// `src/config` expects the timings in `crate::raft`.
+/// Re-exported because `src/config`, which the `config` target includes, imports these items from `crate::raft`.
 #[allow(unreachable_pub, reason = "public, as in src/raft")]
 pub use timings::*;
 
 const DECODERS: &[fn(&[u8]) -> Verdict] = &[
-    append,
-    vote,
-    snapshot_head,
-    transfer,
-    append_response,
-    forward,
-    stored_record,
-    bootstrap,
+    fuzz_append,
+    fuzz_vote,
+    fuzz_snapshot_head,
+    fuzz_transfer,
+    fuzz_append_response,
+    fuzz_forward,
+    fuzz_stored_record,
+    fuzz_bootstrap,
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
@@ -53,11 +53,11 @@ fn with_decoded<M: Message + Default>(bytes: &[u8], check: impl FnOnce(M) -> Ver
     M::decode(bytes).map_or(Verdict::Rejected, check)
 }
 
-fn append(bytes: &[u8]) -> Verdict {
+fn fuzz_append(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::AppendRequest| {
         let decoded = codec::append_request_from_proto(message);
         if let Ok(request) = &decoded {
-            assert!(request.vote.committed, "only a leader appends");
+            assert!(request.vote.committed, "an append request must carry a committed vote");
             let mut last = request.prev_log_id;
             for entry in &request.entries {
                 assert_eq!(entry.log_id.index(), last.map_or(0, |last| last.index() + 1));
@@ -73,7 +73,7 @@ fn append(bytes: &[u8]) -> Verdict {
     })
 }
 
-fn vote(bytes: &[u8]) -> Verdict {
+fn fuzz_vote(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::VoteRequest| {
         let vote = codec::vote_from_proto(message.vote.as_ref());
         let last = codec::optional_log_id_from_proto(message.last_log_id.as_ref());
@@ -89,7 +89,7 @@ fn vote(bytes: &[u8]) -> Verdict {
     })
 }
 
-fn snapshot_head(bytes: &[u8]) -> Verdict {
+fn fuzz_snapshot_head(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::SnapshotHead| {
         let Some(meta) = message.meta else {
             return Verdict::Rejected;
@@ -107,13 +107,13 @@ fn snapshot_head(bytes: &[u8]) -> Verdict {
     })
 }
 
-fn transfer(bytes: &[u8]) -> Verdict {
+fn fuzz_transfer(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::TransferLeaderRequest| {
         Verdict::from_result(&codec::transfer_from_proto(&message))
     })
 }
 
-fn append_response(bytes: &[u8]) -> Verdict {
+fn fuzz_append_response(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::AppendResponse| {
         let decoded = codec::append_response_from_proto(&message);
         if let Ok(result) = &decoded {
@@ -125,7 +125,7 @@ fn append_response(bytes: &[u8]) -> Verdict {
     })
 }
 
-fn forward(bytes: &[u8]) -> Verdict {
+fn fuzz_forward(bytes: &[u8]) -> Verdict {
     use internal::forward_request::Request;
     with_decoded(bytes, |message: internal::ForwardRequest| match message.request {
         Some(Request::Command(forwarded)) => Verdict::from_result(&Write::decode(forwarded.command)),
@@ -143,7 +143,7 @@ fn forward(bytes: &[u8]) -> Verdict {
 }
 
 /// Checks that a stored log entry round-trips, since followers must store the same entry as the leader.
-fn stored_record(bytes: &[u8]) -> Verdict {
+fn fuzz_stored_record(bytes: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(bytes);
     let decoded = codec::entry_from_bytes(bytes);
     if let Ok(record) = &decoded {
@@ -153,7 +153,7 @@ fn stored_record(bytes: &[u8]) -> Verdict {
     Verdict::from_result(&decoded)
 }
 
-fn bootstrap(bytes: &[u8]) -> Verdict {
+fn fuzz_bootstrap(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::BootstrapRequest| {
         let id = roster::model::ClusterId::parse(&message.cluster_id);
         let members = roster::wire::member::initial_members_from_proto(message.members);
@@ -170,11 +170,11 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         (0, append_message().encode_to_vec()),
         (0, heartbeat().encode_to_vec()),
         (1, vote_message().encode_to_vec()),
-        (2, head_message().encode_to_vec()),
+        (2, snapshot_head_message().encode_to_vec()),
         (3, transfer_message().encode_to_vec()),
         (4, append_response_message().encode_to_vec()),
-        (5, forward_message(command()).encode_to_vec()),
-        (5, forward_message(renewals()).encode_to_vec()),
+        (5, forward_message(forwarded_command()).encode_to_vec()),
+        (5, forward_message(forwarded_renewals()).encode_to_vec()),
         (6, record_message(6).encode_to_vec()),
         (7, bootstrap_message().encode_to_vec()),
     ];
@@ -188,7 +188,7 @@ fn log_id(term: u64, index: u64) -> Option<internal::LogId> {
     Some(internal::LogId { term, index })
 }
 
-fn leader() -> Option<internal::Vote> {
+fn leader_vote() -> Option<internal::Vote> {
     Some(internal::Vote {
         term: 3,
         node_id: 1,
@@ -227,7 +227,7 @@ fn membership() -> internal::Membership {
 
 fn append_message() -> internal::AppendRequest {
     internal::AppendRequest {
-        vote: leader(),
+        vote: leader_vote(),
         prev_log_id: log_id(2, 3),
         leader_commit: log_id(2, 3),
         records: (4..8)
@@ -238,14 +238,14 @@ fn append_message() -> internal::AppendRequest {
 
 fn heartbeat() -> internal::AppendRequest {
     internal::AppendRequest {
-        vote: leader(),
+        vote: leader_vote(),
         ..internal::AppendRequest::default()
     }
 }
 
 fn vote_message() -> internal::VoteRequest {
     internal::VoteRequest {
-        vote: leader().map(|vote| internal::Vote {
+        vote: leader_vote().map(|vote| internal::Vote {
             committed: false,
             ..vote
         }),
@@ -255,9 +255,9 @@ fn vote_message() -> internal::VoteRequest {
     }
 }
 
-fn head_message() -> internal::SnapshotHead {
+fn snapshot_head_message() -> internal::SnapshotHead {
     internal::SnapshotHead {
-        vote: leader(),
+        vote: leader_vote(),
         meta: Some(internal::SnapshotMeta {
             last_log_id: log_id(3, 9),
             membership_log_id: log_id(1, 0),
@@ -270,7 +270,7 @@ fn head_message() -> internal::SnapshotHead {
 
 fn transfer_message() -> internal::TransferLeaderRequest {
     internal::TransferLeaderRequest {
-        from: leader(),
+        from: leader_vote(),
         to: NodeId(2).0,
         last_log_id: log_id(3, 9),
     }
@@ -283,14 +283,14 @@ fn append_response_message() -> internal::AppendResponse {
     }
 }
 
-fn command() -> internal::forward_request::Request {
+fn forwarded_command() -> internal::forward_request::Request {
     internal::forward_request::Request::Command(internal::ForwardCommand {
         command: log_record::entry().commands.swap_remove(1),
         propose_by_ns: 2_000_000_000,
     })
 }
 
-fn renewals() -> internal::forward_request::Request {
+fn forwarded_renewals() -> internal::forward_request::Request {
     internal::forward_request::Request::Renewals(internal::ForwardRenewals {
         lease_id_deltas: vec![1, 1, 698, 1 << 62],
         propose_by_ns: 2_000_000_000,

@@ -5,7 +5,7 @@ use prost::Message;
 use roster::{
     model::{
         InstanceId,
-        limits::{MESSAGE_MAX_BYTES, PAGE_MAX, RECORD_MAX_BYTES, RENEWAL_IDS_MAX},
+        limits::{MESSAGE_MAX_BYTES, PAGE_SIZE_MAX, RECORD_MAX_BYTES, RENEWAL_IDS_MAX},
     },
     registry::Command,
     wire::{
@@ -18,45 +18,47 @@ use roster::{
 
 use super::{Verdict, sample};
 
-/// An upper bound on the size of one violation. The list may overshoot `VIOLATIONS_MAX_BYTES` by this much.
-const VIOLATION_MAX_BYTES: usize = 4 << 10;
+/// An upper bound on the size of one field violation. A list of violations may exceed `VIOLATIONS_MAX_BYTES` by at most
+/// this much.
+const SINGLE_VIOLATION_MAX_BYTES: usize = 4 << 10;
 
 type Decoder = fn(&[u8]) -> Option<Result<(), FieldErrors>>;
 
-/// Indexed by the first input byte. Add new decoders at the end to keep the existing corpus valid.
+/// The request decoders, indexed by the first input byte. Add new decoders at the end to keep the existing corpus
+/// valid.
 const DECODERS: &[Decoder] = &[
-    |bytes| write(bytes, WriteRequest::Register),
-    |bytes| write(bytes, WriteRequest::BatchRegister),
-    |bytes| write(bytes, WriteRequest::Update),
-    |bytes| write(bytes, WriteRequest::Deregister),
-    |bytes| read(bytes, request::get, drop),
+    |bytes| fuzz_write(bytes, WriteRequest::Register),
+    |bytes| fuzz_write(bytes, WriteRequest::BatchRegister),
+    |bytes| fuzz_write(bytes, WriteRequest::Update),
+    |bytes| fuzz_write(bytes, WriteRequest::Deregister),
+    |bytes| fuzz_request(bytes, request::get, drop),
     |bytes| {
-        read(bytes, request::list, |(_, page)| {
-            assert!((1..=PAGE_MAX).contains(&page.size));
+        fuzz_request(bytes, request::list, |(_, page)| {
+            assert!((1..=PAGE_SIZE_MAX).contains(&page.size));
         })
     },
-    |bytes| read(bytes, |message| request::list_services(&message), drop),
-    |bytes| read(bytes, |message| request::list_namespaces(&message), drop),
+    |bytes| fuzz_request(bytes, |message| request::list_services(&message), drop),
+    |bytes| fuzz_request(bytes, |message| request::list_namespaces(&message), drop),
     |bytes| {
-        read(
+        fuzz_request(
             bytes,
             |message| request::watch(message, &Path::Root),
             |watch| check_watch(&watch),
         )
     },
-    |bytes| read(bytes, request::watch_many, check_watch_many),
-    |bytes| write(bytes, WriteRequest::GrantLease),
-    |bytes| write(bytes, WriteRequest::RevokeLease),
-    |bytes| read(bytes, |message| request::get_lease(&message), drop),
-    |bytes| read(bytes, |message| request::list_leases(&message), drop),
+    |bytes| fuzz_request(bytes, request::watch_many, check_watch_many),
+    |bytes| fuzz_write(bytes, WriteRequest::GrantLease),
+    |bytes| fuzz_write(bytes, WriteRequest::RevokeLease),
+    |bytes| fuzz_request(bytes, |message| request::get_lease(&message), drop),
+    |bytes| fuzz_request(bytes, |message| request::list_leases(&message), drop),
     |bytes| {
-        read(bytes, request::renew, |renew| {
+        fuzz_request(bytes, request::renew, |renew| {
             assert!(renew.lease_ids.len() <= RENEWAL_IDS_MAX && renew.lease_ids.len() == renew.requested_ids.len());
         })
     },
-    |bytes| read(bytes, |message| request::get_state_hash(&message), drop),
-    |bytes| write(bytes, WriteRequest::ChangeSettings),
-    |bytes| read(bytes, request::get_settings, drop),
+    |bytes| fuzz_request(bytes, |message| request::get_state_hash(&message), drop),
+    |bytes| fuzz_write(bytes, WriteRequest::ChangeSettings),
+    |bytes| fuzz_request(bytes, request::get_settings, drop),
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
@@ -73,8 +75,9 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     }
 }
 
-/// Returns `None` if the bytes aren't a valid message.
-fn read<M: Message + Default, T>(
+/// Decodes a request, validates it with `convert`, and runs `check` on the result. Returns `None` if the bytes aren't a
+/// valid Protobuf message.
+fn fuzz_request<M: Message + Default, T>(
     bytes: &[u8],
     convert: impl FnOnce(M) -> Result<T, FieldErrors>,
     check: impl FnOnce(T),
@@ -82,8 +85,8 @@ fn read<M: Message + Default, T>(
     Some(convert(M::decode(bytes).ok()?).map(check))
 }
 
-fn write<M: Message + Default>(bytes: &[u8], kind: fn(M) -> WriteRequest) -> Option<Result<(), FieldErrors>> {
-    read(
+fn fuzz_write<M: Message + Default>(bytes: &[u8], kind: fn(M) -> WriteRequest) -> Option<Result<(), FieldErrors>> {
+    fuzz_request(
         bytes,
         |message| Write::new(kind(message), generated_id),
         |write| check_write(&write),
@@ -91,7 +94,7 @@ fn write<M: Message + Default>(bytes: &[u8], kind: fn(M) -> WriteRequest) -> Opt
 }
 
 fn generated_id() -> InstanceId {
-    InstanceId::parse("made-up").expect("valid name")
+    InstanceId::parse("generated-id").expect("valid name")
 }
 
 /// Checks that an accepted write respects the record size limit and round-trips through the log encoding.
@@ -115,9 +118,13 @@ fn check_write(write: &Write) {
 }
 
 fn check_watch(watch: &request::Watch) {
-    let range = request::PROGRESS_MIN..=request::PROGRESS_MAX;
+    let range = request::MIN_PROGRESS_INTERVAL..=request::MAX_PROGRESS_INTERVAL;
     assert!(range.contains(&watch.progress_interval));
-    assert!(watch.max_age.is_none_or(|age| age >= request::MAX_AGE_MIN));
+    assert!(
+        watch
+            .max_age
+            .is_none_or(|age| age >= request::WATCH_MAX_AGE_LOWER_BOUND)
+    );
 }
 
 fn check_watch_many(message: request::WatchMany) {
@@ -136,19 +143,19 @@ fn check_watch_many(message: request::WatchMany) {
 pub(crate) fn check_errors(errors: &FieldErrors) {
     let violations = errors.violations();
     assert!((1..=VIOLATIONS_MAX).contains(&violations.len()), "{errors:?}");
-    let bytes: usize = violations.iter().map(|v| v.path.len() + v.problem.len()).sum();
+    let bytes: usize = violations.iter().map(|v| v.path.len() + v.description.len()).sum();
     assert!(
-        bytes <= VIOLATIONS_MAX_BYTES + VIOLATION_MAX_BYTES,
+        bytes <= VIOLATIONS_MAX_BYTES + SINGLE_VIOLATION_MAX_BYTES,
         "{bytes} bytes of violations"
     );
     for violation in violations {
         assert!(
-            !violation.path.is_empty() && !violation.problem.is_empty(),
+            !violation.path.is_empty() && !violation.description.is_empty(),
             "{violation:?}"
         );
         let printable = |text: &str| !text.chars().any(char::is_control);
         assert!(
-            printable(&violation.path) && printable(&violation.problem),
+            printable(&violation.path) && printable(&violation.description),
             "{violation:?}"
         );
     }
@@ -162,7 +169,7 @@ pub(crate) fn check_errors(errors: &FieldErrors) {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let messages = [writes(), reads(), watches(), leases()];
+    let messages = [write_seeds(), read_seeds(), watch_seeds(), lease_seeds()];
     messages
         .into_iter()
         .flatten()
@@ -174,7 +181,7 @@ fn instance() -> Option<v1::Instance> {
     Some(sample::instance("web", "10.0.0.7:80"))
 }
 
-fn writes() -> Vec<(u8, Vec<u8>)> {
+fn write_seeds() -> Vec<(u8, Vec<u8>)> {
     let register = |hold| v1::RegisterRequest {
         instance: instance(),
         hold,
@@ -225,7 +232,7 @@ fn writes() -> Vec<(u8, Vec<u8>)> {
     ]
 }
 
-fn reads() -> Vec<(u8, Vec<u8>)> {
+fn read_seeds() -> Vec<(u8, Vec<u8>)> {
     let read = Some(v1::ReadOptions {
         consistency: v1::read_options::Consistency::Stale.into(),
         max_age: sample::duration(2),
@@ -262,7 +269,7 @@ fn reads() -> Vec<(u8, Vec<u8>)> {
     ]
 }
 
-fn watches() -> Vec<(u8, Vec<u8>)> {
+fn watch_seeds() -> Vec<(u8, Vec<u8>)> {
     use v1::watch_many_request::Request;
     let watch = v1::WatchRequest {
         selector: Some(sample::selector_message()),
@@ -282,7 +289,7 @@ fn watches() -> Vec<(u8, Vec<u8>)> {
     vec![(8, watch.encode_to_vec()), (9, many(create)), (9, many(cancel))]
 }
 
-fn leases() -> Vec<(u8, Vec<u8>)> {
+fn lease_seeds() -> Vec<(u8, Vec<u8>)> {
     let grant = v1::GrantLeaseRequest {
         lease_id: (1 << 62) + 1,
         ttl: sample::duration(86_400),

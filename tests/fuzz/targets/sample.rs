@@ -91,8 +91,8 @@ pub(crate) fn selector_message() -> v1::Selector {
     }
 }
 
-/// Limits that are low enough for the generated entries to exceed them.
-pub(crate) const TIGHT_LIMITS: Settings = Settings {
+/// Settings whose limits are low enough for the generated entries to reach them.
+pub(crate) const LOW_LIMITS: Settings = Settings {
     max_instances: 6,
     max_leases: 5,
     max_instances_per_lease: 2,
@@ -101,8 +101,8 @@ pub(crate) const TIGHT_LIMITS: Settings = Settings {
     max_remembered_requests: 2,
 };
 
-/// Returns an empty registry with these limits.
-pub(crate) fn registry(settings: Settings) -> Registry {
+/// Returns an empty registry with the given settings.
+pub(crate) fn empty_registry(settings: Settings) -> Registry {
     let item = SnapshotItem::State {
         revision: Revision(0),
         clock: roster::model::LeaseTime(0),

@@ -3,7 +3,7 @@
 
 use roster::{
     model::{LeaseId, LeaseTime, LogIndex},
-    registry::{Entry, Registry, SnapshotItem, State},
+    registry::{Command, Entry, Registry, Request, SnapshotItem, State},
     wire::{
         DecodeError,
         log::entry_from_proto,
@@ -18,16 +18,16 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let state = State::from_items::<DecodeError>(ItemReader::new(bytes));
     if let Ok(state) = &state {
         assert_invariants(state);
-        let written = body(state.items());
+        let written = encode_items(state.items());
         let round_tripped =
             State::from_items::<DecodeError>(ItemReader::new(written.as_slice())).expect("an encoded state is valid");
-        assert_eq!(body(round_tripped.items()), written);
+        assert_eq!(encode_items(round_tripped.items()), written);
         apply_more_entries(state.clone());
     }
     Verdict::from_result(&state)
 }
 
-/// Applies an entry that contains every command, then a tick entry far enough in the future to expire all leases.
+/// Applies an entry with one command of each type, and then a tick entry far enough in the future to expire all leases.
 fn apply_more_entries(state: State) {
     let mut registry = Registry::from_state(state);
     let clock = registry.state().clock();
@@ -38,12 +38,12 @@ fn apply_more_entries(state: State) {
         ..Entry::default()
     });
     assert_invariants(registry.state());
-    // The API encodes revisions as signed numbers.
+    // The API encodes revisions as `int64`, so the revision must fit in an `i64`.
     let revision = registry.state().revision();
     assert!(i64::try_from(revision.0).is_ok(), "revision {revision}");
 }
 
-fn body(items: impl Iterator<Item = SnapshotItem>) -> Vec<u8> {
+fn encode_items(items: impl Iterator<Item = SnapshotItem>) -> Vec<u8> {
     let mut body = Vec::new();
     for item in items {
         write_item(&mut body, &item);
@@ -52,19 +52,21 @@ fn body(items: impl Iterator<Item = SnapshotItem>) -> Vec<u8> {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let mut registry = sample::registry(roster::registry::Settings::default());
-    let mut bodies = vec![body(registry.state().items())];
+    let mut registry = sample::empty_registry(roster::registry::Settings::default());
+    let mut bodies = vec![encode_items(registry.state().items())];
     let mut entry = entry();
     for step in 0..3 {
         entry.stamp = LeaseTime(LogIndex(step + 1).0 * 4_000_000_000);
-        // The last command revokes the lease that the others use. Omit it first, to keep leases and instances.
-        let last = entry.requests.pop();
+        // Apply the entry once without revoking the shared lease, and once in full.
+        let is_revoke = |request: &Request| matches!(request.command, Command::RevokeLease { .. });
+        let revoke = entry.requests.iter().position(is_revoke);
+        let last = entry.requests.split_off(revoke.expect("the entry revokes a lease"));
         registry.apply(&entry);
-        bodies.push(body(registry.state().items()));
+        bodies.push(encode_items(registry.state().items()));
         entry.requests.extend(last);
         entry.renewals = vec![LeaseId(step + 1)];
         registry.apply(&entry);
-        bodies.push(body(registry.state().items()));
+        bodies.push(encode_items(registry.state().items()));
     }
     bodies
 }

@@ -5,7 +5,7 @@ use std::{fs::File, io::Read as _, os::unix::fs::FileExt as _, sync::Arc};
 
 use roster::model::{ClusterId, NodeId, NodeName};
 
-use super::{Verdict, input::Input};
+use super::{Verdict, input::FuzzInput};
 
 #[path = "../../../src/storage/durable.rs"]
 #[allow(dead_code, reason = "included from src/")]
@@ -31,11 +31,11 @@ use snapshot_file::{FOOTER_BYTES, Footer, SnapshotFile};
 
 /// If an identity input starts with this byte, the target appends a valid checksum. Most mutations would otherwise fail
 /// the checksum and never reach the parser.
-const ADD_CHECKSUM: u8 = 0;
+const ADD_CHECKSUM_MARKER: u8 = 0;
 
 pub(crate) fn run_identity(bytes: &[u8]) -> Verdict {
     let text = match bytes.split_first() {
-        Some((&ADD_CHECKSUM, body)) => durable::with_checksum(String::from_utf8_lossy(body).into_owned()),
+        Some((&ADD_CHECKSUM_MARKER, body)) => durable::with_checksum(String::from_utf8_lossy(body).into_owned()),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
     let result = Identity::from_text("identity".as_ref(), &text);
@@ -58,10 +58,14 @@ pub(crate) fn identity_seeds() -> Vec<Vec<u8>> {
     };
     let text = identity.to_text();
     let body = durable::without_checksum(&text).expect("the text has a valid checksum");
-    vec![text.clone().into_bytes(), [&[ADD_CHECKSUM], body.as_bytes()].concat()]
+    vec![
+        text.clone().into_bytes(),
+        [&[ADD_CHECKSUM_MARKER], body.as_bytes()].concat(),
+    ]
 }
 
-/// The input is an eight-byte key followed by a value. Decoding must fail unless the value was encoded for that key.
+/// Fuzzes the decoding of database values. The input is an eight-byte key followed by a value. Decoding must fail
+/// unless the value was encoded for that key.
 pub(crate) fn run_stored_value(bytes: &[u8]) -> Verdict {
     let Some((key, value)) = bytes.split_first_chunk::<8>() else {
         return Verdict::Rejected;
@@ -83,7 +87,7 @@ pub(crate) fn stored_value_seeds() -> Vec<Vec<u8>> {
         encoding::encode(&mut value, &key, bytes);
         [key.as_slice(), &value].concat()
     };
-    vec![seed(1, b""), seed(u64::MAX, b"what the log holds")]
+    vec![seed(1, b""), seed(u64::MAX, b"log entry payload")]
 }
 
 thread_local! {
@@ -91,8 +95,8 @@ thread_local! {
     static FILE: File = tempfile::tempfile().expect("temporary files can be created");
 }
 
-/// If the first byte is 0, the rest of the input is a snapshot body and the target appends a valid footer. Otherwise
-/// the rest is a complete snapshot file.
+/// Fuzzes the snapshot file reader. If the first byte is 0, the rest of the input is a snapshot body and the target
+/// appends a valid footer. Otherwise, the rest is a complete snapshot file.
 pub(crate) fn run_snapshot_file(bytes: &[u8]) -> Verdict {
     let Some((&kind, bytes)) = bytes.split_first() else {
         return Verdict::Rejected;
@@ -123,7 +127,7 @@ pub(crate) fn run_snapshot_file(bytes: &[u8]) -> Verdict {
         Ok(_) => {
             assert!(
                 footer.matches(crc32c::crc32c(body)) && contents == body,
-                "damaged data was accepted"
+                "corrupt data was accepted"
             );
             Verdict::Accepted
         }
@@ -145,19 +149,19 @@ pub(crate) fn snapshot_file_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// If the first byte is 0, the target generates a valid WAL from the input and then corrupts it, so the expected result
-/// is known. Otherwise the rest of the input is parsed as a WAL.
+/// Fuzzes the WAL reader. If the first byte is 0, the target generates a valid WAL from the input and then corrupts it,
+/// so the expected result is known. Otherwise, the rest of the input is parsed as a WAL.
 pub(crate) fn run_write_ahead_log(bytes: &[u8]) -> Verdict {
-    let mut input = Input::new(bytes);
-    if input.byte() != 0 {
+    let mut input = FuzzInput::new(bytes);
+    if input.next_u8() != 0 {
         let log = input.rest();
-        return match wal::read(log).expect("reads from memory succeed") {
-            wal::Verdict::Intact => Verdict::Accepted,
-            wal::Verdict::Torn { offset } => {
+        return match wal::scan(log).expect("reads from memory succeed") {
+            wal::ScanResult::Intact => Verdict::Accepted,
+            wal::ScanResult::Torn { offset } => {
                 assert!(offset <= log.len() as u64);
                 Verdict::Rejected
             }
-            wal::Verdict::Damaged { offset, next_valid } => {
+            wal::ScanResult::Damaged { offset, next_valid } => {
                 assert!(offset < next_valid && next_valid < log.len() as u64);
                 Verdict::Rejected
             }
@@ -166,29 +170,29 @@ pub(crate) fn run_write_ahead_log(bytes: &[u8]) -> Verdict {
     let mut log = Vec::new();
     let mut last_record_offset = 0;
     while !input.is_empty() && log.len() < 100_000 {
-        let step = usize::from(input.byte());
+        let step = usize::from(input.next_u8());
         last_record_offset = log.len();
-        append_wal_record(&mut log, input.byte(), step * step);
+        append_wal_record(&mut log, input.next_u8(), step * step);
     }
     assert_eq!(
-        wal::read(log.as_slice()).expect("reads from memory succeed"),
-        wal::Verdict::Intact
+        wal::scan(log.as_slice()).expect("reads from memory succeed"),
+        wal::ScanResult::Intact
     );
     // Derive the corruption offset from a hash of the input.
     let offset = bytes.iter().fold(0_usize, |offset, &byte| {
         offset.wrapping_mul(31).wrapping_add(byte.into())
     }) % log.len().max(1);
-    let truncated = wal::read(&log[..offset]).expect("reads from memory succeed");
+    let truncated = wal::scan(&log[..offset]).expect("reads from memory succeed");
     assert!(
-        !matches!(truncated, wal::Verdict::Damaged { .. }),
-        "cut at {offset}: {truncated:?}"
+        !matches!(truncated, wal::ScanResult::Damaged { .. }),
+        "WAL truncated at offset {offset} was reported as damaged: {truncated:?}"
     );
     if offset < last_record_offset {
         log[offset] ^= 1 << (offset % 8);
-        let flipped = wal::read(log.as_slice()).expect("reads from memory succeed");
+        let flipped = wal::scan(log.as_slice()).expect("reads from memory succeed");
         assert!(
-            matches!(flipped, wal::Verdict::Damaged { .. }),
-            "flipped at {offset}: {flipped:?}"
+            matches!(flipped, wal::ScanResult::Damaged { .. }),
+            "bit flip at offset {offset} was not detected: {flipped:?}"
         );
     }
     Verdict::Accepted

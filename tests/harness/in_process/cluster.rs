@@ -14,7 +14,7 @@ use std::{
 use futures_util::{FutureExt as _, future::BoxFuture};
 use roster::{
     model::{LogIndex, Member, NodeId, Scope, Selector, Term},
-    node::MachineClock,
+    node::SystemClock,
     peer::{self, ForwardHandler},
     raft::{CommittedEntry, ProposeError, Raft, StartError},
     storage::{DataDir, LogStore, OpenError, SnapshotStore},
@@ -33,7 +33,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::{
     RaftNode, Settings,
-    full_disk::{self, Disk},
+    full_disk::{self, SimulatedDisk},
     identity, member, peer_service,
 };
 use crate::harness::{loopback::free_address, poll, writes::register_entry};
@@ -53,7 +53,7 @@ pub(crate) async fn eventually<T>(description: &str, condition: impl AsyncFnMut(
 pub(crate) struct Node {
     pub(crate) node_id: NodeId,
     inner: RaftNode,
-    disk: Disk,
+    disk: SimulatedDisk,
     runtime: Option<Runtime>,
 }
 
@@ -66,14 +66,14 @@ impl Deref for Node {
 }
 
 impl Node {
-    /// Simulates a full disk, or clears the condition. The node doesn't monitor free space here, so also call
-    /// [`Raft::set_disk_space`].
+    /// Makes the simulated disk full, or frees it. These nodes don't monitor free disk space, so the test must also
+    /// call [`Raft::set_disk_space`].
     pub(crate) fn set_disk_full(&self, full: bool) {
         if full { self.disk.fill() } else { self.disk.free() }
     }
 
     /// Serializes the state for comparison with other nodes.
-    pub(crate) fn content(&self) -> Vec<u8> {
+    pub(crate) fn serialized_state(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for item in self.hub.view().state.items() {
             write_item(&mut bytes, &item);
@@ -82,7 +82,7 @@ impl Node {
     }
 
     /// Returns the ids of all instances.
-    pub(crate) fn instances(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn instance_ids(&self) -> impl Iterator<Item = String> {
         let view = self.hub.view();
         let all = Selector {
             namespace: None,
@@ -98,12 +98,12 @@ impl Node {
         ids.into_iter()
     }
 
-    pub(crate) fn applied(&self) -> LogIndex {
+    pub(crate) fn applied_index(&self) -> LogIndex {
         self.hub.view().applied
     }
 
     /// Returns the current term if this node is the leader and is ready to assign lease timestamps.
-    pub(crate) fn leading_term(&self) -> Option<Term> {
+    pub(crate) fn leader_term(&self) -> Option<Term> {
         self.raft.leadership().borrow().lead.map(|lead| lead.term)
     }
 
@@ -120,7 +120,7 @@ impl Node {
         let reached = tokio::time::timeout(TIMEOUT, self.hub.wait_applied(index)).await;
         assert!(
             reached.is_ok(),
-            "node {} didn't apply {index} in time: {:?}",
+            "node {} didn't apply log index {index} in time: {:?}",
             self.node_id,
             self.raft.status()
         );
@@ -136,7 +136,7 @@ impl Drop for Node {
 }
 
 pub(crate) struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
     members: Vec<Member>,
     /// Settings applied to each node the next time it starts.
     pub(crate) settings: Settings,
@@ -157,8 +157,8 @@ impl Cluster {
     pub(crate) async fn with_settings(size: u64, settings: Settings) -> Self {
         let mut cluster = Self::stopped(size);
         cluster.settings = settings;
-        for at in 0..cluster.members.len() {
-            cluster.start(at).await;
+        for node_index in 0..cluster.members.len() {
+            cluster.start(node_index).await;
         }
         cluster.node(0).raft.initialize(&cluster.members).await.unwrap();
         cluster
@@ -168,7 +168,7 @@ impl Cluster {
     pub(crate) fn stopped(size: u64) -> Self {
         let members: Vec<Member> = (1..=size).map(|id| member(id, free_address().to_string())).collect();
         Self {
-            folder: tempfile::tempdir().unwrap(),
+            directory: tempfile::tempdir().unwrap(),
             nodes: members.iter().map(|_| None).collect(),
             settings: Settings::default(),
             connection_attempts: Arc::default(),
@@ -181,14 +181,14 @@ impl Cluster {
         &self.members
     }
 
-    pub(crate) fn folder(&self, at: usize) -> PathBuf {
-        self.folder.path().join(format!("n{}", at + 1))
+    pub(crate) fn data_dir_path(&self, node_index: usize) -> PathBuf {
+        self.directory.path().join(format!("n{}", node_index + 1))
     }
 
     /// Opens a node's data directory, after waiting for a killed node to release it.
-    pub(crate) async fn open_data_dir(&self, at: usize) -> DataDir {
+    pub(crate) async fn open_data_dir(&self, node_index: usize) -> DataDir {
         eventually("the data directory is released", async || {
-            match DataDir::open(&self.folder(at)) {
+            match DataDir::open(&self.data_dir_path(node_index)) {
                 Ok(data_dir) => Some(data_dir),
                 Err(OpenError::InUse { .. }) => None,
                 Err(error) => panic!("{error}"),
@@ -198,36 +198,41 @@ impl Cluster {
     }
 
     /// Starts a node without a client API. The only forwarded request it handles is `ConfirmLeader`.
-    pub(crate) async fn start(&mut self, at: usize) {
-        self.try_start(at).await.unwrap();
+    pub(crate) async fn start(&mut self, node_index: usize) {
+        self.try_start(node_index).await.unwrap();
     }
 
     /// Like `start`, but returns an error if Raft doesn't start.
-    pub(crate) async fn try_start(&mut self, at: usize) -> Result<(), StartError> {
-        self.try_start_with(at, |raft| Arc::new(LeaderConfirmer(raft))).await
+    pub(crate) async fn try_start(&mut self, node_index: usize) -> Result<(), StartError> {
+        self.try_start_with(node_index, |raft| Arc::new(ConfirmLeaderHandler(raft)))
+            .await
     }
 
-    /// Starts a node. `forwards` creates the handler for requests that other nodes forward.
-    pub(crate) async fn start_with(&mut self, at: usize, forwards: impl FnOnce(Raft) -> Arc<dyn ForwardHandler>) {
-        self.try_start_with(at, forwards).await.unwrap();
+    /// Starts a node. `new_handler` creates the handler for requests forwarded by other nodes.
+    pub(crate) async fn start_with(
+        &mut self,
+        node_index: usize,
+        new_handler: impl FnOnce(Raft) -> Arc<dyn ForwardHandler>,
+    ) {
+        self.try_start_with(node_index, new_handler).await.unwrap();
     }
 
     async fn try_start_with(
         &mut self,
-        at: usize,
-        forwards: impl FnOnce(Raft) -> Arc<dyn ForwardHandler>,
+        node_index: usize,
+        new_handler: impl FnOnce(Raft) -> Arc<dyn ForwardHandler>,
     ) -> Result<(), StartError> {
-        let member = self.members[at].clone();
+        let member = self.members[node_index].clone();
         let identity = identity(&member);
-        let data_dir = self.open_data_dir(at).await;
+        let data_dir = self.open_data_dir(node_index).await;
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build()
             .unwrap();
         let handle = runtime.handle().clone();
-        let disk = Disk::default();
-        let log = full_disk::Log {
+        let disk = SimulatedDisk::default();
+        let log = full_disk::FullDiskLog {
             store: LogStore::open(&data_dir, |error| eprintln!("log failed: {error}")).unwrap(),
             disk: disk.clone(),
         };
@@ -247,7 +252,7 @@ impl Cluster {
             ..HelloResponse::default()
         };
         let service = peer_service(hello, self.hello_count.clone());
-        service.set_handlers(inner.peer_handlers(forwards(inner.raft.clone())));
+        service.set_handlers(inner.peer_handlers(new_handler(inner.raft.clone())));
         let listener = eventually("the port is free", async || {
             std::net::TcpListener::bind(&member.peer_address).ok()
         })
@@ -257,7 +262,7 @@ impl Cluster {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
             peer::serve(listener, service, std::future::pending()).await.unwrap();
         });
-        self.nodes[at] = Some(Node {
+        self.nodes[node_index] = Some(Node {
             node_id: member.node_id,
             inner,
             disk,
@@ -266,28 +271,29 @@ impl Cluster {
         Ok(())
     }
 
-    pub(crate) fn kill(&mut self, at: usize) {
-        drop(self.nodes[at].take().expect("node is running"));
+    pub(crate) fn kill(&mut self, node_index: usize) {
+        drop(self.nodes[node_index].take().expect("node is running"));
     }
 
-    pub(crate) fn node(&self, at: usize) -> &Node {
-        self.nodes[at].as_ref().expect("node is running")
+    pub(crate) fn node(&self, node_index: usize) -> &Node {
+        self.nodes[node_index].as_ref().expect("node is running")
     }
 
-    /// Starts the `node` layer on top of a Raft node.
-    pub(crate) fn registry_node(&self, at: usize, format_delay: Duration) -> roster::node::Node {
-        self.node(at).start_node(Arc::new(MachineClock), format_delay)
+    /// Starts a [`roster::node::Node`] on top of a running Raft node.
+    pub(crate) fn start_registry_node(&self, node_index: usize, format_delay: Duration) -> roster::node::Node {
+        self.node(node_index).start_node(Arc::new(SystemClock), format_delay)
     }
 
-    pub(crate) fn running(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn running_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().flatten()
     }
 
     /// Waits for a leader and returns its node index and term.
     pub(crate) async fn leader(&self) -> (usize, Term) {
         eventually("a leader", async || {
-            let leads = |(at, node): (usize, &Option<Node>)| Some((at, node.as_ref()?.leading_term()?));
-            self.nodes.iter().enumerate().find_map(leads)
+            let as_leader =
+                |(node_index, node): (usize, &Option<Node>)| Some((node_index, node.as_ref()?.leader_term()?));
+            self.nodes.iter().enumerate().find_map(as_leader)
         })
         .await
     }
@@ -295,15 +301,16 @@ impl Cluster {
     /// Returns the index of a running follower.
     pub(crate) async fn follower(&self) -> usize {
         let (leader, _) = self.leader().await;
-        let mut others = (0..self.nodes.len()).filter(|&at| at != leader && self.nodes[at].is_some());
+        let mut others =
+            (0..self.nodes.len()).filter(|&node_index| node_index != leader && self.nodes[node_index].is_some());
         others.next_back().expect("a follower is running")
     }
 
     /// Proposes an entry to the leader, retrying on errors that guarantee it wasn't appended.
     pub(crate) async fn commit(&self, entry: Proposal) -> CommittedEntry {
         eventually("a commit", async || {
-            let (at, term) = self.leader().await;
-            match self.node(at).raft.propose(term, entry.clone()).await {
+            let (node_index, term) = self.leader().await;
+            match self.node(node_index).raft.propose(term, entry.clone()).await {
                 Ok(committed) => Some(committed),
                 Err(ProposeError::NotLeader | ProposeError::NoQuorum) => None,
                 Err(error) => panic!("{error}"),
@@ -314,16 +321,16 @@ impl Cluster {
 
     /// Commits an entry that triggers a snapshot on node `at` (and usually on all running nodes), and returns its
     /// index. Requires [`Settings::short_log`].
-    pub(crate) async fn provoke_snapshot(&self, at: usize) -> LogIndex {
-        let committed = self.commit(self.node(at).snapshot_entry()).await;
+    pub(crate) async fn trigger_snapshot(&self, node_index: usize) -> LogIndex {
+        let committed = self.commit(self.node(node_index).snapshot_entry()).await;
         assert!(committed.applied.replies.iter().all(|reply| reply.result.is_err()));
         committed.index
     }
 
-    /// Registers one instance per number, pipelining the proposals. Returns the last log index.
+    /// Registers an instance for each number in the range, pipelining the proposals. Returns the last log index.
     pub(crate) async fn register(&self, numbers: std::ops::Range<u64>) -> LogIndex {
-        let (at, term) = self.leader().await;
-        let raft = &self.node(at).raft;
+        let (node_index, term) = self.leader().await;
+        let raft = &self.node(node_index).raft;
         let proposals: Vec<_> = numbers
             .map(|number| (number, raft.propose(term, register_entry(number))))
             .collect();
@@ -342,25 +349,30 @@ impl Cluster {
 
     /// Waits until all running nodes have applied the log through `index`, and compares their states.
     pub(crate) async fn assert_equal_states_at(&self, index: LogIndex) {
-        for node in self.running() {
+        for node in self.running_nodes() {
             node.wait_until_applied(index).await;
         }
-        let contents: Vec<Vec<u8>> = self.running().map(Node::content).collect();
+        let states: Vec<Vec<u8>> = self.running_nodes().map(Node::serialized_state).collect();
         assert!(
-            contents.windows(2).all(|pair| pair[0] == pair[1]),
-            "the nodes have different states at {index}"
+            states.windows(2).all(|pair| pair[0] == pair[1]),
+            "node states differ at log index {index}"
         );
     }
 }
 
 impl Drop for Cluster {
-    /// Waits until every node has released its data directory, because the process must not exit while RocksDB runs.
+    /// Waits for every node to release its data directory. Exiting while RocksDB is still open can crash the process.
     fn drop(&mut self) {
         self.nodes.clear();
         let start = Instant::now();
-        for at in 0..self.members.len() {
-            let in_use = || matches!(DataDir::open(&self.folder(at)), Err(OpenError::InUse { .. }));
-            while self.folder(at).exists() && in_use() && start.elapsed() < TIMEOUT {
+        for node_index in 0..self.members.len() {
+            let in_use = || {
+                matches!(
+                    DataDir::open(&self.data_dir_path(node_index)),
+                    Err(OpenError::InUse { .. })
+                )
+            };
+            while self.data_dir_path(node_index).exists() && in_use() && start.elapsed() < TIMEOUT {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
@@ -382,10 +394,10 @@ fn counting_connector(attempts: &Arc<AtomicUsize>) -> Connector {
 }
 
 /// A forward handler that only supports `ConfirmLeader`.
-struct LeaderConfirmer(Raft);
+struct ConfirmLeaderHandler(Raft);
 
-impl ForwardHandler for LeaderConfirmer {
-    fn forwarded(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
+impl ForwardHandler for ConfirmLeaderHandler {
+    fn handle_request(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
         let last = match request.request {
             Some(forward_request::Request::ConfirmLeader(_)) => self.0.confirm_leader(Term(request.term), from),
             _ => None,

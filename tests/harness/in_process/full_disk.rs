@@ -13,46 +13,46 @@ type Completion = Box<dyn FnOnce() + Send>;
 
 /// A simulated disk that holds back write completions while it is full.
 #[derive(Clone, Default)]
-pub(crate) struct Disk {
+pub(crate) struct SimulatedDisk {
     /// Completion callbacks deferred until space is freed, or `None` if the disk isn't full.
-    waiting: Arc<Mutex<Option<Vec<Completion>>>>,
+    deferred: Arc<Mutex<Option<Vec<Completion>>>>,
 }
 
-impl Disk {
+impl SimulatedDisk {
     pub(super) fn fill(&self) {
-        self.waiting.lock().unwrap().get_or_insert_default();
+        self.deferred.lock().unwrap().get_or_insert_default();
     }
 
     pub(super) fn free(&self) {
         // Hold the lock so that new writes can't complete ahead of the deferred ones.
-        let mut waiting = self.waiting.lock().unwrap();
-        for complete in waiting.take().into_iter().flatten() {
+        let mut deferred = self.deferred.lock().unwrap();
+        for complete in deferred.take().into_iter().flatten() {
             complete();
         }
     }
 
     fn defer_while_full(&self, done: WriteCallback) -> WriteCallback {
         let disk = self.clone();
-        Box::new(move |outcome| match &mut *disk.waiting.lock().unwrap() {
-            Some(waiting) => waiting.push(Box::new(move || done(outcome))),
+        Box::new(move |outcome| match &mut *disk.deferred.lock().unwrap() {
+            Some(deferred) => deferred.push(Box::new(move || done(outcome))),
             None => done(outcome),
         })
     }
 }
 
-impl fmt::Debug for Disk {
+impl fmt::Debug for SimulatedDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Disk").finish_non_exhaustive()
+        f.debug_struct("SimulatedDisk").finish_non_exhaustive()
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct FullDiskLog {
     pub(super) store: LogStore,
-    pub(super) disk: Disk,
+    pub(super) disk: SimulatedDisk,
 }
 
-impl LogStorage for Log {
+impl LogStorage for FullDiskLog {
     fn append(&self, entries: Vec<RawEntry>, done: WriteCallback) {
         self.store.append(entries, self.disk.defer_while_full(done));
     }
@@ -78,8 +78,8 @@ impl LogStorage for Log {
         self.store.read(range, max_bytes)
     }
 
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
-        self.store.read_recent(range, max_bytes)
+    fn read_cached(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
+        self.store.read_cached(range, max_bytes)
     }
 
     fn bounds(&self) -> (Option<u64>, Option<u64>) {

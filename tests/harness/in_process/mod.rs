@@ -1,5 +1,5 @@
-//! Assembles a node in this process, from the same parts as `server`. The node knows its identity from the start, so it
-//! skips the bootstrap protocol.
+//! Builds an in-process node from the same components as `roster server`. The node is given its identity up front, so
+//! it skips the bootstrap protocol.
 
 #[cfg(test)]
 mod cluster;
@@ -70,7 +70,7 @@ impl Settings {
     }
 }
 
-/// The layers of a node up to Raft. [`RaftNode::start_node`] adds the `node` layer.
+/// The storage, peer and Raft components of a node. [`RaftNode::start_node`] builds a complete [`Node`] on top.
 pub(crate) struct RaftNode {
     pub(crate) raft: Raft,
     pub(crate) hub: Arc<Hub>,
@@ -108,7 +108,7 @@ impl RaftNode {
         })
     }
 
-    /// Starts the `node` layer on the current runtime.
+    /// Starts a complete [`Node`] on the current runtime.
     pub(crate) fn start_node(&self, clock: Arc<dyn Clock>, format_delay: Duration) -> Node {
         Node::start(NodeParts {
             cluster_id: self.identity.cluster_id,
@@ -139,7 +139,7 @@ impl RaftNode {
     }
 }
 
-/// Returns the voter with this id, named `n1`, `n2` and so on.
+/// Returns a voting member with the given id and the name `n<id>`.
 pub(crate) fn member(id: u64, peer_address: String) -> Member {
     Member {
         node_id: NodeId(id),

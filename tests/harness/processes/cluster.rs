@@ -82,7 +82,8 @@ impl Cluster {
         assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
     }
 
-    /// Returns the nodes' state hashes at an upcoming log index. Fails if a node passes that index too soon.
+    /// Returns every node's state hash at a log index slightly ahead of the current one. Fails if a node has already
+    /// passed that index when the request arrives.
     async fn state_hashes(&self) -> Result<Vec<Vec<u8>>, Status> {
         let channels = join_all(self.nodes.iter().map(Node::channel)).await;
         let at_index = self.nodes[0].status().await?.applied_index + 20;
@@ -128,9 +129,9 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns the path of the `roster` binary. Cargo provides it only to its own package, so other tests use
-/// `ROSTER_BIN` or the binary in their own target directory.
-fn binary() -> PathBuf {
+/// Returns the path of the `roster` binary. Cargo sets `CARGO_BIN_EXE_roster` only for tests in the same package. Other
+/// tests fall back to `ROSTER_BIN`, then to the target directory.
+fn binary_path() -> PathBuf {
     let from_cargo = option_env!("CARGO_BIN_EXE_roster").map(Into::into);
     if let Some(path) = from_cargo.or_else(|| std::env::var_os("ROSTER_BIN")) {
         return path.into();
@@ -139,27 +140,27 @@ fn binary() -> PathBuf {
     test_binary.parent().and_then(Path::parent).unwrap().join("roster")
 }
 
-/// Test conveniences that panic on error.
+/// Test helpers that panic on error.
 impl Node {
     pub(crate) fn start(&mut self) {
-        self.start_with(Command::new(binary()));
+        self.start_with(Command::new(binary_path()));
     }
 
     /// Starts the process with a limit on its open files.
     pub(crate) fn start_with_file_limit(&mut self, limit: u32) {
         let mut command = Command::new("prlimit");
-        command.arg(format!("--nofile={limit}")).arg(binary());
+        command.arg(format!("--nofile={limit}")).arg(binary_path());
         self.start_with(command);
     }
 
     fn start_with(&mut self, command: Command) {
         let log = open_log(&self.log_path).unwrap();
         if let Err(error) = self.spawn(command, &[], log.into()) {
-            panic!("cannot start {}: {error}", binary().display());
+            panic!("cannot start {}: {error}", binary_path().display());
         }
     }
 
-    /// Suspends the process with SIGSTOP. Its sockets still receive data.
+    /// Suspends the process with SIGSTOP. The kernel keeps buffering data sent to its sockets.
     pub(crate) fn pause(&self) {
         assert!(self.signal(Signal::STOP), "{} is not running", self.name);
     }

@@ -1,8 +1,8 @@
-//! Checks the logs of nodes. A node must not log anything above INFO, even when tests kill other nodes or take away its
-//! quorum.
+//! Checks node logs for warnings and errors. A node must not log above INFO, even if a test kills its peers or the
+//! quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const EXPECTED: [(&str, &str); 4] = [
+const ALLOWED_WARNINGS: [(&str, &str); 4] = [
     (
         "the disk is slow: a log write is still pending",
         "an fsync can take seconds on a busy machine",
@@ -17,18 +17,18 @@ const EXPECTED: [(&str, &str); 4] = [
 
 /// Returns the unexpected lines of a log: warnings, errors, and lines without a level, such as the output of a panic.
 pub(crate) fn unexpected_lines(log: &str) -> Vec<&str> {
-    let is_quiet = |line: &&str| matches!(level(line), Some("INFO" | "DEBUG" | "TRACE"));
+    let is_info_or_lower = |line: &&str| matches!(log_level(line), Some("INFO" | "DEBUG" | "TRACE"));
     log.lines()
-        .filter(|line| !line.trim().is_empty() && !is_quiet(line))
-        .filter(|line| !EXPECTED.iter().any(|(text, _reason)| line.contains(text)))
+        .filter(|line| !line.trim().is_empty() && !is_info_or_lower(line))
+        .filter(|line| !ALLOWED_WARNINGS.iter().any(|(text, _reason)| line.contains(text)))
         .collect()
 }
 
 /// Returns the level of a log line, which follows the timestamp.
-fn level(line: &str) -> Option<&str> {
+fn log_level(line: &str) -> Option<&str> {
     let (time, rest) = line.split_once(' ')?;
-    let is_time = time.ends_with('Z') && time.starts_with(|first: char| first.is_ascii_digit());
-    is_time.then(|| rest.split_whitespace().next()).flatten()
+    let is_timestamp = time.ends_with('Z') && time.starts_with(|first: char| first.is_ascii_digit());
+    is_timestamp.then(|| rest.split_whitespace().next()).flatten()
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! One `roster server` process: its command line, signals, exit status and log.
+//! Controls a single `roster server` process: builds its command line, sends signals, and reads its exit status and
+//! log.
 //!
 //! `benches/etcd` includes this file, so it may use only the standard library and `rustix`.
 
@@ -17,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The size of the log tail included in reports.
-const TAIL_BYTES: u64 = 1_500;
+const LOG_TAIL_BYTES: u64 = 1_500;
 
 /// The addresses of a node.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +49,8 @@ pub(crate) struct Node {
     pub(crate) log_path: PathBuf,
     initial_cluster: String,
     child: Option<Child>,
-    /// Set once `child` has been reaped, at which point its PID may be reused.
+    /// The exit status, set once `child` has been reaped. After that the PID may be reused, so it must not be
+    /// signalled.
     exit_status: Option<ExitStatus>,
 }
 
@@ -93,7 +95,7 @@ impl Node {
         arguments
     }
 
-    /// Appends the node's arguments and `flags` to `command`, which runs the `roster` binary, and starts the process.
+    /// Starts the node by running `command` (the `roster` binary) with the node's arguments, followed by `flags`.
     pub(crate) fn spawn(&mut self, mut command: Command, flags: &[String], output: OwnedFd) -> io::Result<()> {
         command.args(self.arguments()).args(flags);
         self.child = Some(spawn(command, output)?);
@@ -153,7 +155,7 @@ impl Node {
     }
 
     /// Returns the resident memory in KiB.
-    pub(crate) fn resident_kb(&self) -> u64 {
+    pub(crate) fn resident_kib(&self) -> u64 {
         self.child.as_ref().map_or(0, |child| resident_kib(child.id()))
     }
 
@@ -162,9 +164,9 @@ impl Node {
         self.log_since(0)
     }
 
-    /// Returns the end of the log, for a report.
+    /// Returns the tail of the log, for use in failure reports.
     pub(crate) fn log_tail(&self) -> String {
-        self.log_since(self.log_bytes().saturating_sub(TAIL_BYTES))
+        self.log_since(self.log_bytes().saturating_sub(LOG_TAIL_BYTES))
     }
 
     /// Returns the size of the log.

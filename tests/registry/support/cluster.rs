@@ -12,12 +12,12 @@ use roster::{
     lease_clock::{LeaseClock, TickSchedule},
     model::{InstanceKey, LeaseId, LeaseTime, Ttl},
     registry::{
-        Applied, Command, Entry, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason, RenewalOutcome, State,
+        ApplyResult, Command, Entry, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason, RenewalOutcome, State,
     },
 };
 
 /// The resolution of simulated time.
-pub const QUANTUM: Duration = Duration::from_millis(10);
+pub const TIME_STEP: Duration = Duration::from_millis(10);
 /// A leader stops proposing if it hasn't heard from a quorum for this long.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(450);
 
@@ -29,40 +29,41 @@ struct Leader {
     last_step_at: Duration,
 }
 
-struct InFlight {
-    proposed: Duration,
+struct InFlightEntry {
+    proposed_at: Duration,
     entry: Entry,
     /// The send time of each renewal in the entry.
-    sent: BTreeMap<LeaseId, Duration>,
-    commands_sent: Duration,
+    sent_at: BTreeMap<LeaseId, Duration>,
+    commands_sent_at: Duration,
 }
 
-/// The last acknowledged renewal of a lease, and the events since then that may delay its expiry.
+/// The last acknowledged renewal of a lease, and the cluster disruptions since then. Disruptions may delay the lease's
+/// expiry.
 #[derive(Clone, Copy, Debug)]
-pub struct Renewed {
-    pub sent: Duration,
+pub struct LastRenewal {
+    pub sent_at: Duration,
     pub ttl: Ttl,
     /// The total time spent without a leader, without a quorum, or with a paused leader.
-    pub unavailable: Duration,
+    pub downtime: Duration,
     pub leader_changes: u32,
 }
 
-/// An instance that expired.
+/// The time at which an instance expired, and the last renewal of its lease.
 #[derive(Clone, Copy, Debug)]
 pub struct Expiry {
     pub at: Duration,
-    pub renewed: Renewed,
+    pub last_renewal: LastRenewal,
 }
 
 impl Expiry {
     /// Returns the upper bound on the time between the last renewal and expiry.
     pub fn max_delay(&self) -> Duration {
-        let changes = Duration::from_millis(250) * self.renewed.leader_changes;
-        self.renewed.ttl.as_duration() + Duration::from_secs(1) + self.renewed.unavailable + changes
+        let changes = Duration::from_millis(250) * self.last_renewal.leader_changes;
+        self.last_renewal.ttl.as_duration() + Duration::from_secs(1) + self.last_renewal.downtime + changes
     }
 
     pub fn delay(&self) -> Duration {
-        self.at - self.renewed.sent
+        self.at - self.last_renewal.sent_at
     }
 }
 
@@ -71,30 +72,30 @@ pub struct Cluster {
     pub registry: Registry,
     replica: Registry,
     leader: Option<Leader>,
-    quorum: bool,
+    has_quorum: bool,
     last_ack: Duration,
     /// The batching window for renewals. Entries with commands are proposed immediately.
     pub batching_window: Duration,
     renewals: BTreeMap<LeaseId, Duration>,
     commands: Vec<Command>,
-    in_flight: VecDeque<InFlight>,
-    pub renewed: BTreeMap<LeaseId, Renewed>,
-    pub gone: BTreeMap<InstanceKey, Expiry>,
-    /// The events that the scripts print, each with its time.
+    in_flight: VecDeque<InFlightEntry>,
+    pub last_renewals: BTreeMap<LeaseId, LastRenewal>,
+    pub expiries: BTreeMap<InstanceKey, Expiry>,
+    /// Timestamped descriptions of what has happened, for the output of the lease scripts.
     pub events: Vec<String>,
     replies: Vec<Result<Outcome, Rejection>>,
-    pub entries: usize,
-    pub most_removed: usize,
+    pub applied_entry_count: usize,
+    pub max_expired_per_entry: usize,
     /// True if successful renewals and removals are logged to `events`.
-    pub records_renewals: bool,
+    pub logs_lease_events: bool,
 }
 
-pub fn seconds(time: Duration) -> String {
+pub fn format_seconds(time: Duration) -> String {
     format!("{:.3} s", time.as_secs_f64())
 }
 
 pub fn format_lease_time(time: LeaseTime) -> String {
-    seconds(Duration::from_nanos(time.0))
+    format_seconds(Duration::from_nanos(time.0))
 }
 
 impl Default for Cluster {
@@ -104,26 +105,26 @@ impl Default for Cluster {
             registry: Registry::new(),
             replica: Registry::new(),
             leader: None,
-            quorum: true,
+            has_quorum: true,
             last_ack: Duration::ZERO,
             batching_window: Duration::ZERO,
             renewals: BTreeMap::new(),
             commands: Vec::new(),
             in_flight: VecDeque::new(),
-            renewed: BTreeMap::new(),
-            gone: BTreeMap::new(),
+            last_renewals: BTreeMap::new(),
+            expiries: BTreeMap::new(),
             events: Vec::new(),
             replies: Vec::new(),
-            entries: 0,
-            most_removed: 0,
-            records_renewals: true,
+            applied_entry_count: 0,
+            max_expired_per_entry: 0,
+            logs_lease_events: true,
         }
     }
 }
 
 impl Cluster {
-    fn add_event(&mut self, what: &str) {
-        self.events.push(format!("{} {what}", seconds(self.now)));
+    fn add_event(&mut self, description: &str) {
+        self.events.push(format!("{} {description}", format_seconds(self.now)));
     }
 
     /// Elects a leader for a new term. The leader commits the in-flight entries together with its own blank entry,
@@ -133,15 +134,15 @@ impl Cluster {
         while let Some(entry) = self.in_flight.pop_front() {
             self.apply(entry);
         }
-        for renewed in self.renewed.values_mut() {
-            renewed.leader_changes += 1;
+        for last_renewal in self.last_renewals.values_mut() {
+            last_renewal.leader_changes += 1;
         }
         let base = self.registry.state().clock();
-        self.quorum = true;
+        self.has_quorum = true;
         self.last_ack = self.now;
         self.leader = Some(Leader {
             name: name.to_owned(),
-            clock: LeaseClock::begin(base, self.now),
+            clock: LeaseClock::new(base, self.now),
             ticks: TickSchedule::default(),
             last_step_at: self.now,
         });
@@ -172,9 +173,9 @@ impl Cluster {
     }
 
     /// Sets whether the followers acknowledge entries.
-    pub fn set_quorum(&mut self, quorum: bool) {
-        self.quorum = quorum;
-        self.add_event(if quorum {
+    pub fn set_quorum(&mut self, has_quorum: bool) {
+        self.has_quorum = has_quorum;
+        self.add_event(if has_quorum {
             "the quorum is back"
         } else {
             "the quorum is lost"
@@ -185,7 +186,7 @@ impl Cluster {
     pub fn pause(&mut self, duration: Duration) {
         self.add_event("the leader is paused");
         self.now += duration;
-        self.add_unavailable(duration);
+        self.add_downtime(duration);
         self.add_event("the leader continues");
     }
 
@@ -195,7 +196,7 @@ impl Cluster {
     }
 
     /// Proposes a command with the next entry, and advances time until it is applied.
-    pub fn run(&mut self, command: Command) -> Result<Outcome, Rejection> {
+    pub fn run_command(&mut self, command: Command) -> Result<Outcome, Rejection> {
         self.commands.push(command);
         for _ in 0..1_000 {
             self.tick();
@@ -207,7 +208,7 @@ impl Cluster {
     }
 
     /// Advances time.
-    pub fn pass(&mut self, duration: Duration) {
+    pub fn advance_time(&mut self, duration: Duration) {
         let end = self.now + duration;
         while self.now < end {
             self.tick();
@@ -227,38 +228,38 @@ impl Cluster {
         count
     }
 
-    /// Applies an entry that the leader didn't propose.
-    pub fn inject(&mut self, entry: Entry) {
-        let sent = entry.renewals.iter().map(|id| (*id, self.now)).collect();
-        self.apply(InFlight {
-            proposed: self.now,
+    /// Applies an entry directly to both replicas, bypassing the leader.
+    pub fn inject_entry(&mut self, entry: Entry) {
+        let sent_at = entry.renewals.iter().map(|id| (*id, self.now)).collect();
+        self.apply(InFlightEntry {
+            proposed_at: self.now,
             entry,
-            sent,
-            commands_sent: self.now,
+            sent_at,
+            commands_sent_at: self.now,
         });
     }
 
-    pub fn reading(&self) -> Option<LeaseTime> {
+    pub fn lease_clock_reading(&self) -> Option<LeaseTime> {
         self.leader.as_ref().map(|leader| leader.clock.reading())
     }
 
-    fn add_unavailable(&mut self, duration: Duration) {
-        for renewed in self.renewed.values_mut() {
-            renewed.unavailable += duration;
+    fn add_downtime(&mut self, duration: Duration) {
+        for last_renewal in self.last_renewals.values_mut() {
+            last_renewal.downtime += duration;
         }
     }
 
     fn tick(&mut self) {
-        self.now += QUANTUM;
-        if self.leader.is_none() || !self.quorum {
-            self.add_unavailable(QUANTUM);
+        self.now += TIME_STEP;
+        if self.leader.is_none() || !self.has_quorum {
+            self.add_downtime(TIME_STEP);
         }
         if self.leader.is_none() {
             return;
         }
-        if self.quorum {
+        if self.has_quorum {
             self.last_ack = self.now;
-            while self.in_flight.front().is_some_and(|first| first.proposed < self.now) {
+            while self.in_flight.front().is_some_and(|first| first.proposed_at < self.now) {
                 let entry = self.in_flight.pop_front().expect("the queue isn't empty");
                 self.apply(entry);
             }
@@ -292,36 +293,36 @@ impl Cluster {
             return;
         }
         // Read the lease clock after collecting the renewals, so the timestamp never predates any of them.
-        let sent = std::mem::take(&mut self.renewals);
+        let sent_at = std::mem::take(&mut self.renewals);
         let commands = std::mem::take(&mut self.commands);
         let stamp = leader.clock.step(now, ack);
         leader.ticks.record_proposal(now, stamp);
-        if self.batching_window > Duration::ZERO && !sent.is_empty() {
-            let first = sent.values().min().copied().unwrap_or_default();
-            let waited = seconds(now - first);
+        if self.batching_window > Duration::ZERO && !sent_at.is_empty() {
+            let first = sent_at.values().min().copied().unwrap_or_default();
+            let waited = format_seconds(now - first);
             self.add_event(&format!(
                 "a renewal waited {waited} to be batched; stamped {}",
                 format_lease_time(stamp)
             ));
         }
-        self.in_flight.push_back(InFlight {
-            proposed: now,
+        self.in_flight.push_back(InFlightEntry {
+            proposed_at: now,
             entry: Entry {
                 stamp,
                 wall_ms: 0,
-                renewals: sent.keys().copied().collect(),
+                renewals: sent_at.keys().copied().collect(),
                 requests: commands.into_iter().map(Into::into).collect(),
             },
-            sent,
-            commands_sent: now.saturating_sub(QUANTUM),
+            sent_at,
+            commands_sent_at: now.saturating_sub(TIME_STEP),
         });
     }
 
-    fn apply(&mut self, in_flight: InFlight) {
-        let InFlight {
+    fn apply(&mut self, in_flight: InFlightEntry) {
+        let InFlightEntry {
             entry,
-            sent,
-            commands_sent,
+            sent_at,
+            commands_sent_at,
             ..
         } = in_flight;
         let applied = self.registry.apply(&entry);
@@ -330,12 +331,12 @@ impl Cluster {
             self.replica.apply(&entry),
             "the replicas returned different results"
         );
-        self.entries += 1;
+        self.applied_entry_count += 1;
         for (id, renewal) in entry.renewals.iter().zip(&applied.renewals) {
             match renewal {
                 RenewalOutcome::Renewed { ttl, .. } => {
-                    self.record_renewal(*id, *ttl, sent[id]);
-                    if self.records_renewals {
+                    self.record_renewal(*id, *ttl, sent_at[id]);
+                    if self.logs_lease_events {
                         self.add_event(&format!("lease {id} is renewed"));
                     }
                 }
@@ -347,10 +348,10 @@ impl Cluster {
             match &reply.result {
                 Ok(Outcome::Registered { instance, .. }) => {
                     if let Some((id, ttl)) = instance.lease {
-                        self.record_renewal(id, ttl, commands_sent);
+                        self.record_renewal(id, ttl, commands_sent_at);
                     }
                 }
-                Ok(Outcome::Granted(lease)) => self.record_renewal(lease.lease_id, lease.ttl, commands_sent),
+                Ok(Outcome::Granted(lease)) => self.record_renewal(lease.lease_id, lease.ttl, commands_sent_at),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -358,21 +359,21 @@ impl Cluster {
             .extend(applied.replies.into_iter().map(|reply| reply.result));
     }
 
-    fn record_renewal(&mut self, id: LeaseId, ttl: Ttl, sent: Duration) {
-        let renewed = Renewed {
-            sent,
+    fn record_renewal(&mut self, id: LeaseId, ttl: Ttl, sent_at: Duration) {
+        let last_renewal = LastRenewal {
+            sent_at,
             ttl,
-            unavailable: Duration::ZERO,
+            downtime: Duration::ZERO,
             leader_changes: 0,
         };
-        self.renewed.insert(id, renewed);
+        self.last_renewals.insert(id, last_renewal);
     }
 
-    fn record_removals(&mut self, applied: &Applied) {
+    fn record_removals(&mut self, applied: &ApplyResult) {
         let mut removed = 0;
         for change in applied.changes.iter().filter(|change| change.after.is_none()) {
             removed += usize::from(change.reason == Some(RemoveReason::Expired));
-            if self.records_renewals {
+            if self.logs_lease_events {
                 let reason = change
                     .reason
                     .map_or_else(String::new, |reason| format!("{reason:?}").to_lowercase());
@@ -386,16 +387,19 @@ impl Cluster {
                 continue;
             }
             let lease = change.before.as_ref().and_then(|before| before.lease_id());
-            let renewed = self.renewed[&lease.expect("only an instance with a lease expires")];
-            let gone = Expiry { at: self.now, renewed };
+            let last_renewal = self.last_renewals[&lease.expect("only an instance with a lease expires")];
+            let expiry = Expiry {
+                at: self.now,
+                last_renewal,
+            };
             assert!(
-                gone.delay() >= renewed.ttl.as_duration(),
-                "{} expired {} after a renewal was sent",
+                expiry.delay() >= last_renewal.ttl.as_duration(),
+                "{} expired early, only {} after its last renewal was sent",
                 change.key(),
-                seconds(gone.delay())
+                format_seconds(expiry.delay())
             );
-            self.gone.insert(change.key().clone(), gone);
+            self.expiries.insert(change.key().clone(), expiry);
         }
-        self.most_removed = self.most_removed.max(removed);
+        self.max_expired_per_entry = self.max_expired_per_entry.max(removed);
     }
 }

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::{prelude::*, sample::select};
 use roster::{
-    model::{Hold, Incarnation, InstanceKey, InstanceSpec, LeaseId, LeaseTime, RequestId, Revision, Status, Ttl},
+    model::{Incarnation, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status, Ttl},
     registry::{
         BatchRegister, Command, Deregister, Entry, Format, Register, Registry, Request, Settings, SettingsChange,
         SnapshotItem, State, Update,
     },
 };
 
-use super::{key, naive::unify_attempts, spec, ttl_ms};
+use super::{key, naive::make_retries_identical, spec, ttl_ms};
 
 const KEYS: [&str; 8] = [
     "a/api/1", "a/api/2", "a/web/1", "a/web/2", "a/web/3", "b/api/1", "b/api/2", "b/web/1",
@@ -34,11 +34,11 @@ fn any_lease() -> impl Strategy<Value = LeaseId> {
     ]
 }
 
-fn any_hold() -> impl Strategy<Value = Hold> {
+fn any_hold() -> impl Strategy<Value = LeaseMode> {
     prop_oneof![
-        4 => any_ttl().prop_map(|ttl| Hold::Own { ttl }),
-        3 => any_lease().prop_map(|lease_id| Hold::Shared { lease_id }),
-        1 => Just(Hold::Permanent),
+        4 => any_ttl().prop_map(|ttl| LeaseMode::Dedicated { ttl }),
+        3 => any_lease().prop_map(|lease_id| LeaseMode::Shared { lease_id }),
+        1 => Just(LeaseMode::Permanent),
     ]
 }
 
@@ -56,7 +56,7 @@ fn any_status() -> impl Strategy<Value = Status> {
     ])
 }
 
-fn any_expectation() -> impl Strategy<Value = Option<Revision>> {
+fn any_expected_revision() -> impl Strategy<Value = Option<Revision>> {
     prop_oneof![6 => Just(None), 1 => (0_u64..12).prop_map(|n| Some(Revision(n)))]
 }
 
@@ -69,43 +69,51 @@ fn any_spec() -> impl Strategy<Value = InstanceSpec> {
     })
 }
 
-fn words(first: char) -> impl Strategy<Value = BTreeSet<String>> {
+fn any_strings_with_prefix(prefix: char) -> impl Strategy<Value = BTreeSet<String>> {
     prop_oneof![
-        6 => prop::collection::btree_set((0..4_u32).prop_map(move |n| format!("{first}{n}")), 0..3),
-        1 => Just((0..60).map(|n| format!("{first}{n}")).collect()),
+        6 => prop::collection::btree_set((0..4_u32).prop_map(move |n| format!("{prefix}{n}")), 0..3),
+        1 => Just((0..60).map(|n| format!("{prefix}{n}")).collect()),
     ]
 }
 
 fn any_update() -> impl Strategy<Value = Command> {
-    let tags = (words('t'), words('t'));
+    let tags = (any_strings_with_prefix('t'), any_strings_with_prefix('t'));
     let metadata = (
-        words('m'),
-        words('m'),
+        any_strings_with_prefix('m'),
+        any_strings_with_prefix('m'),
         prop_oneof![9 => Just(1_usize), 1 => Just(4_000)],
     );
     let fields = (prop::option::of(any_status()), prop::option::of(0_u32..3));
-    (any_key(), fields, tags, metadata, any_expectation(), any_incarnation()).prop_map(
-        |(key, (status, weight), (add_tags, remove_tags), (set, remove_metadata, bytes), expected, incarnation)| {
-            let set_metadata: BTreeMap<_, _> = set.into_iter().map(|k| (k, "v".repeat(bytes))).collect();
-            Command::Update(Update {
-                key,
-                status,
-                weight,
-                version: None,
-                add_tags,
-                remove_tags,
-                set_metadata,
-                remove_metadata,
-                expected_mod_revision: expected,
-                incarnation,
-            })
-        },
+    (
+        any_key(),
+        fields,
+        tags,
+        metadata,
+        any_expected_revision(),
+        any_incarnation(),
     )
+        .prop_map(
+            |(key, (status, weight), (add_tags, remove_tags), (set, remove_metadata, bytes), expected, incarnation)| {
+                let set_metadata: BTreeMap<_, _> = set.into_iter().map(|k| (k, "v".repeat(bytes))).collect();
+                Command::Update(Update {
+                    key,
+                    status,
+                    weight,
+                    version: None,
+                    add_tags,
+                    remove_tags,
+                    set_metadata,
+                    remove_metadata,
+                    expected_mod_revision: expected,
+                    incarnation,
+                })
+            },
+        )
 }
 
 /// Generates any command.
 pub fn any_command() -> impl Strategy<Value = Command> {
-    let register = (any_spec(), any_hold(), any_expectation()).prop_map(|(instance, hold, expected)| {
+    let register = (any_spec(), any_hold(), any_expected_revision()).prop_map(|(instance, hold, expected)| {
         Command::Register(Register {
             instance,
             hold,
@@ -116,7 +124,7 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         .prop_map(|(instances, hold)| Command::BatchRegister(BatchRegister { instances, hold }));
     let deregister = (
         any_key(),
-        any_expectation(),
+        any_expected_revision(),
         any_incarnation(),
         prop::option::of(any_lease()),
     )
@@ -185,13 +193,13 @@ pub fn any_entries(max_len: usize) -> impl Strategy<Value = Vec<Entry>> {
             }
         };
         let mut entries: Vec<Entry> = parts.into_iter().map(entry).collect();
-        unify_attempts(&mut entries);
+        make_retries_identical(&mut entries);
         entries
     })
 }
 
-/// Returns limits low enough for the generated entries to hit.
-pub fn tight() -> Settings {
+/// Returns settings whose limits are low enough for the generated entries to reach them.
+pub fn low_limits() -> Settings {
     Settings {
         max_instances: 6,
         max_leases: 5,
@@ -202,8 +210,8 @@ pub fn tight() -> Settings {
     }
 }
 
-/// Returns an empty registry with these limits.
-pub fn registry(settings: Settings) -> Registry {
+/// Returns an empty registry with the given settings.
+pub fn empty_registry(settings: Settings) -> Registry {
     let item = SnapshotItem::State {
         revision: Revision(0),
         clock: LeaseTime(0),

@@ -4,7 +4,7 @@
 pub mod cluster;
 pub mod entries;
 pub mod invariants;
-#[allow(dead_code, reason = "the fault harness uses the rest")]
+#[allow(dead_code, reason = "some items are only used by the fault injection tests")]
 pub mod naive;
 
 use roster::model::{

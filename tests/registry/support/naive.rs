@@ -8,18 +8,18 @@ use std::{
 
 use roster::{
     model::{
-        Hold, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime, Revision, Ttl,
-        limits::{METADATA_MAX, TAGS_MAX},
+        Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Revision, Ttl,
+        limits::{METADATA_ENTRIES_MAX, TAGS_MAX},
     },
     registry::{
-        Applied, BatchRegister, Change, Command, CommandReply, Deregister, Entry, FieldProblem, Outcome,
+        ApplyResult, BatchRegister, Change, Command, CommandReply, Deregister, Entry, InvalidFieldReason, Outcome,
         REMOVALS_PER_ENTRY, Register, RegisterEffect, Rejection, RemoveReason, RenewalOutcome, Request, Settings,
         SettingsChange, Update,
     },
 };
 
 const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
-/// The retention of the deduplication table, in lease time.
+/// The time for which a request stays in the deduplication table, in lease time.
 const DEDUP_RETENTION_NS: u64 = 65 * 1_000_000_000;
 
 struct Lease {
@@ -44,22 +44,23 @@ pub struct NaiveModel {
     changes: Vec<Change>,
 }
 
-fn invalid(path: &str) -> Rejection {
+fn invalid_field(path: &str) -> Rejection {
     Rejection::InvalidField {
         path: path.into(),
-        problem: FieldProblem::DuplicateKey,
+        reason: InvalidFieldReason::DuplicateKey,
     }
 }
 
 /// The lease to attach a record to: an existing lease, a new dedicated lease, or none.
 enum TargetLease {
-    Lease(LeaseId, Ttl),
+    Existing(LeaseId, Ttl),
     New(Ttl),
     Permanent,
 }
 
-/// Gives all requests that share an id and checksum the same command, as real retries would have.
-pub fn unify_attempts(entries: &mut [Entry]) {
+/// Rewrites requests with the same id and checksum to carry the same command, so that they look like retries of one
+/// call.
+pub fn make_retries_identical(entries: &mut [Entry]) {
     let mut calls = HashMap::new();
     for request in entries.iter_mut().flat_map(|entry| &mut entry.requests) {
         if let Some(id) = request.id {
@@ -107,7 +108,7 @@ impl NaiveModel {
         self.leases.iter().map(info).collect()
     }
 
-    pub fn apply(&mut self, entry: &Entry) -> Applied {
+    pub fn apply(&mut self, entry: &Entry) -> ApplyResult {
         self.clock = self.clock.max(entry.stamp);
         self.wall_ms = entry.wall_ms;
         let renewals = entry.renewals.iter().map(|id| self.renew(*id)).collect();
@@ -117,16 +118,20 @@ impl NaiveModel {
         let excess = self.dedup_table.len().saturating_sub(limit);
         self.dedup_table.drain(..excess);
         let (mut ended, mut removals) = (0, 0);
-        while let Some(id) = self.due() {
+        while let Some(id) = self.next_due_lease() {
             let more = self.attached_keys(id).len().max(1);
             if ended > 0 && removals + more > REMOVALS_PER_ENTRY as usize {
                 break;
             }
-            self.end(id, RemoveReason::Expired);
+            self.remove_lease(id, RemoveReason::Expired);
             (ended, removals) = (ended + 1, removals + more);
         }
-        let replies = entry.requests.iter().map(|request| self.run_once(request)).collect();
-        Applied {
+        let replies = entry
+            .requests
+            .iter()
+            .map(|request| self.run_deduplicated(request))
+            .collect();
+        ApplyResult {
             renewals,
             replies,
             changes: std::mem::take(&mut self.changes),
@@ -149,12 +154,12 @@ impl NaiveModel {
         RenewalOutcome::Renewed { ttl, instances }
     }
 
-    fn due(&self) -> Option<LeaseId> {
+    fn next_due_lease(&self) -> Option<LeaseId> {
         let due = self.leases.iter().filter(|(_, lease)| lease.deadline < self.clock);
         due.min_by_key(|(id, lease)| (lease.deadline, **id)).map(|(id, _)| *id)
     }
 
-    fn end(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
+    fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
         let keys = self.attached_keys(id);
         self.leases.remove(&id)?;
         self.revision = self.revision.next();
@@ -162,7 +167,7 @@ impl NaiveModel {
             let record = self.records.remove(key).unwrap();
             let incarnation = record.spec.incarnation.0;
             if incarnation > 0 {
-                self.fence(key, Incarnation(incarnation - 1));
+                self.add_fence(key, Incarnation(incarnation - 1));
             }
             self.changes.push(Change {
                 revision: self.revision,
@@ -174,13 +179,13 @@ impl NaiveModel {
         Some(u32::try_from(keys.len()).unwrap())
     }
 
-    fn fenced_through(&self, key: &InstanceKey) -> Option<Incarnation> {
+    fn highest_fenced_incarnation(&self, key: &InstanceKey) -> Option<Incarnation> {
         let (fenced, until) = self.fences.get(key)?;
         (*until >= self.clock).then_some(*fenced)
     }
 
-    fn fence(&mut self, key: &InstanceKey, fenced: Incarnation) {
-        let fenced = self.fenced_through(key).unwrap_or_default().max(fenced);
+    fn add_fence(&mut self, key: &InstanceKey, fenced: Incarnation) {
+        let fenced = self.highest_fenced_incarnation(key).unwrap_or_default().max(fenced);
         let until = LeaseTime(self.clock.0 + DAY_NS);
         self.fences.insert(key.clone(), (fenced, until));
         while self.fences.len() as u64 > self.settings.max_fences {
@@ -190,7 +195,7 @@ impl NaiveModel {
         }
     }
 
-    fn run_once(&mut self, request: &Request) -> CommandReply {
+    fn run_deduplicated(&mut self, request: &Request) -> CommandReply {
         let Some(id) = request.id else {
             return self.run(&request.command);
         };
@@ -202,7 +207,7 @@ impl NaiveModel {
                     (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
                     (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
                     (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.hold {
-                        Hold::Shared { lease_id } => Some(lease_id),
+                        LeaseMode::Shared { lease_id } => Some(lease_id),
                         _ => None,
                     },
                     _ => None,
@@ -214,7 +219,7 @@ impl NaiveModel {
             } else {
                 CommandReply {
                     revision: self.revision,
-                    result: Err(invalid("request_id")),
+                    result: Err(invalid_field("request_id")),
                 }
             };
         }
@@ -227,12 +232,12 @@ impl NaiveModel {
         let before = self.revision;
         let result = match command {
             Command::Register(command) => self.register(command),
-            Command::BatchRegister(command) => self.batch(command),
+            Command::BatchRegister(command) => self.batch_register(command),
             Command::Update(command) => self.update(command),
             Command::Deregister(command) => self.deregister(command),
             Command::GrantLease { lease_id, ttl } => self.grant(*lease_id, *ttl).map(Outcome::Granted),
             Command::RevokeLease { lease_id } => {
-                let removed = self.end(*lease_id, RemoveReason::Revoked);
+                let removed = self.remove_lease(*lease_id, RemoveReason::Revoked);
                 Ok(Outcome::Revoked {
                     existed: removed.is_some(),
                     removed: removed.unwrap_or(0),
@@ -252,7 +257,7 @@ impl NaiveModel {
 
     fn set_format(&mut self, format: u32) -> Result<Outcome, Rejection> {
         if self.settings.format_max > 0 && format > self.settings.format_max {
-            return Err(invalid("format"));
+            return Err(invalid_field("format"));
         }
         if format > self.format {
             self.format = format;
@@ -276,11 +281,11 @@ impl NaiveModel {
             ("max_fences", change.max_fences, fences),
         ] {
             if limit.is_some_and(|limit| limit < count as u64) {
-                return Err(invalid(&format!("settings.{field}")));
+                return Err(invalid_field(&format!("settings.{field}")));
             }
         }
         if change.format_max.is_some_and(|max| max > 0 && max < self.format) {
-            return Err(invalid("settings.format_max"));
+            return Err(invalid_field("settings.format_max"));
         }
         let settings = change.applied_to(&self.settings);
         if settings != self.settings {
@@ -295,14 +300,14 @@ impl NaiveModel {
         match self.records.get(&key).map(|record| record.spec.incarnation) {
             Some(current) if incarnation < current => Err(Rejection::Fenced { key, current }),
             Some(_) => Ok(()),
-            None => match self.fenced_through(&key) {
+            None => match self.highest_fenced_incarnation(&key) {
                 Some(current) if incarnation <= current => Err(Rejection::Fenced { key, current }),
                 _ => Ok(()),
             },
         }
     }
 
-    fn check_expected(&self, key: &InstanceKey, expected: Option<Revision>) -> Result<(), Rejection> {
+    fn check_expected_revision(&self, key: &InstanceKey, expected: Option<Revision>) -> Result<(), Rejection> {
         let current = self.records.get(key).map_or(Revision(0), |record| record.mod_revision);
         if expected.is_some_and(|expected| expected != current) {
             let key = key.clone();
@@ -311,19 +316,19 @@ impl NaiveModel {
         Ok(())
     }
 
-    fn resolve_hold(&self, spec: &InstanceSpec, hold: Hold) -> Result<TargetLease, Rejection> {
+    fn resolve_hold(&self, spec: &InstanceSpec, hold: LeaseMode) -> Result<TargetLease, Rejection> {
         match hold {
-            Hold::Permanent => Ok(TargetLease::Permanent),
-            Hold::Shared { lease_id } => match self.leases.get(&lease_id) {
+            LeaseMode::Permanent => Ok(TargetLease::Permanent),
+            LeaseMode::Shared { lease_id } => match self.leases.get(&lease_id) {
                 None => Err(Rejection::LeaseNotFound(lease_id)),
-                Some(lease) if lease.own => Err(invalid("lease_id")),
-                Some(lease) => Ok(TargetLease::Lease(lease_id, lease.ttl)),
+                Some(lease) if lease.own => Err(invalid_field("lease_id")),
+                Some(lease) => Ok(TargetLease::Existing(lease_id, lease.ttl)),
             },
-            Hold::Own { ttl } => {
+            LeaseMode::Dedicated { ttl } => {
                 let before = self.records.get(&spec.key);
                 let same_incarnation = before.filter(|before| before.spec.incarnation == spec.incarnation);
                 match same_incarnation.and_then(|before| before.lease_id()) {
-                    Some(id) if self.leases[&id].own => Ok(TargetLease::Lease(id, ttl)),
+                    Some(id) if self.leases[&id].own => Ok(TargetLease::Existing(id, ttl)),
                     _ => Ok(TargetLease::New(ttl)),
                 }
             }
@@ -341,61 +346,62 @@ impl NaiveModel {
         }
         match target {
             TargetLease::New(_) => {
-                let ending = self.records.get(&specs[0].key).and_then(|record| record.lease_id());
-                let ending = ending.is_some_and(|id| self.leases[&id].own);
+                let replaces_lease = self.records.get(&specs[0].key).and_then(|record| record.lease_id());
+                let replaces_lease = replaces_lease.is_some_and(|id| self.leases[&id].own);
                 let limit = self.settings.max_leases;
-                if !ending && self.leases.len() as u64 >= limit {
+                if !replaces_lease && self.leases.len() as u64 >= limit {
                     return Err(Rejection::TooManyLeases { limit });
                 }
             }
-            TargetLease::Lease(id, _) if !self.leases[id].own => {
+            TargetLease::Existing(id, _) if !self.leases[id].own => {
                 let attached_keys = self.attached_keys(*id);
-                let joining = specs.iter().filter(|spec| !attached_keys.contains(&spec.key)).count();
+                let newly_attached = specs.iter().filter(|spec| !attached_keys.contains(&spec.key)).count();
                 let limit = self.settings.max_instances_per_lease;
-                if joining > 0 && (attached_keys.len() + joining) as u64 > limit {
+                if newly_attached > 0 && (attached_keys.len() + newly_attached) as u64 > limit {
                     let lease_id = Some(*id);
                     return Err(Rejection::TooManyInstances { lease_id, limit });
                 }
             }
-            TargetLease::Lease(..) | TargetLease::Permanent => {}
+            TargetLease::Existing(..) | TargetLease::Permanent => {}
         }
         Ok(())
     }
 
-    fn new_lease(&mut self, id: LeaseId, ttl: Ttl, own: bool) {
+    fn set_lease(&mut self, id: LeaseId, ttl: Ttl, own: bool) {
         let deadline = self.clock.after(ttl.as_duration());
         self.leases.insert(id, Lease { ttl, deadline, own });
     }
 
-    fn next_lease(&mut self) -> LeaseId {
+    fn allocate_lease_id(&mut self) -> LeaseId {
         self.next_id += 1;
         LeaseId(self.next_id - 1)
     }
 
-    /// Writes a record at the next revision. The caller increments the revision if the record has changed.
+    /// Creates or replaces a record at the next revision. The caller must increment `self.revision` unless the effect
+    /// is `Unchanged`.
     fn upsert(&mut self, spec: &InstanceSpec, target: &TargetLease) -> (Arc<Instance>, RegisterEffect) {
         let lease = match *target {
             TargetLease::Permanent => None,
-            TargetLease::Lease(id, ttl) => {
+            TargetLease::Existing(id, ttl) => {
                 let own = self.leases[&id].own;
-                self.new_lease(id, ttl, own);
+                self.set_lease(id, ttl, own);
                 Some((id, ttl))
             }
             TargetLease::New(ttl) => {
-                let id = self.next_lease();
-                self.new_lease(id, ttl, true);
+                let id = self.allocate_lease_id();
+                self.set_lease(id, ttl, true);
                 Some((id, ttl))
             }
         };
         let before = self.records.get(&spec.key).cloned();
-        let how = match &before {
+        let effect = match &before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|lease| lease.0) => RegisterEffect::TookOver,
             Some(before) if before.lease != lease || before.spec != *spec => RegisterEffect::Changed,
             Some(before) => return (Arc::clone(before), RegisterEffect::Unchanged),
         };
         let instance = self.write(spec.clone(), lease, self.revision.next());
-        (instance, how)
+        (instance, effect)
     }
 
     fn write(&mut self, spec: InstanceSpec, lease: Option<(LeaseId, Ttl)>, revision: Revision) -> Arc<Instance> {
@@ -423,38 +429,38 @@ impl NaiveModel {
     fn register(&mut self, command: &Register) -> Result<Outcome, Rejection> {
         let spec = &command.instance;
         self.check_incarnation(&spec.key, spec.incarnation)?;
-        self.check_expected(&spec.key, command.expected_mod_revision)?;
+        self.check_expected_revision(&spec.key, command.expected_mod_revision)?;
         let target = self.resolve_hold(spec, command.hold)?;
         self.check_capacity(std::slice::from_ref(spec), &target)?;
-        let (instance, how) = self.upsert(spec, &target);
-        if how != RegisterEffect::Unchanged {
+        let (instance, effect) = self.upsert(spec, &target);
+        if effect != RegisterEffect::Unchanged {
             self.revision = self.revision.next();
         }
-        Ok(Outcome::Registered { instance, effect: how })
+        Ok(Outcome::Registered { instance, effect })
     }
 
-    fn batch(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
+    fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
         let target = match command.hold {
-            Hold::Own { .. } => return Err(invalid("hold")),
-            Hold::Shared { lease_id } => match self.leases.get(&lease_id) {
+            LeaseMode::Dedicated { .. } => return Err(invalid_field("hold")),
+            LeaseMode::Shared { lease_id } => match self.leases.get(&lease_id) {
                 None => return Err(Rejection::LeaseNotFound(lease_id)),
-                Some(lease) if lease.own => return Err(invalid("lease_id")),
-                Some(lease) => TargetLease::Lease(lease_id, lease.ttl),
+                Some(lease) if lease.own => return Err(invalid_field("lease_id")),
+                Some(lease) => TargetLease::Existing(lease_id, lease.ttl),
             },
-            Hold::Permanent => TargetLease::Permanent,
+            LeaseMode::Permanent => TargetLease::Permanent,
         };
         let mut specs = BTreeMap::new();
         for (n, spec) in command.instances.iter().enumerate() {
             if specs.insert(&spec.key, spec).is_some() {
-                return Err(invalid(&format!("instances[{n}].key")));
+                return Err(invalid_field(&format!("instances[{n}].key")));
             }
         }
         for spec in &command.instances {
             self.check_incarnation(&spec.key, spec.incarnation)?;
         }
         self.check_capacity(&command.instances, &target)?;
-        if let TargetLease::Lease(id, ttl) = target {
-            self.new_lease(id, ttl, false);
+        if let TargetLease::Existing(id, ttl) = target {
+            self.set_lease(id, ttl, false);
         }
         let mut changed = false;
         for spec in specs.values() {
@@ -473,7 +479,7 @@ impl NaiveModel {
         if command.incarnation.0 > 0 {
             self.check_incarnation(key, command.incarnation)?;
         }
-        self.check_expected(key, command.expected_mod_revision)?;
+        self.check_expected_revision(key, command.expected_mod_revision)?;
         let mut spec = before.spec.clone();
         if let Some(status) = command.status {
             spec.status = status;
@@ -504,10 +510,10 @@ impl NaiveModel {
         // A size estimate is enough: test records only reach the 64 KiB limit through large metadata values.
         let bytes: usize = spec.metadata.iter().map(|(k, v)| k.len() + v.len() + 8).sum();
         if spec.tags.len() > TAGS_MAX {
-            return Err(invalid("add_tags"));
+            return Err(invalid_field("add_tags"));
         }
-        if spec.metadata.len() > METADATA_MAX || bytes > 65_000 {
-            return Err(invalid("set_metadata"));
+        if spec.metadata.len() > METADATA_ENTRIES_MAX || bytes > 65_000 {
+            return Err(invalid_field("set_metadata"));
         }
         self.revision = self.revision.next();
         let instance = self.write(spec, before.lease, self.revision);
@@ -519,28 +525,28 @@ impl NaiveModel {
 
     fn deregister(&mut self, command: &Deregister) -> Result<Outcome, Rejection> {
         let key = &command.key;
-        let gone = Ok(Outcome::Deregistered { existed: false });
+        let not_found = Ok(Outcome::Deregistered { existed: false });
         let Some(record) = self.records.get(key).cloned() else {
-            let raises = self
-                .fenced_through(key)
+            let raises_fence = self
+                .highest_fenced_incarnation(key)
                 .is_some_and(|fenced| fenced < command.incarnation);
-            if raises && command.lease_id.is_none() {
-                self.fence(key, command.incarnation);
+            if raises_fence && command.lease_id.is_none() {
+                self.add_fence(key, command.incarnation);
             }
-            return gone;
+            return not_found;
         };
         if command.incarnation.0 > 0 {
             self.check_incarnation(key, command.incarnation)?;
         }
         if command.lease_id.is_some() && command.lease_id != record.lease_id() {
-            return gone;
+            return not_found;
         }
-        self.check_expected(key, command.expected_mod_revision)?;
+        self.check_expected_revision(key, command.expected_mod_revision)?;
         self.revision = self.revision.next();
         self.records.remove(key);
         let incarnation = record.spec.incarnation.max(command.incarnation);
         if incarnation.0 > 0 {
-            self.fence(key, incarnation);
+            self.add_fence(key, incarnation);
         }
         self.changes.push(Change {
             revision: self.revision,
@@ -561,14 +567,14 @@ impl NaiveModel {
         };
         if let Some(id) = lease_id {
             if !(1 << 62..1 << 63).contains(&id.0) {
-                return Err(invalid("lease_id"));
+                return Err(invalid_field("lease_id"));
             }
             if let Some(lease) = self.leases.get(&id) {
                 if lease.ttl != ttl {
                     let ttl = lease.ttl;
                     return Err(Rejection::LeaseExists { lease_id: id, ttl });
                 }
-                self.new_lease(id, ttl, false);
+                self.set_lease(id, ttl, false);
                 return Ok(info(id, u32::try_from(self.attached_keys(id).len()).unwrap()));
             }
         }
@@ -577,8 +583,8 @@ impl NaiveModel {
             return Err(Rejection::TooManyLeases { limit });
         }
         self.revision = self.revision.next();
-        let id = lease_id.unwrap_or_else(|| self.next_lease());
-        self.new_lease(id, ttl, false);
+        let id = lease_id.unwrap_or_else(|| self.allocate_lease_id());
+        self.set_lease(id, ttl, false);
         Ok(info(id, 0))
     }
 }

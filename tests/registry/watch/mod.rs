@@ -5,6 +5,6 @@
 
 mod concurrent;
 mod fan_out;
+mod fixture;
 mod property;
 mod scenarios;
-mod world;

@@ -2,29 +2,29 @@
 
 use proptest::{collection::vec, prelude::*};
 use roster::{
-    model::{Hold, LeaseId, Namespace, Revision, Scope, Selector},
+    model::{LeaseId, LeaseMode, Namespace, Revision, Scope, Selector},
     registry::Command,
     watch::{HubLimits, Start},
 };
 
-use super::world::{
-    Instances, Observer, Outcome, World, all, batch, deregister, grant, in_zone, key, lease, register, services, spec,
-    ttl,
+use super::fixture::{
+    CheckedWatcher, InstanceMap, PollResult, WatchFixture, batch, deregister, grant, in_zone, key, lease, register,
+    select_all, select_services, spec, ttl,
 };
 
-/// A random event. Keys, selectors and watchers are referenced by index.
+/// A randomly generated test event. Keys, selectors and watchers are referenced by index.
 #[derive(Clone, Debug)]
 enum Event {
     /// An entry is applied and published.
     Publish(Vec<Write>, u64),
-    /// Entries are applied elsewhere and arrive with a snapshot.
-    Install(Vec<(Vec<Write>, u64)>),
+    /// Entries are applied without being published, and the hub then installs the resulting state as a snapshot.
+    InstallSnapshot(Vec<(Vec<Write>, u64)>),
     Open(usize, StartKind),
-    /// A watcher polls for a number of deliveries.
+    /// The watcher with the given index polls the given number of times.
     Poll(usize, usize),
     /// A watcher closes, and may resume later.
     Close(usize),
-    /// A watcher that has closed resumes.
+    /// A closed watcher resumes from its last position.
     Resume(usize),
 }
 
@@ -34,7 +34,7 @@ enum StartKind {
     Now,
     OtherCluster,
     /// Resumes this many revisions in the past.
-    Back(u64),
+    RevisionsAgo(u64),
 }
 
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ const NAMESPACES: [&str; 2] = ["default", "prod"];
 const SERVICES: [&str; 3] = ["api", "web", "webhook"];
 const IDS: [&str; 3] = ["a", "b", "c"];
 const ZONES: [&str; 2] = ["z1", "z2"];
-const KEYS: usize = NAMESPACES.len() * SERVICES.len() * IDS.len();
+const KEY_COUNT: usize = NAMESPACES.len() * SERVICES.len() * IDS.len();
 const WATCHERS_MAX: usize = 12;
 
 fn nth_key(n: usize) -> roster::model::InstanceKey {
@@ -59,22 +59,22 @@ fn nth_key(n: usize) -> roster::model::InstanceKey {
     key(NAMESPACES[namespace], SERVICES[service], IDS[rest % IDS.len()])
 }
 
-fn command(write: &Write) -> Command {
+fn to_command(write: &Write) -> Command {
     match *write {
         Write::Put(n, zone, lease_number) => {
             let mut instance = spec(nth_key(n), ZONES[zone % ZONES.len()]);
             instance.weight = u32::try_from(zone % 3).unwrap();
             let hold = match lease_number {
-                None => Hold::Permanent,
-                Some(0) => Hold::Own { ttl: ttl(1_500) },
-                Some(number) => Hold::Shared {
+                None => LeaseMode::Permanent,
+                Some(0) => LeaseMode::Dedicated { ttl: ttl(1_500) },
+                Some(number) => LeaseMode::Shared {
                     lease_id: lease(number),
                 },
             };
             register(instance, hold)
         }
         Write::PutMany(zone) => batch(
-            (0..KEYS)
+            (0..KEY_COUNT)
                 .step_by(3)
                 .map(|n| spec(nth_key(n), ZONES[zone % 2]))
                 .collect(),
@@ -90,33 +90,33 @@ fn command(write: &Write) -> Command {
 fn selectors() -> Vec<Selector> {
     let prefix = |text: &str| Selector {
         scope: Scope::Prefix(text.into()),
-        ..all()
+        ..select_all()
     };
     vec![
-        all(),
-        services(&["web"]),
+        select_all(),
+        select_services(&["web"]),
         Selector {
             namespace: None,
-            ..services(&["api", "webhook"])
+            ..select_services(&["api", "webhook"])
         },
         prefix("web"),
-        in_zone(all(), "z1"),
-        in_zone(services(&["web", "api"]), "z2"),
+        in_zone(select_all(), "z1"),
+        in_zone(select_services(&["web", "api"]), "z2"),
         Selector {
             serving: true,
             namespace: Some(Namespace::parse("prod").unwrap()),
             ..prefix("a")
         },
-        services(&["nobody"]),
+        select_services(&["nobody"]),
     ]
 }
 
-fn writes() -> impl Strategy<Value = (Vec<Write>, u64)> {
+fn any_writes() -> impl Strategy<Value = (Vec<Write>, u64)> {
     let write = prop_oneof![
-        8 => (0..KEYS, 0..6_usize, proptest::option::of(0..3_u64))
+        8 => (0..KEY_COUNT, 0..6_usize, proptest::option::of(0..3_u64))
             .prop_map(|(n, zone, lease_number)| Write::Put(n, zone, lease_number)),
         1 => (0..2_usize).prop_map(Write::PutMany),
-        3 => (0..KEYS).prop_map(Write::Deregister),
+        3 => (0..KEY_COUNT).prop_map(Write::Deregister),
         2 => (1..3_u64).prop_map(Write::Grant),
         1 => (1..3_u64).prop_map(Write::Revoke),
     ];
@@ -126,16 +126,16 @@ fn writes() -> impl Strategy<Value = (Vec<Write>, u64)> {
     )
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn any_event() -> impl Strategy<Value = Event> {
     let start = prop_oneof![
         Just(StartKind::Snapshot),
         Just(StartKind::Now),
         Just(StartKind::OtherCluster),
-        (0..30_u64).prop_map(StartKind::Back)
+        (0..30_u64).prop_map(StartKind::RevisionsAgo)
     ];
     prop_oneof![
-        10 => writes().prop_map(|(writes, elapsed_ms)| Event::Publish(writes, elapsed_ms)),
-        1 => vec(writes(), 0..4).prop_map(Event::Install),
+        10 => any_writes().prop_map(|(writes, elapsed_ms)| Event::Publish(writes, elapsed_ms)),
+        1 => vec(any_writes(), 0..4).prop_map(Event::InstallSnapshot),
         3 => (0..8_usize, start).prop_map(|(selector, start)| Event::Open(selector, start)),
         8 => (any::<prop::sample::Index>(), 1..5_usize)
             .prop_map(|(n, times)| Event::Poll(n.index(WATCHERS_MAX), times)),
@@ -157,17 +157,17 @@ fn small_limits() -> impl Strategy<Value = HubLimits> {
     )
 }
 
-struct Run {
-    world: World,
+struct Simulation {
+    fixture: WatchFixture,
     limits: HubLimits,
-    watchers: Vec<Observer>,
-    closed: Vec<(Selector, Revision, Instances)>,
+    watchers: Vec<CheckedWatcher>,
+    closed: Vec<(Selector, Revision, InstanceMap)>,
 }
 
-impl Run {
+impl Simulation {
     fn new(limits: HubLimits) -> Self {
         Self {
-            world: World::new(limits),
+            fixture: WatchFixture::new(limits),
             limits,
             watchers: Vec::new(),
             closed: Vec::new(),
@@ -177,18 +177,18 @@ impl Run {
     fn apply(&mut self, event: &Event) {
         match event {
             Event::Publish(writes, elapsed_ms) => {
-                self.world.apply(*elapsed_ms, writes.iter().map(command).collect());
+                self.fixture.apply(*elapsed_ms, writes.iter().map(to_command).collect());
             }
-            Event::Install(entries) => {
+            Event::InstallSnapshot(entries) => {
                 for (writes, elapsed_ms) in entries {
-                    self.world
-                        .apply_unpublished(*elapsed_ms, writes.iter().map(command).collect());
+                    self.fixture
+                        .apply_unpublished(*elapsed_ms, writes.iter().map(to_command).collect());
                 }
-                self.world.install();
+                self.fixture.install_snapshot();
             }
             Event::Open(selector, start) => self.open(&selectors()[*selector], *start),
             Event::Poll(n, times) => {
-                if let Some(watcher) = pick(&mut self.watchers, *n) {
+                if let Some(watcher) = get_wrapping(&mut self.watchers, *n) {
                     for _ in 0..*times {
                         watcher.poll();
                     }
@@ -206,7 +206,7 @@ impl Run {
                 }
             }
         }
-        self.check();
+        self.check_invariants();
     }
 
     fn open(&mut self, selector: &Selector, start: StartKind) {
@@ -214,56 +214,56 @@ impl Run {
             StartKind::Snapshot => Start::Snapshot,
             StartKind::Now => Start::Now,
             StartKind::OtherCluster => Start::OtherCluster,
-            StartKind::Back(by) => {
-                let after = Revision(self.world.revision().0.saturating_sub(by));
-                let view = self.world.expected.lock().unwrap().selected(selector, after);
+            StartKind::RevisionsAgo(by) => {
+                let after = Revision(self.fixture.revision().0.saturating_sub(by));
+                let view = self.fixture.expected.lock().unwrap().selected(selector, after);
                 if self.watchers.len() < WATCHERS_MAX {
                     self.resume(selector.clone(), after, view);
                 }
                 return;
             }
         };
-        match self.world.open(selector.clone(), start) {
+        match self.fixture.open(selector.clone(), start) {
             Ok(watcher) => self.watchers.push(watcher),
             Err(_) => assert_eq!(self.watchers.len(), WATCHERS_MAX),
         }
     }
 
-    fn resume(&mut self, selector: Selector, after: Revision, view: Instances) {
-        let (hub, expected) = (&self.world.hub, &self.world.expected);
-        let watcher = Observer::open(hub, expected, selector, Start::After(after), view);
+    fn resume(&mut self, selector: Selector, after: Revision, view: InstanceMap) {
+        let (hub, expected) = (&self.fixture.hub, &self.fixture.expected);
+        let watcher = CheckedWatcher::open(hub, expected, selector, Start::After(after), view);
         self.watchers
             .push(watcher.expect("the limit isn't reached, and the position isn't in the future"));
     }
 
     /// Checks the invariants after each event.
-    fn check(&self) {
+    fn check_invariants(&self) {
         for watcher in &self.watchers {
             watcher.watch_position();
         }
-        let stats = self.world.hub.stats();
+        let stats = self.fixture.hub.stats();
         assert_eq!(stats.watches, self.watchers.len());
         assert!(stats.history_changes <= self.limits.history_changes);
         assert!(stats.history_bytes <= self.limits.history_bytes);
         let queues = u64::try_from(self.limits.queue_bytes * self.watchers.len()).unwrap();
         assert!(stats.queued_bytes <= queues);
-        assert_eq!(self.world.hub.view().state.revision(), self.world.revision());
+        assert_eq!(self.fixture.hub.view().state.revision(), self.fixture.revision());
     }
 
-    /// Checks that all watchers catch up.
-    fn close(mut self) {
-        let current = self.world.revision();
+    /// Drains all watchers, and checks that they reach the current revision and release their resources.
+    fn finish(mut self) {
+        let current = self.fixture.revision();
         for watcher in &mut self.watchers {
             watcher.drain();
             assert_eq!(watcher.watch_position(), current);
         }
-        assert_eq!(self.world.hub.stats().queued_bytes, 0);
+        assert_eq!(self.fixture.hub.stats().queued_bytes, 0);
         self.watchers.clear();
-        assert_eq!(self.world.hub.stats().watches, 0);
+        assert_eq!(self.fixture.hub.stats().watches, 0);
     }
 }
 
-fn pick<T>(items: &mut [T], n: usize) -> Option<&mut T> {
+fn get_wrapping<T>(items: &mut [T], n: usize) -> Option<&mut T> {
     let len = items.len();
     if len == 0 { None } else { items.get_mut(n % len) }
 }
@@ -274,29 +274,29 @@ proptest! {
     #[test]
     fn every_view_matches_registry_at_its_position(
         limits in small_limits(),
-        events in vec(event(), 1..120),
+        events in vec(any_event(), 1..120),
     ) {
-        let mut run = Run::new(limits);
+        let mut simulation = Simulation::new(limits);
         for event in &events {
-            run.apply(event);
+            simulation.apply(event);
         }
-        run.close();
+        simulation.finish();
     }
 
     #[test]
-    fn fast_watcher_receives_each_relevant_revision(
-        entries in vec((writes(), any::<bool>()), 1..60),
+    fn fast_watcher_receives_every_matching_revision(
+        entries in vec((any_writes(), any::<bool>()), 1..60),
     ) {
-        let mut world = World::new(super::world::limits());
+        let mut fixture = WatchFixture::new(super::fixture::one_revision_per_step());
         let mut watchers: Vec<_> = selectors()
             .into_iter()
             .map(|selector| {
-                let watcher = world.open(selector.clone(), Start::Now).unwrap();
+                let watcher = fixture.open(selector.clone(), Start::Now).unwrap();
                 (watcher, selector, Vec::new())
             })
             .collect();
         for ((writes, elapsed_ms), should_poll) in &entries {
-            world.apply(*elapsed_ms, writes.iter().map(command).collect());
+            fixture.apply(*elapsed_ms, writes.iter().map(to_command).collect());
             for (watcher, _, outcomes) in watchers.iter_mut().filter(|_| *should_poll) {
                 outcomes.extend(watcher.drain());
             }
@@ -304,8 +304,8 @@ proptest! {
         for (watcher, selector, mut outcomes) in watchers {
             let mut watcher = watcher;
             outcomes.extend(watcher.drain());
-            let steps = world.expected.lock().unwrap().steps(&selector, Revision(0));
-            let expected: Vec<_> = steps.into_iter().map(Outcome::Step).collect();
+            let steps = fixture.expected.lock().unwrap().changed_revisions(&selector, Revision(0));
+            let expected: Vec<_> = steps.into_iter().map(PollResult::Step).collect();
             prop_assert_eq!(outcomes, expected);
         }
     }

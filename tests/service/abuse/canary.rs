@@ -1,5 +1,5 @@
-//! A well-behaved client that runs during the abuse. It registers, lists and renews on every node ten times a second,
-//! and records latencies and failures.
+//! A well-behaved client that runs alongside the abusive ones. It sends register, list and renew calls to every node
+//! ten times a second, and records latencies and failures.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
     harness::processes::Cluster,
-    support::{of, register},
+    support::{register_request, service_selector},
 };
 
 /// The interval between two rounds of calls to a node.
@@ -20,7 +20,7 @@ const CALL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of each call.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The running clients, one for each node.
+/// A set of well-behaved clients, one per node.
 pub(crate) struct Canary {
     stop: CancellationToken,
     tasks: Vec<JoinHandle<NodeStats>>,
@@ -30,7 +30,7 @@ pub(crate) struct Canary {
 #[derive(Default)]
 struct NodeStats {
     latencies: Vec<Duration>,
-    failed: Vec<String>,
+    failures: Vec<String>,
 }
 
 /// The measurements of all clients.
@@ -38,10 +38,10 @@ struct NodeStats {
 pub(crate) struct CanaryStats {
     pub(crate) calls: usize,
     /// Calls that failed, and renewals that weren't confirmed.
-    pub(crate) failed: Vec<String>,
+    pub(crate) failures: Vec<String>,
     pub(crate) median: Duration,
     pub(crate) p99: Duration,
-    pub(crate) longest: Duration,
+    pub(crate) max_latency: Duration,
 }
 
 impl Canary {
@@ -51,7 +51,7 @@ impl Canary {
         for node in &cluster.nodes {
             let channel = Channel::from_shared(node.url()).expect("a valid URL").connect().await;
             let channel = channel.expect("the node accepts connections");
-            tasks.push(tokio::spawn(call_node(channel, node.name.clone(), stop.clone())));
+            tasks.push(tokio::spawn(probe_node(channel, node.name.clone(), stop.clone())));
         }
         Self { stop, tasks }
     }
@@ -63,7 +63,7 @@ impl Canary {
         for task in self.tasks {
             let stats = task.await.expect("the task doesn't panic");
             all.latencies.extend(stats.latencies);
-            all.failed.extend(stats.failed);
+            all.failures.extend(stats.failures);
         }
         all.latencies.sort_unstable();
         let percentile = |percent: usize| all.latencies[(all.latencies.len() - 1) * percent / 100];
@@ -71,13 +71,13 @@ impl Canary {
             calls: all.latencies.len(),
             median: percentile(50),
             p99: percentile(99),
-            longest: percentile(100),
-            failed: all.failed,
+            max_latency: percentile(100),
+            failures: all.failures,
         }
     }
 }
 
-async fn call_node(channel: Channel, node: String, stop: CancellationToken) -> NodeStats {
+async fn probe_node(channel: Channel, node: String, stop: CancellationToken) -> NodeStats {
     let mut registry = RegistryClient::new(channel.clone());
     let mut leases = LeasesClient::new(channel);
     let service = format!("canary-{node}");
@@ -86,18 +86,18 @@ async fn call_node(channel: Channel, node: String, stop: CancellationToken) -> N
     while !stop.is_cancelled() {
         let next = Instant::now() + CALL_INTERVAL;
         let started_at = Instant::now();
-        let registered = registry.register(with_timeout(register(&service, "1"))).await;
-        if let Some(response) = stats.record(&node, "register", started_at, registered) {
+        let registered = registry.register(with_timeout(register_request(&service, "1"))).await;
+        if let Some(response) = stats.record_call(&node, "register", started_at, registered) {
             lease_id = response.instance.expect("the response has an instance").lease_id;
         }
 
         let started_at = Instant::now();
         let list = ListRequest {
-            selector: Some(of(&service)),
+            selector: Some(service_selector(&service)),
             ..ListRequest::default()
         };
         let listed = registry.list(with_timeout(list)).await;
-        if let Some(response) = stats.record(&node, "list", started_at, listed) {
+        if let Some(response) = stats.record_call(&node, "list", started_at, listed) {
             assert_eq!(
                 response.instances.len(),
                 usize::from(lease_id > 0),
@@ -111,10 +111,10 @@ async fn call_node(channel: Channel, node: String, stop: CancellationToken) -> N
             lease_ids: vec![lease_id],
         };
         let renewed = leases.renew(with_timeout(renewal)).await;
-        if let Some(response) = stats.record(&node, "renew", started_at, renewed) {
+        if let Some(response) = stats.record_call(&node, "renew", started_at, renewed) {
             match response.results[0].outcome() {
                 Outcome::Renewed => {}
-                Outcome::Unconfirmed => stats.failed.push(format!("{node} didn't confirm a renewal")),
+                Outcome::Unconfirmed => stats.failures.push(format!("{node} didn't confirm a renewal")),
                 other => assert_eq!(lease_id, 0, "{node}: the canary's lease is {other:?}"),
             }
         }
@@ -130,7 +130,7 @@ fn with_timeout<T>(message: T) -> Request<T> {
 }
 
 impl NodeStats {
-    fn record<T>(
+    fn record_call<T>(
         &mut self,
         node: &str,
         call: &str,
@@ -142,8 +142,8 @@ impl NodeStats {
             Ok(response) => Some(response.into_inner()),
             Err(status) => {
                 let (code, message) = (status.code(), status.message());
-                self.failed
-                    .push(format!("{call} at {node} failed: {code:?}, {message}"));
+                self.failures
+                    .push(format!("{call} on {node} failed: {code:?}, {message}"));
                 None
             }
         }

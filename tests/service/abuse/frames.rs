@@ -14,7 +14,7 @@ pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(crate) const END_STREAM: u8 = 0x1;
 pub(crate) const END_HEADERS: u8 = 0x4;
 const ACK: u8 = 0x1;
-const HEADER_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 
 const DATA: u8 = 0x0;
 const HEADERS: u8 = 0x1;
@@ -42,7 +42,7 @@ pub(crate) fn settings(values: &[(u16, u32)]) -> Vec<u8> {
 }
 
 /// Returns a SETTINGS frame that sets the initial flow-control window of each stream.
-pub(crate) fn initial_window(bytes: u32) -> Vec<u8> {
+pub(crate) fn initial_window_settings(bytes: u32) -> Vec<u8> {
     settings(&[(INITIAL_WINDOW_SIZE, bytes)])
 }
 
@@ -58,8 +58,8 @@ pub(crate) fn data(stream: u32, flags: u8, payload: &[u8]) -> Vec<u8> {
     frame(DATA, flags, stream, payload)
 }
 
-pub(crate) fn reset(stream: u32) -> Vec<u8> {
-    // CANCEL
+pub(crate) fn rst_stream(stream: u32) -> Vec<u8> {
+    // Error code 8 is CANCEL.
     frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes())
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn ping() -> Vec<u8> {
 }
 
 /// Returns the acknowledgement of a ping.
-pub(crate) fn pong() -> Vec<u8> {
+pub(crate) fn ping_ack() -> Vec<u8> {
     frame(PING, ACK, 0, &[8; 8])
 }
 
@@ -77,22 +77,22 @@ pub(crate) fn window_update(stream: u32, bytes: u32) -> Vec<u8> {
 }
 
 /// Returns a gRPC message with its five-byte prefix.
-pub(crate) fn message(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn grpc_message(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).expect("the message is short").to_be_bytes();
     [&[0], length.as_slice(), bytes].concat()
 }
 
 /// Encodes a header field without indexing (RFC 7541, section 6.2.2).
-pub(crate) fn field(name: &str, value: &str) -> Vec<u8> {
-    [vec![0], text(name), text(value)].concat()
+pub(crate) fn header_field(name: &str, value: &str) -> Vec<u8> {
+    [vec![0], hpack_string(name), hpack_string(value)].concat()
 }
 
-fn text(text: &str) -> Vec<u8> {
-    [integer(text.len()), text.as_bytes().to_vec()].concat()
+fn hpack_string(text: &str) -> Vec<u8> {
+    [hpack_integer(text.len()), text.as_bytes().to_vec()].concat()
 }
 
 /// Encodes an integer with a prefix of seven bits (RFC 7541, section 5.1).
-fn integer(value: usize) -> Vec<u8> {
+fn hpack_integer(value: usize) -> Vec<u8> {
     let Some(mut rest) = value.checked_sub(127) else {
         return vec![u8::try_from(value).expect("the value is less than 127")];
     };
@@ -105,24 +105,24 @@ fn integer(value: usize) -> Vec<u8> {
     bytes
 }
 
-/// Returns the header block of a call.
-pub(crate) fn call(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
+/// Returns the HPACK-encoded headers of a gRPC request.
+pub(crate) fn request_headers(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
     let mut block = vec![0x83, 0x86]; // :method POST, :scheme http
-    block.extend(field(":path", path));
-    block.extend(field(":authority", "n"));
-    block.extend(field("te", "trailers"));
+    block.extend(header_field(":path", path));
+    block.extend(header_field(":authority", "n"));
+    block.extend(header_field("te", "trailers"));
     if !extra_headers.iter().any(|(name, _)| *name == "content-type") {
-        block.extend(field("content-type", "application/grpc"));
+        block.extend(header_field("content-type", "application/grpc"));
     }
     for (name, value) in extra_headers {
-        block.extend(field(name, value));
+        block.extend(header_field(name, value));
     }
     block
 }
 
 /// The result of waiting for a connection to close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum ConnectionState {
     /// The other end sent GOAWAY with this error code.
     GoAway(u32),
     /// The other end closed the connection.
@@ -131,7 +131,7 @@ pub(crate) enum Ended {
     Open,
 }
 
-/// An HTTP/2 connection on which a test sends and receives single frames.
+/// An HTTP/2 connection that sends and receives individual frames.
 pub(crate) struct RawConnection {
     read: OwnedReadHalf,
     write: OwnedWriteHalf,
@@ -159,7 +159,7 @@ impl RawConnection {
     }
 
     /// Reads until the other end closes the connection or `timeout` elapses.
-    pub(crate) async fn until_closed(&mut self, acknowledge_pings: bool, timeout: Duration) -> Ended {
+    pub(crate) async fn wait_for_close(&mut self, acknowledge_pings: bool, timeout: Duration) -> ConnectionState {
         let mut error_code = None;
         let reading = async {
             while let Some((kind, flags, payload)) = self.next_frame().await {
@@ -173,11 +173,11 @@ impl RawConnection {
                 }
             }
         };
-        let ended = tokio::time::timeout(timeout, reading).await;
-        match (ended, error_code) {
-            (_, Some(code)) => Ended::GoAway(code),
-            (Ok(()), None) => Ended::Closed,
-            (Err(_elapsed), None) => Ended::Open,
+        let result = tokio::time::timeout(timeout, reading).await;
+        match (result, error_code) {
+            (_, Some(code)) => ConnectionState::GoAway(code),
+            (Ok(()), None) => ConnectionState::Closed,
+            (Err(_elapsed), None) => ConnectionState::Open,
         }
     }
 
@@ -196,7 +196,7 @@ impl RawConnection {
 
     /// Returns the type, flags and payload of the next frame, or `None` if the connection is closed.
     async fn next_frame(&mut self) -> Option<(u8, u8, Vec<u8>)> {
-        let mut head = [0; HEADER_BYTES];
+        let mut head = [0; FRAME_HEADER_BYTES];
         self.read.read_exact(&mut head).await.ok()?;
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
         let mut payload = vec![0; usize::try_from(length).expect("a frame length has 24 bits")];
@@ -205,7 +205,7 @@ impl RawConnection {
     }
 
     /// Reads text until the other end closes the connection or `timeout` elapses.
-    pub(crate) async fn text(&mut self, timeout: Duration) -> String {
+    pub(crate) async fn read_text(&mut self, timeout: Duration) -> String {
         let mut text = Vec::new();
         // On timeout, return whatever has been read so far.
         let _elapsed = tokio::time::timeout(timeout, self.read.read_to_end(&mut text)).await;

@@ -1,12 +1,12 @@
-//! Abuses both ports of a real node with idle, slow and flooding connections. In each case, the node must keep its
-//! memory and log volume bounded and release its file descriptors, and no election may occur. A well-behaved client
-//! (the canary) must be served on every node throughout.
+//! Attacks the client and peer ports of a real node with idle, slow and flooding connections. The node must keep its
+//! memory use and log volume bounded, release its file descriptors, and remain the leader. Every node must keep serving
+//! a well-behaved client (the canary).
 //!
 //! `ROSTER_ABUSE_S` sets the duration of each flood in seconds (default 1). `ROSTER_ABUSE` runs only the scenarios
 //! whose name contains the given string.
 
 mod canary;
-mod files;
+mod file_descriptors;
 mod flood;
 mod frames;
 mod idle;
@@ -31,9 +31,9 @@ use crate::harness::processes::{Cluster, Node, TIMEOUT, resident_kib};
 /// The maximum number of lines that a node may log per second.
 const LOG_LINES_PER_S_MAX: f64 = 20.0;
 /// The maximum p99 latency of the canary's calls, if the machine isn't busy.
-const P99_MAX: Duration = Duration::from_secs(2);
+const CANARY_P99_MAX: Duration = Duration::from_secs(2);
 /// The machine is considered busy if the canary's baseline p99 latency exceeds this.
-const BUSY_P99: Duration = Duration::from_millis(50);
+const BUSY_MACHINE_P99: Duration = Duration::from_millis(50);
 /// Tolerance of the file descriptor leak check, since the number of peer connections fluctuates.
 const FD_LEAK_TOLERANCE: u64 = 20;
 
@@ -44,19 +44,19 @@ enum Port {
     Peer,
 }
 
-/// A kind of abuse.
-struct Abuse {
+/// A scenario in which clients misbehave, and the memory limit that the node must stay within.
+struct Scenario {
     name: &'static str,
     ports: &'static [Port],
     /// The maximum growth of the node's memory, in MiB.
-    max_growth_mib: u64,
+    max_memory_growth_mib: u64,
     run: fn(Target) -> BoxFuture<'static, ()>,
 }
 
-const BOTH: &[Port] = &[Port::Client, Port::Peer];
-const CLIENT: &[Port] = &[Port::Client];
+const BOTH_PORTS: &[Port] = &[Port::Client, Port::Peer];
+const CLIENT_PORT_ONLY: &[Port] = &[Port::Client];
 
-/// The port to abuse, and for how long.
+/// The port that a scenario attacks, and the duration of the attack.
 #[derive(Clone, Copy, Debug)]
 struct Target {
     port: Port,
@@ -76,15 +76,15 @@ impl Target {
 
 /// The resources that a node uses.
 #[derive(Clone, Copy, Debug)]
-struct Usage {
+struct ResourceUsage {
     resident_kib: u64,
     descriptors: u64,
     log_lines: usize,
 }
 
-impl Usage {
-    fn of(node: &Node) -> Self {
-        let resident_kib = node.resident_kb();
+impl ResourceUsage {
+    fn measure(node: &Node) -> Self {
+        let resident_kib = node.resident_kib();
         assert!(resident_kib > 0, "{} is not running", node.name);
         Self {
             resident_kib,
@@ -94,7 +94,7 @@ impl Usage {
     }
 }
 
-async fn term(node: &Node) -> i64 {
+async fn current_term(node: &Node) -> i64 {
     let status = node.status().await.expect("the node returns its status");
     status.header.expect("the response has a header").term
 }
@@ -114,16 +114,16 @@ async fn measure_baseline(cluster: &Cluster) -> CanaryStats {
     canary.stop().await
 }
 
-/// Abuses a node, checks the limits and returns a summary.
-async fn run_abuse(
+/// Runs a scenario against a node, checks the node's resource usage and latency, and returns a summary line.
+async fn run_scenario(
     cluster: &Cluster,
-    at: usize,
-    abuse: &Abuse,
+    node_index: usize,
+    scenario: &Scenario,
     port: Port,
     duration: Duration,
     is_busy: bool,
 ) -> String {
-    let node = &cluster.nodes[at];
+    let node = &cluster.nodes[node_index];
     let address = match port {
         Port::Client => node.addresses.client,
         Port::Peer => node.addresses.peer,
@@ -133,63 +133,64 @@ async fn run_abuse(
         address,
         duration,
     };
-    let (before, term_before) = (Usage::of(node), term(node).await);
+    let (before, term_before) = (ResourceUsage::measure(node), current_term(node).await);
     let canary = Canary::start(cluster).await;
     let peak_kib = Arc::new(AtomicU64::new(0));
     let tracker = tokio::spawn(track_peak_memory(node.pid(), peak_kib.clone()));
     let started_at = Instant::now();
-    (abuse.run)(target).await;
+    (scenario.run)(target).await;
     let elapsed = started_at.elapsed();
     tracker.abort();
     let stats = canary.stop().await;
 
-    let grown_mib = peak_kib.load(Ordering::Relaxed).saturating_sub(before.resident_kib) / 1_024;
-    let lines = Usage::of(node).log_lines - before.log_lines;
-    let per_second = f64::from(u32::try_from(lines).expect("it fits into 32 bits")) / elapsed.as_secs_f64().max(1.0);
-    let line = format!(
-        "{} ({port:?} port): {:.1} s, {grown_mib} MiB more memory, {per_second:.1} log lines/s; canary: {} calls, {} \
-         failed, median {:?}, p99 {:?}, longest {:?}",
-        abuse.name,
+    let growth_mib = peak_kib.load(Ordering::Relaxed).saturating_sub(before.resident_kib) / 1_024;
+    let lines = ResourceUsage::measure(node).log_lines - before.log_lines;
+    let log_lines_per_second =
+        f64::from(u32::try_from(lines).expect("the line count fits in a u32")) / elapsed.as_secs_f64().max(1.0);
+    let summary = format!(
+        "{} ({port:?} port): {:.1} s, {growth_mib} MiB more memory, {log_lines_per_second:.1} log lines/s; \
+         canary: {} calls, {} failed, median {:?}, p99 {:?}, longest {:?}",
+        scenario.name,
         elapsed.as_secs_f64(),
         stats.calls,
-        stats.failed.len(),
+        stats.failures.len(),
         stats.median,
         stats.p99,
-        stats.longest,
+        stats.max_latency,
     );
     assert!(
-        grown_mib <= abuse.max_growth_mib,
-        "{} ({port:?} port): {grown_mib} MiB",
-        abuse.name
+        growth_mib <= scenario.max_memory_growth_mib,
+        "{} ({port:?} port): memory grew by {growth_mib} MiB",
+        scenario.name
     );
     assert!(
-        per_second <= LOG_LINES_PER_S_MAX,
-        "{} ({port:?} port): {per_second} lines/s",
-        abuse.name
+        log_lines_per_second <= LOG_LINES_PER_S_MAX,
+        "{} ({port:?} port): logged {log_lines_per_second} lines/s",
+        scenario.name
     );
     assert!(
         !node.log().contains("panicked at"),
         "{} ({port:?} port)\n{}",
-        abuse.name,
+        scenario.name,
         node.log()
     );
     let deadline = Instant::now() + TIMEOUT;
-    while Usage::of(node).descriptors > before.descriptors + FD_LEAK_TOLERANCE {
-        let now = Usage::of(node).descriptors;
+    while ResourceUsage::measure(node).descriptors > before.descriptors + FD_LEAK_TOLERANCE {
+        let now = ResourceUsage::measure(node).descriptors;
         assert!(
             Instant::now() < deadline,
             "{} ({port:?} port): {now} descriptors are still open",
-            abuse.name
+            scenario.name
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // Skip these checks on a busy machine, where unrelated load can cause slow calls, failures and elections.
     if !is_busy {
-        assert!(stats.failed.is_empty(), "{line}\n{:#?}", stats.failed);
-        assert!(stats.p99 <= P99_MAX, "{line}");
-        assert_eq!(term(node).await, term_before, "an election: {line}");
+        assert!(stats.failures.is_empty(), "{summary}\n{:#?}", stats.failures);
+        assert!(stats.p99 <= CANARY_P99_MAX, "{summary}");
+        assert_eq!(current_term(node).await, term_before, "unexpected election: {summary}");
     }
-    line
+    summary
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,20 +199,23 @@ async fn well_behaved_clients_are_served_during_abuse() {
     let duration = Duration::from_secs(seconds);
     let name_filter = env::var("ROSTER_ABUSE").unwrap_or_default();
     let cluster = Cluster::start(3).await;
-    let at = cluster.leader().await;
+    let node_index = cluster.leader().await;
     let baseline = measure_baseline(&cluster).await;
-    let is_busy = baseline.p99 > BUSY_P99;
+    let is_busy = baseline.p99 > BUSY_MACHINE_P99;
     println!(
-        "at rest: {baseline:?}{}",
+        "baseline: {baseline:?}{}",
         if is_busy {
             "; this machine is busy, so latencies and failures aren't checked"
         } else {
             ""
         }
     );
-    for abuse in idle::ABUSES.iter().chain(slow::ABUSES).chain(flood::ABUSES) {
-        for &port in abuse.ports.iter().filter(|_| abuse.name.contains(&name_filter)) {
-            println!("{}", run_abuse(&cluster, at, abuse, port, duration, is_busy).await);
+    for scenario in idle::SCENARIOS.iter().chain(slow::SCENARIOS).chain(flood::SCENARIOS) {
+        for &port in scenario.ports.iter().filter(|_| scenario.name.contains(&name_filter)) {
+            println!(
+                "{}",
+                run_scenario(&cluster, node_index, scenario, port, duration, is_busy).await
+            );
         }
     }
 }

@@ -10,91 +10,97 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::{
-    Abuse, BOTH, CLIENT, Target,
+    BOTH_PORTS, CLIENT_PORT_ONLY, Scenario, Target,
     frames::{
-        END_HEADERS, END_STREAM, Ended, RawConnection, call, continuation, data, headers, initial_window, message,
-        window_update,
+        ConnectionState, END_HEADERS, END_STREAM, RawConnection, continuation, data, grpc_message, headers,
+        initial_window_settings, request_headers, window_update,
     },
 };
-use crate::support::list_all;
+use crate::support::list_all_request;
 
-/// The node must close a connection with incomplete headers within this time. Its ping times out, because a client
-/// can't acknowledge pings in the middle of a header block.
+/// The time within which the node must close a connection that never finishes its headers. HTTP/2 forbids other frames
+/// inside a header block, so the client can't answer the node's keepalive ping.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) const ABUSES: &[Abuse] = &[
-    Abuse {
-        name: "headers byte by byte",
-        ports: BOTH,
-        max_growth_mib: 32,
-        run: |target| slow_headers(target).boxed(),
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "headers sent byte by byte",
+        ports: BOTH_PORTS,
+        max_memory_growth_mib: 32,
+        run: |target| send_headers_slowly(target).boxed(),
     },
-    Abuse {
-        name: "messages byte by byte",
-        ports: BOTH,
-        max_growth_mib: 64,
-        run: |target| slow_messages(target).boxed(),
+    Scenario {
+        name: "messages sent byte by byte",
+        ports: BOTH_PORTS,
+        max_memory_growth_mib: 64,
+        run: |target| send_messages_slowly(target).boxed(),
     },
-    Abuse {
+    Scenario {
         name: "responses stalled by zero or tiny flow-control windows",
-        ports: CLIENT,
-        max_growth_mib: 192,
-        run: |target| closed_windows(target).boxed(),
+        ports: CLIENT_PORT_ONLY,
+        max_memory_growth_mib: 192,
+        run: |target| stall_flow_control(target).boxed(),
     },
-    Abuse {
+    Scenario {
         name: "watches that are never read",
-        ports: CLIENT,
-        max_growth_mib: 128,
-        run: |target| unread_watches(target).boxed(),
+        ports: CLIENT_PORT_ONLY,
+        max_memory_growth_mib: 128,
+        run: |target| open_unread_watches(target).boxed(),
     },
-    Abuse {
+    Scenario {
         name: "renewals whose responses are never read",
-        ports: CLIENT,
-        max_growth_mib: 192,
-        run: |target| unread_renewals(target).boxed(),
+        ports: CLIENT_PORT_ONLY,
+        max_memory_growth_mib: 192,
+        run: |target| renew_without_reading(target).boxed(),
     },
 ];
 
-async fn slow_headers(target: Target) {
+async fn send_headers_slowly(target: Target) {
     let run_client = async || {
-        let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
-            return Ended::Closed;
+        let Ok(mut connection) = RawConnection::open_http2(target.address).await else {
+            return ConnectionState::Closed;
         };
-        let block = call(target.method(), &[("x-slow", &"s".repeat(4_000))]);
+        let block = request_headers(target.method(), &[("x-slow", &"s".repeat(4_000))]);
         let (begin, rest) = block.split_at(block.len() - 3_900);
-        if wire.send(&headers(1, 0, begin)).await.is_err() {
-            return Ended::Closed;
+        if connection.send(&headers(1, 0, begin)).await.is_err() {
+            return ConnectionState::Closed;
         }
         let deadline = Instant::now() + HEADERS_TIMEOUT;
         for byte in rest.iter().take_while(|_| Instant::now() < deadline) {
-            if wire.send(&continuation(1, 0, &[*byte])).await.is_err() {
-                return Ended::Closed;
+            if connection.send(&continuation(1, 0, &[*byte])).await.is_err() {
+                return ConnectionState::Closed;
             }
-            let ended = wire.until_closed(false, Duration::from_millis(500)).await;
-            if ended != Ended::Open {
-                return ended;
+            let state = connection.wait_for_close(false, Duration::from_millis(500)).await;
+            if state != ConnectionState::Open {
+                return state;
             }
         }
-        Ended::Open
+        ConnectionState::Open
     };
-    let ended = join_all((0..50).map(|_| run_client())).await;
-    assert!(ended.iter().all(|ended| *ended != Ended::Open), "{ended:?}");
+    let states = join_all((0..50).map(|_| run_client())).await;
+    assert!(states.iter().all(|state| *state != ConnectionState::Open), "{states:?}");
 }
 
-async fn slow_messages(target: Target) {
+async fn send_messages_slowly(target: Target) {
     let run_client = async || {
-        let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
+        let Ok(mut connection) = RawConnection::open_http2(target.address).await else {
             return;
         };
-        let block = call(target.method(), &[]);
-        let opened: Vec<u8> = (0..50_u32)
-            .flat_map(|at| [headers(at * 2 + 1, END_HEADERS, &block), data(at * 2 + 1, 0, &[0])].concat())
+        let block = request_headers(target.method(), &[]);
+        let frames: Vec<u8> = (0..50_u32)
+            .flat_map(|index| {
+                [
+                    headers(index * 2 + 1, END_HEADERS, &block),
+                    data(index * 2 + 1, 0, &[0]),
+                ]
+                .concat()
+            })
             .collect();
-        // If this fails, the next `send` fails, too.
-        let _ignored = wire.send(&opened).await;
+        // Ignore errors here: the next `send` fails as well and ends the loop.
+        let _ignored = connection.send(&frames).await;
         let deadline = Instant::now() + target.duration;
-        while Instant::now() < deadline && wire.send(&data(1, 0, &[0])).await.is_ok() {
-            if wire.until_closed(true, Duration::from_millis(100)).await != Ended::Open {
+        while Instant::now() < deadline && connection.send(&data(1, 0, &[0])).await.is_ok() {
+            if connection.wait_for_close(true, Duration::from_millis(100)).await != ConnectionState::Open {
                 return;
             }
         }
@@ -102,77 +108,86 @@ async fn slow_messages(target: Target) {
     join_all((0..50).map(|_| run_client())).await;
 }
 
-async fn closed_windows(target: Target) {
-    let list = message(&list_all().encode_to_vec());
-    let block = call("/roster.v1.Registry/List", &[]);
+async fn stall_flow_control(target: Target) {
+    let list = grpc_message(&list_all_request().encode_to_vec());
+    let block = request_headers("/roster.v1.Registry/List", &[]);
     let list_requests = |streams: std::ops::Range<u32>| -> Vec<u8> {
         streams
-            .flat_map(|at| {
-                let stream = at * 2 + 1;
+            .flat_map(|index| {
+                let stream = index * 2 + 1;
                 [headers(stream, END_HEADERS, &block), data(stream, END_STREAM, &list)].concat()
             })
             .collect()
     };
-    let run_client = async |shrunk: bool| {
-        let mut wire = RawConnection::open_http2(target.address)
+    let run_client = async |shrink_window: bool| {
+        let mut connection = RawConnection::open_http2(target.address)
             .await
             .expect("the node accepts connections");
-        if !shrunk {
-            wire.send(&initial_window(0)).await.expect("the connection is open");
+        if !shrink_window {
+            connection
+                .send(&initial_window_settings(0))
+                .await
+                .expect("the connection is open");
         }
-        wire.send(&list_requests(0..200)).await.expect("the connection is open");
-        if shrunk {
+        connection
+            .send(&list_requests(0..200))
+            .await
+            .expect("the connection is open");
+        if shrink_window {
             // Shrinking the initial window drives the windows of open streams negative.
-            wire.send(&initial_window(1)).await.expect("the connection is open");
+            connection
+                .send(&initial_window_settings(1))
+                .await
+                .expect("the connection is open");
         }
         let deadline = Instant::now() + target.duration;
         while Instant::now() < deadline {
-            let updates: Vec<u8> = (0..200_u32).flat_map(|at| window_update(at * 2 + 1, 1)).collect();
-            if wire.send(&updates).await.is_err()
-                || wire.until_closed(true, Duration::from_millis(50)).await != Ended::Open
+            let updates: Vec<u8> = (0..200_u32).flat_map(|index| window_update(index * 2 + 1, 1)).collect();
+            if connection.send(&updates).await.is_err()
+                || connection.wait_for_close(true, Duration::from_millis(50)).await != ConnectionState::Open
             {
                 return;
             }
         }
-        // An increment of 0 is invalid, and so is a window above 2^31 - 1.
-        let _ignored = wire
+        // Send two invalid window updates: an increment of 0, and one that grows the window beyond 2^31 - 1.
+        let _ignored = connection
             .send(&[window_update(0, 0), window_update(0, 0x7fff_ffff)].concat())
             .await;
-        let ended = wire.until_closed(false, Duration::from_secs(20)).await;
-        assert_ne!(ended, Ended::Open, "the node accepted an invalid window");
+        let state = connection.wait_for_close(false, Duration::from_secs(20)).await;
+        assert_ne!(state, ConnectionState::Open, "the node accepted an invalid window");
     };
-    join_all((0..20).map(|at| run_client(at % 2 == 0))).await;
+    join_all((0..20).map(|index| run_client(index % 2 == 0))).await;
 }
 
-async fn unread_watches(target: Target) {
+async fn open_unread_watches(target: Target) {
     let watch = v1::WatchRequest {
-        selector: list_all().selector,
+        selector: list_all_request().selector,
         progress_interval: Some(prost_types::Duration {
             seconds: 0,
             nanos: 100_000_000,
         }),
         ..v1::WatchRequest::default()
     };
-    let watch = message(&watch.encode_to_vec());
-    let block = call("/roster.v1.Registry/Watch", &[]);
+    let watch = grpc_message(&watch.encode_to_vec());
+    let block = request_headers("/roster.v1.Registry/Watch", &[]);
     let run_client = async || {
-        let mut wire = RawConnection::open_http2(target.address)
+        let mut connection = RawConnection::open_http2(target.address)
             .await
             .expect("the node accepts connections");
-        let opened: Vec<u8> = (0..500_u32)
-            .flat_map(|at| {
-                let stream = at * 2 + 1;
+        let frames: Vec<u8> = (0..500_u32)
+            .flat_map(|index| {
+                let stream = index * 2 + 1;
                 [headers(stream, END_HEADERS, &block), data(stream, END_STREAM, &watch)].concat()
             })
             .collect();
-        wire.send(&opened).await.expect("the connection is open");
+        connection.send(&frames).await.expect("the connection is open");
         // The canary's writes generate watch events, which these clients never read.
         tokio::time::sleep(target.duration * 2).await;
     };
     join_all((0..4).map(|_| run_client())).await;
 }
 
-async fn unread_renewals(target: Target) {
+async fn renew_without_reading(target: Target) {
     let run_client = async || {
         let endpoint = format!("http://{}", target.address);
         let channel = Channel::from_shared(endpoint)

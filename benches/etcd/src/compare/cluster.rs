@@ -18,21 +18,21 @@ use crate::{
     harness::{self, Addresses},
 };
 
-const NODES: usize = 3;
+const NODE_COUNT: usize = 3;
 /// The maximum time to wait for a node to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time to wait for a killed process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The registry that a cluster runs.
+/// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum System {
     Roster,
     Etcd,
 }
 
-impl Kind {
+impl System {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Roster => "Roster",
@@ -47,46 +47,51 @@ impl Kind {
 struct Node {
     command: Vec<String>,
     log: PathBuf,
-    client: String,
+    client_address: String,
     pid: u32,
 }
 
 /// A cluster in its own directory. Its nodes are killed when it is dropped.
 pub(crate) struct Cluster {
-    kind: Kind,
+    system: System,
     dir: PathBuf,
     nodes: Vec<Node>,
 }
 
 impl Cluster {
     /// Starts three nodes with default timings, and waits until they serve requests.
-    pub(super) async fn start(kind: Kind, binary: &Path, dir: PathBuf) -> Result<Self, Error> {
-        Self::start_with(kind, binary, dir, &[]).await
+    pub(super) async fn start(system: System, binary: &Path, dir: PathBuf) -> Result<Self, Error> {
+        Self::start_with(system, binary, dir, &[]).await
     }
 
     /// Like [`Self::start`], but passes extra command-line options to each node.
-    pub(crate) async fn start_with(kind: Kind, binary: &Path, dir: PathBuf, options: &[&str]) -> Result<Self, Error> {
+    pub(crate) async fn start_with(
+        system: System,
+        binary: &Path,
+        dir: PathBuf,
+        options: &[&str],
+    ) -> Result<Self, Error> {
         fs::create_dir_all(&dir).context(dir.display())?;
-        let addresses = free_addresses(2 * NODES)?;
-        let addresses = (0..NODES).map(|index| Addresses::direct(addresses[index], addresses[NODES + index]));
+        let addresses = free_addresses(2 * NODE_COUNT)?;
+        let addresses = (0..NODE_COUNT).map(|index| Addresses::direct(addresses[index], addresses[NODE_COUNT + index]));
         let members = harness::Node::cluster(&dir, addresses);
         let mut cluster = Self {
-            kind,
+            system,
             dir,
             nodes: Vec::new(),
         };
         for member in &members {
             let mut command = vec![binary.display().to_string()];
-            command.extend(match kind {
-                Kind::Roster => member.arguments(),
-                Kind::Etcd => etcd_arguments(member, &members),
+            command.extend(match system {
+                System::Roster => member.arguments(),
+                System::Etcd => etcd_arguments(member, &members),
             });
             command.extend(options.iter().map(|&option| option.to_owned()));
             cluster.nodes.push(Node {
                 pid: spawn(&command, &member.log_path)?,
                 command,
                 log: member.log_path.clone(),
-                client: member.addresses.client.to_string(),
+                client_address: member.addresses.client.to_string(),
             });
         }
         cluster.save_nodes()?;
@@ -95,7 +100,7 @@ impl Cluster {
     }
 
     pub(crate) fn endpoints(&self) -> String {
-        let endpoints: Vec<&str> = self.nodes.iter().map(|node| node.client.as_str()).collect();
+        let endpoints: Vec<&str> = self.nodes.iter().map(|node| node.client_address.as_str()).collect();
         endpoints.join(",")
     }
 
@@ -124,12 +129,12 @@ impl Cluster {
     /// Waits until every node can serve linearizable reads.
     async fn wait_until_ready(&self) -> Result<(), Error> {
         for node in &self.nodes {
-            self.wait_for(node).await?;
+            self.wait_for_node(node).await?;
         }
         Ok(())
     }
 
-    async fn wait_for(&self, node: &Node) -> Result<(), Error> {
+    async fn wait_for_node(&self, node: &Node) -> Result<(), Error> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let Err(error) = self.check_ready(node).await else {
@@ -137,7 +142,10 @@ impl Cluster {
             };
             if Instant::now() > deadline {
                 let log = node.log.display();
-                return Err(Error(format!("{} is not ready: {}; see {log}", node.client, error.0)));
+                return Err(Error(format!(
+                    "{} is not ready: {}; see {log}",
+                    node.client_address, error.0
+                )));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -145,21 +153,21 @@ impl Cluster {
 
     async fn check_ready(&self, node: &Node) -> Result<(), Error> {
         let timeout = Duration::from_secs(1);
-        match self.kind {
-            Kind::Roster => {
+        match self.system {
+            System::Roster => {
                 let options = roster_client::Options {
                     timeout,
                     unavailable_timeout: Duration::ZERO,
                     unreachable_timeout: Duration::ZERO,
                     ..Default::default()
                 };
-                let endpoint: roster_client::Endpoint = node.client.parse()?;
+                let endpoint: roster_client::Endpoint = node.client_address.parse()?;
                 let client = roster_client::Client::new(endpoint.into(), options);
                 client.list_namespaces(Default::default()).await?;
             }
-            Kind::Etcd => {
+            System::Etcd => {
                 let request = async {
-                    let mut client = Client::connect([&node.client], None).await?;
+                    let mut client = Client::connect([&node.client_address], None).await?;
                     client.get("a", None).await
                 };
                 tokio::time::timeout(timeout, request).await??;
@@ -174,7 +182,7 @@ impl Cluster {
         let targets = if all {
             0..self.nodes.len()
         } else {
-            self.follower().await?
+            self.find_follower().await?
         };
         for node in &self.nodes[targets.clone()] {
             kill(node.pid, Signal::KILL)?;
@@ -184,7 +192,7 @@ impl Cluster {
             node.pid = spawn(&node.command, &node.log)?;
         }
         for node in &self.nodes[targets] {
-            self.wait_for(node).await?;
+            self.wait_for_node(node).await?;
         }
         let elapsed = started_at.elapsed();
         self.save_nodes()?;
@@ -193,7 +201,7 @@ impl Cluster {
 
     /// Kills a follower without restarting it, and returns its index.
     pub(crate) async fn kill_follower(&mut self) -> Result<usize, Error> {
-        let index = self.follower().await?.start;
+        let index = self.find_follower().await?.start;
         kill(self.nodes[index].pid, Signal::KILL)?;
         Ok(index)
     }
@@ -207,7 +215,7 @@ impl Cluster {
 
     /// Returns the client address and the process id of each node.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (&str, u32)> {
-        self.nodes.iter().map(|node| (node.client.as_str(), node.pid))
+        self.nodes.iter().map(|node| (node.client_address.as_str(), node.pid))
     }
 
     /// Returns the log output of a node.
@@ -216,16 +224,16 @@ impl Cluster {
         fs::read_to_string(log).context(log.display())
     }
 
-    async fn follower(&self) -> Result<std::ops::Range<usize>, Error> {
+    async fn find_follower(&self) -> Result<std::ops::Range<usize>, Error> {
         for (index, node) in self.nodes.iter().enumerate() {
-            let is_leader = match self.kind {
-                Kind::Roster => {
-                    let endpoint: roster_client::Endpoint = node.client.parse()?;
+            let is_leader = match self.system {
+                System::Roster => {
+                    let endpoint: roster_client::Endpoint = node.client_address.parse()?;
                     let client = roster_client::Client::new(endpoint.into(), roster_client::Options::default());
                     client.node_status().await?.role == "leader"
                 }
-                Kind::Etcd => {
-                    let status = Client::connect([&node.client], None).await?.status().await?;
+                System::Etcd => {
+                    let status = Client::connect([&node.client_address], None).await?.status().await?;
                     status.header().map(etcd_client::ResponseHeader::member_id) == Some(status.leader())
                 }
             };
@@ -258,7 +266,7 @@ impl Drop for Cluster {
 
 impl Node {
     fn to_json(&self) -> Value {
-        json!({ "command": self.command, "log": self.log, "client": self.client, "pid": self.pid })
+        json!({ "command": self.command, "log": self.log, "client": self.client_address, "pid": self.pid })
     }
 
     fn from_json(object: &Value) -> Option<Self> {
@@ -269,7 +277,7 @@ impl Node {
                 .map(|argument| argument.as_str().map(str::to_owned))
                 .collect::<Option<_>>()?,
             log: text("log")?.into(),
-            client: text("client")?,
+            client_address: text("client")?,
             pid: u32::try_from(object["pid"].as_u64()?).ok()?,
         })
     }
@@ -300,7 +308,7 @@ pub(crate) struct KillAndRestartArgs {
 impl KillAndRestartArgs {
     pub(crate) fn run(self) -> Result<(), Error> {
         let mut nodes = load_nodes(&self.state)?;
-        let node = nodes.iter_mut().find(|node| node.client == self.endpoint);
+        let node = nodes.iter_mut().find(|node| node.client_address == self.endpoint);
         let node = node.ok_or_else(|| Error(format!("--endpoint: {} is not a node of this cluster", self.endpoint)))?;
         kill(node.pid, Signal::KILL)?;
         std::thread::sleep(Duration::from_millis(self.after_ms));
@@ -333,11 +341,14 @@ fn etcd_arguments(node: &harness::Node, members: &[harness::Node]) -> Vec<String
 /// Starts a process whose output is appended to a file.
 fn spawn(command: &[String], log: &Path) -> Result<u32, Error> {
     let output = harness::open_log(log).context(log.display())?;
-    let (program, arguments) = command.split_first().ok_or_else(|| Error("no command".into()))?;
+    let (program, arguments) = command
+        .split_first()
+        .ok_or_else(|| Error("cannot start a node: its command line is empty".into()))?;
     let mut command = Command::new(program);
     command.args(arguments);
     let child = harness::spawn(command, output.into()).context(program)?;
-    // Only the process id is kept, because another process may kill the node and restart it.
+    // Return the PID instead of the `Child`, because the `kill-and-restart` subcommand kills and restarts nodes from a
+    // separate process.
     Ok(child.id())
 }
 
@@ -351,7 +362,8 @@ fn kill(pid: u32, signal: Signal) -> Result<(), Error> {
     }
     let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
-        // `waitpid` only works for our own children. A node spawned by another process may linger as a zombie.
+        // `waitpid` only works for our own children. For a node that another process spawned, check whether it is gone
+        // or has become a zombie.
         let status = waitpid(Some(process), WaitOptions::NOHANG);
         if matches!(status, Ok(Some(_))) || test_kill_process(process).is_err() || is_zombie(pid) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Runs the same workloads on Roster and etcd in turn, and prints one table.
 
 pub(crate) mod cluster;
-mod plan;
 mod table;
+mod workloads;
 
 use std::{
     collections::BTreeMap,
@@ -18,8 +18,8 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::{
-    cluster::{Cluster, Kind},
-    plan::{Baseline, ROWS, Row},
+    cluster::{Cluster, System},
+    workloads::{Baseline, WORKLOADS, WorkloadSpec},
 };
 use crate::error::{Error, ResultExt as _};
 
@@ -52,14 +52,14 @@ pub(crate) struct CompareArgs {
     results: Option<PathBuf>,
 }
 
-/// The per-round results, keyed by workload and registry.
+/// The results of all rounds, keyed by workload id and system name.
 type Results = BTreeMap<(&'static str, &'static str), Vec<Value>>;
 
 impl CompareArgs {
     pub(crate) async fn run(self) -> Result<(), Error> {
         for id in &self.only {
-            if !ROWS.iter().any(|row| row.id == id) {
-                let known: Vec<&str> = ROWS.iter().map(|row| row.id).collect();
+            if !WORKLOADS.iter().any(|workload| workload.id == id) {
+                let known: Vec<&str> = WORKLOADS.iter().map(|workload| workload.id).collect();
                 return Err(Error(format!(
                     "--only: unknown workload {id}: expected {}",
                     known.join(", ")
@@ -70,42 +70,43 @@ impl CompareArgs {
         let outcome = tokio::select! {
             outcome = self.run_rounds(&mut results) => outcome,
             // An interrupt cancels `run_rounds`, which drops the current cluster and kills its nodes.
-            interrupted = interrupted() => Err(match interrupted {
+            interrupted = wait_for_signal() => Err(match interrupted {
                 Ok(()) => Error("interrupted: results are partial".into()),
                 Err(error) => error,
             }),
         };
-        println!("{}", table::table(&results));
+        println!("{}", table::results_table(&results));
         outcome
     }
 
-    fn is_selected(&self, row: &Row) -> bool {
-        self.only.is_empty() || self.only.iter().any(|id| id == row.id)
+    fn is_selected(&self, workload: &WorkloadSpec) -> bool {
+        self.only.is_empty() || self.only.iter().any(|id| id == workload.id)
     }
 
-    /// Runs each workload, alternating between Roster and etcd so that drift in machine performance affects both.
+    /// Runs each workload, alternating between Roster and etcd so that changes in machine performance over time affect
+    /// both equally.
     async fn run_rounds(&self, results: &mut Results) -> Result<(), Error> {
         let started_at = Instant::now();
-        for row in ROWS.iter().filter(|row| self.is_selected(row)) {
+        for workload in WORKLOADS.iter().filter(|workload| self.is_selected(workload)) {
             for round in 1..=self.rounds {
-                let mut kinds = vec![Kind::Roster];
-                if let Baseline::Etcd = row.baseline
+                let mut systems = vec![System::Roster];
+                if let Baseline::Etcd = workload.baseline
                     && !self.roster_only
                 {
-                    kinds.push(Kind::Etcd);
+                    systems.push(System::Etcd);
                 }
-                for kind in kinds {
+                for system in systems {
                     let minutes = started_at.elapsed().as_secs() / 60;
                     eprintln!(
                         "{minutes:3} min  {} on {}, {round} of {}",
-                        row.id,
-                        kind.name(),
+                        workload.id,
+                        system.name(),
                         self.rounds
                     );
-                    let result = self.run_workload(kind, row.id, row.arguments).await;
-                    let result = result.context(format_args!("{} on {}", row.id, kind.name()))?;
-                    self.save_result(row.id, kind, &result)?;
-                    results.entry((row.id, kind.name())).or_default().push(result);
+                    let result = self.run_workload(system, workload.id, workload.arguments).await;
+                    let result = result.context(format_args!("{} on {}", workload.id, system.name()))?;
+                    self.save_result(workload.id, system, &result)?;
+                    results.entry((workload.id, system.name())).or_default().push(result);
                 }
             }
         }
@@ -113,15 +114,15 @@ impl CompareArgs {
     }
 
     /// Runs a workload on a fresh cluster, to isolate it from earlier workloads.
-    async fn run_workload(&self, kind: Kind, id: &str, arguments: &[&str]) -> Result<Value, Error> {
-        let dir = self.dir.join(format!("{}-{id}", kind.name().to_lowercase()));
+    async fn run_workload(&self, system: System, id: &str, arguments: &[&str]) -> Result<Value, Error> {
+        let dir = self.dir.join(format!("{}-{id}", system.name().to_lowercase()));
         remove_dir_if_exists(&dir)?;
-        let binary = match kind {
-            Kind::Roster => &self.roster,
-            Kind::Etcd => &self.etcd,
+        let binary = match system {
+            System::Roster => &self.roster,
+            System::Etcd => &self.etcd,
         };
-        let mut cluster = Cluster::start(kind, binary, dir.clone()).await?;
-        let mut result = self.run_load_generator(kind, &cluster, arguments).await?;
+        let mut cluster = Cluster::start(system, binary, dir.clone()).await?;
+        let mut result = self.run_load_generator(system, &cluster, arguments).await?;
         result["disk_bytes"] = cluster.disk_bytes().into();
         if arguments.first() == Some(&"memory") {
             for (field, all) in [("restart_one_us", false), ("restart_all_us", true)] {
@@ -135,15 +136,15 @@ impl CompareArgs {
     }
 
     /// Runs the load generator against the cluster and returns its JSON report.
-    async fn run_load_generator(&self, kind: Kind, cluster: &Cluster, arguments: &[&str]) -> Result<Value, Error> {
+    async fn run_load_generator(&self, system: System, cluster: &Cluster, arguments: &[&str]) -> Result<Value, Error> {
         let current_exe = std::env::current_exe()?;
-        let mut command = match kind {
-            Kind::Roster => {
+        let mut command = match system {
+            System::Roster => {
                 let mut command = tokio::process::Command::new(&self.roster);
                 command.args(["bench", "-o", "json"]);
                 command
             }
-            Kind::Etcd => {
+            System::Etcd => {
                 let mut command = tokio::process::Command::new(&current_exe);
                 command.arg("etcd");
                 command
@@ -177,7 +178,7 @@ impl CompareArgs {
             return Err(Error(format!("{}: {}", output.status, stderr.trim())));
         }
         let text = String::from_utf8_lossy(&output.stdout);
-        let object: Value = serde_json::from_str(text.trim()).context("invalid result")?;
+        let object: Value = serde_json::from_str(text.trim()).context("cannot parse the workload's JSON report")?;
         let errors = object["errors"].as_u64().unwrap_or_default();
         if errors > 0 {
             eprintln!("         {errors} errors: {}", object["errors_by_reason"]);
@@ -185,17 +186,17 @@ impl CompareArgs {
         Ok(object)
     }
 
-    fn save_result(&self, id: &str, kind: Kind, result: &Value) -> Result<(), Error> {
+    fn save_result(&self, id: &str, system: System, result: &Value) -> Result<(), Error> {
         use std::io::Write as _;
         let Some(path) = &self.results else { return Ok(()) };
         let file = fs::OpenOptions::new().append(true).create(true).open(path);
-        let line = serde_json::json!({ "row": id, "of": kind.name(), "result": result });
+        let line = serde_json::json!({ "row": id, "of": system.name(), "result": result });
         writeln!(file.context(path.display())?, "{line}").context(path.display())
     }
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.
-pub(crate) async fn interrupted() -> Result<(), Error> {
+pub(crate) async fn wait_for_signal() -> Result<(), Error> {
     let (mut term, mut hup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
     tokio::select! {
         interrupted = tokio::signal::ctrl_c() => interrupted?,

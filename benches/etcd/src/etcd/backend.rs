@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use super::{connection::EtcdConnection, error::with_timeout, keepalive::Renewal};
 
 /// The timeout for setup calls.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An etcd cluster.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ impl Etcd {
 
 async fn connect(endpoint: &Endpoint) -> Result<EtcdConnection, Failure> {
     let uri = transport_endpoint(endpoint).map_err(|error| Failure::Usage(format!("--endpoints: {error}")))?;
-    EtcdConnection::new(uri.connect_lazy(), TIMEOUT).await
+    EtcdConnection::new(uri.connect_lazy(), SETUP_TIMEOUT).await
 }
 
 impl Backend for Etcd {
@@ -52,7 +52,7 @@ impl Backend for Etcd {
     }
 
     async fn member(&self, endpoint: &Endpoint) -> Result<Member, Failure> {
-        let status = with_timeout(TIMEOUT, connect(endpoint).await?.client.status()).await;
+        let status = with_timeout(SETUP_TIMEOUT, connect(endpoint).await?.client.status()).await;
         let status = status.map_err(|error| error.failure("read the node status"))?;
         Ok(Member {
             endpoint: endpoint.clone(),
@@ -92,7 +92,8 @@ impl Backend for Etcd {
         Ok(responses.iter().filter(|response| response.renewed > 0).count())
     }
 
-    /// Leaves the lease to expire. etcd can take a minute to revoke 10,000 leases, and `compare` discards the cluster.
+    /// Does nothing. etcd can take a minute to revoke 10,000 leases, and the `compare` command discards the cluster
+    /// after each run anyway.
     async fn revoke(&self, _: i64) -> Result<(), Failure> {
         Ok(())
     }
@@ -105,7 +106,9 @@ impl Backend for Etcd {
                 self.setup_connection
                     .registration(service, id.to_string(), None, Lease::Shared(lease_id));
             let put = client.put(key, value, Some(PutOptions::new().with_lease(lease_id)));
-            let response = with_timeout(TIMEOUT, put).await.map_err(|error| error.failure("put"))?;
+            let response = with_timeout(SETUP_TIMEOUT, put)
+                .await
+                .map_err(|error| error.failure("put"))?;
             revision = response.header().map_or(0, ResponseHeader::revision);
         }
         Ok(revision)

@@ -1,4 +1,4 @@
-//! The measured calls to an etcd node.
+//! Implements the benchmark's RPCs against an etcd node.
 
 use std::{ops::Range, time::Duration};
 
@@ -6,8 +6,8 @@ use etcd_client::{Client, GetOptions, PutOptions, WatchResponse};
 use futures_util::TryStreamExt as _;
 use roster_bench::{
     Failure,
-    backend::{Connection, ExpiryMessage, Lease, ListQuery, RenewalCounts, Responses, WatchMessage},
-    measure::{CallError, Mark},
+    backend::{Connection, ExpiryMessage, Lease, ListQuery, RenewalCounts, ResponseStream, WatchMessage},
+    measure::{CallError, WriteTag},
 };
 use tokio::sync::{Mutex, mpsc};
 use tonic::transport::Channel;
@@ -27,10 +27,10 @@ pub(super) struct EtcdConnection {
     renewals: RenewalStream,
 }
 
-/// A lazily opened keep-alive stream for single renewals, reused until it fails. Each clone opens its own stream. The
-/// mutex is never locked; it only exists to make the connection `Sync`.
+/// A keep-alive stream for single renewals. It is opened on first use and reused until it fails. Each clone opens its
+/// own stream. The mutex is never locked and only makes the type `Sync`.
 #[derive(Default)]
-struct RenewalStream(Mutex<Option<(mpsc::Sender<Renewal>, Responses<RenewalCounts>)>>);
+struct RenewalStream(Mutex<Option<(mpsc::Sender<Renewal>, ResponseStream<RenewalCounts>)>>);
 
 impl Clone for RenewalStream {
     fn clone(&self) -> Self {
@@ -56,7 +56,8 @@ impl EtcdConnection {
             requests.try_send(renewal).map_err(|_| closed_error())?;
             (requests, responses)
         } else {
-            // etcd sends the response headers only after the first request.
+            // Queue the request before opening the stream. etcd doesn't send response headers until it has received a
+            // request, so opening the stream first would hang.
             let (requests, queue) = mpsc::channel(1);
             requests.try_send(renewal).map_err(|_| closed_error())?;
             (requests, self.keep_alive(queue).await?)
@@ -74,13 +75,13 @@ impl Connection for EtcdConnection {
     type Changes = WatchResponse;
 
     fn registration(&self, service: &str, id: String, version: Option<String>, lease: Lease) -> Self::Registration {
-        let value = keys::value(version.as_deref().unwrap_or("1.2.3"));
-        (keys::instance(service, id), value, lease)
+        let value = keys::encode_value(version.as_deref().unwrap_or("1.2.3"));
+        (keys::instance_key(service, id), value, lease)
     }
 
     async fn register(&mut self, (key, value, lease): Self::Registration) -> Result<i64, CallError> {
         let lease_id = match lease {
-            Lease::Own(ttl) => self.grant(ttl).await?,
+            Lease::Dedicated(ttl) => self.grant(ttl).await?,
             Lease::Shared(lease_id) => lease_id,
         };
         let options = PutOptions::new().with_lease(lease_id);
@@ -93,21 +94,25 @@ impl Connection for EtcdConnection {
     }
 
     async fn register_batch(&mut self, _: &str, _: Range<u64>, _: i64) -> Result<(), CallError> {
-        Err(CallError::new("UNIMPLEMENTED", "batches are only measured on Roster"))
+        Err(CallError::new(
+            "UNIMPLEMENTED",
+            "batch registration is not implemented for etcd",
+        ))
     }
 
     async fn list(&mut self, query: &ListQuery) -> Result<usize, CallError> {
         let mut options = GetOptions::new().with_prefix();
-        // etcd can't wait for a revision, but a linearizable read waits for all acknowledged writes.
+        // etcd has no equivalent of `min_revision`. If it is set, use a linearizable read, which sees all acknowledged
+        // writes.
         if query.stale && query.min_revision == 0 {
             options = options.with_serializable();
         }
-        let get = self.client.get(keys::service(&query.service), Some(options));
+        let get = self.client.get(keys::service_prefix(&query.service), Some(options));
         Ok(with_timeout(self.timeout, get).await?.kvs().len())
     }
 
     async fn grant(&mut self, ttl: Duration) -> Result<i64, CallError> {
-        // etcd's TTLs are whole seconds. Rounding down would let leases expire early.
+        // etcd's TTLs are whole seconds. Round up, so that leases don't expire early.
         let ttl_s = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
         let response = with_timeout(self.timeout, self.client.lease_grant(ttl_s, None)).await?;
         Ok(response.id())
@@ -123,7 +128,10 @@ impl Connection for EtcdConnection {
         Renewal { seq, id }
     }
 
-    async fn keep_alive(&mut self, requests: mpsc::Receiver<Renewal>) -> Result<Responses<RenewalCounts>, CallError> {
+    async fn keep_alive(
+        &mut self,
+        requests: mpsc::Receiver<Renewal>,
+    ) -> Result<ResponseStream<RenewalCounts>, CallError> {
         keepalive::open(self.channel.clone(), requests).await
     }
 
@@ -131,16 +139,17 @@ impl Connection for EtcdConnection {
         &mut self,
         service: &str,
         count: usize,
-    ) -> Result<Responses<WatchMessage<WatchResponse>>, CallError> {
+    ) -> Result<ResponseStream<WatchMessage<WatchResponse>>, CallError> {
         watch::open(&mut self.client, service, count, |response| response).await
     }
 
-    fn marks(changes: &WatchResponse) -> impl Iterator<Item = Option<Mark>> {
-        changes.events().iter().map(watch::mark)
+    fn write_tags(changes: &WatchResponse) -> impl Iterator<Item = Option<WriteTag>> {
+        changes.events().iter().map(watch::parse_write_tag)
     }
 
-    async fn watch_expiry(&mut self, service: &str) -> Result<Responses<ExpiryMessage>, Failure> {
-        let deleted_indexes = |response: WatchResponse| response.events().iter().map(watch::deleted_index).collect();
+    async fn watch_expiry(&mut self, service: &str) -> Result<ResponseStream<ExpiryMessage>, Failure> {
+        let deleted_indexes =
+            |response: WatchResponse| response.events().iter().map(watch::deleted_instance_index).collect();
         let result = watch::open(&mut self.client, service, 1, deleted_indexes).await;
         result.map_err(|error| error.failure("watch"))
     }

@@ -5,7 +5,7 @@
 
 use futures_util::StreamExt as _;
 use roster_bench::{
-    backend::{RenewalCounts, Responses},
+    backend::{RenewalCounts, ResponseStream},
     measure::CallError,
 };
 use tokio::sync::mpsc;
@@ -43,7 +43,7 @@ struct KeepAliveResponse {
 pub(super) async fn open(
     channel: Channel,
     requests: mpsc::Receiver<Renewal>,
-) -> Result<Responses<RenewalCounts>, CallError> {
+) -> Result<ResponseStream<RenewalCounts>, CallError> {
     let (in_flight_tx, in_flight_rx) = std::sync::mpsc::channel();
     let requests = ReceiverStream::new(requests).map(move |renewal| {
         // This fails only if the response stream has been dropped.
@@ -68,7 +68,10 @@ pub(super) async fn open(
                 not_found: (ttl <= 0).into(),
                 unconfirmed: 0,
             }),
-            _ => Err(CallError::new("FOREIGN", "received a response for another lease")),
+            _ => Err(CallError::new(
+                "FOREIGN",
+                "keep-alive response has an unexpected lease id",
+            )),
         }
     });
     Ok(responses.boxed())

@@ -1,22 +1,23 @@
-//! The keys and values in etcd. The values have the same fields as the records in `roster bench`.
+//! The etcd key layout and value encoding. The values have the same fields as the instances that `roster bench`
+//! registers.
 
 /// Returns the prefix of a service's keys. The trailing `/` keeps it from matching another service's keys.
-pub(super) fn service(name: &str) -> String {
+pub(super) fn service_prefix(name: &str) -> String {
     format!("/registry/default/{name}/")
 }
 
 /// Returns the key of an instance.
-pub(super) fn instance(service: &str, id: impl std::fmt::Display) -> String {
+pub(super) fn instance_key(service: &str, id: impl std::fmt::Display) -> String {
     format!("/registry/default/{service}/{id}")
 }
 
 /// Encodes an instance as JSON, as etcd-based registries typically do.
-pub(super) fn value(version: &str) -> String {
+pub(super) fn encode_value(version: &str) -> String {
     format!(r#"{{"address":"10.1.2.3","ports":[{{"name":"http","number":8080}}],"zone":"z1","version":"{version}"}}"#)
 }
 
 /// Extracts the `version` field from a JSON-encoded instance.
-pub(super) fn version(value: &str) -> Option<&str> {
+pub(super) fn parse_version(value: &str) -> Option<&str> {
     let (_, rest) = value.split_once(r#""version":""#)?;
     rest.split('"').next()
 }
@@ -27,9 +28,9 @@ mod tests {
 
     #[test]
     fn version_is_parsed_from_value() {
-        assert_eq!(version(&value("3-17-204")), Some("3-17-204"));
-        assert_eq!(version("{}"), None);
-        let object: serde_json::Value = serde_json::from_str(&value("1.2.3")).expect("JSON");
+        assert_eq!(parse_version(&encode_value("3-17-204")), Some("3-17-204"));
+        assert_eq!(parse_version("{}"), None);
+        let object: serde_json::Value = serde_json::from_str(&encode_value("1.2.3")).expect("JSON");
         assert_eq!(object["version"], "1.2.3");
     }
 }

@@ -1,8 +1,8 @@
 //! Runs one workload against an etcd cluster.
 //!
-//! Each workload uses etcd as service registries do: a registration grants a lease and attaches a key to it, a list is
-//! a range over a prefix, and a watch covers a prefix. Calls go through the `etcd-client` crate, except for renewals:
-//! etcd can renew many leases on one stream, but the crate can't.
+//! The workloads use etcd the way a typical service registry does. Registering an instance grants a lease and puts a
+//! key with that lease. Listing and watching a service operate on a key prefix. All calls except renewals go through
+//! the `etcd-client` crate, which doesn't support renewing multiple leases on one stream.
 
 mod backend;
 mod connection;
@@ -52,17 +52,17 @@ impl EtcdArgs {
 struct JsonConsole;
 
 impl Console for JsonConsole {
-    fn note(&mut self, text: &str) {
+    fn warn(&mut self, text: &str) {
         eprintln!("{text}");
     }
 
     fn progress(&mut self, text: &str, force: bool) {
         if force {
-            self.note(text);
+            self.warn(text);
         }
     }
 
     fn report(&mut self, report: &Report) {
-        println!("{}", report.object());
+        println!("{}", report.to_json());
     }
 }

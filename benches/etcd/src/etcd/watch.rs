@@ -3,8 +3,8 @@
 use etcd_client::{Client, Event, EventType, WatchOptions, WatchResponse};
 use futures_util::StreamExt as _;
 use roster_bench::{
-    backend::{Responses, WatchKind, WatchMessage},
-    measure::{CallError, Mark},
+    backend::{ResponseStream, WatchKind, WatchMessage},
+    measure::{CallError, WriteTag},
 };
 
 use super::{error::client_error, keys};
@@ -15,8 +15,8 @@ pub(super) async fn open<T: 'static>(
     service: &str,
     count: usize,
     changes: fn(WatchResponse) -> T,
-) -> Result<Responses<WatchMessage<T>>, CallError> {
-    let prefix = keys::service(service);
+) -> Result<ResponseStream<WatchMessage<T>>, CallError> {
+    let prefix = keys::service_prefix(service);
     let options = |id| Some(WatchOptions::new().with_prefix().with_watch_id(id));
     let mut stream = client.watch(prefix.as_str(), options(1)).await.map_err(client_error)?;
     for id in (1..).take(count) {
@@ -45,14 +45,14 @@ pub(super) async fn open<T: 'static>(
     Ok(messages.boxed())
 }
 
-/// Extracts the [`Mark`] from a put event.
-pub(super) fn mark(event: &Event) -> Option<Mark> {
+/// Extracts the [`WriteTag`] from a put event.
+pub(super) fn parse_write_tag(event: &Event) -> Option<WriteTag> {
     let put = event.kv().filter(|_| event.event_type() == EventType::Put)?;
-    Mark::read(keys::version(put.value_str().ok()?)?.as_bytes())
+    WriteTag::parse(keys::parse_version(put.value_str().ok()?)?.as_bytes())
 }
 
 /// Extracts the instance index from a delete event.
-pub(super) fn deleted_index(event: &Event) -> Option<usize> {
+pub(super) fn deleted_instance_index(event: &Event) -> Option<usize> {
     let deleted = event.kv().filter(|_| event.event_type() == EventType::Delete)?;
     deleted.key_str().ok()?.rsplit('/').next()?.parse().ok()
 }

@@ -14,18 +14,18 @@ use roster_api::{
     time::duration_to_proto,
     v1::{self, renew_result::Outcome},
 };
-use roster_bench::sample;
+use roster_bench::sample_instance;
 use roster_client::{Client, WatchEvent, Watcher};
 use tokio::{
     task::JoinSet,
     time::{Interval, interval, interval_at},
 };
 
-use super::samples::{Kind, Samples};
+use super::samples::{CallKind, LatencySamples};
 use crate::error::{Error, ResultExt as _};
 
 /// The TTL of the leases, which is Roster's default. Each lease is renewed three times per TTL.
-pub(super) const TTL: Duration = Duration::from_secs(15);
+pub(super) const LEASE_TTL: Duration = Duration::from_secs(15);
 /// The number of leases that each message renews.
 const RENEWAL_BATCH_SIZE: usize = 100;
 /// The name prefix of the services that the benchmark keeps alive.
@@ -34,37 +34,38 @@ const SERVICE_PREFIX: &str = "service-";
 const SENT_AT_KEY: &str = "sent";
 
 /// The state shared by all load tasks.
-pub(super) struct Load {
+pub(super) struct LoadGenerator {
     pub(super) client: Client,
-    pub(super) samples: Samples,
+    pub(super) samples: LatencySamples,
     pub(super) stop: AtomicBool,
     /// The number of instances per service.
-    pub(super) per_service: usize,
+    pub(super) instances_per_service: usize,
     pub(super) services: usize,
     /// Services `0..watched_services` have one watcher each.
     pub(super) watched_services: usize,
     /// The number of renewals whose lease no longer existed.
     pub(super) not_found: AtomicU64,
-    /// The number of instances that expired despite being renewed, as observed by [`Self::watch_all`].
+    /// The number of instances that expired even though their leases were being renewed. Counted by
+    /// [`Self::watch_all`].
     pub(super) expired: AtomicU64,
     /// The number of failed calls by kind and error.
     pub(super) error_counts: Mutex<BTreeMap<String, u64>>,
 }
 
-/// Returns the ticker for task `index` out of `count`. Tasks are staggered evenly, so that one brief stall doesn't hit
-/// all of them at once and skew the p99.
+/// Returns the ticker for task `index` out of `count`. The tasks' ticks are staggered evenly. Otherwise, one brief
+/// server stall could delay a call from every task and skew the p99.
 fn staggered_interval(index: usize, count: usize, period: Duration) -> Interval {
     let offset = period.mul_f64(index as f64 / count as f64);
     interval_at(tokio::time::Instant::now() + offset, period)
 }
 
-pub(super) fn service(index: usize) -> String {
+pub(super) fn service_name(index: usize) -> String {
     format!("{SERVICE_PREFIX}{index}")
 }
 
-pub(super) fn key(service_index: usize, index: usize) -> v1::InstanceKey {
+pub(super) fn instance_key(service_index: usize, index: usize) -> v1::InstanceKey {
     v1::InstanceKey {
-        service: service(service_index),
+        service: service_name(service_index),
         id: format!("i-{index}"),
         ..Default::default()
     }
@@ -79,16 +80,16 @@ fn selector(scope: v1::selector::Scope) -> v1::Selector {
 
 fn service_selector(index: usize) -> v1::Selector {
     selector(v1::selector::Scope::Services(v1::Services {
-        names: vec![service(index)],
+        names: vec![service_name(index)],
     }))
 }
 
-fn unix_us() -> u64 {
+fn unix_time_us() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
 }
 
-impl Load {
+impl LoadGenerator {
     fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
@@ -98,15 +99,16 @@ impl Load {
         *error_counts.entry(format!("{operation}: {reason}")).or_default() += 1;
     }
 
-    /// Renews a share of the leases three times per TTL until the load stops.
+    /// Renews this task's leases three times per TTL until the load stops.
     pub(super) async fn keep_alive(self: Arc<Self>, (index, count): (usize, usize), leases: Arc<Mutex<Vec<i64>>>) {
-        let mut rounds = staggered_interval(index, count, TTL / 3);
+        let mut rounds = staggered_interval(index, count, LEASE_TTL / 3);
         while self.is_running() {
             rounds.tick().await;
             let ids = leases.lock().unwrap_or_else(PoisonError::into_inner).clone();
             // Spread the renewals across the round to simulate many independent clients.
             let batches = ids.chunks(RENEWAL_BATCH_SIZE);
-            let mut ticker = interval((TTL / 3) * 9 / 10 / u32::try_from(batches.len().max(1)).unwrap_or(u32::MAX));
+            let mut ticker =
+                interval((LEASE_TTL / 3) * 9 / 10 / u32::try_from(batches.len().max(1)).unwrap_or(u32::MAX));
             for batch in batches {
                 ticker.tick().await;
                 self.renew(batch.to_vec()).await;
@@ -115,12 +117,12 @@ impl Load {
     }
 
     async fn renew(&self, mut ids: Vec<i64>) {
-        let deadline = Instant::now() + TTL / 2;
+        let deadline = Instant::now() + LEASE_TTL / 2;
         while !ids.is_empty() && Instant::now() < deadline {
             let sent_at = Instant::now();
             match self.client.renew(ids.clone()).await {
                 Ok(response) => {
-                    self.samples.add(Kind::Renew, sent_at);
+                    self.samples.add(CallKind::Renew, sent_at);
                     let ids_with = |outcome: Outcome| {
                         let results = response
                             .results
@@ -156,13 +158,13 @@ impl Load {
                 _ => self.update().await,
             };
             match result {
-                Ok(()) => self.samples.add(Kind::Write, sent_at),
+                Ok(()) => self.samples.add(CallKind::Write, sent_at),
                 Err(error) => self.record_error("write", &error.to_string()),
             }
         }
     }
 
-    fn own_key(index: usize) -> v1::InstanceKey {
+    fn writer_key(index: usize) -> v1::InstanceKey {
         v1::InstanceKey {
             service: "writers".into(),
             id: format!("w-{index}"),
@@ -172,7 +174,7 @@ impl Load {
 
     async fn register(&self, index: usize) -> Result<(), roster_client::Error> {
         let request = v1::RegisterRequest {
-            instance: Some(sample(Self::own_key(index))),
+            instance: Some(sample_instance(Self::writer_key(index))),
             hold: Some(v1::register_request::Hold::OwnLease(v1::OwnLease {
                 ttl: Some(duration_to_proto(Duration::from_secs(60))),
             })),
@@ -183,7 +185,7 @@ impl Load {
 
     async fn deregister(&self, index: usize) -> Result<(), roster_client::Error> {
         let request = v1::DeregisterRequest {
-            key: Some(Self::own_key(index)),
+            key: Some(Self::writer_key(index)),
             ..Default::default()
         };
         self.client.deregister(request).await.map(drop)
@@ -199,11 +201,11 @@ impl Load {
                 self.services
             };
             let service = rng.random_range(0..services);
-            (service, rng.random_range(0..self.per_service))
+            (service, rng.random_range(0..self.instances_per_service))
         };
         let request = v1::UpdateRequest {
-            key: Some(key(service, index)),
-            set_metadata: [(SENT_AT_KEY.to_owned(), unix_us().to_string())].into(),
+            key: Some(instance_key(service, index)),
+            set_metadata: [(SENT_AT_KEY.to_owned(), unix_time_us().to_string())].into(),
             ..Default::default()
         };
         self.client.update(request).await.map(drop)
@@ -217,10 +219,12 @@ impl Load {
             ticker.tick().await;
             stale = !stale;
             let service_index = rand::rng().random_range(0..self.services);
-            let kind = if stale { Kind::ListStale } else { Kind::List };
+            let kind = if stale { CallKind::ListStale } else { CallKind::List };
             let sent_at = Instant::now();
             match self.client.list(list_request(service_index, stale)).await {
-                Ok(response) if response.instances.len() == self.per_service => self.samples.add(kind, sent_at),
+                Ok(response) if response.instances.len() == self.instances_per_service => {
+                    self.samples.add(kind, sent_at)
+                }
                 Ok(response) => self.record_error("list", &format!("{} instances", response.instances.len())),
                 Err(error) => self.record_error("list", &error.to_string()),
             }
@@ -242,10 +246,10 @@ impl Load {
                 && !step.snapshot
             {
                 for sent_us in step.changes().filter_map(send_time_us) {
-                    let latency = Duration::from_micros(unix_us().saturating_sub(sent_us));
+                    let latency = Duration::from_micros(unix_time_us().saturating_sub(sent_us));
                     // The subtraction can underflow if the wall clock has jumped.
                     if let Some(sent_at) = Instant::now().checked_sub(latency) {
-                        self.samples.add(Kind::Watch, sent_at);
+                        self.samples.add(CallKind::Watch, sent_at);
                     }
                 }
             }
@@ -330,13 +334,13 @@ fn id_and_revision(instance: &v1::Instance) -> (String, i64) {
     (instance.key.clone().unwrap_or_default().id, instance.mod_revision)
 }
 
-/// Registers the instances of `services`, with `per_lease` instances per lease. Leases are added to `lease_shards`
-/// immediately, so that the renewal tasks keep them alive during the fill.
-pub(super) async fn fill(
+/// Registers the instances of `services`. Each new lease is added to `lease_shards` immediately, so that the renewal
+/// tasks keep it alive while the remaining instances are registered.
+pub(super) async fn register_instances(
     client: &Client,
     services: std::ops::Range<usize>,
-    per_service: usize,
-    per_lease: usize,
+    instances_per_service: usize,
+    instances_per_lease: usize,
     lease_shards: &[Arc<Mutex<Vec<i64>>>],
 ) -> Result<(), Error> {
     let services = Arc::new(Mutex::new(services));
@@ -350,10 +354,10 @@ pub(super) async fn fill(
                 let Some(service) = next else {
                     return Ok::<_, Error>(());
                 };
-                for first in (0..per_service).step_by(per_lease) {
+                for first in (0..instances_per_service).step_by(instances_per_lease) {
                     let lease = client.grant_lease(v1::GrantLeaseRequest {
                         lease_id: 0,
-                        ttl: Some(duration_to_proto(TTL)),
+                        ttl: Some(duration_to_proto(LEASE_TTL)),
                         ..Default::default()
                     });
                     let lease_id = lease
@@ -363,9 +367,11 @@ pub(super) async fn fill(
                         .unwrap_or_default()
                         .lease_id;
                     shard.lock().unwrap_or_else(PoisonError::into_inner).push(lease_id);
-                    let indexes = first..(first + per_lease).min(per_service);
+                    let indexes = first..(first + instances_per_lease).min(instances_per_service);
                     let batch = client.batch_register(v1::BatchRegisterRequest {
-                        instances: indexes.map(|index| sample(key(service, index))).collect(),
+                        instances: indexes
+                            .map(|index| sample_instance(instance_key(service, index)))
+                            .collect(),
                         hold: Some(v1::batch_register_request::Hold::LeaseId(lease_id)),
                         ..Default::default()
                     });

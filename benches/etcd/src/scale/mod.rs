@@ -25,30 +25,31 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use self::{
-    load::{Load, fill},
-    samples::{Kind, Samples, TimeRange},
+    load::{LoadGenerator, register_instances},
+    samples::{CallKind, LatencySamples, TimeRange},
 };
 use crate::{
     compare::{
         cluster::{self, Cluster},
-        interrupted, remove_dir_if_exists,
+        remove_dir_if_exists, wait_for_signal,
     },
     error::{Error, ResultExt as _},
 };
 
 /// The number of instances per service.
-const PER_SERVICE: usize = 100;
+const INSTANCES_PER_SERVICE: usize = 100;
 /// The number of instances for the baseline measurement.
 const BASELINE_INSTANCES: usize = 10_000;
 /// The number of renewal tasks. The leases are sharded across them.
-const RENEWERS: usize = 10;
-const WRITERS: usize = 16;
-const LISTERS: usize = 16;
-/// The number of single-service watchers. An additional watcher covers all services.
-const WATCHERS: usize = 100;
+const RENEWER_COUNT: usize = 10;
+const WRITER_COUNT: usize = 16;
+const LISTER_COUNT: usize = 16;
+/// The number of watchers that each watch one service. One additional watcher watches all services.
+const WATCHER_COUNT: usize = 100;
 /// The interval between calls for each writer and lister.
 const CALL_INTERVAL: Duration = Duration::from_millis(80);
-/// Keeps fewer log entries than the default, so that the killed follower can only catch up from a snapshot.
+/// A server flag that retains fewer log entries than the default, so that the killed follower can only catch up from a
+/// snapshot.
 const LOG_RETENTION_FLAG: &str = "--log-kept-entries=5000";
 /// The delay between starting the load and killing the follower.
 const KILL_DELAY: Duration = Duration::from_secs(20);
@@ -56,8 +57,8 @@ const KILL_DELAY: Duration = Duration::from_secs(20);
 const LEFTOVER_EXPIRY_WAIT: Duration = Duration::from_secs(75);
 /// The interval for polling the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The nodes hash their state at the first node's applied index plus this margin, so that the request reaches every
-/// node before the node applies that index.
+/// The number of entries to add to the current applied index when requesting state hashes. A node can't hash a past
+/// state, so the request must arrive before the node applies the requested index.
 const HASH_INDEX_MARGIN: i64 = 30;
 /// The maximum time to wait for the nodes to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -100,11 +101,14 @@ struct LoadEvents {
 
 impl ScaleArgs {
     pub(crate) async fn run(self) -> Result<(), Error> {
-        let per_lease = self.instances.checked_div(self.leases).unwrap_or_default();
-        if per_lease == 0 || !PER_SERVICE.is_multiple_of(per_lease) || !self.instances.is_multiple_of(PER_SERVICE) {
+        let instances_per_lease = self.instances.checked_div(self.leases).unwrap_or_default();
+        if instances_per_lease == 0
+            || !INSTANCES_PER_SERVICE.is_multiple_of(instances_per_lease)
+            || !self.instances.is_multiple_of(INSTANCES_PER_SERVICE)
+        {
             return Err(Error(format!(
-                "--leases: instances per lease must divide {PER_SERVICE}, and \
-                 --instances must be a multiple of {PER_SERVICE}"
+                "--leases: instances per lease must divide {INSTANCES_PER_SERVICE}, and \
+                 --instances must be a multiple of {INSTANCES_PER_SERVICE}"
             )));
         }
         if self.instances < 2 * BASELINE_INSTANCES {
@@ -114,8 +118,8 @@ impl ScaleArgs {
             )));
         }
         let result = tokio::select! {
-            result = self.measure(per_lease) => result?,
-            interrupted = interrupted() => {
+            result = self.measure(instances_per_lease) => result?,
+            interrupted = wait_for_signal() => {
                 interrupted?;
                 return Err(Error("interrupted".into()));
             }
@@ -130,46 +134,53 @@ impl ScaleArgs {
         }
     }
 
-    async fn measure(&self, per_lease: usize) -> Result<Value, Error> {
+    async fn measure(&self, instances_per_lease: usize) -> Result<Value, Error> {
         remove_dir_if_exists(&self.dir)?;
-        let (kind, dir) = (cluster::Kind::Roster, self.dir.clone());
+        let (kind, dir) = (cluster::System::Roster, self.dir.clone());
         let mut cluster = Cluster::start_with(kind, &self.roster, dir, &[LOG_RETENTION_FLAG]).await?;
         let client = || -> Result<Client, Error> { Ok(Client::new(cluster.endpoints().parse()?, Options::default())) };
-        let load = Arc::new(Load {
+        let load = Arc::new(LoadGenerator {
             client: client()?,
-            samples: Samples::default(),
+            samples: LatencySamples::default(),
             stop: AtomicBool::new(false),
-            per_service: PER_SERVICE,
-            services: self.instances / PER_SERVICE,
-            watched_services: WATCHERS,
+            instances_per_service: INSTANCES_PER_SERVICE,
+            services: self.instances / INSTANCES_PER_SERVICE,
+            watched_services: WATCHER_COUNT,
             not_found: 0.into(),
             expired: 0.into(),
             error_counts: Mutex::default(),
         });
-        let leases: Vec<Arc<Mutex<Vec<i64>>>> = (0..RENEWERS).map(|_| Arc::default()).collect();
+        let leases: Vec<Arc<Mutex<Vec<i64>>>> = (0..RENEWER_COUNT).map(|_| Arc::default()).collect();
         let mut renewers = JoinSet::new();
         for (index, shard) in leases.iter().enumerate() {
-            renewers.spawn(load.clone().keep_alive((index, RENEWERS), shard.clone()));
+            renewers.spawn(load.clone().keep_alive((index, RENEWER_COUNT), shard.clone()));
         }
 
-        let baseline_services = BASELINE_INSTANCES / PER_SERVICE;
+        let baseline_services = BASELINE_INSTANCES / INSTANCES_PER_SERVICE;
         self.print_progress(format_args!("registering {BASELINE_INSTANCES} instances"));
         let initial_rss = resident_bytes(&cluster)?;
-        fill(&load.client, 0..baseline_services, PER_SERVICE, per_lease, &leases).await?;
+        register_instances(
+            &load.client,
+            0..baseline_services,
+            INSTANCES_PER_SERVICE,
+            instances_per_lease,
+            &leases,
+        )
+        .await?;
         let costs_small = self.measure_costs(&cluster).await?;
         self.print_progress(format_args!("registering {} instances", self.instances));
         let (started_at, before) = (Instant::now(), disk_writes(&cluster)?);
-        fill(
+        register_instances(
             &load.client,
             baseline_services..load.services,
-            PER_SERVICE,
-            per_lease,
+            INSTANCES_PER_SERVICE,
+            instances_per_lease,
             &leases,
         )
         .await?;
         let fill_stats = FillStats {
             elapsed: started_at.elapsed(),
-            bytes: written_since(&disk_writes(&cluster)?, &before),
+            bytes: bytes_written_between(&disk_writes(&cluster)?, &before),
             instances: self.instances - BASELINE_INSTANCES,
         };
         let costs_large = self.measure_costs(&cluster).await?;
@@ -178,17 +189,17 @@ impl ScaleArgs {
         let not_found = load.not_found.load(Ordering::Relaxed);
         let written_before = disk_writes(&cluster)?;
         let mut tasks = JoinSet::new();
-        for index in 0..WRITERS {
+        for index in 0..WRITER_COUNT {
             let load = load.clone();
             tasks.spawn(async move {
-                load.write((index, WRITERS), CALL_INTERVAL).await;
+                load.write((index, WRITER_COUNT), CALL_INTERVAL).await;
                 Ok(())
             });
         }
-        for index in 0..LISTERS {
+        for index in 0..LISTER_COUNT {
             let load = load.clone();
             tasks.spawn(async move {
-                load.list((index, LISTERS), CALL_INTERVAL).await;
+                load.list((index, LISTER_COUNT), CALL_INTERVAL).await;
                 Ok(())
             });
         }
@@ -210,10 +221,10 @@ impl ScaleArgs {
         renewers.shutdown().await;
         drop(cluster);
         if failures.is_empty() && state_check.is_ok() {
-            // Delete the data, which runs to gigabytes. Failed runs keep it for debugging.
+            // The data directory holds gigabytes, so delete it. It is kept for debugging if the run failed.
             remove_dir_if_exists(&self.dir)?;
         }
-        report::result(report::ScaleResult {
+        report::to_json(report::RunData {
             args: self,
             load: &load,
             events,
@@ -221,8 +232,8 @@ impl ScaleArgs {
             costs: [costs_small, costs_large],
             initial_rss,
             final_rss,
-            written_bytes: written_since(&written_after, &written_before),
-            not_found_before: not_found,
+            written_bytes: bytes_written_between(&written_after, &written_before),
+            not_found_before_load: not_found,
             state_check,
             failures,
         })
@@ -232,7 +243,7 @@ impl ScaleArgs {
         eprintln!("bench-etcd: {action} …");
     }
 
-    /// Runs the cost workloads and returns their reports, after waiting for any leftover instances to expire.
+    /// Runs each of the `COST_WORKLOADS`, waits for their leftover instances to expire, and returns their reports.
     /// `register` runs last, because the expiry of its instances would skew any workload that followed.
     async fn measure_costs(&self, cluster: &Cluster) -> Result<Value, Error> {
         let mut costs = json!({});
@@ -290,9 +301,9 @@ impl ScaleArgs {
                     .snapshots
                     .iter()
                     .any(|(snapshot_node, range)| *snapshot_node != node && range.from > since);
-                let settled = snapshot_starts.iter().all(Option::is_none);
-                // A snapshot has been taken since the kill, so the entries that the follower needs have been purged.
-                if purged && settled {
+                let no_snapshot_running = snapshot_starts.iter().all(Option::is_none);
+                // Once another node has built a snapshot, it has purged the log entries that the follower needs.
+                if purged && no_snapshot_running {
                     self.print_progress(format_args!("restarting the follower"));
                     cluster.restart_node(node)?;
                     (killed_node, recovering_node) = (None, Some((node, now)));
@@ -300,7 +311,7 @@ impl ScaleArgs {
                 }
             }
             if let Some((node, since)) = recovering_node {
-                if caught_up(cluster, node).await.unwrap_or(false) {
+                if is_caught_up(cluster, node).await.unwrap_or(false) {
                     events.follower_outage = events.follower_outage.map(|(downtime, _)| (downtime, since.elapsed()));
                     events.caught_up_by_snapshot = cluster.log_output(node)?.contains("snapshot installed");
                     recovering_node = None;
@@ -310,7 +321,8 @@ impl ScaleArgs {
             }
         }
         if let Some((node, _)) = killed_node {
-            // No snapshot was built in time. The report treats this as a failure.
+            // The follower is still down, because no snapshot was built during the load phase. The report counts this
+            // as a failure.
             cluster.restart_node(node)?;
         }
         Ok(events)
@@ -334,9 +346,10 @@ impl ScaleArgs {
                 Ok(responses) if responses.iter().all(|response| response.hash == responses[0].hash) => return Ok(()),
                 Ok(responses) => {
                     let index = responses[0].applied_index;
-                    return Err(Error(format!("the nodes' states differ at index {index}")));
+                    return Err(Error(format!("state hashes differ between nodes at index {index}")));
                 }
-                // A node had already passed the index, or didn't reach it in time.
+                // The request fails if a node has already passed the index or doesn't reach it in time. Retry until the
+                // deadline.
                 Err(error) if Instant::now() > deadline => return Err(error.into()),
                 Err(_) => {}
             }
@@ -356,7 +369,7 @@ fn node_client(address: &str) -> Result<Client, Error> {
 }
 
 /// Returns true if the node's applied index is close to the highest in the cluster.
-async fn caught_up(cluster: &Cluster, node: usize) -> Result<bool, Error> {
+async fn is_caught_up(cluster: &Cluster, node: usize) -> Result<bool, Error> {
     let mut applied = Vec::new();
     for (address, _) in cluster.nodes() {
         let client = node_client(address)?.with_timeout(Duration::from_secs(1));
@@ -396,7 +409,7 @@ type WrittenBytes = Vec<(u32, u64)>;
 
 /// Returns the total bytes written by all nodes between two samples. For a node that restarted in between, only the new
 /// process's writes are included.
-fn written_since(after: &WrittenBytes, before: &WrittenBytes) -> u64 {
+fn bytes_written_between(after: &WrittenBytes, before: &WrittenBytes) -> u64 {
     let pairs = after.iter().zip(before);
     pairs
         .map(|(after, before)| after.1 - if after.0 == before.0 { before.1 } else { 0 })

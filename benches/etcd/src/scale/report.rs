@@ -4,10 +4,10 @@ use std::{sync::PoisonError, sync::atomic::Ordering, time::Duration};
 
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use hdrhistogram::Histogram;
-use roster_bench::measure::{bytes, rate, signed, time};
+use roster_bench::measure::{format_bytes, format_micros, format_rate, to_signed};
 use serde_json::{Value, json};
 
-use super::{FillStats, Kind, Load, LoadEvents, ScaleArgs, TimeRange};
+use super::{CallKind, FillStats, LoadEvents, LoadGenerator, ScaleArgs, TimeRange};
 use crate::error::Error;
 
 /// The workloads whose costs are measured, with their arguments for `roster bench`.
@@ -21,19 +21,20 @@ pub(super) const COST_WORKLOADS: [(&str, &[&str]); 4] = [
 const COST_RATIO_MAX: f64 = 1.5;
 /// The maximum ratio of p99 latency during snapshots to p99 latency outside snapshots.
 const SNAPSHOT_SLOWDOWN_MAX: f64 = 2.0;
-/// The number of slowest calls to report per kind. Overlapping slow calls point to a common cause.
+/// The number of slowest calls to report for each kind of call. The list shows whether slow calls coincide with
+/// snapshots.
 const SLOWEST_CALL_COUNT: usize = 40;
 
-pub(super) struct ScaleResult<'a> {
+pub(super) struct RunData<'a> {
     pub(super) args: &'a ScaleArgs,
-    pub(super) load: &'a Load,
+    pub(super) load: &'a LoadGenerator,
     pub(super) events: LoadEvents,
     pub(super) fill_stats: FillStats,
     pub(super) costs: [Value; 2],
     pub(super) initial_rss: Vec<u64>,
     pub(super) final_rss: Vec<u64>,
     pub(super) written_bytes: u64,
-    pub(super) not_found_before: u64,
+    pub(super) not_found_before_load: u64,
     pub(super) state_check: Result<(), Error>,
     pub(super) failures: Vec<String>,
 }
@@ -49,9 +50,9 @@ fn latency_summary(latencies: &Histogram<u64>) -> Value {
     })
 }
 
-/// Converts slow calls to JSON. A call that started during a snapshot also reports which node was taking the snapshot
-/// and how long the snapshot had been running.
-fn slowest(calls: Vec<TimeRange>, snapshots: &[(usize, TimeRange)]) -> Value {
+/// Converts slow calls to JSON. If a call started during a snapshot, its entry includes the node that was writing the
+/// snapshot and how long the snapshot had been running.
+fn slow_calls_to_json(calls: Vec<TimeRange>, snapshots: &[(usize, TimeRange)]) -> Value {
     let objects = calls.into_iter().map(|call| {
         let snapshot = snapshots
             .iter()
@@ -68,8 +69,8 @@ fn slowest(calls: Vec<TimeRange>, snapshots: &[(usize, TimeRange)]) -> Value {
     objects.collect()
 }
 
-pub(super) fn result(run: ScaleResult<'_>) -> Result<Value, Error> {
-    let ScaleResult {
+pub(super) fn to_json(run: RunData<'_>) -> Result<Value, Error> {
+    let RunData {
         args,
         load,
         events,
@@ -78,20 +79,20 @@ pub(super) fn result(run: ScaleResult<'_>) -> Result<Value, Error> {
     } = run;
     let ranges: Vec<TimeRange> = events.snapshots.iter().map(|(_, range)| *range).collect();
     let mut calls = json!({});
-    for kind in Kind::ALL {
+    for kind in CallKind::ALL {
         let (during, outside) = load.samples.split_by_overlap(kind, &ranges);
         calls[kind.name()] = json!({
             "during_snapshots": latency_summary(&during),
             "otherwise": latency_summary(&outside),
-            "slowest": slowest(load.samples.slowest(kind, SLOWEST_CALL_COUNT), &events.snapshots),
+            "slowest": slow_calls_to_json(load.samples.slowest(kind, SLOWEST_CALL_COUNT), &events.snapshots),
         });
     }
     let not_found = load.not_found.load(Ordering::Relaxed);
     let expired = load.expired.load(Ordering::Relaxed);
     if not_found + expired > 0 {
         failures.push(format!(
-            "{not_found} renewals found no lease ({} of them before the load), and {expired} instances expired",
-            run.not_found_before
+            "{not_found} renewals returned NOT_FOUND ({} before the load phase), and {expired} instances expired",
+            run.not_found_before_load
         ));
     }
     if let Err(Error(error)) = run.state_check {
@@ -102,7 +103,7 @@ pub(super) fn result(run: ScaleResult<'_>) -> Result<Value, Error> {
         Some(_) if !events.caught_up_by_snapshot => failures.push("the follower caught up without a snapshot".into()),
         Some(_) => {}
     }
-    let writes = load.samples.count(Kind::Write) as u64;
+    let writes = load.samples.count(CallKind::Write) as u64;
     let growth: Vec<u64> = run
         .final_rss
         .iter()
@@ -140,15 +141,15 @@ pub(super) fn result(run: ScaleResult<'_>) -> Result<Value, Error> {
     }))
 }
 
-fn number(value: &Value, path: &str) -> Option<f64> {
+fn number_at(value: &Value, path: &str) -> Option<f64> {
     value.pointer(path)?.as_f64()
 }
 
-fn format_micros(value: f64) -> String {
+fn format_fractional_micros(value: f64) -> String {
     if value < 1_000.0 {
         format!("{value:.1} µs")
     } else {
-        time(value as u64)
+        format_micros(value as u64)
     }
 }
 
@@ -157,7 +158,7 @@ pub(super) fn print(result: &Value) {
     table.load_style(ASCII_MARKDOWN);
     table.set_header(["", "small", "large", "ratio", "target", "met"]);
     for (name, _) in COST_WORKLOADS {
-        let lookup = |size: &str, path: &str| number(&result[size][name], path);
+        let lookup = |size: &str, path: &str| number_at(&result[size][name], path);
         for (metric, path) in [
             ("server CPU per operation", "/server/cpu_us_per_operation"),
             ("p50", "/p50_us"),
@@ -169,9 +170,9 @@ pub(super) fn print(result: &Value) {
             let ratio = large / small;
             let text = |value| {
                 if metric == "rate" {
-                    format!("{}/s", rate(value))
+                    format!("{}/s", format_rate(value))
                 } else {
-                    format_micros(value)
+                    format_fractional_micros(value)
                 }
             };
             let has_target = metric == "server CPU per operation";
@@ -185,7 +186,7 @@ pub(super) fn print(result: &Value) {
                 } else {
                     String::new()
                 },
-                verdict(has_target, ratio <= COST_RATIO_MAX),
+                verdict_cell(has_target, ratio <= COST_RATIO_MAX),
             ]);
         }
     }
@@ -203,12 +204,12 @@ pub(super) fn print(result: &Value) {
         "target",
         "met",
     ]);
-    for kind in Kind::ALL {
+    for kind in CallKind::ALL {
         let calls = &result["calls"][kind.name()];
-        let lookup = |path: &str| number(calls, path);
+        let lookup = |path: &str| number_at(calls, path);
         let (p99, during) = (lookup("/otherwise/p99_us"), lookup("/during_snapshots/p99_us"));
         let ratio = p99.zip(during).map(|(p99, during)| during / p99);
-        let text = |value: Option<f64>| value.map_or("-".into(), format_micros);
+        let text = |value: Option<f64>| value.map_or("-".into(), format_fractional_micros);
         table.add_row([
             kind.name().into(),
             format!(
@@ -220,7 +221,7 @@ pub(super) fn print(result: &Value) {
             text(during),
             ratio.map_or("-".into(), |ratio| format!("{ratio:.2} ×")),
             format!("≤ {SNAPSHOT_SLOWDOWN_MAX} ×"),
-            verdict(
+            verdict_cell(
                 ratio.is_some(),
                 ratio.is_some_and(|ratio| ratio <= SNAPSHOT_SLOWDOWN_MAX),
             ),
@@ -228,7 +229,7 @@ pub(super) fn print(result: &Value) {
     }
     println!("{table}\n");
 
-    let size = |value: Option<f64>| value.map_or("-".into(), |value| bytes(value.round() as i64));
+    let size = |value: Option<f64>| value.map_or("-".into(), |value| format_bytes(value.round() as i64));
     let list = |field: &str| -> String {
         let values = result[field].as_array().into_iter().flatten();
         values.map(|value| size(value.as_f64())).collect::<Vec<_>>().join(", ")
@@ -238,11 +239,11 @@ pub(super) fn print(result: &Value) {
         "{instances} instances on {leases} leases, {} minutes of load",
         result["minutes"]
     );
-    let per_second = number(result, "/fill/instances_per_second").unwrap_or_default();
+    let per_second = number_at(result, "/fill/instances_per_second").unwrap_or_default();
     println!(
         "registered {}/s; disk writes per instance, across all nodes: {}",
-        rate(per_second),
-        size(number(result, "/fill/written_bytes_per_instance"))
+        format_rate(per_second),
+        size(number_at(result, "/fill/written_bytes_per_instance"))
     );
     println!(
         "node memory: {}; per instance: {}",
@@ -255,17 +256,17 @@ pub(super) fn print(result: &Value) {
     );
     println!(
         "disk writes under load, across all nodes, including snapshots and renewals: {}; client writes: {writes}",
-        bytes(signed(written))
+        format_bytes(to_signed(written))
     );
     for snapshot in result["snapshots"].as_array().into_iter().flatten() {
         println!(
             "a snapshot on node {} took {}",
             snapshot["node"],
-            time(snapshot["took_us"].as_u64().unwrap_or_default())
+            format_micros(snapshot["took_us"].as_u64().unwrap_or_default())
         );
     }
     if let Some(follower) = result["follower"].as_object() {
-        let format_field = |field: &str| time(follower[field].as_u64().unwrap_or_default());
+        let format_field = |field: &str| format_micros(follower[field].as_u64().unwrap_or_default());
         println!(
             "a follower was down for {} and caught up in {} (from a snapshot: {})",
             format_field("away_us"),
@@ -280,7 +281,7 @@ pub(super) fn print(result: &Value) {
     }
 }
 
-fn verdict(has_target: bool, met: bool) -> String {
+fn verdict_cell(has_target: bool, met: bool) -> String {
     match (has_target, met) {
         (false, _) => "",
         (true, true) => "yes",

@@ -1,4 +1,4 @@
-//! Records when each call started and ended, to separate the calls that overlap a snapshot from the others.
+//! Records the start and end time of each call, so that latency during snapshots can be reported separately.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -9,7 +9,7 @@ use hdrhistogram::Histogram;
 
 /// The kind of a measured call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum CallKind {
     /// An update, a registration or a deregistration.
     Write,
     /// A linearizable list of one service.
@@ -22,7 +22,7 @@ pub(super) enum Kind {
     Watch,
 }
 
-impl Kind {
+impl CallKind {
     pub(super) const ALL: [Self; 5] = [Self::Write, Self::List, Self::ListStale, Self::Renew, Self::Watch];
 
     pub(super) fn name(self) -> &'static str {
@@ -55,10 +55,10 @@ impl TimeRange {
 
 /// The measured calls.
 #[derive(Debug, Default)]
-pub(super) struct Samples(Mutex<Vec<(Kind, TimeRange)>>);
+pub(super) struct LatencySamples(Mutex<Vec<(CallKind, TimeRange)>>);
 
-impl Samples {
-    pub(super) fn add(&self, kind: Kind, from: Instant) {
+impl LatencySamples {
+    pub(super) fn add(&self, kind: CallKind, from: Instant) {
         let range = TimeRange {
             from,
             to: Instant::now(),
@@ -69,14 +69,14 @@ impl Samples {
             .push((kind, range));
     }
 
-    pub(super) fn count(&self, kind: Kind) -> usize {
+    pub(super) fn count(&self, kind: CallKind) -> usize {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         samples.iter().filter(|(sample_kind, _)| *sample_kind == kind).count()
     }
 
     /// Returns two latency histograms, in microseconds: one for calls that overlap any of `ranges`, and one for the
     /// rest.
-    pub(super) fn split_by_overlap(&self, kind: Kind, ranges: &[TimeRange]) -> (Histogram<u64>, Histogram<u64>) {
+    pub(super) fn split_by_overlap(&self, kind: CallKind, ranges: &[TimeRange]) -> (Histogram<u64>, Histogram<u64>) {
         let empty = || Histogram::<u64>::new(3).expect("three digits are a valid precision");
         let (mut during, mut outside) = (empty(), empty());
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -93,7 +93,7 @@ impl Samples {
     }
 
     /// Returns the `count` slowest calls, the slowest first.
-    pub(super) fn slowest(&self, kind: Kind, count: usize) -> Vec<TimeRange> {
+    pub(super) fn slowest(&self, kind: CallKind, count: usize) -> Vec<TimeRange> {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut ranges: Vec<TimeRange> = samples
             .iter()
@@ -112,9 +112,9 @@ mod tests {
 
     #[test]
     fn calls_are_split_by_overlap() {
-        let samples = Samples::default();
+        let samples = LatencySamples::default();
         let start = Instant::now();
-        samples.add(Kind::Write, start);
+        samples.add(CallKind::Write, start);
         let all = TimeRange {
             from: start,
             to: Instant::now() + Duration::from_secs(1),
@@ -124,18 +124,18 @@ mod tests {
             to: start,
         };
         let counts = |ranges: &[TimeRange]| {
-            let (during, outside) = samples.split_by_overlap(Kind::Write, ranges);
+            let (during, outside) = samples.split_by_overlap(CallKind::Write, ranges);
             (during.len(), outside.len())
         };
         assert_eq!(counts(&[before, all]), (1, 0));
         assert_eq!(counts(&[before]), (0, 1));
-        assert_eq!(samples.split_by_overlap(Kind::List, &[all]).0.len(), 0);
-        samples.add(Kind::Watch, start - Duration::from_secs(2));
-        let latencies = samples.split_by_overlap(Kind::Watch, &[]).1;
+        assert_eq!(samples.split_by_overlap(CallKind::List, &[all]).0.len(), 0);
+        samples.add(CallKind::Watch, start - Duration::from_secs(2));
+        let latencies = samples.split_by_overlap(CallKind::Watch, &[]).1;
         assert!(latencies.value_at_quantile(0.99) >= 2_000_000, "{latencies:?}");
-        assert_eq!((samples.count(Kind::Write), samples.count(Kind::List)), (1, 0));
-        samples.add(Kind::Watch, start - Duration::from_secs(4));
-        let slowest = samples.slowest(Kind::Watch, 1);
+        assert_eq!((samples.count(CallKind::Write), samples.count(CallKind::List)), (1, 0));
+        samples.add(CallKind::Watch, start - Duration::from_secs(4));
+        let slowest = samples.slowest(CallKind::Watch, 1);
         assert!(
             matches!(&slowest[..], [range] if range.duration() >= Duration::from_secs(4)),
             "{slowest:?}"

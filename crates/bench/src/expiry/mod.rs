@@ -16,21 +16,22 @@ use roster_api::{
 use serde_json::Map;
 use tokio::task::JoinSet;
 
-use self::removals::Removals;
+use self::removals::RemovalTracker;
 use crate::{
     Failure, Session,
-    backend::{Backend, Connection as _, ExpiryMessage, Lease, Responses},
-    clients::{ClientCore, NodeConnections, Renewer, Writer},
+    backend::{Backend, Connection as _, ExpiryMessage, Lease, ResponseStream},
+    background_clients::{ClientState, NodeConnections, Renewer, Writer},
     measure::{
-        GapTracker, LiveCounters, Metric, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
+        GapTracker, Measurements, Metric, OperationStats, Pacer, ProgressCounters, Report, Schedule, format_micros,
+        micros, run_client,
     },
-    options::{CommonArgs, TTL_MAX, parse_delay, parse_leases, parse_tasks, parse_ttl, usage_error},
-    run::{Bench, TaskResults},
+    options::{CommonArgs, TTL_MAX, parse_delay, parse_lease_count, parse_task_count, parse_ttl, usage_error},
+    run::{Bench, RunOutput},
 };
 
 /// The number of concurrent registrations during setup.
 const CONCURRENT_REGISTRATIONS: usize = 128;
-/// The minimum TTL. It leaves time to measure the background clients' baseline before the leases expire.
+/// The minimum `--ttl`. The background clients need this long to measure their baseline before the leases expire.
 const TTL_MIN: Duration = Duration::from_secs(2);
 /// Extra TTL for the background clients' leases. It must cover the time needed to register all instances.
 const BACKGROUND_TTL_MARGIN: Duration = Duration::from_secs(60 * 60);
@@ -50,7 +51,7 @@ Examples:
   roster bench expiry --leases 100000 --ttl 30s --within 30s -o json")]
 pub struct ExpiryBench {
     /// Number of leases that expire at the same time
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = parse_leases)]
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = parse_lease_count)]
     leases: usize,
     /// TTL of the leases; at least 2s
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
@@ -59,7 +60,7 @@ pub struct ExpiryBench {
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_delay)]
     within: Duration,
     /// Number of background clients of each kind (writers and lease renewers)
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_tasks)]
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_task_count)]
     clients: usize,
     /// Background requests per second of each kind (writes and renewals), across all clients
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
@@ -70,9 +71,9 @@ pub struct ExpiryBench {
 
 enum TaskResult {
     /// The measurements before and after the first deadline.
-    Renewals(Box<(Tally, Tally)>),
-    Writes(Box<(Tally, Tally)>),
-    Removals(Box<Removals>),
+    Renewals(Box<(Measurements, Measurements)>),
+    Writes(Box<(Measurements, Measurements)>),
+    Removals(Box<RemovalTracker>),
 }
 
 impl ExpiryBench {
@@ -93,12 +94,13 @@ impl ExpiryBench {
         let (messages, deadlines) = self.watch_and_renew(bench, &ids).await?;
         let first_deadline = deadlines.iter().min().copied().unwrap_or_else(Instant::now);
         let now = Instant::now();
-        // Measurement starts at the first lease deadline. The warm-up period serves as the baseline.
-        let schedule = Schedule::begin(first_deadline.saturating_duration_since(now), Schedule::OPEN_ENDED);
-        let counters = LiveCounters::for_tasks(1);
+        // Treat the time until the first lease deadline as the warm-up. The background clients' results from that
+        // period are the baseline.
+        let schedule = Schedule::start(first_deadline.saturating_duration_since(now), Schedule::OPEN_ENDED);
+        let counters = ProgressCounters::for_tasks(1);
         let mut tasks = JoinSet::new();
         let last_deadline = deadlines.iter().max().copied().unwrap_or(first_deadline);
-        let removals = Removals::new(deadlines);
+        let removals = RemovalTracker::new(deadlines);
         let watch_task = removals.watch(
             messages,
             schedule.clone(),
@@ -119,7 +121,8 @@ impl ExpiryBench {
             let mut registrations = stream::iter(0..count)
                 .map(|index| {
                     let mut connection = target.connection(index);
-                    let registration = connection.registration(&service, index.to_string(), None, Lease::Own(ttl));
+                    let registration =
+                        connection.registration(&service, index.to_string(), None, Lease::Dedicated(ttl));
                     async move {
                         let lease_id = connection
                             .register(registration)
@@ -157,7 +160,7 @@ impl ExpiryBench {
         &self,
         bench: &mut Bench<'_, impl Backend>,
         ids: &[i64],
-    ) -> Result<(Responses<ExpiryMessage>, Vec<Instant>), Failure> {
+    ) -> Result<(ResponseStream<ExpiryMessage>, Vec<Instant>), Failure> {
         let (backend, service, ttl) = (bench.backend(), bench.service(0), self.ttl);
         let mut connection = bench.target.connection(0);
         let work = async move {
@@ -190,15 +193,15 @@ impl ExpiryBench {
             .collect();
         let gaps = Arc::new(GapTracker::new());
         for index in 0..self.clients {
-            let core = |lease_id: i64, index: usize| ClientCore {
+            let state = |lease_id: i64, index: usize| ClientState {
                 connections: NodeConnections::starting_at(connections.clone(), index),
                 pacer: Pacer::for_task(index, self.clients, Some(self.rate), schedule.started_at()),
                 lease_id,
                 gaps: gaps.clone(),
             };
-            let renewer = Renewer(core(leases[2 * index], index));
+            let renewer = Renewer(state(leases[2 * index], index));
             let writer = Writer {
-                core: core(leases[2 * index + 1], index),
+                state: state(leases[2 * index + 1], index),
                 service: bench.service(1),
                 client_id: index,
                 calls: 0,
@@ -206,11 +209,11 @@ impl ExpiryBench {
             let (renewer_schedule, writer_schedule) = (schedule.clone(), schedule.clone());
             tasks.spawn(async move {
                 let client_result = run_client(renewer, renewer_schedule, Arc::default()).await;
-                TaskResult::Renewals(Box::new((client_result.warmup_tally, client_result.measured)))
+                TaskResult::Renewals(Box::new((client_result.warmup, client_result.measured)))
             });
             tasks.spawn(async move {
                 let client_result = run_client(writer, writer_schedule, Arc::default()).await;
-                TaskResult::Writes(Box::new((client_result.warmup_tally, client_result.measured)))
+                TaskResult::Writes(Box::new((client_result.warmup, client_result.measured)))
             });
         }
     }
@@ -220,15 +223,18 @@ impl ExpiryBench {
         bench: &Bench<'_, impl Backend>,
         first_deadline: Instant,
         last_deadline: Instant,
-        results: TaskResults<TaskResult>,
+        results: RunOutput<TaskResult>,
     ) -> Report {
-        let (mut renewals, mut writes) = ((Tally::new(), Tally::new()), (Tally::new(), Tally::new()));
-        let mut removals = Removals::new(Vec::new());
+        let (mut renewals, mut writes) = (
+            (Measurements::new(), Measurements::new()),
+            (Measurements::new(), Measurements::new()),
+        );
+        let mut removals = RemovalTracker::new(Vec::new());
         for result in results.tasks {
             match result {
                 TaskResult::Removals(result) => removals = *result,
-                TaskResult::Renewals(tallies) => merge_tallies(&mut renewals, *tallies),
-                TaskResult::Writes(tallies) => merge_tallies(&mut writes, *tallies),
+                TaskResult::Renewals(pair) => merge_pairs(&mut renewals, *pair),
+                TaskResult::Writes(pair) => merge_pairs(&mut writes, *pair),
             }
         }
         let mut parameters = Map::new();
@@ -238,56 +244,60 @@ impl ExpiryBench {
         parameters.insert("clients".into(), self.clients.into());
         parameters.insert("rate_per_second".into(), self.rate.into());
         let expiry_duration = results.run_info.duration;
-        let missing_count = removals.missing_count();
+        let unexpired_count = removals.unexpired_count();
         let last_delay = removals
             .last_removal_at
             .map(|last| last.saturating_duration_since(last_deadline));
         let interrupted = results.run_info.interrupted;
-        let main = OperationStats {
+        let primary = OperationStats {
             name: "expire",
-            tally: removals.tally,
+            measurements: removals.measurements,
             duration: removals
                 .last_removal_at
                 .map_or(Duration::ZERO, |last| last.saturating_duration_since(first_deadline)),
         };
-        let mut report = bench.report("expiry", parameters, results.run_info, main);
-        report.others = [
+        let mut report = bench.report("expiry", parameters, results.run_info, primary);
+        report.secondary = [
             ("renew-before", renewals.0, self.ttl),
             ("renew-meanwhile", renewals.1, expiry_duration),
             ("write-before", writes.0, self.ttl),
             ("write-meanwhile", writes.1, expiry_duration),
         ]
-        .map(|(name, tally, duration)| OperationStats { name, tally, duration })
+        .map(|(name, measurements, duration)| OperationStats {
+            name,
+            measurements,
+            duration,
+        })
         .into();
         let last_delay_us = last_delay.map(micros);
         let line = last_delay_us.map_or_else(String::new, |us| {
-            format!("the last lease expired {} after the last deadline", time(us))
+            format!("the last lease expired {} after the last deadline", format_micros(us))
         });
         let counts = format!(
-            "leases expired early: {}, leases not expired: {missing_count}, watch resets: {}",
+            "leases expired early: {}, leases not expired: {unexpired_count}, watch resets: {}",
             removals.early_count, removals.resets
         );
         report.metrics = vec![
             Metric::new("early", removals.early_count, counts),
-            Metric::new("missing", missing_count, ""),
+            Metric::new("missing", unexpired_count, ""),
             Metric::new("resets", removals.resets, ""),
             Metric::new("last_gone_after_us", last_delay_us, line),
         ];
         if removals.early_count > 0 {
             report.violation = Some(format!("{} leases expired early", removals.early_count));
-        } else if missing_count > 0 && !interrupted {
+        } else if unexpired_count > 0 && !interrupted {
             let within = format_duration(self.within);
             report.violation = Some(format!(
-                "{missing_count} leases did not expire within {within} of their deadline"
+                "{unexpired_count} leases did not expire within {within} of their deadline"
             ));
         }
         report
     }
 }
 
-fn merge_tallies(total: &mut (Tally, Tally), tallies: (Tally, Tally)) {
-    total.0.merge(tallies.0);
-    total.1.merge(tallies.1);
+fn merge_pairs(total: &mut (Measurements, Measurements), pair: (Measurements, Measurements)) {
+    total.0.merge(pair.0);
+    total.1.merge(pair.1);
 }
 
 /// Renews the leases. Returns an error if any renewal fails.

@@ -5,33 +5,33 @@ use std::{sync::Arc, time::Instant};
 use futures_util::TryStreamExt as _;
 
 use crate::{
-    backend::{ExpiryMessage, Responses, WatchKind},
-    measure::{CallError, LiveCounters, Schedule, Tally},
+    backend::{ExpiryMessage, ResponseStream, WatchKind},
+    measure::{CallError, Measurements, ProgressCounters, Schedule},
 };
 
-/// Tracks lease expiry by watching for the removal of each lease's instance.
+/// Detects expired leases by watching for the removal of their instances. Each lease has one instance.
 #[derive(Debug)]
-pub(super) struct Removals {
+pub(super) struct RemovalTracker {
     /// The deadline of each lease, by instance index.
     deadlines: Vec<Instant>,
     is_removed: Vec<bool>,
-    /// Flags the instances seen so far in the current snapshot. `None` if no snapshot is in progress.
+    /// For each instance, true if it has appeared in the snapshot being received. `None` if no snapshot is in progress.
     snapshot: Option<Vec<bool>>,
     /// The delays from deadline to removal, and any errors. Early removals are excluded.
-    pub(super) tally: Tally,
+    pub(super) measurements: Measurements,
     pub(super) early_count: u64,
     /// The number of times the watcher fell behind and was reset with a snapshot.
     pub(super) resets: u64,
     pub(super) last_removal_at: Option<Instant>,
 }
 
-impl Removals {
+impl RemovalTracker {
     pub(super) fn new(deadlines: Vec<Instant>) -> Self {
         Self {
             is_removed: vec![false; deadlines.len()],
             deadlines,
             snapshot: None,
-            tally: Tally::new(),
+            measurements: Measurements::new(),
             early_count: 0,
             resets: 0,
             last_removal_at: None,
@@ -39,16 +39,16 @@ impl Removals {
     }
 
     /// Returns the number of leases that haven't expired.
-    pub(super) fn missing_count(&self) -> u64 {
+    pub(super) fn unexpired_count(&self) -> u64 {
         self.is_removed.iter().filter(|&&is_removed| !is_removed).count() as u64
     }
 
     /// Watches until all leases have expired or `deadline` has passed, and then stops the run.
     pub(super) async fn watch(
         mut self,
-        mut messages: Responses<ExpiryMessage>,
+        mut messages: ResponseStream<ExpiryMessage>,
         schedule: Arc<Schedule>,
-        counters: Arc<LiveCounters>,
+        counters: Arc<ProgressCounters>,
         deadline: Instant,
     ) -> Self {
         let mut remaining = self.deadlines.len();
@@ -72,7 +72,7 @@ impl Removals {
                 Err(error) => error,
             };
             counters.record_error();
-            self.tally.record_error(error);
+            self.measurements.record_error(error);
             break;
         }
         schedule.stop();
@@ -118,7 +118,7 @@ impl Removals {
     fn on_change(&mut self, expired_index: Option<usize>, now: Instant) -> bool {
         let Some(index) = expired_index.filter(|&index| self.is_removed.get(index) == Some(&false)) else {
             let message = "unexpected change: expected exactly one expiry per instance";
-            self.tally.record_error(CallError::new("FOREIGN", message));
+            self.measurements.record_error(CallError::new("FOREIGN", message));
             return false;
         };
         self.record_removal(index, now);
@@ -129,7 +129,7 @@ impl Removals {
         self.is_removed[index] = true;
         self.last_removal_at = Some(now);
         match now.checked_duration_since(self.deadlines[index]) {
-            Some(lag) => self.tally.record(1, lag),
+            Some(lag) => self.measurements.record(1, lag),
             None => self.early_count += 1,
         }
     }
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn early_removals_are_counted_separately() {
         let deadline = Instant::now() + Duration::from_secs(10);
-        let mut removals = Removals::new(vec![deadline; 3]);
+        let mut removals = RemovalTracker::new(vec![deadline; 3]);
         let expiry = |index| removal(Some(index));
         assert_eq!(removals.on_message(&expiry(0), deadline + Duration::from_millis(40)), 1);
         assert_eq!(removals.on_message(&expiry(2), deadline - Duration::from_millis(1)), 1);
@@ -169,15 +169,18 @@ mod tests {
         let unknown_instance = removals.on_message(&expiry(3), deadline);
         let other_change = removals.on_message(&removal(None), deadline);
         assert_eq!((duplicate, unknown_instance, other_change), (0, 0, 0));
-        assert_eq!((removals.early_count, removals.missing_count()), (1, 1));
-        assert_eq!((removals.tally.operations, removals.tally.errors.total()), (1, 3));
-        assert!((39_900..=40_100).contains(&removals.tally.latency_us.max()));
+        assert_eq!((removals.early_count, removals.unexpired_count()), (1, 1));
+        assert_eq!(
+            (removals.measurements.operations, removals.measurements.errors.total()),
+            (1, 3)
+        );
+        assert!((39_900..=40_100).contains(&removals.measurements.latency_us.max()));
     }
 
     #[test]
     fn instances_missing_from_snapshot_count_as_removed() {
         let deadline = Instant::now();
-        let mut removals = Removals::new(vec![deadline; 4]);
+        let mut removals = RemovalTracker::new(vec![deadline; 4]);
         assert_eq!(removals.on_message(&removal(Some(3)), deadline), 1);
         assert_eq!(
             removals.on_message(&snapshot(0, true), deadline),
@@ -189,6 +192,6 @@ mod tests {
             1,
             "instance 1 is missing from the snapshot"
         );
-        assert_eq!((removals.resets, removals.missing_count()), (1, 2));
+        assert_eq!((removals.resets, removals.unexpired_count()), (1, 2));
     }
 }

@@ -12,24 +12,24 @@ use crate::{
     Failure,
     backend::{Backend, Member},
     measure::{GapTracker, Schedule},
-    target::members,
+    target::probe_members,
 };
 
 /// The maximum time to wait for the cluster to become healthy, both before and after the leader is killed.
-pub(super) const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The cluster is considered available if it has acknowledged a request this recently.
+/// The cluster is considered available if its latest acknowledgement is at most this old.
 const ACK_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// The result of one failover.
 #[derive(Clone, Debug)]
-pub(super) struct Round {
+pub(super) struct RoundResult {
     pub(super) leader: String,
     pub(super) write_gap: Duration,
     pub(super) renewal_gap: Duration,
 }
 
-/// The task that kills the leaders.
+/// The task that kills the current leader once per round.
 pub(super) struct LeaderKiller<B> {
     /// The number of times to kill the leader.
     pub(super) rounds: usize,
@@ -47,7 +47,7 @@ pub(super) struct LeaderKiller<B> {
 
 impl<B: Backend> LeaderKiller<B> {
     /// Runs all rounds and then stops the run. An error skips the remaining rounds.
-    pub(super) async fn run(self) -> (Vec<Round>, Option<Failure>) {
+    pub(super) async fn run(self) -> (Vec<RoundResult>, Option<Failure>) {
         let mut rounds = Vec::new();
         let mut failure = None;
         while rounds.len() < self.rounds && self.schedule.is_running() {
@@ -65,7 +65,7 @@ impl<B: Backend> LeaderKiller<B> {
         (rounds, failure)
     }
 
-    async fn run_round(&self) -> Result<Option<Round>, Failure> {
+    async fn run_round(&self) -> Result<Option<RoundResult>, Failure> {
         self.wait_until_healthy().await?;
         self.schedule.wait_until(Instant::now() + self.settle_time).await;
         // The leader may have changed during the wait.
@@ -79,7 +79,7 @@ impl<B: Backend> LeaderKiller<B> {
         self.schedule
             .wait_until(Instant::now() + self.settle_time.max(2 * ACK_AGE_MAX))
             .await;
-        let deadline = Instant::now() + HEALTHY_TIMEOUT;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while self.write_gaps.since_last_ack() > ACK_AGE_MAX || self.renewal_gaps.since_last_ack() > ACK_AGE_MAX {
             if !self.schedule.is_running() {
                 return Ok(None);
@@ -87,13 +87,13 @@ impl<B: Backend> LeaderKiller<B> {
             if Instant::now() > deadline {
                 return Err(Failure::Unavailable(format!(
                     "the cluster is still unavailable {} after {} was killed",
-                    format_duration(self.settle_time + HEALTHY_TIMEOUT),
+                    format_duration(self.settle_time + RECOVERY_TIMEOUT),
                     leader.name
                 )));
             }
             self.schedule.wait_until(Instant::now() + POLL_INTERVAL).await;
         }
-        Ok(Some(Round {
+        Ok(Some(RoundResult {
             leader: leader.name,
             write_gap: self.write_gaps.longest(),
             renewal_gap: self.renewal_gaps.longest(),
@@ -104,10 +104,10 @@ impl<B: Backend> LeaderKiller<B> {
     /// all nodes are reachable. Returns the leader and its endpoint index, or `None` if the run is interrupted.
     async fn wait_until_healthy(&self) -> Result<Option<(usize, Member)>, Failure> {
         let endpoints = self.backend.endpoints();
-        let deadline = Instant::now() + HEALTHY_TIMEOUT;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while self.schedule.is_running() {
-            // If no node responds, try again.
-            let (reachable, unreachable) = members(&self.backend).await.unwrap_or_default();
+            // An error means that no node responded. Treat it as an empty cluster and keep polling.
+            let (reachable, unreachable) = probe_members(&self.backend).await.unwrap_or_default();
             let leaders: Vec<&Member> = reachable.iter().filter(|member| member.is_leader).collect();
             if let [leader] = leaders[..]
                 && (unreachable.is_empty() || self.command.is_none())
@@ -139,7 +139,7 @@ impl<B: Backend> LeaderKiller<B> {
             .env("ROSTER_LEADER", &leader.name)
             .env("ROSTER_LEADER_ENDPOINT", leader.endpoint.to_string())
             .stdin(std::process::Stdio::null())
-            // The command's output must not mix with the report.
+            // Discard the command's stdout, because the report is printed there.
             .stdout(std::process::Stdio::null())
             .kill_on_drop(true)
             .status()

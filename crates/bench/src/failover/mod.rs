@@ -9,16 +9,20 @@ use roster_api::time::duration_to_json;
 use serde_json::{Map, Value, json};
 use tokio::task::JoinSet;
 
-use self::leader_killer::{HEALTHY_TIMEOUT, LeaderKiller, Round};
+use self::leader_killer::{LeaderKiller, RECOVERY_TIMEOUT, RoundResult};
 use crate::{
     Failure, Session,
     backend::Backend,
-    clients::{ClientCore, NodeConnections, Renewer, Writer},
+    background_clients::{ClientState, NodeConnections, Renewer, Writer},
     measure::{
-        GapTracker, LiveCounters, Metric, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
+        GapTracker, Measurements, Metric, OperationStats, Pacer, ProgressCounters, Report, Schedule, format_micros,
+        micros, run_client,
     },
-    options::{CommonArgs, NodeSelection, TTL_MAX, WAIT_MAX, parse_delay, parse_in_range, parse_tasks, usage_error},
-    run::{Bench, TaskResults},
+    options::{
+        CommonArgs, DELAY_OR_TIMEOUT_MAX, NodeSelection, TTL_MAX, parse_delay, parse_in_range, parse_task_count,
+        usage_error,
+    },
+    run::{Bench, RunOutput},
     target::transport_endpoint,
 };
 
@@ -53,7 +57,7 @@ pub struct FailoverBench {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_delay)]
     settle: Duration,
     /// Number of clients of each kind (writers and lease renewers)
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_tasks)]
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_task_count)]
     clients: usize,
     /// Requests per second of each kind (writes and renewals), across all clients
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
@@ -63,13 +67,13 @@ pub struct FailoverBench {
 }
 
 enum TaskResult {
-    Rounds(Vec<Round>, Option<Failure>),
-    Writes(Box<Tally>),
-    Renewals(Box<Tally>),
+    Rounds(Vec<RoundResult>, Option<Failure>),
+    Writes(Box<Measurements>),
+    Renewals(Box<Measurements>),
 }
 
 fn call_timeout(requested: Option<Duration>) -> Duration {
-    requested.unwrap_or(CALL_TIMEOUT).min(WAIT_MAX)
+    requested.unwrap_or(CALL_TIMEOUT).min(DELAY_OR_TIMEOUT_MAX)
 }
 
 impl FailoverBench {
@@ -110,7 +114,7 @@ impl FailoverBench {
 
     /// Returns an upper bound on the run's duration, for use as the TTL of the clients' leases.
     fn max_duration(&self) -> Duration {
-        let round = (self.settle + HEALTHY_TIMEOUT) * 2;
+        let round = (self.settle + RECOVERY_TIMEOUT) * 2;
         let rounds = u32::try_from(self.rounds).unwrap_or(u32::MAX);
         round.saturating_mul(rounds.saturating_add(1)).min(TTL_MAX)
     }
@@ -128,18 +132,18 @@ impl FailoverBench {
         let connections: Arc<[_]> = connections.into();
         let (write_gaps, renewal_gaps) = (Arc::new(GapTracker::new()), Arc::new(GapTracker::new()));
         let schedule = Schedule::open_ended();
-        let counters = LiveCounters::for_tasks(2 * self.clients);
+        let counters = ProgressCounters::for_tasks(2 * self.clients);
         let mut tasks = JoinSet::new();
         for client_id in 0..self.clients {
-            let core = |lease_id: i64, gaps: &Arc<GapTracker>| ClientCore {
+            let state = |lease_id: i64, gaps: &Arc<GapTracker>| ClientState {
                 connections: NodeConnections::starting_at(connections.clone(), client_id),
                 pacer: Pacer::for_task(client_id, self.clients, Some(self.rate), schedule.started_at()),
                 lease_id,
                 gaps: gaps.clone(),
             };
-            let renewer = Renewer(core(leases[2 * client_id], &renewal_gaps));
+            let renewer = Renewer(state(leases[2 * client_id], &renewal_gaps));
             let writer = Writer {
-                core: core(leases[2 * client_id + 1], &write_gaps),
+                state: state(leases[2 * client_id + 1], &write_gaps),
                 service: bench.service(0),
                 client_id,
                 calls: 0,
@@ -176,13 +180,13 @@ impl FailoverBench {
         self.report(bench, results)
     }
 
-    fn report(&self, bench: &Bench<'_, impl Backend>, results: TaskResults<TaskResult>) -> Result<Report, Failure> {
-        let (mut writes, mut renewals) = (Tally::new(), Tally::new());
+    fn report(&self, bench: &Bench<'_, impl Backend>, results: RunOutput<TaskResult>) -> Result<Report, Failure> {
+        let (mut writes, mut renewals) = (Measurements::new(), Measurements::new());
         let (mut rounds, mut failure) = (Vec::new(), None);
         for result in results.tasks {
             match result {
-                TaskResult::Writes(tally) => writes.merge(*tally),
-                TaskResult::Renewals(tally) => renewals.merge(*tally),
+                TaskResult::Writes(measurements) => writes.merge(*measurements),
+                TaskResult::Renewals(measurements) => renewals.merge(*measurements),
                 TaskResult::Rounds(completed_rounds, error) => (rounds, failure) = (completed_rounds, error),
             }
         }
@@ -198,17 +202,21 @@ impl FailoverBench {
         parameters.insert("clients".into(), self.clients.into());
         parameters.insert("rate_per_second".into(), self.rate.into());
         let duration = results.run_info.duration;
-        let stats = |name, tally| OperationStats { name, tally, duration };
+        let stats = |name, measurements| OperationStats {
+            name,
+            measurements,
+            duration,
+        };
         let mut report = bench.report("failover", parameters, results.run_info, stats("write", writes));
-        report.others.push(stats("renew", renewals));
-        report.metrics = metrics(&rounds);
+        report.secondary.push(stats("renew", renewals));
+        report.metrics = downtime_metrics(&rounds);
         report.violation = failure.map(|failure| failure.to_string());
         Ok(report)
     }
 }
 
 /// Reports the downtime in each round, and the median and maximum across rounds.
-fn metrics(rounds: &[Round]) -> Vec<Metric> {
+fn downtime_metrics(rounds: &[RoundResult]) -> Vec<Metric> {
     let details = rounds.iter().map(|round| {
         json!({
             "leader": round.leader,
@@ -217,15 +225,15 @@ fn metrics(rounds: &[Round]) -> Vec<Metric> {
         })
     });
     let mut metrics = vec![Metric::new("rounds", details.collect::<Vec<Value>>(), "")];
-    let mut add_summary = |operation, median_field, longest_field, gap: fn(&Round) -> Duration| {
+    let mut add_summary = |operation, median_field, longest_field, gap: fn(&RoundResult) -> Duration| {
         let mut gaps: Vec<u64> = rounds.iter().map(|round| micros(gap(round))).collect();
         gaps.sort_unstable();
         let (median, longest) = (gaps.get(gaps.len() / 2).copied(), gaps.last().copied());
         let line = match (median, longest) {
             (Some(median), Some(longest)) => format!(
                 "longest gap between acknowledged {operation}s in a round: median {}, max {} ({} rounds)",
-                time(median),
-                time(longest),
+                format_micros(median),
+                format_micros(longest),
                 gaps.len()
             ),
             _ => String::new(),
@@ -278,7 +286,7 @@ mod tests {
         let requested = Duration::from_millis(200);
         assert_eq!(call_timeout(None), CALL_TIMEOUT);
         assert_eq!(call_timeout(Some(requested)), requested);
-        assert_eq!(call_timeout(Some(Duration::MAX)), WAIT_MAX);
+        assert_eq!(call_timeout(Some(Duration::MAX)), DELAY_OR_TIMEOUT_MAX);
     }
 
     #[test]
@@ -299,16 +307,16 @@ mod tests {
 
     #[test]
     fn report_has_median_and_longest_gap() {
-        let round = |ms| Round {
+        let round = |ms| RoundResult {
             leader: "n1".into(),
             write_gap: Duration::from_millis(ms),
             renewal_gap: Duration::from_millis(2 * ms),
         };
-        let metrics = metrics(&[round(500), round(700), round(600)]);
+        let metrics = downtime_metrics(&[round(500), round(700), round(600)]);
         let value = |field: &str| {
             metrics
                 .iter()
-                .find(|metric| metric.field == field)
+                .find(|metric| metric.json_key == field)
                 .map(|metric| metric.value.clone())
         };
         assert_eq!(value("write_gap_median_us"), Some(600_000.into()));
@@ -325,9 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn report_without_rounds_has_no_gap() {
+    fn gap_metrics_are_null_without_rounds() {
         assert!(
-            metrics(&[])
+            downtime_metrics(&[])
                 .iter()
                 .skip(1)
                 .all(|metric| metric.value.is_null() && metric.line.is_empty())

@@ -12,7 +12,7 @@ pub fn per_second(count: u64, duration: Duration) -> f64 {
 }
 
 /// Formats a rate. Values below 100 get one decimal place.
-pub fn rate(per_second: f64) -> String {
+pub fn format_rate(per_second: f64) -> String {
     if per_second >= 100.0 {
         format!("{per_second:.0}")
     } else {
@@ -21,7 +21,7 @@ pub fn rate(per_second: f64) -> String {
 }
 
 /// Formats a duration, given in microseconds, with three significant digits.
-pub fn time(us: u64) -> String {
+pub fn format_micros(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),
         1_000..10_000 => format!("{:.2} ms", us as f64 / 1e3),
@@ -32,7 +32,7 @@ pub fn time(us: u64) -> String {
 }
 
 /// Formats a size in bytes, which may be negative if it is a difference.
-pub fn bytes(size: i64) -> String {
+pub fn format_bytes(size: i64) -> String {
     match size.unsigned_abs() {
         0..10_240 => format!("{size} B"),
         10_240..10_485_760 => format!("{:.1} KiB", size as f64 / 1_024.0),
@@ -41,7 +41,7 @@ pub fn bytes(size: i64) -> String {
 }
 
 /// Converts a size to `i64`, so that sizes can be subtracted.
-pub fn signed(size: u64) -> i64 {
+pub fn to_signed(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
@@ -59,11 +59,14 @@ mod tests {
             (123_456, "123 ms"),
             (1_234_567, "1.23 s"),
         ] {
-            assert_eq!(time(us), text);
+            assert_eq!(format_micros(us), text);
         }
-        assert_eq!((rate(99.94), rate(1_234.5)), ("99.9".to_owned(), "1234".to_owned()));
         assert_eq!(
-            (bytes(-1_024), bytes(3 << 20)),
+            (format_rate(99.94), format_rate(1_234.5)),
+            ("99.9".to_owned(), "1234".to_owned())
+        );
+        assert_eq!(
+            (format_bytes(-1_024), format_bytes(3 << 20)),
             ("-1024 B".to_owned(), "3072.0 KiB".to_owned())
         );
     }

@@ -2,23 +2,23 @@
 //!
 //! Nothing here depends on Roster's API.
 
-mod caller;
-mod deliveries;
+mod client;
+mod delivery_tracker;
 mod format;
-mod gaps;
+mod gap_tracker;
+mod measurements;
 mod processes;
 mod report;
 mod schedule;
-mod tally;
-mod text;
+mod text_report;
 mod write_counts;
 
-pub use caller::{Caller, ClientResult, run_client};
-pub use deliveries::{Anomalies, Deliveries, Mark};
-pub use format::{bytes, per_second, rate, signed, time};
-pub use gaps::GapTracker;
-pub use processes::{Processes, ServerUsage, Usage};
+pub use client::{ClientResult, ClosedLoopClient, run_client};
+pub use delivery_tracker::{Anomalies, DeliveryTracker, WriteTag};
+pub use format::{format_bytes, format_micros, format_rate, per_second, to_signed};
+pub use gap_tracker::GapTracker;
+pub use measurements::{CallError, ErrorCounts, Measurements, micros};
+pub use processes::{Processes, ResourceUsage, ServerUsage};
 pub use report::{Metric, OperationStats, Report};
-pub use schedule::{LiveCounters, Pacer, Schedule};
-pub use tally::{CallError, Errors, Tally, micros};
+pub use schedule::{Pacer, ProgressCounters, Schedule};
 pub use write_counts::WriteCounts;

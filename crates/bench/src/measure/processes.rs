@@ -2,8 +2,8 @@
 
 use std::{fs, time::Duration};
 
-/// The unit of CPU times in `/proc` (`USER_HZ`). It is 10 ms on every architecture that is still in use.
-const TICK: Duration = Duration::from_millis(10);
+/// The unit of CPU times in `/proc` (`1 / USER_HZ`). It is 10 ms on all current Linux architectures.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// The server processes on this machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,14 +11,14 @@ pub struct Processes(Vec<u32>);
 
 /// The resources that processes have used so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// The total user and system CPU time of all processes.
     pub cpu: Duration,
     /// The resident memory of each process in bytes, in `--server-pids` order.
     pub resident_bytes: Vec<u64>,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Returns the total resident memory of all processes, in bytes.
     pub fn total_resident_bytes(&self) -> u64 {
         self.resident_bytes.iter().sum()
@@ -33,7 +33,7 @@ pub enum ServerUsage {
     /// The usage could not be measured, because the run stopped during the warm-up or a process exited.
     Unknown(String),
     /// The usage at the start and at the end of the measurement.
-    Known(Usage, Usage),
+    Known(ResourceUsage, ResourceUsage),
 }
 
 impl Processes {
@@ -55,8 +55,8 @@ impl Processes {
     }
 
     /// Returns the resources that the processes have used so far. Fails if a process has exited.
-    pub fn usage(&self) -> Result<Usage, String> {
-        let mut usage = Usage {
+    pub fn usage(&self) -> Result<ResourceUsage, String> {
+        let mut usage = ResourceUsage {
             cpu: Duration::ZERO,
             resident_bytes: Vec::new(),
         };
@@ -64,9 +64,9 @@ impl Processes {
             let read = |file: &str| {
                 fs::read_to_string(format!("/proc/{id}/{file}")).map_err(|error| format!("process {id}: {error}"))
             };
-            let stat = cpu_time(&read("stat")?);
+            let stat = parse_cpu_time(&read("stat")?);
             usage.cpu += stat.ok_or_else(|| format!("process {id}: /proc/{id}/stat has no CPU times"))?;
-            let status = resident_bytes(&read("status")?);
+            let status = parse_resident_bytes(&read("status")?);
             usage
                 .resident_bytes
                 .push(status.ok_or_else(|| format!("process {id} has exited: it has no resident memory"))?);
@@ -75,7 +75,7 @@ impl Processes {
     }
 
     /// Returns the usage between `start`, an earlier result of [`Self::usage`], and now.
-    pub fn usage_since(&self, start: Option<Result<Usage, String>>) -> ServerUsage {
+    pub fn usage_since(&self, start: Option<Result<ResourceUsage, String>>) -> ServerUsage {
         if self.is_empty() {
             return ServerUsage::NotRequested;
         }
@@ -91,16 +91,16 @@ impl Processes {
 
 /// Parses the CPU time from `/proc/PID/stat`, where fields 14 and 15 are the user and system ticks. The process name in
 /// field 2 may contain spaces and parentheses, so fields are counted from the last closing parenthesis.
-fn cpu_time(stat: &str) -> Option<Duration> {
+fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut ticks = fields.split_ascii_whitespace().skip(11);
     let user: u32 = ticks.next()?.parse().ok()?;
     let system: u32 = ticks.next()?.parse().ok()?;
-    Some(TICK * user + TICK * system)
+    Some(CLOCK_TICK * user + CLOCK_TICK * system)
 }
 
-/// Parses the line `VmRSS:   1234 kB`. Zombie processes don't have it.
-fn resident_bytes(status: &str) -> Option<u64> {
+/// Parses the `VmRSS` line of `/proc/PID/status`. Returns `None` for a zombie process, which has no such line.
+fn parse_resident_bytes(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kilobytes.checked_mul(1_024)
@@ -111,22 +111,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_parsed_after_any_process_name() {
+    fn cpu_time_parsing_handles_any_process_name() {
         let rest = "S 1 2 3 4 5 4194304 100 200 300 400 250 150 7 8 20 0 9 0 100";
         for name in ["roster", "a) b", "((", "1 2 3"] {
             let stat = format!("4711 ({name}) {rest}");
-            assert_eq!(cpu_time(&stat), Some(Duration::from_secs(4)), "{name}");
+            assert_eq!(parse_cpu_time(&stat), Some(Duration::from_secs(4)), "{name}");
         }
-        assert_eq!(cpu_time("4711 (roster) S 1 2 3"), None);
-        assert_eq!(cpu_time(""), None);
+        assert_eq!(parse_cpu_time("4711 (roster) S 1 2 3"), None);
+        assert_eq!(parse_cpu_time(""), None);
     }
 
     #[test]
     fn zombie_has_no_resident_memory() {
         let status = "Name:\troster\nVmPeak:\t  900 kB\nVmRSS:\t    1234 kB\nThreads:\t4\n";
-        assert_eq!(resident_bytes(status), Some(1_234 * 1_024));
-        assert_eq!(resident_bytes("Name:\troster\nState:\tZ (zombie)\n"), None);
-        assert_eq!(resident_bytes("VmRSS:\tinvalid kB\n"), None);
+        assert_eq!(parse_resident_bytes(status), Some(1_234 * 1_024));
+        assert_eq!(parse_resident_bytes("Name:\troster\nState:\tZ (zombie)\n"), None);
+        assert_eq!(parse_resident_bytes("VmRSS:\tinvalid kB\n"), None);
     }
 
     #[test]
@@ -134,13 +134,13 @@ mod tests {
         let processes = Processes::new(&[std::process::id()]).expect("this process is running");
         let usage = processes.usage().expect("this process is running");
         assert!(usage.total_resident_bytes() > 0);
-        // Larger than any process id on Linux.
+        // `u32::MAX` is larger than any Linux process id.
         let error = Processes::new(&[u32::MAX]).expect_err("no such process");
         assert!(error.contains("process 4294967295"), "{error}");
     }
 
     #[test]
-    fn usage_requires_pids_and_start_sample() {
+    fn usage_is_unavailable_without_pids_or_start_sample() {
         assert_eq!(Processes::default().usage_since(None), ServerUsage::NotRequested);
         let processes = Processes::new(&[std::process::id()]).expect("this process is running");
         assert!(matches!(processes.usage_since(None), ServerUsage::Unknown(_)));

@@ -14,9 +14,9 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use super::{
-    format::{per_second, signed},
+    format::{per_second, to_signed},
+    measurements::Measurements,
     processes::ServerUsage,
-    tally::Tally,
 };
 
 /// The measurements of one kind of operation.
@@ -25,7 +25,7 @@ pub struct OperationStats {
     /// The operation name shown in the table. The JSON key is the same name in snake case.
     pub name: &'static str,
     /// The counts, latencies and errors.
-    pub tally: Tally,
+    pub measurements: Measurements,
     /// The measurement period, used to compute the rate.
     pub duration: Duration,
 }
@@ -34,18 +34,18 @@ pub struct OperationStats {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {
     /// The name of the JSON field, which ends with the unit.
-    pub field: &'static str,
+    pub json_key: &'static str,
     /// The JSON value.
     pub value: Value,
-    /// The human-readable line. An empty line isn't printed.
+    /// The human-readable summary of the metric. Not printed if empty.
     pub line: String,
 }
 
 impl Metric {
     /// Creates a metric from a JSON key, a JSON value and a human-readable line.
-    pub fn new(field: &'static str, value: impl Into<Value>, line: impl Into<String>) -> Self {
+    pub fn new(json_key: &'static str, value: impl Into<Value>, line: impl Into<String>) -> Self {
         Self {
-            field,
+            json_key,
             value: value.into(),
             line: line.into(),
         }
@@ -62,9 +62,9 @@ pub struct Report {
     /// True if the run was interrupted.
     pub interrupted: bool,
     /// The main operation of the workload.
-    pub main: OperationStats,
+    pub primary: OperationStats,
     /// Other operations that ran concurrently.
-    pub others: Vec<OperationStats>,
+    pub secondary: Vec<OperationStats>,
     /// Workload-specific results.
     pub metrics: Vec<Metric>,
     /// The resources that the servers used during the measurement.
@@ -75,73 +75,73 @@ pub struct Report {
 
 impl Report {
     pub(crate) fn all_stats(&self) -> impl Iterator<Item = &OperationStats> {
-        std::iter::once(&self.main).chain(&self.others)
+        std::iter::once(&self.primary).chain(&self.secondary)
     }
 
     /// Returns the CPU time (µs) and resident memory growth (bytes) per operation, summed over all servers.
-    pub(crate) fn per_operation(&self) -> Option<(f64, f64)> {
+    pub(crate) fn usage_per_operation(&self) -> Option<(f64, f64)> {
         let ServerUsage::Known(start, end) = &self.server else {
             return None;
         };
-        let operations = self.main.tally.operations;
+        let operations = self.primary.measurements.operations;
         if operations == 0 {
             return None;
         }
         let cpu = end.cpu.saturating_sub(start.cpu).as_secs_f64() * 1e6;
-        let growth = signed(end.total_resident_bytes()) - signed(start.total_resident_bytes());
+        let growth = to_signed(end.total_resident_bytes()) - to_signed(start.total_resident_bytes());
         Some((cpu / operations as f64, growth as f64 / operations as f64))
     }
 
     /// Returns the report as a JSON object.
     #[must_use]
-    pub fn object(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let mut object = Map::new();
         object.insert("workload".into(), self.workload.into());
         object.insert("parameters".into(), self.parameters.clone().into());
         object.insert("interrupted".into(), self.interrupted.into());
-        object.insert("measured_seconds".into(), self.main.duration.as_secs_f64().into());
-        object.extend(self.main.fields());
-        for stats in &self.others {
-            object.insert(stats.name.replace([' ', '-'], "_"), stats.fields().into());
+        object.insert("measured_seconds".into(), self.primary.duration.as_secs_f64().into());
+        object.extend(self.primary.json_fields());
+        for stats in &self.secondary {
+            object.insert(stats.name.replace([' ', '-'], "_"), stats.json_fields().into());
         }
         for metric in &self.metrics {
-            object.insert(metric.field.into(), metric.value.clone());
+            object.insert(metric.json_key.into(), metric.value.clone());
         }
-        object.insert("server".into(), self.server_object());
+        object.insert("server".into(), self.server_usage_json());
         object.into()
     }
 
     /// Returns the servers' resource usage as JSON, or `null` without `--server-pids`. If the usage couldn't be
     /// measured, its fields are `null` and `problem` explains why.
-    fn server_object(&self) -> Value {
-        let (usage, problem) = match &self.server {
+    fn server_usage_json(&self) -> Value {
+        let (usage, reason) = match &self.server {
             ServerUsage::NotRequested => return Value::Null,
-            ServerUsage::Unknown(problem) => (None, Some(problem)),
+            ServerUsage::Unknown(reason) => (None, Some(reason)),
             ServerUsage::Known(start, end) => (Some((start, end)), None),
         };
-        let per_operation = self.per_operation();
+        let usage_per_operation = self.usage_per_operation();
         json!({
             "processes": usage.map(|(_, end)| end.resident_bytes.len()),
             "cpu_seconds": usage.map(|(start, end)| end.cpu.saturating_sub(start.cpu).as_secs_f64()),
-            "cpu_us_per_operation": per_operation.map(|(cpu_us, _)| cpu_us),
+            "cpu_us_per_operation": usage_per_operation.map(|(cpu_us, _)| cpu_us),
             "resident_bytes_begin": usage.map(|(start, _)| &start.resident_bytes),
             "resident_bytes_end": usage.map(|(_, end)| &end.resident_bytes),
-            "resident_bytes_per_operation": per_operation.map(|(_, resident_bytes)| resident_bytes),
-            "problem": problem,
+            "resident_bytes_per_operation": usage_per_operation.map(|(_, resident_bytes)| resident_bytes),
+            "problem": reason,
         })
     }
 }
 
 impl OperationStats {
     pub(crate) fn per_second(&self) -> f64 {
-        per_second(self.tally.operations, self.duration)
+        per_second(self.measurements.operations, self.duration)
     }
 
-    fn fields(&self) -> Map<String, Value> {
-        let tally = &self.tally;
-        let has_samples = !tally.latency_us.is_empty();
-        let quantile = |quantile| Value::from(has_samples.then(|| tally.latency_us.value_at_quantile(quantile)));
-        let by_reason: Map<String, Value> = tally
+    fn json_fields(&self) -> Map<String, Value> {
+        let measurements = &self.measurements;
+        let has_samples = !measurements.latency_us.is_empty();
+        let quantile = |quantile| Value::from(has_samples.then(|| measurements.latency_us.value_at_quantile(quantile)));
+        let by_reason: Map<String, Value> = measurements
             .errors
             .iter()
             .map(|(reason, count, first_message)| {
@@ -149,13 +149,16 @@ impl OperationStats {
             })
             .collect();
         let mut fields = Map::new();
-        fields.insert("operations".into(), tally.operations.into());
+        fields.insert("operations".into(), measurements.operations.into());
         fields.insert("per_second".into(), self.per_second().into());
         fields.insert("p50_us".into(), quantile(0.5));
         fields.insert("p99_us".into(), quantile(0.99));
         fields.insert("p999_us".into(), quantile(0.999));
-        fields.insert("max_us".into(), has_samples.then(|| tally.latency_us.max()).into());
-        fields.insert("errors".into(), tally.errors.total().into());
+        fields.insert(
+            "max_us".into(),
+            has_samples.then(|| measurements.latency_us.max()).into(),
+        );
+        fields.insert("errors".into(), measurements.errors.total().into());
         fields.insert("errors_by_reason".into(), by_reason.into());
         fields
     }

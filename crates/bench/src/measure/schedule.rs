@@ -16,7 +16,8 @@ pub struct Schedule {
     started_at: Instant,
     measurement_start: Instant,
     ends_at: Instant,
-    /// Mirrors `token`, but is cheaper to check before each operation.
+    /// True once `token` is cancelled. Tasks check this flag before each operation, because it is cheaper than checking
+    /// the token.
     is_stopped: AtomicBool,
     token: CancellationToken,
 }
@@ -26,7 +27,7 @@ impl Schedule {
     pub const OPEN_ENDED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
     /// Starts the warm-up now.
-    pub fn begin(warmup: Duration, measurement: Duration) -> Arc<Self> {
+    pub fn start(warmup: Duration, measurement: Duration) -> Arc<Self> {
         let started_at = Instant::now();
         let measurement_start = started_at + warmup;
         Arc::new(Self {
@@ -40,7 +41,7 @@ impl Schedule {
 
     /// Starts a run that has no warm-up and continues until [`Self::stop`] is called.
     pub fn open_ended() -> Arc<Self> {
-        Self::begin(Duration::ZERO, Self::OPEN_ENDED)
+        Self::start(Duration::ZERO, Self::OPEN_ENDED)
     }
 
     /// Returns the start of the warm-up.
@@ -48,7 +49,7 @@ impl Schedule {
         self.started_at
     }
 
-    /// Returns the start of the measurement. Operations that are sent later are measured.
+    /// Returns the start of the measurement phase. Only operations sent from then on are measured.
     pub fn measurement_start(&self) -> Instant {
         self.measurement_start
     }
@@ -113,14 +114,14 @@ impl Schedule {
 
 /// Per-task counters for the progress line. Only the owning task updates them.
 #[derive(Debug, Default)]
-pub struct LiveCounters {
+pub struct ProgressCounters {
     /// The number of completed operations.
     pub operations: AtomicU64,
     /// The number of failed calls.
     pub errors: AtomicU64,
 }
 
-impl LiveCounters {
+impl ProgressCounters {
     /// Creates one set of counters per task.
     pub fn for_tasks(count: usize) -> Vec<Arc<Self>> {
         (0..count).map(|_| Arc::default()).collect()
@@ -182,7 +183,7 @@ mod tests {
 
     #[test]
     fn warmup_operations_are_not_measured() {
-        let schedule = Schedule::begin(Duration::from_secs(100), Duration::from_secs(100));
+        let schedule = Schedule::start(Duration::from_secs(100), Duration::from_secs(100));
         assert!(schedule.is_running());
         assert!(!schedule.is_measured(Instant::now()));
         assert!(schedule.is_measured(schedule.measurement_start()));
@@ -216,11 +217,11 @@ mod tests {
     }
 
     #[test]
-    fn live_counters_add_up() {
-        let counters = LiveCounters::for_tasks(2);
+    fn progress_counters_are_summed_across_tasks() {
+        let counters = ProgressCounters::for_tasks(2);
         counters[0].record(3);
         counters[1].record(4);
         counters[1].record_error();
-        assert_eq!(LiveCounters::totals(&counters), (7, 1));
+        assert_eq!(ProgressCounters::totals(&counters), (7, 1));
     }
 }

@@ -7,7 +7,8 @@ use tonic::Status;
 
 use crate::measure::CallError;
 
-/// Takes the reason from the status's `ErrorInfo`, and falls back to the gRPC code or the kind of connection error.
+/// Uses the reason in the status's `ErrorInfo` if there is one. Otherwise, uses the gRPC code or the kind of connection
+/// error.
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
         let error = Error::new("the node", ErrorKind::from_status(&status, Duration::ZERO));

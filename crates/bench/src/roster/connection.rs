@@ -16,8 +16,8 @@ use tonic::transport::Channel;
 use super::stubs::{leases_client::LeasesClient, registry_client::RegistryClient};
 use crate::{
     Failure,
-    backend::{Connection, ExpiryMessage, Lease, ListQuery, RenewalCounts, Responses, WatchMessage},
-    measure::{CallError, Mark},
+    backend::{Connection, ExpiryMessage, Lease, ListQuery, RenewalCounts, ResponseStream, WatchMessage},
+    measure::{CallError, WriteTag},
 };
 
 /// A connection to a Roster node.
@@ -65,7 +65,7 @@ impl Connection for RosterConnection {
         let mut instance = instance(&self.namespace, service, id);
         instance.version = version.unwrap_or(instance.version);
         let hold = match lease {
-            Lease::Own(ttl) => Hold::OwnLease(v1::OwnLease {
+            Lease::Dedicated(ttl) => Hold::OwnLease(v1::OwnLease {
                 ttl: Some(duration_to_proto(ttl)),
             }),
             Lease::Shared(lease_id) => Hold::LeaseId(lease_id),
@@ -115,7 +115,7 @@ impl Connection for RosterConnection {
         if !page.next_page_token.is_empty() {
             return Err(CallError::new(
                 "INCOMPLETE",
-                "the list has several pages, but the benchmark reads only one",
+                "the list result has more than one page, but the benchmark only reads the first",
             ));
         }
         Ok(page.instances.len())
@@ -139,7 +139,7 @@ impl Connection for RosterConnection {
     async fn keep_alive(
         &mut self,
         requests: mpsc::Receiver<Self::Renewal>,
-    ) -> Result<Responses<RenewalCounts>, CallError> {
+    ) -> Result<ResponseStream<RenewalCounts>, CallError> {
         let responses = self.leases.keep_alive(ReceiverStream::new(requests)).await?;
         Ok(responses
             .into_inner()
@@ -147,23 +147,27 @@ impl Connection for RosterConnection {
             .boxed())
     }
 
-    async fn watch(&mut self, service: &str, count: usize) -> Result<Responses<WatchMessage<Vec<Bytes>>>, CallError> {
+    async fn watch(
+        &mut self,
+        service: &str,
+        count: usize,
+    ) -> Result<ResponseStream<WatchMessage<Vec<Bytes>>>, CallError> {
         let selector = self.selector(service);
         super::watch::open(&mut self.registry, selector, count).await
     }
 
-    fn marks(changes: &Self::Changes) -> impl Iterator<Item = Option<Mark>> {
-        changes.iter().map(|change| super::watch::parse_mark(change))
+    fn write_tags(changes: &Self::Changes) -> impl Iterator<Item = Option<WriteTag>> {
+        changes.iter().map(|change| super::watch::parse_write_tag(change))
     }
 
-    async fn watch_expiry(&mut self, service: &str) -> Result<Responses<ExpiryMessage>, Failure> {
+    async fn watch_expiry(&mut self, service: &str) -> Result<ResponseStream<ExpiryMessage>, Failure> {
         let selector = self.selector(service);
         super::watch::open_expiry(&mut self.registry, selector).await
     }
 }
 
 fn instance(namespace: &str, service: &str, id: String) -> v1::Instance {
-    crate::sample(v1::InstanceKey {
+    crate::sample_instance(v1::InstanceKey {
         namespace: namespace.to_owned(),
         service: service.to_owned(),
         id,
@@ -190,12 +194,12 @@ pub(super) fn grant_request(ttl: Duration) -> v1::GrantLeaseRequest {
     }
 }
 
-pub(super) fn count(results: &[v1::RenewResult], outcome: Outcome) -> usize {
+pub(super) fn count_with_outcome(results: &[v1::RenewResult], outcome: Outcome) -> usize {
     results.iter().filter(|result| result.outcome() == outcome).count()
 }
 
 fn count_outcomes(response: &raw::RenewResponse) -> RenewalCounts {
-    let count = |outcome| count(&response.results, outcome) as u64;
+    let count = |outcome| count_with_outcome(&response.results, outcome) as u64;
     RenewalCounts {
         seq: response.seq,
         renewed: count(Outcome::Renewed),

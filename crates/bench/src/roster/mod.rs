@@ -7,7 +7,7 @@ mod watch;
 use std::time::Duration;
 
 use roster_api::{
-    limits::{BATCH_MAX, RENEWAL_IDS_MAX},
+    limits::{BATCH_SIZE_MAX, RENEWAL_IDS_MAX},
     v1::renew_result::Outcome,
 };
 use roster_client::{Client, Endpoint, Options};
@@ -19,7 +19,7 @@ use crate::{
     target::STATUS_TIMEOUT,
 };
 
-/// A generated API client that leaves records undecoded.
+/// A generated API client that returns instance records as raw bytes, without decoding them.
 #[allow(
     unreachable_pub,
     clippy::all,
@@ -73,7 +73,7 @@ impl Backend for Roster {
 
     async fn renew(&self, lease_ids: &[i64]) -> Result<usize, Failure> {
         let response = self.client.renew(lease_ids.to_vec()).await?;
-        Ok(connection::count(&response.results, Outcome::Renewed))
+        Ok(connection::count_with_outcome(&response.results, Outcome::Renewed))
     }
 
     async fn revoke(&self, lease_id: i64) -> Result<(), Failure> {
@@ -83,8 +83,8 @@ impl Backend for Roster {
 
     async fn populate(&self, service: &str, count: usize, lease_id: i64) -> Result<i64, Failure> {
         let mut revision = 0;
-        for first in (0..count).step_by(BATCH_MAX) {
-            let ids = first as u64..count.min(first + BATCH_MAX) as u64;
+        for first in (0..count).step_by(BATCH_SIZE_MAX) {
+            let ids = first as u64..count.min(first + BATCH_SIZE_MAX) as u64;
             let request = connection::batch_request(&self.namespace, service, ids, lease_id);
             let response = self.client.batch_register(request).await?;
             revision = response.header.unwrap_or_default().revision;

@@ -19,13 +19,13 @@ use tonic::transport::Channel;
 use super::stubs::registry_client::RegistryClient;
 use crate::{
     Failure,
-    backend::{ExpiryMessage, Responses, WatchKind, WatchMessage},
-    measure::{CallError, Mark},
+    backend::{ExpiryMessage, ResponseStream, WatchKind, WatchMessage},
+    measure::{CallError, WriteTag},
 };
 
 /// The field number of `Change.instance`.
 const INSTANCE_FIELD: u32 = 2;
-/// The field number of `Instance.version`, where writers store the [`Mark`].
+/// The field number of `Instance.version`, where writers store the [`WriteTag`].
 const VERSION_FIELD: u32 = 7;
 
 /// Opens `count` watches on an empty service, and waits until each has started.
@@ -33,7 +33,7 @@ pub(super) async fn open(
     client: &mut RegistryClient<Channel>,
     selector: v1::Selector,
     count: usize,
-) -> Result<Responses<WatchMessage<Vec<Bytes>>>, CallError> {
+) -> Result<ResponseStream<WatchMessage<Vec<Bytes>>>, CallError> {
     let (requests, rx) = mpsc::channel(count);
     for watch_id in (1..).take(count) {
         let watch = v1::WatchRequest {
@@ -71,7 +71,7 @@ pub(super) async fn open(
         }
     }
     let messages = messages.map(move |message| {
-        // Keeps the request side of the stream open.
+        // Move the sender into the closure. Dropping it would close the request side of the stream.
         let _requests = &requests;
         Ok(to_watch_message(message?))
     });
@@ -82,7 +82,7 @@ pub(super) async fn open(
 pub(super) async fn open_expiry(
     client: &mut RegistryClient<Channel>,
     selector: v1::Selector,
-) -> Result<Responses<ExpiryMessage>, Failure> {
+) -> Result<ResponseStream<ExpiryMessage>, Failure> {
     let request = v1::WatchRequest {
         selector: Some(selector),
         start: Some(Start::Now(true)),
@@ -127,7 +127,8 @@ fn to_watch_message(message: raw::WatchResponse) -> WatchMessage<Vec<Bytes>> {
     }
 }
 
-/// Returns the index of an instance that has expired or that is part of a snapshot.
+/// Returns the instance's index (its numeric id) if the change is an expiry or part of a snapshot, and `None`
+/// otherwise.
 fn instance_index(change: &[u8], kind: &WatchKind) -> Option<usize> {
     let change = v1::Change::decode(change).ok()?;
     let key = match (kind, change.kind(), change.reason()) {
@@ -138,12 +139,12 @@ fn instance_index(change: &[u8], kind: &WatchKind) -> Option<usize> {
     key.id.parse().ok()
 }
 
-/// Extracts the [`Mark`] from an encoded change. Returns `None` for removals and for records without a valid mark.
-pub(super) fn parse_mark(change: &[u8]) -> Option<Mark> {
-    Mark::read(find_field(find_field(change, INSTANCE_FIELD)?, VERSION_FIELD)?)
+/// Extracts the [`WriteTag`] from an encoded change. Returns `None` for removals and for records without a valid tag.
+pub(super) fn parse_write_tag(change: &[u8]) -> Option<WriteTag> {
+    WriteTag::parse(find_field(find_field(change, INSTANCE_FIELD)?, VERSION_FIELD)?)
 }
 
-/// Returns a length-delimited field of an encoded message, without decoding the fields after it.
+/// Returns the bytes of a length-delimited field in an encoded Protobuf message, without decoding the message.
 fn find_field(mut message: &[u8], field_number: u32) -> Option<&[u8]> {
     while !message.is_empty() {
         let (tag, wire_type) = decode_key(&mut message).ok()?;
@@ -194,8 +195,8 @@ mod tests {
     }
 
     #[test]
-    fn parse_mark_accepts_only_valid_puts() {
-        let mark = Mark {
+    fn write_tag_is_parsed_only_from_valid_puts() {
+        let tag = WriteTag {
             writer: 3,
             seq: 41,
             sent_us: 1_234,
@@ -212,16 +213,16 @@ mod tests {
             revision: 9,
             ..Default::default()
         };
-        assert_eq!(parse_mark(&put(mark.encode()).encode_to_vec()), Some(mark));
-        assert_eq!(parse_mark(&put("1.2.3".into()).encode_to_vec()), None);
-        assert_eq!(parse_mark(&put(String::new()).encode_to_vec()), None);
+        assert_eq!(parse_write_tag(&put(tag.encode()).encode_to_vec()), Some(tag));
+        assert_eq!(parse_write_tag(&put("1.2.3".into()).encode_to_vec()), None);
+        assert_eq!(parse_write_tag(&put(String::new()).encode_to_vec()), None);
         let removal = v1::Change {
             kind: v1::change::Kind::Remove.into(),
             removed: Some(v1::InstanceKey::default()),
             ..Default::default()
         };
-        assert_eq!(parse_mark(&removal.encode_to_vec()), None);
-        let bytes = put(mark.encode()).encode_to_vec();
-        assert!((0..20).all(|length| parse_mark(&bytes[..length]).is_none()));
+        assert_eq!(parse_write_tag(&removal.encode_to_vec()), None);
+        let bytes = put(tag.encode()).encode_to_vec();
+        assert!((0..20).all(|length| parse_write_tag(&bytes[..length]).is_none()));
     }
 }

@@ -12,18 +12,18 @@ use serde_json::Map;
 use tokio::task::JoinSet;
 
 use self::{
-    stream::{StreamContext, StreamResult, StreamWatchers},
+    stream::{StreamContext, StreamResult, WatchStream},
     writer::Writer,
 };
 use crate::{
     Failure, Session,
     backend::Backend,
     measure::{
-        Anomalies, Deliveries, LiveCounters, Metric, OperationStats, Pacer, Report, Schedule, Tally, WriteCounts,
-        run_client,
+        Anomalies, DeliveryTracker, Measurements, Metric, OperationStats, Pacer, ProgressCounters, Report, Schedule,
+        WriteCounts, run_client,
     },
-    options::{CommonArgs, DurationArgs, parse_in_range, parse_tasks, usage_error},
-    run::{Bench, TaskResults},
+    options::{CommonArgs, DurationArgs, parse_in_range, parse_task_count, usage_error},
+    run::{Bench, RunOutput},
 };
 
 /// Watches a service while writers change it
@@ -40,19 +40,19 @@ Examples:
   roster bench watch --watchers 0 --writers 16           # baseline without watchers")]
 pub struct WatchBench {
     /// Number of watchers
-    #[arg(long, value_name = "W", default_value_t = 1_000, value_parser = parse_watchers)]
+    #[arg(long, value_name = "W", default_value_t = 1_000, value_parser = parse_watcher_count)]
     watchers: usize,
     /// Number of streams to spread the watchers across, at most 1,000 per stream [default: one per connection]
-    #[arg(long, value_name = "N", value_parser = parse_tasks)]
+    #[arg(long, value_name = "N", value_parser = parse_task_count)]
     streams: Option<usize>,
     /// Number of writers, each with one write in flight
-    #[arg(long, value_name = "M", default_value_t = 16, value_parser = parse_tasks)]
+    #[arg(long, value_name = "M", default_value_t = 16, value_parser = parse_task_count)]
     writers: usize,
     /// Number of writes per second, across all writers [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: Option<u32>,
     /// Number of records that each writer updates round-robin
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = parse_records)]
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = parse_record_count)]
     records: u64,
     #[command(flatten)]
     duration: DurationArgs,
@@ -60,18 +60,18 @@ pub struct WatchBench {
     common: CommonArgs,
 }
 
-fn parse_watchers(text: &str) -> Result<usize, String> {
+fn parse_watcher_count(text: &str) -> Result<usize, String> {
     parse_in_range(text, 0, WATCHES_PER_NODE_MAX)
 }
 
 /// Parses the number of records per writer. A writer uses one lease, so the per-lease instance limit applies.
-fn parse_records(text: &str) -> Result<u64, String> {
+fn parse_record_count(text: &str) -> Result<u64, String> {
     let max = usize::try_from(INSTANCES_PER_LEASE_MAX).unwrap_or(usize::MAX);
     parse_in_range(text, 1, max).map(|records| records as u64)
 }
 
 enum TaskResult {
-    Writer(Box<Tally>),
+    Writer(Box<Measurements>),
     Stream(Box<StreamResult>),
 }
 
@@ -109,10 +109,10 @@ impl WatchBench {
         let leases = bench.grant(self.writers, self.duration.lease_ttl()).await?;
         let open_streams = self.open(bench, streams).await?;
         let epoch = Instant::now();
-        let counters = LiveCounters::for_tasks(open_streams.len());
+        let counters = ProgressCounters::for_tasks(open_streams.len());
         // The progress line counts deliveries, or writes if there are no watchers.
-        let writer_counters = LiveCounters::for_tasks(self.writers);
-        let schedule = Schedule::begin(self.duration.warmup(), self.duration.measurement());
+        let writer_counters = ProgressCounters::for_tasks(self.writers);
+        let schedule = Schedule::start(self.duration.warmup(), self.duration.measurement());
         let write_counts = WriteCounts::new(self.writers);
         let mut tasks = JoinSet::new();
         for (stream, counters) in open_streams.into_iter().zip(&counters) {
@@ -142,7 +142,7 @@ impl WatchBench {
                 (schedule.clone(), writer_counters[index].clone(), write_counts.clone());
             tasks.spawn(async move {
                 let client_result = run_client(writer, schedule, counters).await;
-                write_counts.finish(client_result.caller.index, client_result.caller.write_count);
+                write_counts.finish(client_result.client.index, client_result.client.write_count);
                 TaskResult::Writer(Box::new(client_result.measured))
             });
         }
@@ -160,31 +160,31 @@ impl WatchBench {
         &self,
         bench: &mut Bench<'_, B>,
         streams: usize,
-    ) -> Result<Vec<StreamWatchers<B::Connection>>, Failure> {
+    ) -> Result<Vec<WatchStream<B::Connection>>, Failure> {
         if self.watchers == 0 {
             return Ok(Vec::new());
         }
         let service = bench.service(0);
-        let deliveries = Deliveries::new(self.writers, self.records);
+        let tracker = DeliveryTracker::new(self.writers, self.records);
         let target = bench.target.clone();
         let watchers = self.watchers;
         let open_all = try_join_all((0..streams).map(|index| {
             // Distribute the remainder over the first streams.
             let count = watchers / streams + usize::from(index < watchers % streams);
-            StreamWatchers::open(target.connection(index), count, &service, &deliveries)
+            WatchStream::open(target.connection(index), count, &service, &tracker)
         }));
         let work = async { open_all.await.map_err(|error| error.failure("watch")) };
         bench.run_phase(&format!("opening watches ({watchers})"), work).await
     }
 
-    fn report(&self, bench: &Bench<'_, impl Backend>, streams: usize, results: TaskResults<TaskResult>) -> Report {
-        let (mut writes, mut deliveries) = (Tally::new(), Tally::new());
+    fn report(&self, bench: &Bench<'_, impl Backend>, streams: usize, results: RunOutput<TaskResult>) -> Report {
+        let (mut writes, mut deliveries) = (Measurements::new(), Measurements::new());
         let (mut anomalies, mut canceled_watches) = (Anomalies::default(), 0);
         for result in results.tasks {
             match result {
-                TaskResult::Writer(tally) => writes.merge(*tally),
+                TaskResult::Writer(measurements) => writes.merge(*measurements),
                 TaskResult::Stream(result) => {
-                    deliveries.merge(result.tally);
+                    deliveries.merge(result.measurements);
                     anomalies.add(result.anomalies);
                     canceled_watches += result.canceled_watches;
                 }
@@ -198,13 +198,17 @@ impl WatchBench {
         parameters.insert("records".into(), self.records.into());
         self.duration.add_parameters(&mut parameters);
         let duration = results.run_info.duration;
-        let stats = |name, tally| OperationStats { name, tally, duration };
+        let stats = |name, measurements| OperationStats {
+            name,
+            measurements,
+            duration,
+        };
         let writes = stats("write", writes);
         if self.watchers == 0 {
             return bench.report("watch", parameters, results.run_info, writes);
         }
         let mut report = bench.report("watch", parameters, results.run_info, stats("deliver", deliveries));
-        report.others.push(writes);
+        report.secondary.push(writes);
         let line = format!(
             "changes lost: {}, duplicated: {}, coalesced: {}; watch resets: {}, watches canceled: {canceled_watches}",
             anomalies.lost, anomalies.duplicated, anomalies.coalesced, anomalies.resets

@@ -1,4 +1,4 @@
-//! Reads a stream that multiplexes many watches, until every write has been delivered.
+//! Reads a multiplexed watch stream until its watchers have received every write.
 
 use std::{
     sync::Arc,
@@ -9,27 +9,27 @@ use futures_util::TryStreamExt as _;
 use tokio::sync::oneshot;
 
 use crate::{
-    backend::{Connection, Responses, WatchKind, WatchMessage},
-    measure::{Anomalies, CallError, Deliveries, LiveCounters, Schedule, Tally, WriteCounts, micros},
+    backend::{Connection, ResponseStream, WatchKind, WatchMessage},
+    measure::{Anomalies, CallError, DeliveryTracker, Measurements, ProgressCounters, Schedule, WriteCounts, micros},
 };
 
 #[derive(Debug)]
 struct Watcher {
-    deliveries: Deliveries,
+    tracker: DeliveryTracker,
     /// True if the node has canceled the watch.
     is_canceled: bool,
 }
 
 /// An open stream with its watches.
-pub(super) struct StreamWatchers<C: Connection> {
-    messages: Responses<WatchMessage<C::Changes>>,
+pub(super) struct WatchStream<C: Connection> {
+    messages: ResponseStream<WatchMessage<C::Changes>>,
     watchers: Vec<Watcher>,
 }
 
 /// The results of a stream's watchers.
 #[derive(Debug)]
 pub(super) struct StreamResult {
-    pub(super) tally: Tally,
+    pub(super) measurements: Measurements,
     pub(super) anomalies: Anomalies,
     /// The number of watches that were canceled by their node.
     pub(super) canceled_watches: u64,
@@ -39,26 +39,26 @@ pub(super) struct StreamResult {
 #[derive(Debug)]
 pub(super) struct StreamContext {
     pub(super) schedule: Arc<Schedule>,
-    pub(super) counters: Arc<LiveCounters>,
+    pub(super) counters: Arc<ProgressCounters>,
     pub(super) write_counts: Arc<WriteCounts>,
     pub(super) writers_done: oneshot::Receiver<()>,
-    /// The reference time for `Mark::sent_us`.
+    /// The reference time for `WriteTag::sent_us`.
     pub(super) epoch: Instant,
     /// The maximum time to wait for the last changes after all writers are done.
     pub(super) timeout: Duration,
 }
 
-impl<C: Connection> StreamWatchers<C> {
+impl<C: Connection> WatchStream<C> {
     /// Opens `count` watches on an empty service, and waits until each has started.
     pub(super) async fn open(
         mut connection: C,
         count: usize,
         service: &str,
-        deliveries: &Deliveries,
+        tracker: &DeliveryTracker,
     ) -> Result<Self, CallError> {
         let messages = connection.watch(service, count).await?;
         let watcher = || Watcher {
-            deliveries: deliveries.clone(),
+            tracker: tracker.clone(),
             is_canceled: false,
         };
         Ok(Self {
@@ -69,7 +69,7 @@ impl<C: Connection> StreamWatchers<C> {
 
     /// Reads until every watcher has received all writes, or until the timeout elapses.
     pub(super) async fn run(mut self, mut context: StreamContext) -> StreamResult {
-        let mut tally = Tally::new();
+        let mut measurements = Measurements::new();
         let mut drain = None;
         loop {
             if let Some(write_counts) = &drain
@@ -88,21 +88,29 @@ impl<C: Connection> StreamWatchers<C> {
                 () = sleep_until(deadline), if deadline.is_some() => break,
             };
             match message {
-                Ok(Some(message)) => self.on_message(&message, &context, &mut tally),
+                Ok(Some(message)) => self.on_message(&message, &context, &mut measurements),
                 Ok(None) => {
-                    self.on_error(&mut tally, CallError::new("ENDED", "the node closed the stream"));
+                    self.on_error(&mut measurements, CallError::new("ENDED", "the node closed the stream"));
                     break;
                 }
                 Err(error) => {
-                    self.on_error(&mut tally, error);
+                    self.on_error(&mut measurements, error);
                     break;
                 }
             }
         }
-        self.into_result(tally, drain.as_ref().map(|(write_counts, _)| write_counts.as_slice()))
+        self.into_result(
+            measurements,
+            drain.as_ref().map(|(write_counts, _)| write_counts.as_slice()),
+        )
     }
 
-    fn on_message(&mut self, message: &WatchMessage<C::Changes>, context: &StreamContext, tally: &mut Tally) {
+    fn on_message(
+        &mut self,
+        message: &WatchMessage<C::Changes>,
+        context: &StreamContext,
+        measurements: &mut Measurements,
+    ) {
         // Progress messages for the whole stream have id 0, which no watch uses.
         let index = usize::try_from(message.watch_id - 1).ok();
         let Some(watcher) = index.and_then(|index| self.watchers.get_mut(index)) else {
@@ -112,10 +120,10 @@ impl<C: Connection> StreamWatchers<C> {
             WatchKind::Canceled(error) => {
                 watcher.is_canceled = true;
                 context.counters.record_error();
-                tally.record_error(error.clone());
+                measurements.record_error(error.clone());
                 return;
             }
-            WatchKind::Snapshot => watcher.deliveries.start_snapshot(),
+            WatchKind::Snapshot => watcher.tracker.start_snapshot(),
             WatchKind::Changes => {}
             WatchKind::Progress => return,
         }
@@ -123,51 +131,51 @@ impl<C: Connection> StreamWatchers<C> {
         let now_us = micros(now - context.epoch);
         let measurement_start_us = micros(context.schedule.measurement_start() - context.epoch);
         let mut new_changes = 0;
-        for mark in C::marks(&message.changes) {
-            let Some(mark) = mark else {
-                tally.record_error(CallError::new("FOREIGN", "received a change from an unknown writer"));
+        for tag in C::write_tags(&message.changes) {
+            let Some(tag) = tag else {
+                measurements.record_error(CallError::new("FOREIGN", "received a change from an unknown writer"));
                 continue;
             };
-            if watcher.deliveries.record(mark) {
+            if watcher.tracker.record(tag) {
                 new_changes += 1;
-                if mark.sent_us >= measurement_start_us {
-                    tally.record(1, Duration::from_micros(now_us.saturating_sub(mark.sent_us)));
+                if tag.sent_us >= measurement_start_us {
+                    measurements.record(1, Duration::from_micros(now_us.saturating_sub(tag.sent_us)));
                 }
             }
         }
         context.counters.record(new_changes);
         if !message.more {
-            watcher.deliveries.finish_step();
+            watcher.tracker.finish_step();
         }
     }
 
     /// Marks all watches as canceled after the stream has failed.
-    fn on_error(&mut self, tally: &mut Tally, error: CallError) {
+    fn on_error(&mut self, measurements: &mut Measurements, error: CallError) {
         for watcher in &mut self.watchers {
             watcher.is_canceled = true;
         }
-        tally.record_error(error);
+        measurements.record_error(error);
     }
 
     /// Returns the number of changes that the remaining watchers have yet to receive.
     fn missing_changes(&self, (write_counts, _): &(Vec<u64>, tokio::time::Instant)) -> u64 {
         let active = self.watchers.iter().filter(|watcher| !watcher.is_canceled);
-        active.map(|watcher| watcher.deliveries.missing(write_counts)).sum()
+        active.map(|watcher| watcher.tracker.missing_count(write_counts)).sum()
     }
 
-    fn into_result(self, tally: Tally, write_counts: Option<&[u64]>) -> StreamResult {
+    fn into_result(self, measurements: Measurements, write_counts: Option<&[u64]>) -> StreamResult {
         let mut result = StreamResult {
-            tally,
+            measurements,
             anomalies: Anomalies::default(),
             canceled_watches: 0,
         };
         for watcher in self.watchers {
-            result.anomalies.add(watcher.deliveries.anomalies);
+            result.anomalies.add(watcher.tracker.anomalies);
             if watcher.is_canceled {
-                // The node canceled the watch, so the missing changes don't count as lost.
+                // A canceled watch isn't expected to receive further changes, so don't count them as lost.
                 result.canceled_watches += 1;
             } else if let Some(write_counts) = write_counts {
-                result.anomalies.lost += watcher.deliveries.missing(write_counts);
+                result.anomalies.lost += watcher.tracker.missing_count(write_counts);
             }
         }
         result

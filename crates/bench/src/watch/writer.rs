@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::{
     backend::{Connection, Lease},
-    measure::{CallError, Caller, Mark, Pacer, Schedule, micros},
+    measure::{CallError, ClosedLoopClient, Pacer, Schedule, WriteTag, micros},
 };
 
 pub(super) struct Writer<C: Connection> {
@@ -13,7 +13,7 @@ pub(super) struct Writer<C: Connection> {
     pub(super) lease_id: i64,
     pub(super) index: usize,
     pub(super) records_per_writer: u64,
-    /// The reference time for `Mark::sent_us`.
+    /// The reference time for `WriteTag::sent_us`.
     pub(super) epoch: Instant,
     pub(super) pacer: Pacer,
     /// The number of acknowledged writes.
@@ -24,18 +24,18 @@ pub(super) struct Writer<C: Connection> {
 
 impl<C: Connection> Writer<C> {
     fn next_write(&self) -> C::Registration {
-        let mark = Mark {
+        let tag = WriteTag {
             writer: self.index,
             seq: self.write_count,
             sent_us: micros(self.epoch.elapsed()),
         };
         let id = format!("{}-{}", self.index, self.write_count % self.records_per_writer);
         self.connection
-            .registration(&self.service, id, Some(mark.encode()), Lease::Shared(self.lease_id))
+            .registration(&self.service, id, Some(tag.encode()), Lease::Shared(self.lease_id))
     }
 }
 
-impl<C: Connection> Caller for Writer<C> {
+impl<C: Connection> ClosedLoopClient for Writer<C> {
     async fn prepare(&mut self, schedule: &Schedule) -> Result<(), CallError> {
         self.pacer.tick(schedule).await;
         Ok(())

@@ -1,4 +1,4 @@
-//! Tests of Deregister.
+//! Tests for the Deregister command.
 
 use super::*;
 use crate::{
@@ -51,7 +51,7 @@ fn stale_deregister_cannot_remove_newer_incarnation() {
 }
 
 #[test]
-fn deregister_with_another_lease_removes_nothing() {
+fn deregister_with_wrong_lease_id_is_noop() {
     let mut harness = RegistryHarness::default();
     harness.register(spec("api/a"), own_lease(5)).unwrap();
     let with_lease = |lease| Deregister {

@@ -1,4 +1,4 @@
-//! Tests of GrantLease and RevokeLease.
+//! Tests for the GrantLease and RevokeLease commands.
 
 use super::*;
 use crate::{
@@ -43,12 +43,12 @@ fn repeated_grant_renews_without_new_revision() {
     assert_eq!(harness.revision(), Revision(2), "lease expiry creates a revision");
     assert!(
         grant(&mut harness, CHOSEN_ID, 7).is_ok(),
-        "a caller can use its id again"
+        "a caller-chosen id can be reused after expiry"
     );
 }
 
 #[test]
-fn grant_with_another_ttl_is_rejected() {
+fn grant_with_different_ttl_is_rejected() {
     let mut harness = RegistryHarness::default();
     grant(&mut harness, CHOSEN_ID, 5).unwrap();
     let rejection = Rejection::LeaseExists {
@@ -59,7 +59,7 @@ fn grant_with_another_ttl_is_rejected() {
 }
 
 #[test]
-fn callers_cannot_choose_sequential_ids() {
+fn grant_with_reserved_lease_id_is_rejected() {
     let mut harness = RegistryHarness::default();
     harness.register(spec("api/a"), own_lease(5)).unwrap();
     for id in [0, 1, 2, LeaseId::FIRST_CALLER_CHOSEN.0 - 1, 1 << 63, u64::MAX] {

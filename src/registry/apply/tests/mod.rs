@@ -1,4 +1,5 @@
-//! Tests of renewals, lease expiry and the order within an entry. The submodules test the commands.
+//! Tests for renewals, lease expiry, and the order in which the parts of an entry are applied. Each command is tested
+//! in a submodule.
 
 mod deregister;
 mod leases;
@@ -7,7 +8,7 @@ mod update;
 
 use super::*;
 use crate::{
-    model::{Hold, LeaseId, Revision},
+    model::{LeaseId, LeaseMode, Revision},
     registry::{
         Command, Register, RenewalOutcome,
         fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
@@ -37,7 +38,7 @@ fn renewals_apply_before_expiry_within_an_entry() {
     assert_eq!(
         harness.advance_to(12_001),
         [key("api/a")],
-        "the TTL counts from the entry with the renewal"
+        "the TTL is measured from the renewal"
     );
     assert_eq!(harness.renew(LeaseId(1)), RenewalOutcome::NotFound);
 }
@@ -66,7 +67,7 @@ fn leases_expire_by_deadline_then_id() {
 }
 
 #[test]
-fn expiry_beyond_the_limit_is_deferred() {
+fn expiry_beyond_per_entry_limit_is_deferred() {
     let mut harness = RegistryHarness::default();
     let count = u64::from(REMOVALS_PER_ENTRY) + 1;
     let register = |n: u64| {
@@ -118,7 +119,7 @@ fn large_lease_expires_in_one_revision() {
 }
 
 #[test]
-fn leases_without_instances_count_towards_the_limit() {
+fn empty_leases_count_towards_expiry_limit() {
     let mut harness = RegistryHarness::default();
     let grant = Command::GrantLease {
         lease_id: None,
@@ -134,7 +135,7 @@ fn leases_without_instances_count_towards_the_limit() {
 }
 
 #[test]
-fn commands_see_the_effects_of_earlier_ones() {
+fn commands_in_an_entry_apply_in_order() {
     let mut harness = RegistryHarness::default();
     let register = |hold| {
         Command::Register(Register {
@@ -148,13 +149,13 @@ fn commands_see_the_effects_of_earlier_ones() {
         vec![
             register(own_lease(5)),
             Command::RevokeLease { lease_id: LeaseId(1) },
-            register(Hold::Permanent),
+            register(LeaseMode::Permanent),
         ],
     );
     assert_eq!(
         applied.renewals,
         [RenewalOutcome::NotFound],
-        "renewals come before commands"
+        "renewals are applied before commands"
     );
     let revisions: Vec<u64> = applied.replies.iter().map(|reply| reply.revision.0).collect();
     assert_eq!(revisions, [1, 2, 3]);
@@ -162,7 +163,7 @@ fn commands_see_the_effects_of_earlier_ones() {
 }
 
 #[test]
-fn restored_registry_continues_with_the_same_deadlines() {
+fn restored_registry_keeps_lease_deadlines() {
     let mut harness = RegistryHarness::default();
     harness.register(spec("api/a"), own_lease(5)).unwrap();
     harness.now_ms = 3_000;

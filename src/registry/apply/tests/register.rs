@@ -1,4 +1,4 @@
-//! Tests of Register and BatchRegister.
+//! Tests for the Register and BatchRegister commands.
 
 use super::*;
 use crate::{
@@ -12,12 +12,12 @@ use crate::{
 fn conditional_register(instance: InstanceSpec, revision: u64) -> Command {
     Command::Register(Register {
         instance,
-        hold: Hold::Permanent,
+        hold: LeaseMode::Permanent,
         expected_mod_revision: Some(Revision(revision)),
     })
 }
 
-fn batch(harness: &mut RegistryHarness, instances: Vec<InstanceSpec>, hold: Hold) -> Result<bool, Rejection> {
+fn batch(harness: &mut RegistryHarness, instances: Vec<InstanceSpec>, hold: LeaseMode) -> Result<bool, Rejection> {
     match harness.run(Command::BatchRegister(BatchRegister { instances, hold }))? {
         Outcome::BatchRegistered { changed } => Ok(changed),
         other => panic!("unexpected result of BatchRegister: {other:?}"),
@@ -99,7 +99,7 @@ fn new_ttl_applies_immediately() {
 }
 
 #[test]
-fn takeover_removes_old_lease_in_same_revision() {
+fn switching_leases_removes_old_lease_in_same_revision() {
     let mut harness = RegistryHarness::default();
     harness.register(spec("api/a"), own_lease(5)).unwrap();
     let lease = harness.grant(5);
@@ -111,13 +111,13 @@ fn takeover_removes_old_lease_in_same_revision() {
     assert_eq!(harness.registry.state().lease(LeaseId(1)), None);
     assert_eq!(harness.changes.len(), 1);
     assert_eq!(
-        harness.register(spec("api/a"), Hold::Permanent),
+        harness.register(spec("api/a"), LeaseMode::Permanent),
         Ok(RegisterEffect::TookOver)
     );
     let lease_info = harness.registry.state().lease(lease).unwrap();
     assert_eq!(
         lease_info.instances, 0,
-        "the shared lease continues without the instance"
+        "the instance is detached, but the shared lease remains"
     );
     assert!(
         harness.advance_to(60_000).is_empty(),
@@ -226,7 +226,7 @@ fn instance_without_incarnation_leaves_no_fence() {
 fn fence_expires_after_a_day() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), Hold::Permanent)
+        .register(spec_with_incarnation("api/a", 7), LeaseMode::Permanent)
         .unwrap();
     harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
     harness.now_ms = 24 * 60 * 60 * 1_000;
@@ -296,9 +296,9 @@ fn replicated_limits_are_enforced() {
     assert_eq!(second, Err(Rejection::TooManyLeases { limit: 1 }));
     harness
         .register(spec_with_incarnation("api/a", 1), own_lease(5))
-        .expect("the takeover frees the old lease");
-    harness.register(spec("api/b"), Hold::Permanent).unwrap();
-    let third = harness.register(spec("api/c"), Hold::Permanent);
+        .expect("the new lease replaces the old one");
+    harness.register(spec("api/b"), LeaseMode::Permanent).unwrap();
+    let third = harness.register(spec("api/c"), LeaseMode::Permanent);
     assert!(matches!(
         third,
         Err(Rejection::TooManyInstances {
@@ -307,7 +307,7 @@ fn replicated_limits_are_enforced() {
         })
     ));
     harness
-        .register(spec("api/b"), Hold::Permanent)
+        .register(spec("api/b"), LeaseMode::Permanent)
         .expect("an existing instance needs no extra capacity");
     harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
     let lease = harness.grant(5);
@@ -318,7 +318,7 @@ fn replicated_limits_are_enforced() {
 }
 
 #[test]
-fn batch_is_one_revision_in_key_order() {
+fn batch_creates_one_revision_with_sorted_changes() {
     let mut harness = RegistryHarness::default();
     let lease = harness.grant(5);
     let names = ["web/b", "api/z", "web/a"];
@@ -342,19 +342,19 @@ fn batch_is_one_revision_in_key_order() {
 }
 
 #[test]
-fn batch_is_rejected_as_a_whole() {
+fn invalid_batch_is_rejected_atomically() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("web/b", 9), Hold::Permanent)
+        .register(spec_with_incarnation("web/b", 9), LeaseMode::Permanent)
         .unwrap();
     let fenced = batch(
         &mut harness,
         vec![spec("web/a"), spec_with_incarnation("web/b", 8)],
-        Hold::Permanent,
+        LeaseMode::Permanent,
     );
     assert!(matches!(fenced, Err(Rejection::Fenced { .. })));
     let duplicates = vec![spec("web/c"), spec("web/a"), spec("web/c"), spec("web/a")];
-    let result = batch(&mut harness, duplicates, Hold::Permanent);
+    let result = batch(&mut harness, duplicates, LeaseMode::Permanent);
     assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "instances[2].key"));
     let result = batch(&mut harness, vec![spec("web/a")], own_lease(5));
     assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "hold"));

@@ -1,4 +1,4 @@
-//! Tests of Update.
+//! Tests for the Update command.
 
 use std::collections::BTreeMap;
 
@@ -106,7 +106,7 @@ fn update_is_rejected_if_a_precondition_fails() {
 }
 
 #[test]
-fn updated_record_must_respect_its_limits() {
+fn update_exceeding_record_limits_is_rejected() {
     let mut harness = harness();
     let tags = |range: std::ops::Range<usize>| Update {
         add_tags: range.map(|n| format!("t{n}")).collect(),
@@ -119,7 +119,7 @@ fn updated_record_must_respect_its_limits() {
         set_metadata: range.map(|n| (format!("k{n}"), "v".repeat(bytes))).collect(),
         ..update("api/a")
     };
-    assert_eq!(run(&mut harness, entries(0..METADATA_MAX, 1)), Ok(true));
+    assert_eq!(run(&mut harness, entries(0..METADATA_ENTRIES_MAX, 1)), Ok(true));
     let result = run(&mut harness, entries(64..65, 1));
     assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "set_metadata"));
     assert_eq!(run(&mut harness, entries(0..15, METADATA_VALUE_MAX_BYTES)), Ok(true));

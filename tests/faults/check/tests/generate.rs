@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom as _};
 use roster::{
     model::LeaseInfo,
-    registry::{Applied, Outcome, RenewalOutcome, Settings},
+    registry::{ApplyResult, Outcome, RenewalOutcome, Settings},
 };
 
 use crate::{
     history::{
-        Answer, Call, Change, Entry, History, Hold, NodeLog, Overview, Payload, Record, RenewOutcome, Renewed, Reply,
-        Request, Row, Run, RunNanos, Selector, Start, Step, StepKind, WatchStream,
+        Answer, Call, Change, Entry, History, Hold, NodeLogEntry, Overview, Payload, Record, RenewOutcome, RenewResult,
+        Reply, Request, Row, Run, RunNanos, Selector, Start, Step, StepKind, WatchStream,
     },
     replay::{ExpectedRecord, NaiveModel, decode_entry, reason_name, rejection_name},
 };
@@ -27,10 +27,10 @@ const KEYS: [&str; 6] = [
     "default/web-2/1",
 ];
 /// The maximum number of open watches.
-const WATCHES_MAX: usize = 8;
-const MS: u64 = 1_000_000;
+const MAX_WATCHES: usize = 8;
+const NANOS_PER_MS: u64 = 1_000_000;
 /// The interval between tick entries while the log is otherwise idle.
-const TICK_INTERVAL: u64 = 200 * MS;
+const TICK_INTERVAL_NS: u64 = 200 * NANOS_PER_MS;
 
 /// A change that the model reported.
 struct ModelChange {
@@ -47,7 +47,7 @@ struct PendingCall {
     /// The response, once the call has taken effect.
     answer: Option<Answer>,
     /// True if the client has stopped waiting for the response.
-    given_up: bool,
+    abandoned: bool,
 }
 
 struct ActiveWatch {
@@ -70,18 +70,18 @@ struct Generator {
     pending: Vec<PendingCall>,
     watches: VecDeque<ActiveWatch>,
     history: History,
-    next: u64,
+    last_id: u64,
     incarnations: BTreeMap<&'static str, i64>,
     leases: Vec<i64>,
 }
 
 /// Returns a correct history. The same arguments always return the same history.
-pub(super) fn generate(seed: u64, turns: usize) -> History {
+pub(super) fn generate(seed: u64, iterations: usize) -> History {
     let run = Run {
         harness: "generated".into(),
         seed,
         nodes: 3,
-        replay: format!("generate({seed}, {turns})"),
+        replay: format!("generate({seed}, {iterations})"),
     };
     let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
@@ -96,58 +96,58 @@ pub(super) fn generate(seed: u64, turns: usize) -> History {
         pending: Vec::new(),
         watches: VecDeque::new(),
         history: History::new(run),
-        next: 1,
+        last_id: 1,
         incarnations: BTreeMap::new(),
         leases: Vec::new(),
     };
-    generator.log(&Payload::Membership);
-    for _ in 0..turns {
-        generator.turn();
+    generator.append_to_logs(&Payload::Membership);
+    for _ in 0..iterations {
+        generator.random_action();
     }
     generator.finish();
     generator.history
 }
 
 impl Generator {
-    fn id(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn turn(&mut self) {
-        self.now += self.rng.random_range(0..20 * MS);
+    fn random_action(&mut self) {
+        self.now += self.rng.random_range(0..20 * NANOS_PER_MS);
         match self.rng.random_range(0..100) {
             0..30 => {
                 if self.pending.len() < 5 {
-                    self.send();
+                    self.send_random_call();
                 }
             }
-            30..62 => self.take_effect(),
-            62..80 => self.answer(),
-            80..82 => self.give_up(),
-            82..84 => self.watch(),
-            84..99 => self.step(),
+            30..62 => self.execute_random_call(),
+            62..80 => self.deliver_response(),
+            80..82 => self.abandon_call(),
+            82..84 => self.start_watch(),
+            84..99 => self.advance_next_watch(),
             _ => {
                 self.term += 1;
-                self.log(&Payload::Blank);
+                self.append_to_logs(&Payload::Blank);
             }
         }
-        if self.now >= self.last_entry_at + TICK_INTERVAL {
+        if self.now >= self.last_entry_at + TICK_INTERVAL_NS {
             self.apply(Vec::new(), None);
         }
     }
 
     fn finish(&mut self) {
         while !self.pending.is_empty() {
-            self.now += MS;
-            self.take_effect();
-            self.answer();
+            self.now += NANOS_PER_MS;
+            self.execute_random_call();
+            self.deliver_response();
             if self.rng.random_bool(0.1) {
-                self.give_up();
+                self.abandon_call();
             }
             // Some abandoned calls never reach the cluster.
             self.pending
-                .retain(|pending| !pending.given_up || self.rng.random_bool(0.5));
+                .retain(|pending| !pending.abandoned || self.rng.random_bool(0.5));
         }
         while let Some(watch) = self.watches.pop_front() {
             self.history.watches.push(watch.stream);
@@ -155,10 +155,10 @@ impl Generator {
     }
 
     /// Appends an entry to every node's log.
-    fn log(&mut self, payload: &Payload) {
+    fn append_to_logs(&mut self, payload: &Payload) {
         self.index += 1;
         for node in NODES {
-            self.history.logs.push(NodeLog {
+            self.history.logs.push(NodeLogEntry {
                 node: node.into(),
                 index: self.index,
                 term: self.term,
@@ -167,7 +167,7 @@ impl Generator {
         }
     }
 
-    fn apply(&mut self, renewals: Vec<i64>, write: Option<&Call>) -> Applied {
+    fn apply(&mut self, renewals: Vec<i64>, write: Option<&Call>) -> ApplyResult {
         self.last_entry_at = self.now;
         let entry = Entry {
             stamp_ns: self.now,
@@ -177,9 +177,9 @@ impl Generator {
             encoded: None,
         };
         let applied = self.model.apply(&decode_entry(&entry).unwrap());
-        self.log(&Payload::Entry(entry));
+        self.append_to_logs(&Payload::Entry(entry));
         for change in &applied.changes {
-            let record = |it: &std::sync::Arc<_>| ExpectedRecord::of(it).record.clone();
+            let record = |it: &std::sync::Arc<_>| ExpectedRecord::from_instance(it).record.clone();
             self.changes.push(ModelChange {
                 revision: change.revision.as_i64(),
                 key: change.key().to_string(),
@@ -193,23 +193,23 @@ impl Generator {
             .model
             .records()
             .iter()
-            .map(|it| ExpectedRecord::of(it).record.clone())
+            .map(|it| ExpectedRecord::from_instance(it).record.clone())
             .collect();
         self.versions
             .push((self.now, self.revision, records, self.model.leases()));
         applied
     }
 
-    fn send(&mut self) {
-        let request = self.request();
-        let id = self.id();
+    fn send_random_call(&mut self) {
+        let request = self.random_request();
+        let id = self.next_id();
         let client = u32::try_from(id % 7).unwrap();
         let writes = !request.is_read() && !matches!(request, Request::Renew { .. });
         let request_id = (writes && self.rng.random_bool(0.6)).then(|| format!("r{id}"));
-        self.begin(id, 0, client, request, request_id);
+        self.start_attempt(id, 0, client, request, request_id);
     }
 
-    fn begin(&mut self, id: u64, attempt: u32, client: u32, request: Request, request_id: Option<String>) {
+    fn start_attempt(&mut self, id: u64, attempt: u32, client: u32, request: Request, request_id: Option<String>) {
         let node = NODES.choose(&mut self.rng).map(|&node| node.to_owned());
         let call = Call {
             id,
@@ -227,19 +227,19 @@ impl Generator {
         self.pending.push(PendingCall {
             call,
             answer: None,
-            given_up: false,
+            abandoned: false,
         });
     }
 
-    fn request(&mut self) -> Request {
+    fn random_request(&mut self) -> Request {
         let key = *KEYS.choose(&mut self.rng).unwrap();
-        let (mark, ttl_ms) = (format!("m{}", self.id()), 1_000);
+        let (mark, ttl_ms) = (format!("m{}", self.next_id()), 1_000);
         match self.rng.random_range(0..20) {
             0..6 => {
                 let new = self.rng.random_bool(0.5);
                 let latest = self.incarnations.entry(key).or_insert(1);
                 *latest += i64::from(new);
-                // Sometimes, an old process still uses the previous incarnation.
+                // Occasionally use the previous incarnation, as a stale process would.
                 let incarnation = (*latest - i64::from(mark.ends_with('3'))).max(1);
                 let hold = match self.leases.choose(&mut self.rng) {
                     Some(lease) if mark.ends_with('7') => Hold::Lease(*lease),
@@ -255,7 +255,7 @@ impl Generator {
                 }
             }
             6 => {
-                let lease = (1 << 62) + i64::try_from(self.id()).unwrap();
+                let lease = (1 << 62) + i64::try_from(self.next_id()).unwrap();
                 self.leases.push(lease);
                 Request::Grant { lease, ttl_ms: 1_500 }
             }
@@ -292,7 +292,7 @@ impl Generator {
                     expected: None,
                 }
             }
-            12..15 => self.renewal(),
+            12..15 => self.random_renewal(),
             15..17 => Request::Get {
                 key: key.into(),
                 stale: self.rng.random_bool(0.3),
@@ -300,13 +300,13 @@ impl Generator {
                 min_revision: 0,
             },
             17 => Request::Overview {
-                of: self.overview(),
+                kind: self.random_overview(),
                 stale: self.rng.random_bool(0.3),
                 max_age_ns: None,
                 min_revision: 0,
             },
             _ => Request::List {
-                selector: self.selector(),
+                selector: self.random_selector(),
                 stale: self.rng.random_bool(0.3),
                 max_age_ns: None,
                 min_revision: 0,
@@ -315,13 +315,13 @@ impl Generator {
     }
 
     /// Returns a request to renew random leases, which may no longer exist.
-    fn renewal(&mut self) -> Request {
-        let leases = (0..2).map(|_| self.any_lease()).collect();
+    fn random_renewal(&mut self) -> Request {
+        let leases = (0..2).map(|_| self.random_lease()).collect();
         Request::Renew { leases, stream: false }
     }
 
-    /// Returns a lease that exists, or that was granted earlier.
-    fn any_lease(&mut self) -> i64 {
+    /// Returns the id of a random lease, which may no longer exist.
+    fn random_lease(&mut self) -> i64 {
         let records = self.model.records();
         let own = records.iter().filter_map(|it| it.lease_id());
         let own = own.map(roster::model::LeaseId::as_i64);
@@ -329,16 +329,16 @@ impl Generator {
         all.choose(&mut self.rng).copied().unwrap_or(1)
     }
 
-    fn overview(&mut self) -> Overview {
+    fn random_overview(&mut self) -> Overview {
         match self.rng.random_range(0..4) {
-            0 => Overview::Lease(self.any_lease()),
+            0 => Overview::Lease(self.random_lease()),
             1 => Overview::Leases,
             2 => Overview::Services,
             _ => Overview::Namespaces,
         }
     }
 
-    fn selector(&mut self) -> Selector {
+    fn random_selector(&mut self) -> Selector {
         match self.rng.random_range(0..3) {
             0 => Selector::default(),
             1 => Selector {
@@ -353,7 +353,7 @@ impl Generator {
     }
 
     /// Executes a random in-flight call, even if its client has given up.
-    fn take_effect(&mut self) {
+    fn execute_random_call(&mut self) {
         let waiting: Vec<usize> = (0..self.pending.len())
             .filter(|at| self.pending[*at].answer.is_none())
             .collect();
@@ -371,7 +371,7 @@ impl Generator {
         };
         self.pending[at].answer = Some(answer);
         // Nobody is waiting for the response to an abandoned call, so drop it.
-        let is_abandoned = self.pending[at].given_up;
+        let is_abandoned = self.pending[at].abandoned;
         if is_abandoned {
             self.pending.remove(at);
         }
@@ -384,9 +384,9 @@ impl Generator {
         let (_, revision, records, leases) = &self.versions[at];
         let (revision, records) = (*revision, records.clone());
         let mut rows = Vec::new();
-        if let Request::Overview { of, .. } = request {
-            rows = overview(*of, &records, leases);
-            if rows.is_empty() && matches!(of, Overview::Lease(_)) {
+        if let Request::Overview { kind, .. } = request {
+            rows = overview_rows(*kind, &records, leases);
+            if rows.is_empty() && matches!(kind, Overview::Lease(_)) {
                 let reason = "LEASE_NOT_FOUND".into();
                 return Answer::Rejected { revision, reason };
             }
@@ -395,7 +395,7 @@ impl Generator {
             Request::Get { key, .. } => {
                 let found: Vec<Record> = records.into_iter().filter(|record| record.key == *key).collect();
                 if found.is_empty() {
-                    // Some versions of the API return the revision, others don't.
+                    // Cover both forms of the error: with a revision and without one.
                     return if self.rng.random_bool(0.5) {
                         Answer::Rejected {
                             revision,
@@ -426,8 +426,8 @@ impl Generator {
         }
     }
 
-    fn answer(&mut self) {
-        let done = self.pending.iter().position(|it| it.answer.is_some() && !it.given_up);
+    fn deliver_response(&mut self) {
+        let done = self.pending.iter().position(|it| it.answer.is_some() && !it.abandoned);
         let Some(at) = done else { return };
         let mut pending = self.pending.remove(at);
         pending.call.ended = self.now;
@@ -436,8 +436,8 @@ impl Generator {
     }
 
     /// Makes a client abandon a call and possibly retry it. The abandoned attempt may still take effect.
-    fn give_up(&mut self) {
-        let Some(at) = (0..self.pending.len()).find(|at| !self.pending[*at].given_up) else {
+    fn abandon_call(&mut self) {
+        let Some(at) = (0..self.pending.len()).find(|at| !self.pending[*at].abandoned) else {
             return;
         };
         let mut call = self.pending[at].call.clone();
@@ -454,27 +454,27 @@ impl Generator {
             };
             self.pending.remove(at);
         } else {
-            self.pending[at].given_up = true;
+            self.pending[at].abandoned = true;
         }
         self.history.calls.push(call.clone());
         let is_retryable =
             call.request_id.is_some() || !matches!(call.request, Request::Update { .. } | Request::Renew { .. });
         if is_retryable && self.rng.random_bool(0.5) {
-            self.begin(call.id, call.attempt + 1, call.client, call.request, call.request_id);
+            self.start_attempt(call.id, call.attempt + 1, call.client, call.request, call.request_id);
         }
     }
 
-    fn watch(&mut self) {
-        let selector = self.selector();
-        if self.watches.len() == WATCHES_MAX {
+    fn start_watch(&mut self) {
+        let selector = self.random_selector();
+        if self.watches.len() == MAX_WATCHES {
             let oldest = self.watches.pop_front().unwrap();
             self.history.watches.push(oldest.stream);
         }
-        let (watcher, id) = (self.id(), self.id());
-        self.open(watcher, id, &selector, Start::Snapshot);
+        let (watcher, id) = (self.next_id(), self.next_id());
+        self.open_stream(watcher, id, &selector, Start::Snapshot);
     }
 
-    fn open(&mut self, watcher: u64, id: u64, selector: &Selector, start: Start) {
+    fn open_stream(&mut self, watcher: u64, id: u64, selector: &Selector, start: Start) {
         let position = match start {
             Start::After(revision) => revision,
             Start::Snapshot | Start::Now => 0,
@@ -497,9 +497,9 @@ impl Generator {
             view: BTreeMap::new(),
         };
         if start == Start::Snapshot {
-            self.snapshot(&mut watch, None);
+            self.deliver_snapshot(&mut watch, None);
         } else {
-            // The watcher already has this view.
+            // A resumed watcher already has the records as of its start position.
             let at = self
                 .versions
                 .iter()
@@ -513,7 +513,7 @@ impl Generator {
         self.watches.push_back(watch);
     }
 
-    fn snapshot(&self, watch: &mut ActiveWatch, reset: Option<String>) {
+    fn deliver_snapshot(&self, watch: &mut ActiveWatch, reset: Option<String>) {
         let (_, revision, records, _) = self.versions.last().unwrap();
         let selected = records.iter().filter(|it| selects(&watch.stream.selector, &it.key));
         let changes: Vec<Change> = selected.map(|record| put(record, record.mod_revision)).collect();
@@ -532,34 +532,34 @@ impl Generator {
         });
     }
 
-    /// Delivers a step to the next watcher, or ends its stream and resumes it.
-    fn step(&mut self) {
+    /// Takes the next watch in round-robin order, and either delivers a step to it or ends and resumes its stream.
+    fn advance_next_watch(&mut self) {
         let Some(mut watch) = self.watches.pop_front() else {
             return;
         };
-        let (roll, through): (u32, i64) = (self.rng.random_range(0..20), self.through(watch.position));
+        let (roll, through): (u32, i64) = (self.rng.random_range(0..20), self.random_end_revision(watch.position));
         if roll == 0 {
             let (watcher, selector) = (watch.stream.watcher, watch.stream.selector.clone());
             let start = Start::After(watch.position);
             self.history.watches.push(watch.stream);
-            let id = self.id();
-            return self.open(watcher, id, &selector, start);
+            let id = self.next_id();
+            return self.open_stream(watcher, id, &selector, start);
         }
         if roll == 1 {
-            self.snapshot(&mut watch, Some("LAGGED".into()));
+            self.deliver_snapshot(&mut watch, Some("LAGGED".into()));
         } else {
-            self.deliver(&mut watch, through, roll == 2);
+            self.deliver_changes(&mut watch, through, roll == 2);
         }
         self.watches.push_back(watch);
     }
 
     /// Picks a random end revision for the next watch step, up to the current revision.
-    fn through(&mut self, position: i64) -> i64 {
+    fn random_end_revision(&mut self, position: i64) -> i64 {
         let lowest = position.min(self.revision);
         self.rng.random_range(lowest..=self.revision)
     }
 
-    fn deliver(&self, watch: &mut ActiveWatch, through: i64, after_install: bool) {
+    fn deliver_changes(&self, watch: &mut ActiveWatch, through: i64, after_install: bool) {
         if through < watch.position {
             return;
         }
@@ -627,7 +627,7 @@ fn selects(selector: &Selector, key: &str) -> bool {
             .is_none_or(|prefix| service.starts_with(prefix.as_str()))
 }
 
-fn renewal_answer(leases: &[i64], applied: &Applied) -> Answer {
+fn renewal_answer(leases: &[i64], applied: &ApplyResult) -> Answer {
     let mut sorted_ids = leases.to_vec();
     sorted_ids.sort_unstable();
     sorted_ids.dedup();
@@ -637,7 +637,7 @@ fn renewal_answer(leases: &[i64], applied: &Applied) -> Answer {
             RenewalOutcome::Renewed { instances, .. } => (RenewOutcome::Renewed, instances),
             RenewalOutcome::NotFound => (RenewOutcome::NotFound, 0),
         };
-        Renewed {
+        RenewResult {
             lease: *lease,
             outcome,
             instances,
@@ -651,7 +651,7 @@ fn renewal_answer(leases: &[i64], applied: &Applied) -> Answer {
     }
 }
 
-fn answer_for_write(applied: &Applied) -> Answer {
+fn answer_for_write(applied: &ApplyResult) -> Answer {
     let reply = &applied.replies[0];
     let outcome = match &reply.result {
         Ok(outcome) => outcome,
@@ -671,9 +671,9 @@ fn answer_for_write(applied: &Applied) -> Answer {
         | Outcome::Updated {
             instance: Some(instance),
             ..
-        } => Reply::Record(ExpectedRecord::of(instance).record.clone()),
+        } => Reply::Record(ExpectedRecord::from_instance(instance).record.clone()),
         Outcome::BatchRegistered { changed } => Reply::Batch { changed: *changed },
-        Outcome::Deregistered { existed } | Outcome::Revoked { existed, .. } => Reply::Gone { existed: *existed },
+        Outcome::Deregistered { existed } | Outcome::Revoked { existed, .. } => Reply::Removed { existed: *existed },
         Outcome::Granted(lease) => Reply::Lease {
             lease: lease.lease_id.as_i64(),
             ttl_ms: lease.ttl.as_ms(),
@@ -689,8 +689,8 @@ fn answer_for_write(applied: &Applied) -> Answer {
     }
 }
 
-/// Returns the items that the RPC `of` would return, in the API's order. All instances are `UP`.
-fn overview(of: Overview, records: &[Record], leases: &[LeaseInfo]) -> Vec<Row> {
+/// Returns the items that the RPC `kind` would return, in the API's order. All instances are `UP`.
+fn overview_rows(kind: Overview, records: &[Record], leases: &[LeaseInfo]) -> Vec<Row> {
     let parts = |key: &str| -> Vec<String> { key.split('/').map(str::to_owned).collect() };
     let lease = |it: &LeaseInfo| Row::Lease {
         lease: it.lease_id.as_i64(),
@@ -699,7 +699,7 @@ fn overview(of: Overview, records: &[Record], leases: &[LeaseInfo]) -> Vec<Row> 
         remaining_ns: it.remaining.as_nanos().try_into().unwrap(),
         instances: it.instances,
     };
-    match of {
+    match kind {
         Overview::Leases => leases.iter().map(lease).collect(),
         Overview::Lease(id) => {
             let mut held: Vec<_> = records
@@ -709,7 +709,7 @@ fn overview(of: Overview, records: &[Record], leases: &[LeaseInfo]) -> Vec<Row> 
                 .collect();
             held.sort();
             let requested = leases.iter().filter(|it| it.lease_id.as_i64() == id);
-            let held = held.into_iter().map(|key| Row::Held(key.join("/")));
+            let held = held.into_iter().map(|key| Row::Instance(key.join("/")));
             requested.map(lease).chain(held).collect()
         }
         Overview::Services => {

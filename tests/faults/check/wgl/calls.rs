@@ -18,24 +18,24 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(in super::super) struct TimedOperation {
     pub(super) sent: RunNanos,
-    /// `RunNanos::MAX` if unknown.
+    /// The time by which the operation had taken effect, or `RunNanos::MAX` if unknown.
     pub(super) ended: RunNanos,
     /// The log position. Only used as a hint for which operation to try first.
-    pub(super) hint: Position,
+    pub(super) position_hint: Position,
     /// The index into `History::calls`.
     pub(super) call: Option<usize>,
     pub(super) operation: Operation,
 }
 
-/// Interns keys and marks as numbers. Keys of the same service get consecutive numbers.
-pub(super) struct Keys {
+/// Maps instance keys and write tags (marks) to small integers. Keys of the same service get consecutive numbers.
+pub(super) struct Interner {
     names: Vec<Key>,
     numbers: BTreeMap<Key, u32>,
     marks: BTreeMap<String, u32>,
 }
 
-impl Keys {
-    fn of(names: BTreeSet<&str>) -> Self {
+impl Interner {
+    fn new(names: BTreeSet<&str>) -> Self {
         let mut names: Vec<Key> = names.into_iter().map(str::to_owned).collect();
         names.sort_by(|left, right| (service_of(left), left).cmp(&(service_of(right), right)));
         let numbers = names
@@ -58,13 +58,16 @@ impl Keys {
         self.numbers.get(key).copied().unwrap_or(u32::MAX)
     }
 
-    fn mark(&mut self, mark: &str) -> u32 {
+    fn intern_mark(&mut self, mark: &str) -> u32 {
         let next = u32::try_from(self.marks.len()).unwrap_or(u32::MAX);
         *self.marks.entry(mark.to_owned()).or_insert(next)
     }
 
-    fn record(&mut self, record: &Record) -> (u32, RecordVersion) {
-        (self.number(&record.key), (record.incarnation, self.mark(&record.mark)))
+    fn intern_record(&mut self, record: &Record) -> (u32, RecordVersion) {
+        (
+            self.number(&record.key),
+            (record.incarnation, self.intern_mark(&record.mark)),
+        )
     }
 
     /// Returns the ranges of key numbers that a selector covers.
@@ -103,7 +106,7 @@ impl Keys {
             .names
             .iter()
             .filter_map(|key| input.replay.records.at(key, revision));
-        State::of(live_records.filter_map(|stored| {
+        State::from_records(live_records.filter_map(|stored| {
             let record = &stored.record;
             Some((
                 self.number(&record.key),
@@ -114,19 +117,19 @@ impl Keys {
 }
 
 /// Returns all operations to linearize, in no particular order.
-pub(super) fn operations(input: &CheckInput<'_>) -> (Keys, Vec<TimedOperation>) {
+pub(super) fn operations(input: &CheckInput<'_>) -> (Interner, Vec<TimedOperation>) {
     let mut names: BTreeSet<&str> = BTreeSet::new();
     for call in &input.history.calls {
         collect_keys(call, &mut names);
     }
     let changes = input.replay.events.iter().flat_map(|event| &event.changes);
     names.extend(changes.map(|change| change.key.as_str()));
-    let mut keys = Keys::of(names);
+    let mut keys = Interner::new(names);
     let mut ranges = BTreeMap::new();
     let mut operations = Vec::new();
     let mut completed_ids: BTreeSet<&str> = BTreeSet::new();
     for (number, call) in input.history.calls.iter().enumerate() {
-        let Some(hint) = input.order.position[number] else {
+        let Some(position_hint) = input.order.position[number] else {
             continue;
         };
         // Attempts that share a request id form a single operation, which ends with the first response.
@@ -135,13 +138,13 @@ pub(super) fn operations(input: &CheckInput<'_>) -> (Keys, Vec<TimedOperation>) 
         }
         let operation = match &call.request {
             // The response doesn't list the removed instances, so take them from the log.
-            Request::Revoke { .. } => lease_removal(&mut keys, &input.replay.event(hint).changes),
-            _ => operation(&mut keys, call, &mut ranges),
+            Request::Revoke { .. } => lease_removal(&mut keys, &input.replay.event(position_hint).changes),
+            _ => call_to_operation(&mut keys, call, &mut ranges),
         };
         operations.extend(operation.map(|operation| TimedOperation {
             sent: input.history.calls[input.matches.first_attempts[number]].sent,
             ended: call.ended,
-            hint,
+            position_hint,
             call: Some(number),
             operation,
         }));
@@ -154,7 +157,7 @@ pub(super) fn operations(input: &CheckInput<'_>) -> (Keys, Vec<TimedOperation>) 
             operations.push(TimedOperation {
                 sent: 0,
                 ended: RunNanos::MAX,
-                hint: at + 1,
+                position_hint: at + 1,
                 call: None,
                 operation,
             });
@@ -181,16 +184,16 @@ fn collect_keys<'a>(call: &'a Call, names: &mut BTreeSet<&'a str>) {
     }
 }
 
-fn lease_removal(keys: &mut Keys, changes: &[RecordChange]) -> Option<Operation> {
+fn lease_removal(keys: &mut Interner, changes: &[RecordChange]) -> Option<Operation> {
     let before = changes.iter().filter_map(|change| change.before.as_ref());
     let records: Vec<_> = before
-        .map(|stored: &std::sync::Arc<ExpectedRecord>| keys.record(&stored.record))
+        .map(|stored: &std::sync::Arc<ExpectedRecord>| keys.intern_record(&stored.record))
         .collect();
     (!records.is_empty()).then_some(Operation::EndLease(records))
 }
 
 /// Adds the writes that got no response but were committed. They may be linearized at any time after they were sent.
-fn add_ambiguous_writes(input: &CheckInput<'_>, keys: &mut Keys, operations: &mut Vec<TimedOperation>) {
+fn add_ambiguous_writes(input: &CheckInput<'_>, keys: &mut Interner, operations: &mut Vec<TimedOperation>) {
     for group in input.matches.groups.values() {
         // A truncated history may be missing the attempts. In that case, assume the earliest possible send time.
         let sent = group
@@ -202,7 +205,7 @@ fn add_ambiguous_writes(input: &CheckInput<'_>, keys: &mut Keys, operations: &mu
         let matched: Vec<Position> = group
             .attempts
             .iter()
-            .filter_map(|it| input.order.position[it.at])
+            .filter_map(|it| input.order.position[it.call_index])
             .collect();
         for position in group.commands.iter().filter(|position| !matched.contains(position)) {
             let event = input.replay.event(*position);
@@ -219,13 +222,13 @@ fn add_ambiguous_writes(input: &CheckInput<'_>, keys: &mut Keys, operations: &mu
                 Err(_) => None,
                 Ok(Outcome::Revoked { .. }) => lease_removal(keys, &event.changes),
                 Ok(Outcome::Deregistered { existed: false }) => None,
-                Ok(_) => write(keys, request),
+                Ok(_) => write_operation(keys, request),
             };
             operations.extend(operation.map(|operation| TimedOperation {
                 sent,
                 ended: RunNanos::MAX,
-                hint: *position,
-                call: group.attempts.first().map(|attempt| attempt.at),
+                position_hint: *position,
+                call: group.attempts.first().map(|attempt| attempt.call_index),
                 operation,
             }));
         }
@@ -233,13 +236,13 @@ fn add_ambiguous_writes(input: &CheckInput<'_>, keys: &mut Keys, operations: &mu
 }
 
 /// Returns the effect of a successful write.
-fn write(keys: &mut Keys, request: &Request) -> Option<Operation> {
+fn write_operation(keys: &mut Interner, request: &Request) -> Option<Operation> {
     match request {
         Request::Register {
             key, incarnation, mark, ..
         } => Some(Operation::Put(vec![(
             keys.number(key),
-            (*incarnation, keys.mark(mark)),
+            (*incarnation, keys.intern_mark(mark)),
         )])),
         Request::BatchRegister {
             keys: names,
@@ -247,17 +250,17 @@ fn write(keys: &mut Keys, request: &Request) -> Option<Operation> {
             mark,
             ..
         } => {
-            let version = (*incarnation, keys.mark(mark));
+            let version = (*incarnation, keys.intern_mark(mark));
             Some(Operation::Put(
                 names.iter().map(|key| (keys.number(key), version)).collect(),
             ))
         }
         Request::Update {
             key, incarnation, mark, ..
-        } => Some(Operation::Mark {
+        } => Some(Operation::Update {
             key: keys.number(key),
             incarnation: *incarnation,
-            mark: keys.mark(mark),
+            mark: keys.intern_mark(mark),
         }),
         Request::Deregister { key, incarnation, .. } => Some(Operation::Remove {
             key: keys.number(key),
@@ -267,13 +270,13 @@ fn write(keys: &mut Keys, request: &Request) -> Option<Operation> {
     }
 }
 
-type Ranges = BTreeMap<String, Vec<(u32, u32)>>;
+type KeyRangeCache = BTreeMap<String, Vec<(u32, u32)>>;
 
 /// Converts a completed call into an operation. Returns `None` for calls that the search ignores.
-fn operation(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<Operation> {
+fn call_to_operation(keys: &mut Interner, call: &Call, ranges: &mut KeyRangeCache) -> Option<Operation> {
     match (&call.request, &call.answer) {
         (request, _) if request.is_stale_read() => None,
-        (Request::Get { key, .. }, answer) => get(keys, key, answer),
+        (Request::Get { key, .. }, answer) => read_operation(keys, key, answer),
         (
             Request::List { selector, .. },
             Answer::Done {
@@ -285,19 +288,19 @@ fn operation(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<Operat
             let ranges = ranges.entry(name).or_insert_with(|| keys.ranges(selector)).clone();
             Some(Operation::Read {
                 ranges,
-                records: records.iter().map(|record| keys.record(record)).collect(),
+                records: records.iter().map(|record| keys.intern_record(record)).collect(),
                 // The search doesn't model status or tags, so it can't verify that a filtered list is complete.
-                exactly: !selector.serving && selector.tag.is_none(),
+                exhaustive: !selector.serving && selector.tag.is_none(),
             })
         }
         (
             Request::Deregister { key, .. },
             Answer::Done {
-                reply: Reply::Gone { existed: false },
+                reply: Reply::Removed { existed: false },
                 ..
             },
         ) => Some(Operation::Absent(keys.number(key))),
-        (request, Answer::Done { .. }) => write(keys, request),
+        (request, Answer::Done { .. }) => write_operation(keys, request),
         (Request::Update { key, .. }, Answer::Rejected { reason, .. }) if reason == "INSTANCE_NOT_FOUND" => {
             Some(Operation::Absent(keys.number(key)))
         }
@@ -314,7 +317,7 @@ fn operation(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<Operat
     }
 }
 
-fn get(keys: &mut Keys, key: &Key, answer: &Answer) -> Option<Operation> {
+fn read_operation(keys: &mut Interner, key: &Key, answer: &Answer) -> Option<Operation> {
     match answer {
         Answer::Done {
             reply: Reply::Read { records, .. },
@@ -323,8 +326,8 @@ fn get(keys: &mut Keys, key: &Key, answer: &Answer) -> Option<Operation> {
             let number = keys.number(key);
             Some(Operation::Read {
                 ranges: vec![(number, number.saturating_add(1))],
-                records: records.iter().map(|record| keys.record(record)).collect(),
-                exactly: true,
+                records: records.iter().map(|record| keys.intern_record(record)).collect(),
+                exhaustive: true,
             })
         }
         Answer::Rejected { reason, .. } | Answer::Failed { reason } if reason == "INSTANCE_NOT_FOUND" => {
@@ -334,8 +337,8 @@ fn get(keys: &mut Keys, key: &Key, answer: &Answer) -> Option<Operation> {
     }
 }
 
-/// Splits an operation into one operation per key. Multi-key and filtered lists are dropped.
-pub(super) fn split(call: &TimedOperation) -> Vec<(u32, TimedOperation)> {
+/// Splits an operation into one operation per key. Returns nothing for lists that are filtered or span several keys.
+pub(super) fn split_by_key(call: &TimedOperation) -> Vec<(u32, TimedOperation)> {
     let part = |key: u32, operation: Operation| {
         (
             key,
@@ -351,14 +354,16 @@ pub(super) fn split(call: &TimedOperation) -> Vec<(u32, TimedOperation)> {
             .iter()
             .map(|it| part(it.0, Operation::EndLease(vec![*it])))
             .collect(),
-        Operation::Mark { key, .. }
+        Operation::Update { key, .. }
         | Operation::Remove { key, .. }
         | Operation::Absent(key)
         | Operation::Fenced { key, .. } => {
             vec![part(*key, call.operation.clone())]
         }
-        Operation::Read { ranges, exactly, .. } => match ranges.as_slice() {
-            [(from, to)] if *exactly && from.checked_add(1) == Some(*to) => vec![part(*from, call.operation.clone())],
+        Operation::Read { ranges, exhaustive, .. } => match ranges.as_slice() {
+            [(from, to)] if *exhaustive && from.checked_add(1) == Some(*to) => {
+                vec![part(*from, call.operation.clone())]
+            }
             _ => Vec::new(),
         },
     }

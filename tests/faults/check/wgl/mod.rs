@@ -1,11 +1,12 @@
-//! I5: an independent linearizability check, using the Wing & Gong search with Lowe's memoization (WGL).
+//! Checks linearizability (I5) independently of the other checkers, using the Wing & Gong search with Lowe's
+//! memoization (WGL).
 //!
 //! The search uses only the requests, the responses and their times. It ignores revisions, digests and the order of the
 //! log.
 //!
 //! The log only supplies what clients can't know: which writes with an unknown outcome took effect, which instances
-//! were removed with each lease (but not when), and the initial state of each window. As a heuristic, the search also
-//! tries calls in log order first. This speeds up correct histories without changing the verdict.
+//! were removed when each lease ended, and the state at the start of each window of calls. As a heuristic, the search
+//! also tries calls in log order first. This is faster on correct histories and doesn't change the verdict.
 //!
 //! The first pass checks each key separately over the whole run. That misses cross-key anomalies, so a second pass
 //! checks the whole state, including lists and batches, in fixed-size windows. A timeout fails the check.
@@ -21,19 +22,19 @@ use std::{
 
 use super::{CheckInput, Findings};
 use crate::description::Description;
-use calls::{TimedOperation, operations, split};
+use calls::{TimedOperation, operations, split_by_key};
 use search::{Verdict, search};
 use state::State;
 
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     // This uses the real clock, which only affects the result if the search times out.
-    let deadline = Instant::now() + input.options.wgl_time_max;
+    let deadline = Instant::now() + input.options.linearizability_timeout;
     let (keys, mut calls) = operations(input);
     // Sort each read after the write it observed, so that it can't land in an earlier window than the write.
-    calls.sort_by_key(|call| (call.hint, call.operation.is_read(), call.sent));
+    calls.sort_by_key(|call| (call.position_hint, call.operation.is_read(), call.sent));
     let mut by_key: BTreeMap<u32, Vec<TimedOperation>> = BTreeMap::new();
     for call in &calls {
-        for (key, part) in split(call) {
+        for (key, part) in split_by_key(call) {
             by_key.entry(key).or_default().push(part);
         }
     }
@@ -45,9 +46,9 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         }
     }
     let mut state = State::default();
-    for window in calls.chunks(input.options.wgl_window.max(1)) {
+    for window in calls.chunks(input.options.linearizability_window.max(1)) {
         findings.count_checked("I5", window.len());
-        let (from, to) = (window[0].hint, window[window.len() - 1].hint);
+        let (from, to) = (window[0].position_hint, window[window.len() - 1].position_hint);
         let subject = format!("the history of all keys from log position {from} to {to}");
         if !check_linearizable(input, &subject, &state, window, deadline, findings) {
             return;
@@ -67,18 +68,19 @@ fn check_linearizable(
 ) -> bool {
     match search(start, calls, deadline) {
         Verdict::Linearizable => true,
-        Verdict::NotLinearizable { placed, stuck } => {
+        Verdict::NotLinearizable { linearized, stuck } => {
             let description = Description::new(format!(
-                "{subject} is not linearizable: ordered {placed} of {} calls, but no call below can come next",
+                "{subject} is not linearizable: ordered {linearized} of {} calls, but none of these can be next",
                 calls.len()
             ));
             findings.add_violation("I5", add_stuck_calls(input, description, calls, &stuck));
             true
         }
-        Verdict::GaveUp { placed } => {
-            let limit: Duration = input.options.wgl_time_max;
+        Verdict::TimedOut { linearized } => {
+            let limit: Duration = input.options.linearizability_timeout;
             let description = Description::new(format!(
-                "the search of {subject} timed out after {} s with {placed} of {} calls ordered; use smaller windows",
+                "the search of {subject} timed out after {} s with {linearized} of {} calls ordered; reduce \
+                 `linearizability_window`",
                 limit.as_secs(),
                 calls.len()
             ));
@@ -99,6 +101,6 @@ fn add_stuck_calls(
         .take(6)
         .fold(description, |description, at| match calls[*at].call {
             Some(call) => description.call(&input.history.calls[call]),
-            None => description.event(input.replay, calls[*at].hint),
+            None => description.event(input.replay, calls[*at].position_hint),
         })
 }

@@ -7,7 +7,7 @@ use std::{collections::HashSet, time::Instant};
 
 use super::{
     calls::TimedOperation,
-    state::{State, wide_hash},
+    state::{State, hash_128},
 };
 
 /// The number of search iterations between timeout checks.
@@ -18,17 +18,17 @@ const STEPS_PER_TIMEOUT_CHECK: u32 = 256;
 pub(super) enum Verdict {
     /// There is a valid order.
     Linearizable,
-    /// There is no valid order. The longest valid prefix has `placed` calls, and none of the calls in `stuck` can
+    /// There is no valid order. The longest valid prefix has `linearized` calls, and none of the calls in `stuck` can
     /// extend it.
-    NotLinearizable { placed: usize, stuck: Vec<usize> },
+    NotLinearizable { linearized: usize, stuck: Vec<usize> },
     /// The search timed out.
-    GaveUp { placed: usize },
+    TimedOut { linearized: usize },
 }
 
 /// A backtracking frame: the state, the candidates for the next call, and how many of them have been tried.
 struct Frame {
-    before: State,
-    next: Vec<usize>,
+    state: State,
+    candidates: Vec<usize>,
     tried: usize,
 }
 
@@ -46,7 +46,7 @@ struct LinkedList {
 
 impl LinkedList {
     /// Creates a list in the given order. An extra slot at the end serves as the sentinel head.
-    fn of(order: &[usize]) -> Self {
+    fn new(order: &[usize]) -> Self {
         let head = order.len();
         let mut list = Self {
             next: vec![head; head + 1],
@@ -75,13 +75,13 @@ impl LinkedList {
         Some(self.next[index]).filter(|next| *next != self.head())
     }
 
-    fn take(&mut self, index: usize) {
+    fn remove(&mut self, index: usize) {
         let (before, after) = (self.previous[index], self.next[index]);
         self.next[before] = after;
         self.previous[after] = before;
     }
 
-    fn put_back(&mut self, index: usize) {
+    fn restore(&mut self, index: usize) {
         let (before, after) = (self.previous[index], self.next[index]);
         self.next[before] = index;
         self.previous[after] = index;
@@ -89,12 +89,12 @@ impl LinkedList {
 }
 
 impl RemainingCalls {
-    fn of(calls: &[TimedOperation]) -> Self {
+    fn new(calls: &[TimedOperation]) -> Self {
         let mut order: Vec<usize> = (0..calls.len()).collect();
         order.sort_by_key(|at| calls[*at].sent);
-        let by_sent = LinkedList::of(&order);
+        let by_sent = LinkedList::new(&order);
         order.sort_by_key(|at| calls[*at].ended);
-        let by_ended = LinkedList::of(&order);
+        let by_ended = LinkedList::new(&order);
         Self { by_sent, by_ended }
     }
 
@@ -110,82 +110,88 @@ impl RemainingCalls {
             next.push(index);
             at = self.by_sent.after(index);
         }
-        next.sort_by_key(|index| (calls[*index].hint, *index));
+        next.sort_by_key(|index| (calls[*index].position_hint, *index));
         next
     }
 
-    fn take(&mut self, index: usize) {
-        self.by_sent.take(index);
-        self.by_ended.take(index);
+    fn remove(&mut self, index: usize) {
+        self.by_sent.remove(index);
+        self.by_ended.remove(index);
     }
 
-    fn put_back(&mut self, index: usize) {
-        self.by_ended.put_back(index);
-        self.by_sent.put_back(index);
+    fn restore(&mut self, index: usize) {
+        self.by_ended.restore(index);
+        self.by_sent.restore(index);
     }
 }
 
 /// Searches for an order of all calls that begins in the state `start`.
 pub(super) fn search(start: &State, calls: &[TimedOperation], deadline: Instant) -> Verdict {
-    let mut remaining = RemainingCalls::of(calls);
+    let mut remaining = RemainingCalls::new(calls);
     let mut visited: HashSet<u128> = HashSet::new();
-    let mut placed_hash = 0_u128;
+    let mut linearized_hash = 0_u128;
     let mut frames = vec![Frame {
-        before: start.clone(),
-        next: remaining.candidates(calls),
+        state: start.clone(),
+        candidates: remaining.candidates(calls),
         tried: 0,
     }];
-    let (mut longest, mut stuck) = (0, frames[0].next.clone());
+    let (mut longest, mut stuck) = (0, frames[0].candidates.clone());
     let mut steps = 0_u32;
     loop {
-        let placed = frames.len() - 1;
-        if placed == calls.len() {
+        let linearized = frames.len() - 1;
+        if linearized == calls.len() {
             return Verdict::Linearizable;
         }
         steps += 1;
         if steps.is_multiple_of(STEPS_PER_TIMEOUT_CHECK) && Instant::now() >= deadline {
-            return Verdict::GaveUp { placed: longest };
+            return Verdict::TimedOut { linearized: longest };
         }
         let Some(frame) = frames.last_mut() else {
-            return Verdict::NotLinearizable { placed: longest, stuck };
+            return Verdict::NotLinearizable {
+                linearized: longest,
+                stuck,
+            };
         };
         let mut reached = None;
-        while let Some(&index) = frame.next.get(frame.tried) {
+        while let Some(&index) = frame.candidates.get(frame.tried) {
             frame.tried += 1;
-            if let Some(state) = frame.before.after(&calls[index].operation) {
-                let hash = placed_hash ^ wide_hash(&index);
-                if visited.insert(hash.rotate_left(64) ^ state.hash().wrapping_mul(STATE_FACTOR)) {
+            if let Some(state) = frame.state.apply(&calls[index].operation) {
+                let hash = linearized_hash ^ hash_128(&index);
+                if visited.insert(hash.rotate_left(64) ^ state.hash().wrapping_mul(STATE_HASH_MULTIPLIER)) {
                     reached = Some((index, state, hash));
                     break;
                 }
             }
         }
         if let Some((index, state, hash)) = reached {
-            remaining.take(index);
-            placed_hash = hash;
+            remaining.remove(index);
+            linearized_hash = hash;
             let next = remaining.candidates(calls);
-            if placed + 1 > longest {
-                (longest, stuck) = (placed + 1, next.clone());
+            if linearized + 1 > longest {
+                (longest, stuck) = (linearized + 1, next.clone());
             }
             frames.push(Frame {
-                before: state,
-                next,
+                state,
+                candidates: next,
                 tried: 0,
             });
             continue;
         }
         frames.pop();
         let Some(last) = frames.last() else {
-            return Verdict::NotLinearizable { placed: longest, stuck };
+            return Verdict::NotLinearizable {
+                linearized: longest,
+                stuck,
+            };
         };
-        let undone = last.next[last.tried - 1];
-        remaining.put_back(undone);
-        placed_hash ^= wide_hash(&undone);
+        let undone = last.candidates[last.tried - 1];
+        remaining.restore(undone);
+        linearized_hash ^= hash_128(&undone);
     }
 }
 
 /// Scrambles the state hash, so that it can't cancel out the hash of the linearized calls when the two are XORed.
-const STATE_FACTOR: u128 = 0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835;
+const STATE_HASH_MULTIPLIER: u128 = 0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835;
 
 #[cfg(test)]
 mod tests {
@@ -195,7 +201,7 @@ mod tests {
         TimedOperation {
             sent,
             ended,
-            hint: 0,
+            position_hint: 0,
             call: None,
             operation,
         }
@@ -214,7 +220,7 @@ mod tests {
             Operation::Read {
                 ranges,
                 records,
-                exactly: true,
+                exhaustive: true,
             },
         )
     }
@@ -240,7 +246,7 @@ mod tests {
         );
         let regression = verdict(&[first, second, get(11, 12, 2), get(13, 14, 1)]);
         assert!(
-            matches!(regression, Verdict::NotLinearizable { placed: 3, .. }),
+            matches!(regression, Verdict::NotLinearizable { linearized: 3, .. }),
             "{regression:?}"
         );
     }
@@ -255,10 +261,10 @@ mod tests {
     }
 
     #[test]
-    fn search_gives_up_at_time_limit() {
+    fn search_times_out_at_deadline() {
         let mut calls: Vec<TimedOperation> = (1..200).map(|mark| put(0, u64::MAX - 1, mark)).collect();
         calls.push(get(0, u64::MAX - 1, 1_000));
         let verdict = search(&State::default(), &calls, Instant::now());
-        assert!(matches!(verdict, Verdict::GaveUp { .. }), "{verdict:?}");
+        assert!(matches!(verdict, Verdict::TimedOut { .. }), "{verdict:?}");
     }
 }

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use imbl::OrdMap;
 
-/// A record's incarnation and interned mark.
+/// A record's incarnation, and the interned tag of the write that last changed it.
 pub(super) type RecordVersion = (i64, u32);
 
 /// The records, by interned key. Cheap to clone, and identified by an incrementally updated hash.
@@ -19,8 +19,8 @@ pub(super) struct State {
 pub(super) enum Operation {
     /// Register: upserts the records. None of them may already exist with a newer incarnation.
     Put(Vec<(u32, RecordVersion)>),
-    /// Update: sets the mark of an existing record, whose incarnation must not exceed `incarnation` (0 = any).
-    Mark { key: u32, incarnation: i64, mark: u32 },
+    /// Update: sets the write tag of an existing record, whose incarnation must not exceed `incarnation` (0 = any).
+    Update { key: u32, incarnation: i64, mark: u32 },
     /// Deregister: removes an existing record, whose incarnation must not exceed `incarnation` (0 = any).
     Remove { key: u32, incarnation: i64 },
     /// Lease expiry or revocation: removes the given records, which must exist.
@@ -29,11 +29,11 @@ pub(super) enum Operation {
     Absent(u32),
     /// A `FENCED` rejection: the record must either be absent or be newer than `incarnation`.
     Fenced { key: u32, incarnation: i64 },
-    /// A read: `records` must exist. If `exactly` is set, the key ranges must contain no other records.
+    /// A read: `records` must exist. If `exhaustive` is set, the key ranges must contain no other records.
     Read {
         ranges: Vec<(u32, u32)>,
         records: Vec<(u32, RecordVersion)>,
-        exactly: bool,
+        exhaustive: bool,
     },
 }
 
@@ -50,7 +50,7 @@ impl State {
     }
 
     /// Creates a state with these records.
-    pub(super) fn of(records: impl IntoIterator<Item = (u32, RecordVersion)>) -> Self {
+    pub(super) fn from_records(records: impl IntoIterator<Item = (u32, RecordVersion)>) -> Self {
         let mut state = Self::default();
         for (key, version) in records {
             state.put(key, version);
@@ -60,13 +60,13 @@ impl State {
 
     fn put(&mut self, key: u32, version: RecordVersion) {
         self.remove(key);
-        self.hash ^= wide_hash(&(key, version));
+        self.hash ^= hash_128(&(key, version));
         self.records.insert(key, version);
     }
 
     fn remove(&mut self, key: u32) {
         if let Some(version) = self.records.remove(&key) {
-            self.hash ^= wide_hash(&(key, version));
+            self.hash ^= hash_128(&(key, version));
         }
     }
 
@@ -76,7 +76,7 @@ impl State {
     }
 
     /// Returns the state after an operation, or `None` if the operation is illegal in this state.
-    pub(super) fn after(&self, operation: &Operation) -> Option<Self> {
+    pub(super) fn apply(&self, operation: &Operation) -> Option<Self> {
         let mut next = self.clone();
         match operation {
             Operation::Put(records) => {
@@ -87,7 +87,7 @@ impl State {
                     next.put(*key, *version);
                 }
             }
-            Operation::Mark { key, incarnation, mark } => {
+            Operation::Update { key, incarnation, mark } => {
                 let version = self.writable_version(*key, *incarnation)?;
                 next.put(*key, (version.0, *mark));
             }
@@ -116,9 +116,9 @@ impl State {
             Operation::Read {
                 ranges,
                 records,
-                exactly,
+                exhaustive,
             } => {
-                if !self.matches_read(ranges, records, *exactly) {
+                if !self.matches_read(ranges, records, *exhaustive) {
                     return None;
                 }
             }
@@ -126,7 +126,7 @@ impl State {
         Some(next)
     }
 
-    fn matches_read(&self, ranges: &[(u32, u32)], records: &[(u32, RecordVersion)], exactly: bool) -> bool {
+    fn matches_read(&self, ranges: &[(u32, u32)], records: &[(u32, RecordVersion)], exhaustive: bool) -> bool {
         if records
             .iter()
             .any(|(key, version)| self.records.get(key) != Some(version))
@@ -134,12 +134,12 @@ impl State {
             return false;
         }
         let counts = ranges.iter().map(|(from, to)| self.records.range(*from..*to).count());
-        !exactly || counts.sum::<usize>() == records.len()
+        !exhaustive || counts.sum::<usize>() == records.len()
     }
 }
 
 /// Returns a 128-bit hash, which makes collisions negligible.
-pub(super) fn wide_hash(value: &impl Hash) -> u128 {
+pub(super) fn hash_128(value: &impl Hash) -> u128 {
     let half = |salt: u64| {
         let mut hasher = DefaultHasher::new();
         salt.hash(&mut hasher);

@@ -2,29 +2,32 @@
 
 use std::{io, time::Duration};
 
-use super::{PAUSE, kill, print_detail, restore};
+use super::{FAULT_INTERVAL, kill_nodes, print_detail, restart_nodes};
 use crate::processes::{cluster::LATE_MEMBER, test_run::TestRun};
 
 /// The timeout for the cluster to recover once the late member is reachable.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks that a member with an identity but an empty log can vote once it becomes reachable, even if the other nodes
-/// can't form a quorum without it.
+/// Checks that a member that joined the cluster but never received a log entry can still vote. The test kills enough
+/// other nodes that an election needs this member's vote.
 pub(crate) async fn late_member(test: &mut TestRun) -> io::Result<()> {
     let Some(fault) = test.late_member.take() else {
         return Err(io::Error::other("no member was unreachable while the cluster formed"));
     };
-    test.wait(PAUSE).await;
+    test.wait(FAULT_INTERVAL).await;
     let status = test.cluster.status(LATE_MEMBER).await;
     if let Some(status) = status.filter(|status| status.log_index > 0) {
-        let reason = format!("it had already received the log up to index {}", status.log_index);
+        let reason = format!(
+            "the member had already received the log up to index {}",
+            status.log_index
+        );
         test.discard_fault(&fault, &reason);
         return Ok(());
     }
-    let leader = test.cluster.wait_leader(RECOVERY_TIMEOUT).await.unwrap_or(0);
+    let leader = test.cluster.wait_for_leader(RECOVERY_TIMEOUT).await.unwrap_or(0);
     let others = test
         .cluster
-        .all()
+        .all_nodes()
         .into_iter()
         .filter(|node| ![leader, LATE_MEMBER].contains(node));
     let size = test.cluster.servers.len();
@@ -33,21 +36,21 @@ pub(crate) async fn late_member(test: &mut TestRun) -> io::Result<()> {
         .chain(others)
         .take(size - test.cluster.quorum())
         .collect();
-    let kill_fault = kill(test, "kill", &killed).await;
+    let kill_fault = kill_nodes(test, "kill", &killed).await;
     let before = test.recorder.now();
     test.cluster.network.links().heal();
-    test.note_restored_majority(before);
-    let mut survivors = test.cluster.all();
+    test.record_majority_restored(before);
+    let mut survivors = test.cluster.all_nodes();
     survivors.retain(|node| !killed.contains(node));
     match test.cluster.wait_ready(&survivors, RECOVERY_TIMEOUT).await {
         Ok(elapsed) => print_detail(&format!(
             "the cluster recovered {} ms after the member became reachable",
             elapsed.as_millis()
         )),
-        Err(reason) => test.findings.violation("late-member-votes", reason),
+        Err(reason) => test.results.add_violation("late-member-votes", reason),
     }
     test.end_fault(fault);
-    restore(test, &killed, kill_fault).await?;
-    test.wait(PAUSE).await;
+    restart_nodes(test, &killed, kill_fault).await?;
+    test.wait(FAULT_INTERVAL).await;
     Ok(())
 }

@@ -1,54 +1,54 @@
 //! Scenarios that need custom code, such as corrupting data directories or creating huge numbers of leases or watches.
 
-mod damage;
-mod directories;
+mod corruption;
+mod data_dirs;
 mod formation;
-mod quiet;
+mod idle;
+mod lease_expiry;
 mod snapshots;
-mod storm;
 mod watchers;
 
 use std::{io, path::Path, time::Duration};
 
-pub(crate) use damage::torn_and_flipped;
-pub(crate) use directories::{rolled_back, shared_directory, swapped, wiped};
+pub(crate) use corruption::corrupt_files;
+pub(crate) use data_dirs::{roll_back_data_dir, share_data_dir, swap_data_dirs, wipe_data_dir};
 pub(crate) use formation::late_member;
-pub(crate) use quiet::{KILLS, killed_while_quiet};
-pub(crate) use snapshots::snapshots;
-pub(crate) use storm::expiry_storm;
+pub(crate) use idle::{KILL_ROUNDS, kill_all_while_idle};
+pub(crate) use lease_expiry::expiry_storm;
+pub(crate) use snapshots::catch_up_from_snapshots;
 pub(crate) use watchers::slow_watchers;
 
 use super::{
     campaign::print_line,
     shell,
-    test_run::{OpenFault, TestRun},
+    test_run::{FaultHandle, TestRun},
 };
 
 /// The timeout for a node to refuse to start.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(25);
+const STARTUP_FAILURE_TIMEOUT: Duration = Duration::from_secs(25);
 /// The fault-free interval between faults.
-const PAUSE: Duration = Duration::from_secs(2);
+const FAULT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Kills nodes, and records that as a fault of the given kind. A kind that starts with `wipe`, `swap`, `roll_back`
 /// or `damage` tells the checkers that the node's data was lost or altered.
-async fn kill(test: &mut TestRun, kind: &str, nodes: &[usize]) -> OpenFault {
+async fn kill_nodes(test: &mut TestRun, kind: &str, nodes: &[usize]) -> FaultHandle {
     let leader = test.cluster.leader().await;
     let from = test.recorder.now();
     test.cluster.kill(nodes);
     let hit = leader.is_some_and(|leader| nodes.contains(&leader));
-    test.fault(kind, nodes, hit, from, kind.to_owned())
+    test.begin_fault(kind, nodes, hit, from, kind.to_owned())
 }
 
-/// Restarts nodes, waits until they are ready, and records the end of the fault.
-async fn restore(test: &mut TestRun, nodes: &[usize], fault: OpenFault) -> io::Result<()> {
+/// Restarts the nodes, waits until they are ready, and records the end of the fault.
+async fn restart_nodes(test: &mut TestRun, nodes: &[usize], fault: FaultHandle) -> io::Result<()> {
     let before = test.recorder.now();
     for &node in nodes {
         test.cluster.kill(&[node]);
         test.cluster.start(node)?;
     }
-    test.note_restored_majority(before);
+    test.record_majority_restored(before);
     if let Err(reason) = test.cluster.wait_ready(nodes, Duration::from_secs(60)).await {
-        test.findings.violation("node-recovers", reason);
+        test.results.add_violation("node-recovers", reason);
     }
     test.end_fault(fault);
     Ok(())
@@ -56,15 +56,15 @@ async fn restore(test: &mut TestRun, nodes: &[usize], fault: OpenFault) -> io::R
 
 /// Returns the leader and two followers. If there is no leader, node 0 is returned in its place.
 async fn leader_and_followers(test: &mut TestRun) -> (usize, usize, usize) {
-    let leader = test.cluster.wait_leader(Duration::from_secs(20)).await.unwrap_or(0);
-    let mut others = test.cluster.all().into_iter().filter(|node| *node != leader);
+    let leader = test.cluster.wait_for_leader(Duration::from_secs(20)).await.unwrap_or(0);
+    let mut others = test.cluster.all_nodes().into_iter().filter(|node| *node != leader);
     let first = others.next().unwrap_or(leader);
     (leader, first, others.next().unwrap_or(first))
 }
 
 /// Starts a stopped node on `data` and expects it to exit with an error that contains one of `patterns`. Returns the
 /// matching line.
-async fn expect_refusal(
+async fn expect_startup_failure(
     test: &mut TestRun,
     node: usize,
     data: &Path,
@@ -81,13 +81,13 @@ async fn expect_refusal(
                 .find(|line| patterns.iter().any(|pattern| line.contains(pattern)));
             if line.is_none() {
                 let description = format!("{name} was {reason} and exited without reporting the cause: {output}");
-                test.findings.violation("refusal-reports-cause", description);
+                test.results.add_violation("refusal-reports-cause", description);
             }
             Ok(line.map(str::to_owned))
         }
         None => {
-            test.findings
-                .violation("refused", format!("{name} was {reason} but kept running"));
+            test.results
+                .add_violation("refused", format!("{name} was {reason} but kept running"));
             Ok(None)
         }
     }
@@ -95,20 +95,20 @@ async fn expect_refusal(
 
 /// Starts a node on `data`. Returns its output if it exits, or `None` if it starts responding or the wait times out.
 async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Result<Option<String>> {
-    let launch = test.cluster.launch.clone();
+    let launch_options = test.cluster.launch_options.clone();
     let server = &mut test.cluster.servers[node];
     let before = server.log_bytes();
-    let pid = server.start_on(&launch, data)?;
+    let pid = server.start_on(&launch_options, data)?;
     server.may_exit = true;
     test.cluster.network.set_pid(node, Some(pid));
-    let until = tokio::time::Instant::now() + REFUSAL_TIMEOUT;
+    let until = tokio::time::Instant::now() + STARTUP_FAILURE_TIMEOUT;
     while tokio::time::Instant::now() < until {
         let server = &mut test.cluster.servers[node];
         if let Some(status) = server.exit_status() {
             let output = server.log_since(before);
             if status.success() || output.contains("panicked at") {
                 let description = format!("{} exited with {status} instead of an error: {output}", server.name);
-                test.findings.violation("refusal-is-clean-error", description);
+                test.results.add_violation("refusal-is-clean-error", description);
             }
             test.cluster.kill(&[node]);
             return Ok(Some(output));
@@ -123,7 +123,7 @@ async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Res
 }
 
 /// Copies a directory recursively.
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     let text = |path: &Path| path.display().to_string();
     shell::run("cp", &["-a", &text(from), &text(to)]).map(|_output| ())
 }

@@ -10,7 +10,7 @@ use super::print_detail;
 use crate::processes::test_run::TestRun;
 
 /// The number of stalled watchers for each node.
-const WATCHERS: usize = 1_500;
+const WATCHERS_PER_NODE: usize = 1_500;
 /// The number of watchers that share a connection.
 const WATCHERS_PER_CONNECTION: usize = 100;
 /// The maximum resident memory of a node.
@@ -18,16 +18,21 @@ const RESIDENT_MAX_KB: u64 = 700 << 10;
 const STALL_DURATION: Duration = Duration::from_secs(20);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens watches that are never read while many records change. The memory of each node must stay below its limit. The
-/// checkers verify that the other clients are served.
+/// Opens many watches and never reads from them, while other clients keep writing. Each node's memory usage must stay
+/// below `RESIDENT_MAX_KB`, and the other clients must still be served.
 pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
-    let before: Vec<u64> = test.cluster.servers.iter().map(|server| server.resident_kb()).collect();
+    let before: Vec<u64> = test
+        .cluster
+        .servers
+        .iter()
+        .map(|server| server.resident_kib())
+        .collect();
     let from = test.recorder.now();
     // Keep the streams open but never read them. A small flow-control window forces the backlog to stay on the node.
     let mut stalled = Vec::new();
-    for node in test.cluster.all() {
+    for node in test.cluster.all_nodes() {
         let address = test.cluster.servers[node].addresses.client;
-        for _ in 0..WATCHERS / WATCHERS_PER_CONNECTION {
+        for _ in 0..WATCHERS_PER_NODE / WATCHERS_PER_CONNECTION {
             let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(io::Error::other)?;
             let endpoint = endpoint.initial_stream_window_size(1_024);
             let client = RegistryClient::new(endpoint.connect_lazy());
@@ -48,12 +53,12 @@ pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
             }
         }
     }
-    let fault = test.fault("slow_watchers", &[], false, from, "slow_watchers".to_owned());
+    let fault = test.begin_fault("slow_watchers", &[], false, from, "slow_watchers".to_owned());
     let mut peak_kb = 0;
     let until = Instant::now() + STALL_DURATION;
     while Instant::now() < until {
         test.wait(Duration::from_millis(250)).await;
-        let used = test.cluster.servers.iter().map(|server| server.resident_kb());
+        let used = test.cluster.servers.iter().map(|server| server.resident_kib());
         peak_kb = used.max().unwrap_or_default().max(peak_kb);
     }
     let before = before.into_iter().max().unwrap_or_default();
@@ -64,7 +69,7 @@ pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
         before >> 10
     ));
     if peak_kb > RESIDENT_MAX_KB {
-        test.findings.violation(
+        test.results.add_violation(
             "memory-is-bounded",
             format!("a node uses {} MB of memory", peak_kb >> 10),
         );

@@ -6,14 +6,14 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ChangedLink, FaultKind};
+use super::{FaultKind, LinkChange};
 use crate::{
     processes::{
         disk::Ballast,
-        network::{End, Flow, Links, Mode},
+        network::{Flow, LinkEnd, Links, Mode},
         test_run::TestRun,
     },
-    stragglers::{self, Stragglers},
+    stragglers::{self, StragglerFault},
 };
 
 /// The file descriptor limit to restore after a fault.
@@ -21,10 +21,10 @@ const DEFAULT_FILE_LIMIT: u64 = 1_024;
 /// The average interval at which a flapping link changes its state.
 const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The fraction of half-connections that are delayed at a time, as 1 in N.
+/// One in this many connections is delayed at a time. The two directions of a connection count separately.
 const DELAY_ONE_IN: usize = 8;
-/// The range of connection delays. A node abandons a connection after 2.5 s of silence, but data it has already sent
-/// may still arrive.
+/// The range of connection delays. Some exceed the 2.5 s after which a node abandons a silent connection, so the data
+/// arrives after its sender has given up.
 const CONNECTION_DELAY: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_millis(3_500);
 const PAUSE_BETWEEN_DELAYS: Duration = Duration::from_millis(100);
 /// The disk space consumed per `FILL_INTERVAL`. At 80 MiB/s, the largest disk fills up in 6 s.
@@ -44,34 +44,43 @@ pub(super) fn is_unsupported(error: &io::Error) -> bool {
 /// The background task that drives an active fault, if it needs one.
 type FaultTask = Option<AbortOnDropHandle<()>>;
 
-/// Injects a fault into the given nodes. The caller must already have applied `changed_links`.
+/// Injects a fault into the given nodes. The caller must already have applied `link_changes` to the network.
 ///
-/// If this machine can't inject the fault, [`is_unsupported`] is true for the error.
+/// If this machine doesn't support the fault, returns an error that matches [`is_unsupported`].
 pub(super) fn inject(
     test: &mut TestRun,
     fault: FaultKind,
     nodes: &[usize],
-    changed_links: &[ChangedLink],
+    link_changes: &[LinkChange],
 ) -> io::Result<FaultTask> {
     let links = test.cluster.network.links().clone();
     let rng = StdRng::from_rng(&mut test.rng);
     match fault {
-        FaultKind::Flap(_) => return Ok(Some(spawn(flap(links, changed_links.to_vec(), rng)))),
+        FaultKind::Flap(_) => return Ok(Some(spawn(flap_links(links, link_changes.to_vec(), rng)))),
         FaultKind::DelayConnections { peers } => return Ok(Some(spawn(delay_connections(links, peers, rng)))),
         FaultKind::Stragglers(_) => {
-            let others = test.cluster.all().into_iter().filter(|node| !nodes.contains(node));
-            let others = others.map(End::Node).collect();
-            return Ok(Some(spawn(deliver_stragglers(links, End::Node(nodes[0]), others, rng))));
+            let others = test
+                .cluster
+                .all_nodes()
+                .into_iter()
+                .filter(|node| !nodes.contains(node));
+            let others = others.map(LinkEnd::Node).collect();
+            return Ok(Some(spawn(deliver_stragglers(
+                links,
+                LinkEnd::Node(nodes[0]),
+                others,
+                rng,
+            ))));
         }
-        FaultKind::Resets { interval_ms, .. } => {
-            let targets = changed_links.iter().map(|(link, _)| *link).collect();
+        FaultKind::ResetConnections { interval_ms, .. } => {
+            let targets = link_changes.iter().map(|(link, _)| *link).collect();
             let interval = Duration::from_millis(interval_ms);
-            return Ok(Some(spawn(reset(links, targets, interval, rng))));
+            return Ok(Some(spawn(reset_connections(links, targets, interval, rng))));
         }
-        FaultKind::FillUp(_) => {
+        FaultKind::GradualDiskFill(_) => {
             let disks = nodes.iter().map(|node| test.cluster.servers[*node].disk.ballast());
             let disks = disks.collect::<io::Result<Vec<_>>>()?;
-            return Ok(Some(spawn(fill_up(disks))));
+            return Ok(Some(spawn(fill_disks_gradually(disks))));
         }
         _ => {}
     }
@@ -107,33 +116,35 @@ fn inject_into_node(test: &mut TestRun, fault: FaultKind, node: usize) -> io::Re
     let server = &mut test.cluster.servers[node];
     match fault {
         FaultKind::Pause(_) => server.pause(),
-        FaultKind::Freeze(_) => {
+        FaultKind::FreezeDisk(_) => {
             server.disk.freeze()?;
             // A node exits if its disk is blocked for 10 s.
             server.may_exit = true;
         }
-        FaultKind::SlowSync { delay_ms, .. } => server.trace_syncs(&format!("delay_enter={}", delay_ms * 1_000))?,
+        FaultKind::SlowSync { delay_ms, .. } => {
+            server.inject_fsync_faults(&format!("delay_enter={}", delay_ms * 1_000))?;
+        }
         FaultKind::SyncError(_) => {
-            server.trace_syncs("error=EIO")?;
+            server.inject_fsync_faults("error=EIO")?;
             server.may_exit = true;
         }
-        FaultKind::Full { leave_mib, .. } => {
+        FaultKind::DiskFull { leave_mib, .. } => {
             if leave_mib == 0 {
                 server.free_preallocated_space()?;
             }
             server.disk.fill(leave_mib << 20)?;
         }
-        FaultKind::Unread(_) => server.set_unread(true)?,
-        FaultKind::Clock { hours, .. } => {
-            if test.cluster.launch.fake_clock.is_none() {
+        FaultKind::BlockOutput(_) => server.set_output_blocked(true)?,
+        FaultKind::ClockJump { hours, .. } => {
+            if test.cluster.launch_options.libfaketime.is_none() {
                 return Err(io::Error::new(
                     io::ErrorKind::Unsupported,
                     "the nodes run without libfaketime",
                 ));
             }
-            server.set_clock(&format!("{hours:+}h"))?;
+            server.set_clock_offset(&format!("{hours:+}h"))?;
         }
-        FaultKind::Files(_) => server.limit_files(server.open_files())?,
+        FaultKind::FileLimit(_) => server.set_file_limit(server.open_files())?,
         _ => {}
     }
     Ok(())
@@ -145,13 +156,15 @@ pub(super) fn revert(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> i
         let server = &mut test.cluster.servers[node];
         match fault {
             FaultKind::Pause(_) => server.resume(),
-            FaultKind::Freeze(_) => server.disk.thaw()?,
-            FaultKind::SlowSync { .. } | FaultKind::SyncError(_) => server.untrace(),
-            FaultKind::Full { .. } | FaultKind::FillUp(_) => server.disk.empty()?,
-            // Ignore the error: it means that the output isn't a pipe, so the fault was never injected.
-            FaultKind::Unread(_) => drop(server.set_unread(false)),
-            FaultKind::Clock { .. } if test.cluster.launch.fake_clock.is_some() => server.set_clock("+0")?,
-            FaultKind::Files(_) if server.is_running() => server.limit_files(DEFAULT_FILE_LIMIT)?,
+            FaultKind::FreezeDisk(_) => server.disk.thaw()?,
+            FaultKind::SlowSync { .. } | FaultKind::SyncError(_) => server.detach_strace(),
+            FaultKind::DiskFull { .. } | FaultKind::GradualDiskFill(_) => server.disk.remove_ballast()?,
+            // This fails only if the node's output isn't a pipe, in which case there is nothing to revert.
+            FaultKind::BlockOutput(_) => drop(server.set_output_blocked(false)),
+            FaultKind::ClockJump { .. } if test.cluster.launch_options.libfaketime.is_some() => {
+                server.set_clock_offset("+0")?;
+            }
+            FaultKind::FileLimit(_) if server.is_running() => server.set_file_limit(DEFAULT_FILE_LIMIT)?,
             _ => {}
         }
     }
@@ -162,13 +175,13 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<(
     AbortOnDropHandle::new(tokio::spawn(task))
 }
 
-async fn flap(links: Links, changed_links: Vec<ChangedLink>, mut rng: StdRng) {
+async fn flap_links(links: Links, link_changes: Vec<LinkChange>, mut rng: StdRng) {
     loop {
-        for (link, _) in &changed_links {
+        for (link, _) in &link_changes {
             links.change(*link, |flow| flow.mode = Mode::Held);
         }
         tokio::time::sleep(jittered(FLAP_INTERVAL, &mut rng)).await;
-        for (link, _) in &changed_links {
+        for (link, _) in &link_changes {
             links.change(*link, |flow| flow.mode = Mode::Open);
         }
         tokio::time::sleep(jittered(FLAP_INTERVAL, &mut rng)).await;
@@ -177,13 +190,13 @@ async fn flap(links: Links, changed_links: Vec<ChangedLink>, mut rng: StdRng) {
 
 async fn delay_connections(links: Links, peers: bool, mut rng: StdRng) {
     loop {
-        let between_peers = |from: &End, to: &End| matches!((from, to), (End::Node(_), End::Node(_)));
+        let between_peers = |from: &LinkEnd, to: &LinkEnd| matches!((from, to), (LinkEnd::Node(_), LinkEnd::Node(_)));
         let mut halves = links.half_connections(|from, to| between_peers(from, to) == peers);
         halves.shuffle(&mut rng);
         let count = halves.len().div_ceil(DELAY_ONE_IN);
         let delayed: Vec<_> = halves
             .drain(..count)
-            .map(|half| links.override_flow(half, Flow::held_in_pieces()))
+            .map(|half| links.override_flow(half, Flow::held_with_paced_release()))
             .collect();
         tokio::time::sleep(rng.random_range(CONNECTION_DELAY)).await;
         drop(delayed);
@@ -192,7 +205,7 @@ async fn delay_connections(links: Links, peers: bool, mut rng: StdRng) {
 }
 
 /// Fills the disks gradually. Stops once all are full, so that the nodes can reuse any space they free later.
-async fn fill_up(disks: Vec<Ballast>) {
+async fn fill_disks_gradually(disks: Vec<Ballast>) {
     let free = |disk: &Ballast| disk.free_bytes().unwrap_or(0);
     let before: Vec<u64> = disks.iter().map(free).collect();
     for mib in (0..).step_by(FILL_STEP_MIB) {
@@ -208,17 +221,17 @@ async fn fill_up(disks: Vec<Ballast>) {
     }
 }
 
-async fn deliver_stragglers(links: Links, node: End, others: Vec<End>, mut rng: StdRng) {
+async fn deliver_stragglers(links: Links, node: LinkEnd, others: Vec<LinkEnd>, mut rng: StdRng) {
     let started_at = Instant::now();
-    let mut stragglers = Stragglers::begin(&links, &node, &others, &mut rng);
-    while let Some(at) = stragglers.next_at() {
+    let mut stragglers = StragglerFault::begin(&links, &node, &others, &mut rng);
+    while let Some(at) = stragglers.next_step_at() {
         tokio::time::sleep_until(started_at + at).await;
         stragglers.advance(started_at.elapsed());
     }
     tokio::time::sleep_until(started_at + stragglers::DURATION).await;
 }
 
-async fn reset(links: Links, targets: Vec<(End, End)>, interval: Duration, mut rng: StdRng) {
+async fn reset_connections(links: Links, targets: Vec<(LinkEnd, LinkEnd)>, interval: Duration, mut rng: StdRng) {
     loop {
         for link in &targets {
             links.change(*link, |flow| flow.resets += 1);

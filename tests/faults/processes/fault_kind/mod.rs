@@ -2,8 +2,8 @@
 //! runs let them overlap.
 
 mod apply;
-mod proof;
-mod shape;
+mod link_changes;
+mod verify;
 
 use std::{collections::BTreeSet, fmt, io, time::Duration};
 
@@ -11,15 +11,15 @@ use rand::seq::SliceRandom as _;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use shape::ChangedLink;
+pub(crate) use link_changes::LinkChange;
 
 use super::{
     network::Mode,
-    test_run::{FROZEN_QUORUM, OpenFault, TestRun},
+    test_run::{FROZEN_QUORUM_KIND, FaultHandle, TestRun},
 };
 use crate::history::RunNanos;
 
-/// A node exits if its disk was frozen for too long. This is how long to wait for that exit after thawing the disk.
+/// The time to wait for a node to exit after its disk is thawed. A node exits if its disk was frozen for too long.
 const THAW_EXIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The timeout for a restarted node to report its status. It may have to replay its log first.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ pub(crate) enum Targets {
     Node(usize),
 }
 
-/// A fault.
+/// A fault that can be injected into a cluster of real processes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum FaultKind {
     /// Kills nodes with SIGKILL. Reverting restarts them.
@@ -63,13 +63,13 @@ pub(crate) enum FaultKind {
         mode: Mode,
         clients: bool,
     },
-    /// Blocks a node's outgoing peer traffic if `outward` is true, or else its incoming peer traffic.
+    /// Blocks a node's peer traffic in one direction: outgoing or incoming.
     OneWay {
         targets: Targets,
-        outward: bool,
+        outgoing: bool,
         mode: Mode,
     },
-    /// Blocks all traffic between two groups of nodes. One node still reaches both.
+    /// Splits the cluster into two groups that can't reach each other, plus one node that can reach both.
     Bridge,
     /// Lets each node reach only its two neighbours.
     Ring,
@@ -84,11 +84,11 @@ pub(crate) enum FaultKind {
     /// Limits the bandwidth of a node's links.
     Throttle { targets: Targets, bytes_per_s: u64 },
     /// Repeatedly resets all peer connections if `peers` is true, or else all client connections.
-    Resets { interval_ms: u64, peers: bool },
-    /// Drops all client requests if `outward` is true, or else all responses.
-    ClientBlackhole { outward: bool },
+    ResetConnections { interval_ms: u64, peers: bool },
+    /// Drops all client requests if `outgoing` is true, or else all responses.
+    ClientBlackhole { outgoing: bool },
     /// Blocks all writes and syncs of a disk.
-    Freeze(Targets),
+    FreezeDisk(Targets),
     /// Delays every sync.
     SlowSync { targets: Targets, delay_ms: u64 },
     /// Makes every sync fail. The node must exit.
@@ -96,20 +96,20 @@ pub(crate) enum FaultKind {
     /// Kills nodes with SIGKILL, and discards all data that they haven't synced.
     PowerCut(Targets),
     /// Fills a disk, leaving `leave_mib` MiB free.
-    Full { targets: Targets, leave_mib: u64 },
+    DiskFull { targets: Targets, leave_mib: u64 },
     /// Fills disks of different sizes at the same speed until all are full.
-    FillUp(Targets),
+    GradualDiskFill(Targets),
     /// Stops draining a node's log output pipe.
-    Unread(Targets),
+    BlockOutput(Targets),
     /// Changes the wall clock by the given number of hours.
-    Clock { targets: Targets, hours: i32 },
+    ClockJump { targets: Targets, hours: i32 },
     /// Prevents a node from opening more files.
-    Files(Targets),
+    FileLimit(Targets),
 }
 
 impl FaultKind {
     /// Returns the name of this kind of fault in histories and in the summary.
-    pub(crate) fn kind(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Kill(_) => "kill",
             Self::Stop(_) => "stop",
@@ -122,38 +122,38 @@ impl FaultKind {
             Self::DelayConnections { peers: false } => "client_delay_connection",
             Self::Stragglers(_) => "delay_stragglers",
             Self::Throttle { .. } => "throttle",
-            Self::Resets { peers: true, .. } => "resets",
-            Self::Resets { peers: false, .. } => "client_resets",
+            Self::ResetConnections { peers: true, .. } => "resets",
+            Self::ResetConnections { peers: false, .. } => "client_resets",
             Self::ClientBlackhole { .. } => "client_hole",
-            Self::Freeze(Targets::Quorum | Targets::All) => FROZEN_QUORUM,
-            Self::Freeze(_) => "disk_frozen",
+            Self::FreezeDisk(Targets::Quorum | Targets::All) => FROZEN_QUORUM_KIND,
+            Self::FreezeDisk(_) => "disk_frozen",
             Self::SlowSync { .. } => "slow_sync",
             Self::SyncError(_) => "sync_error",
             Self::PowerCut(_) => "power_cut",
-            Self::Full { .. } | Self::FillUp(_) => "disk_full",
-            Self::Unread(_) => "unread_log",
-            Self::Clock { .. } => "clock_jump",
-            Self::Files(_) => "no_files",
+            Self::DiskFull { .. } | Self::GradualDiskFill(_) => "disk_full",
+            Self::BlockOutput(_) => "unread_log",
+            Self::ClockJump { .. } => "clock_jump",
+            Self::FileLimit(_) => "no_files",
         }
     }
 
-    /// Returns true if the fault is exclusive. Two exclusive faults can't target the same node at the same time: for
-    /// example, a killed node can't be paused.
+    /// Returns true if the fault needs exclusive use of its target nodes. A node can have only one such fault at a
+    /// time; for example, a killed node can't also be paused.
     pub(crate) fn is_exclusive(self) -> bool {
         matches!(
             self,
             Self::Kill(_)
                 | Self::Stop(_)
                 | Self::Pause(_)
-                | Self::Freeze(_)
+                | Self::FreezeDisk(_)
                 | Self::SlowSync { .. }
                 | Self::SyncError(_)
                 | Self::PowerCut(_)
-                | Self::Full { .. }
-                | Self::FillUp(_)
-                | Self::Unread(_)
-                | Self::Clock { .. }
-                | Self::Files(_)
+                | Self::DiskFull { .. }
+                | Self::GradualDiskFill(_)
+                | Self::BlockOutput(_)
+                | Self::ClockJump { .. }
+                | Self::FileLimit(_)
         )
     }
 
@@ -173,20 +173,20 @@ impl FaultKind {
             | Self::Flap(targets)
             | Self::Stragglers(targets)
             | Self::Throttle { targets, .. }
-            | Self::Freeze(targets)
+            | Self::FreezeDisk(targets)
             | Self::SlowSync { targets, .. }
             | Self::SyncError(targets)
             | Self::PowerCut(targets)
-            | Self::Full { targets, .. }
-            | Self::FillUp(targets)
-            | Self::Unread(targets)
-            | Self::Clock { targets, .. }
-            | Self::Files(targets) => targets,
+            | Self::DiskFull { targets, .. }
+            | Self::GradualDiskFill(targets)
+            | Self::BlockOutput(targets)
+            | Self::ClockJump { targets, .. }
+            | Self::FileLimit(targets) => targets,
             Self::Bridge
             | Self::Ring
             | Self::Delay { .. }
             | Self::DelayConnections { .. }
-            | Self::Resets { .. }
+            | Self::ResetConnections { .. }
             | Self::ClientBlackhole { .. } => Targets::All,
         }
     }
@@ -201,7 +201,7 @@ impl fmt::Display for FaultKind {
 /// The result of an attempt to inject a fault.
 pub(crate) enum InjectionResult {
     /// The fault is active.
-    ActiveFault(ActiveFault),
+    Injected(ActiveFault),
     /// No target is available: there is no leader, or all candidates are affected by other faults.
     NoTarget,
     /// This machine can't inject the fault, for the given reason. Nothing was changed.
@@ -214,7 +214,7 @@ pub(crate) struct ActiveFault {
     nodes: Vec<usize>,
     /// The id to pass to [`TestRun::restore_links`].
     link_change_id: u64,
-    fault: OpenFault,
+    fault: FaultHandle,
     started_at: Instant,
     from: RunNanos,
     /// The task that keeps changing links or filling disks, if the fault needs one.
@@ -229,7 +229,7 @@ impl ActiveFault {
 
     /// Returns true if `other` must not overlap with this fault. A fault that toggles links can't be combined with any
     /// other fault that changes links.
-    pub(crate) fn excludes(&self, other: FaultKind) -> bool {
+    pub(crate) fn conflicts_with(&self, other: FaultKind) -> bool {
         let toggles_links = |fault_kind| matches!(fault_kind, FaultKind::Flap(_) | FaultKind::Stragglers(_));
         let changes_links = |fault_kind| {
             matches!(
@@ -243,14 +243,14 @@ impl ActiveFault {
                     | FaultKind::Delay { .. }
                     | FaultKind::DelayConnections { peers: true }
                     | FaultKind::Throttle { .. }
-                    | FaultKind::Resets { peers: true, .. }
+                    | FaultKind::ResetConnections { peers: true, .. }
             )
         };
         (toggles_links(self.fault_kind) && changes_links(other))
             || (changes_links(self.fault_kind) && toggles_links(other))
     }
 
-    /// Returns the fault.
+    /// Returns the kind of the fault.
     pub(crate) fn fault_kind(&self) -> FaultKind {
         self.fault_kind
     }
@@ -273,11 +273,11 @@ impl ActiveFault {
     /// Tries to inject a fault without waiting for a target.
     pub(crate) async fn inject(test: &mut TestRun, fault_kind: FaultKind) -> io::Result<InjectionResult> {
         let leader = test.cluster.leader().await;
-        let nodes = choose(test, fault_kind, leader);
+        let nodes = choose_nodes(test, fault_kind, leader);
         if nodes.is_empty() {
             return Ok(InjectionResult::NoTarget);
         }
-        let links = shape::links(test, fault_kind, &nodes);
+        let links = link_changes::for_fault(test, fault_kind, &nodes);
         let (from, started_at) = (test.recorder.now(), Instant::now());
         let link_change_id = test.change_links(links.clone());
         let result = apply::inject(test, fault_kind, &nodes, &links);
@@ -300,33 +300,34 @@ impl ActiveFault {
             | FaultKind::Ring
             | FaultKind::Delay { .. }
             | FaultKind::DelayConnections { .. }
-            | FaultKind::Resets { .. }
+            | FaultKind::ResetConnections { .. }
             | FaultKind::ClientBlackhole { .. } => false,
             _ => leader.is_some_and(|leader| nodes.contains(&leader)),
         };
         let kind = match fault_kind {
-            // Together with any disks that were already frozen, this leaves no majority that can write.
-            FaultKind::Freeze(_) if !test.cluster.majority_can_write() => FROZEN_QUORUM,
-            _ => fault_kind.kind(),
+            // Disks frozen by earlier faults count too. If no majority can write, record the fault as a quorum loss.
+            FaultKind::FreezeDisk(_) if !test.cluster.has_writable_majority() => FROZEN_QUORUM_KIND,
+            _ => fault_kind.name(),
         };
         let effective_from = match fault_kind {
             // Freezing several disks takes a while. Until the last one is frozen, writes may still be acknowledged.
-            _ if kind == FROZEN_QUORUM => test.record_injection_time("disk_freezing", &nodes, from),
+            _ if kind == FROZEN_QUORUM_KIND => test.record_injection_period("disk_freezing", &nodes, from),
             // A node may take seconds to stop, and can vote until then.
-            FaultKind::Stop(_) => test.record_injection_time("stopping", &nodes, from),
+            FaultKind::Stop(_) => test.record_injection_period("stopping", &nodes, from),
             _ => from,
         };
-        // A node must keep working while its output isn't being read, so don't report it to the checkers as faulty.
-        let hit: &[usize] = if matches!(fault_kind, FaultKind::Unread(_)) {
+        // Blocked log output must not affect a node, so don't list the node as faulty. The checkers then require it to
+        // stay available.
+        let hit: &[usize] = if matches!(fault_kind, FaultKind::BlockOutput(_)) {
             &[]
         } else {
             &nodes
         };
-        let fault = test.fault(kind, hit, hit_leader, effective_from, fault_kind.to_string());
+        let fault = test.begin_fault(kind, hit, hit_leader, effective_from, fault_kind.to_string());
         if matches!(fault_kind, FaultKind::Isolate { clients: true, .. }) {
             test.mark_clients_isolated(&fault);
         }
-        Ok(InjectionResult::ActiveFault(Self {
+        Ok(InjectionResult::Injected(Self {
             fault_kind,
             nodes,
             link_change_id,
@@ -341,7 +342,7 @@ impl ActiveFault {
     pub(crate) async fn revert(mut self, test: &mut TestRun) -> io::Result<()> {
         drop(self._task.take());
         self.check_full_disk(test).await;
-        self.check_unread_log(test).await;
+        self.check_blocked_output(test).await;
         let before = test.recorder.now();
         test.restore_links(self.link_change_id);
         let exclusive_nodes: &[usize] = if self.fault_kind.is_exclusive() {
@@ -356,19 +357,19 @@ impl ActiveFault {
                 _ => {}
             }
         }
-        // Revert the fault on all nodes before doing anything else, because the first node to recover may already
-        // restore the majority.
+        // Revert the fault on all nodes before the slow restarts below. A majority may be available as soon as the
+        // first node recovers, and that must be recorded right away.
         apply::revert(test, self.fault_kind, exclusive_nodes)?;
-        test.note_restored_majority(before);
+        test.record_majority_restored(before);
         let mut started = Vec::new();
         for &node in exclusive_nodes {
             if self.restart_if_exited(test, node)? {
                 started.push(node);
             }
         }
-        test.note_restored_majority(before);
+        test.record_majority_restored(before);
         for node in started {
-            if !test.wait_status(node, RESTART_TIMEOUT).await {
+            if !test.wait_for_status(node, RESTART_TIMEOUT).await {
                 let server = &test.cluster.servers[node];
                 let description = format!(
                     "{} did not respond after {}: {}",
@@ -376,7 +377,7 @@ impl ActiveFault {
                     self.fault_kind,
                     server.log_tail()
                 );
-                test.findings.violation("node-recovers", description);
+                test.results.add_violation("node-recovers", description);
             }
         }
         test.end_fault(self.fault);
@@ -386,7 +387,7 @@ impl ActiveFault {
     /// Restarts the node if it has exited. Returns true if it was restarted.
     fn restart_if_exited(&self, test: &mut TestRun, node: usize) -> io::Result<bool> {
         let server = &mut test.cluster.servers[node];
-        if matches!(self.fault_kind, FaultKind::Freeze(_)) {
+        if matches!(self.fault_kind, FaultKind::FreezeDisk(_)) {
             // A node can't exit while its writes are blocked, so give it time to exit now that the disk is thawed.
             server.wait_for_exit(THAW_EXIT_TIMEOUT);
         }
@@ -400,20 +401,20 @@ impl ActiveFault {
     }
 }
 
-fn choose(test: &mut TestRun, fault_kind: FaultKind, leader: Option<usize>) -> Vec<usize> {
-    let busy = if fault_kind.is_exclusive() {
-        test.busy.clone()
+fn choose_nodes(test: &mut TestRun, fault_kind: FaultKind, leader: Option<usize>) -> Vec<usize> {
+    let reserved = if fault_kind.is_exclusive() {
+        test.reserved_nodes.clone()
     } else {
         BTreeSet::new()
     };
-    let mut all = test.cluster.all();
+    let mut all = test.cluster.all_nodes();
     let size = all.len();
     all.shuffle(&mut test.rng);
     // Skip nodes that are already affected by an exclusive fault.
-    all.retain(|node| !busy.contains(node));
+    all.retain(|node| !reserved.contains(node));
     let others = |all: &[usize]| -> Vec<usize> { all.iter().copied().filter(|node| Some(*node) != leader).collect() };
     match fault_kind.targets() {
-        Targets::All => (0..size).filter(|node| !busy.contains(node)).collect(),
+        Targets::All => (0..size).filter(|node| !reserved.contains(node)).collect(),
         Targets::Quorum => all.into_iter().take(size - test.cluster.quorum() + 1).collect(),
         Targets::Node(node) => vec![node],
         // These targets can't be resolved without a leader.

@@ -1,11 +1,12 @@
 //! Passes every connection of the cluster through a proxy in this process, which can delay, block or reset it.
 //!
-//! Each node advertises a proxy in front of its peer port, and has one proxy per client in front of its client port.
-//! The peer proxy identifies the connecting node from the kernel's socket table ([`opener`]), so the nodes need no
-//! special configuration. [`Links`] determines what happens to the data.
+//! Each node has one proxy in front of its peer port, and advertises that proxy's address to the other nodes. It also
+//! has one proxy per client in front of its client port. The peer proxy looks up the connecting node in the kernel's
+//! socket table (see [`socket_owner`]), so the nodes need no special configuration. [`Links`] holds the faults to
+//! apply.
 
-mod opener;
 mod proxy;
+mod socket_owner;
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +21,7 @@ pub(crate) use crate::flow::{Flow, Mode};
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum End {
+pub(crate) enum LinkEnd {
     /// A node, by its index in the cluster.
     Node(usize),
     /// A client, by its number.
@@ -36,7 +37,7 @@ pub(crate) struct Network {
 }
 
 /// The state of all links. Faults change it, and the proxies apply it.
-pub(crate) type Links = crate::links::Links<End>;
+pub(crate) type Links = crate::links::Links<LinkEnd>;
 
 /// The process ids of the running nodes.
 type Pids = Arc<Mutex<BTreeMap<usize, u32>>>;
@@ -51,11 +52,11 @@ impl Network {
         }
     }
 
-    /// Starts a proxy in front of node `to`. `from` is the client that uses the proxy, or `None` for a peer proxy,
-    /// which identifies the source of each connection itself.
-    pub(crate) async fn add(
+    /// Starts a proxy in front of node `to`. `from` is the client that will use the proxy. Pass `None` for a peer
+    /// proxy, which looks up the source node of each connection.
+    pub(crate) async fn add_proxy(
         &mut self,
-        from: Option<End>,
+        from: Option<LinkEnd>,
         to: usize,
         listen: SocketAddr,
         upstream: SocketAddr,
@@ -64,7 +65,7 @@ impl Network {
         let serving = proxy::run(
             listener,
             from,
-            End::Node(to),
+            LinkEnd::Node(to),
             upstream,
             self.links.clone(),
             self.pids.clone(),
@@ -108,21 +109,21 @@ mod tests {
 
     use super::*;
 
-    const CLIENT: End = End::Client(1);
-    const NODE: End = End::Node(0);
+    const CLIENT: LinkEnd = LinkEnd::Client(1);
+    const NODE: LinkEnd = LinkEnd::Node(0);
     /// The time to wait before concluding that no data is coming.
     const SILENCE_TIMEOUT: Duration = Duration::from_millis(150);
     /// The timeout for expected data. It is generous to allow for a busy machine.
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// A proxied connection to an echo server.
-    struct Echo {
+    struct EchoConnection {
         network: Network,
         address: SocketAddr,
         stream: TcpStream,
     }
 
-    impl Echo {
+    impl EchoConnection {
         async fn new() -> Self {
             let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let upstream = server.local_addr().unwrap();
@@ -136,7 +137,7 @@ mod tests {
             });
             let address = crate::harness::loopback::free_address();
             let mut network = Network::new();
-            network.add(Some(CLIENT), 0, address, upstream).await.unwrap();
+            network.add_proxy(Some(CLIENT), 0, address, upstream).await.unwrap();
             let stream = TcpStream::connect(address).await.unwrap();
             let mut echo = Self {
                 network,
@@ -168,17 +169,17 @@ mod tests {
             timeout(TIMEOUT, self.stream.read_u8()).await.unwrap().is_err()
         }
 
-        fn set(&self, link: (End, End), mode: Mode) {
+        fn set(&self, link: (LinkEnd, LinkEnd), mode: Mode) {
             self.network.links().change(link, |flow| flow.mode = mode);
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn held_data_arrives_after_healing() {
-        let mut echo = Echo::new().await;
+        let mut echo = EchoConnection::new().await;
         for link in [(CLIENT, NODE), (NODE, CLIENT)] {
             echo.set(link, Mode::Held);
-            assert!(!echo.network.links().passes(link.0, link.1));
+            assert!(!echo.network.links().is_connected(link.0, link.1));
             assert_eq!(echo.try_echo(2).await, None);
             echo.network.links().heal();
             assert_eq!(echo.read().await, 2);
@@ -187,12 +188,15 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn single_connection_can_be_delayed() {
-        let mut late = Echo::new().await;
+        let mut late = EchoConnection::new().await;
         let id = late.network.links().half_connections(|_, _| true)[0].id;
         let mut other = TcpStream::connect(late.address).await.unwrap();
         let halves = late.network.links().half_connections(|from, _| *from == CLIENT);
         let half = halves.iter().find(|half| half.id == id).unwrap();
-        let guard = late.network.links().override_flow(half.clone(), Flow::held_in_pieces());
+        let guard = late
+            .network
+            .links()
+            .override_flow(half.clone(), Flow::held_with_paced_release());
         assert_eq!(late.try_echo(2).await, None);
         other.write_all(&[3]).await.unwrap();
         assert_eq!(timeout(TIMEOUT, other.read_u8()).await.unwrap().unwrap(), 3);
@@ -202,7 +206,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connection_that_lost_data_is_reset() {
-        let mut echo = Echo::new().await;
+        let mut echo = EchoConnection::new().await;
         echo.set((NODE, CLIENT), Mode::Dropped);
         assert_eq!(echo.try_echo(2).await, None);
         echo.set((NODE, CLIENT), Mode::Open);
@@ -210,11 +214,11 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn cut_resets_and_refuses_connections() {
-        let mut echo = Echo::new().await;
+    async fn cut_link_resets_and_refuses_connections() {
+        let mut echo = EchoConnection::new().await;
         echo.set((CLIENT, NODE), Mode::Cut);
         assert!(echo.wait_closed().await);
-        // The reset may arrive before the client considers the connection open.
+        // `connect` itself may fail, if the proxy's reset arrives quickly enough.
         if let Ok(stream) = TcpStream::connect(echo.address).await {
             echo.stream = stream;
             assert_eq!(echo.try_echo(3).await, None);
@@ -229,7 +233,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn delay_and_throttle_slow_down_data() {
-        let mut echo = Echo::new().await;
+        let mut echo = EchoConnection::new().await;
         let delay = Duration::from_millis(40);
         for link in [(CLIENT, NODE), (NODE, CLIENT)] {
             echo.network.links().change(link, |flow| flow.delay = delay);

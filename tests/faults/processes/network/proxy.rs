@@ -7,15 +7,15 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{End, Links, Mode, Pids, opener::opener};
-use crate::flow::{CopyEnd, copy_bidirectional};
+use super::{LinkEnd, Links, Mode, Pids, socket_owner::find_connecting_node};
+use crate::flow::{CopyOutcome, copy_bidirectional};
 
-/// Forwards connections until the task is aborted, which closes them. `from` is the client that uses the proxy, or
-/// `None` for a peer proxy.
+/// Forwards connections to `upstream`. Aborting the task closes all of them. `from` is the client that uses the proxy,
+/// or `None` for a peer proxy.
 pub(super) async fn run(
     listener: TcpListener,
-    from: Option<End>,
-    to: End,
+    from: Option<LinkEnd>,
+    to: LinkEnd,
     upstream: SocketAddr,
     links: Links,
     pids: Pids,
@@ -28,7 +28,7 @@ pub(super) async fn run(
                 let Ok((stream, peer_addr)) = accepted else { continue };
                 let (links, pids) = (links.clone(), pids.clone());
                 connections.spawn(async move {
-                    match from.or_else(|| find_opener(&stream, peer_addr, &pids)) {
+                    match from.or_else(|| identify_source(&stream, peer_addr, &pids)) {
                         Some(from) => serve(stream, from, to, upstream, links).await,
                         None => reset([stream]),
                     }
@@ -39,9 +39,9 @@ pub(super) async fn run(
     }
 }
 
-async fn serve(downstream: TcpStream, from: End, to: End, upstream: SocketAddr, links: Links) {
+async fn serve(downstream: TcpStream, from: LinkEnd, to: LinkEnd, upstream: SocketAddr, links: Links) {
     let (mut forward, mut back) = links.open(&from, &to);
-    // The TCP handshake needs a packet in each direction.
+    // Emulate the TCP handshake: wait until the forward direction is open, and fail if either direction is cut.
     let handshake = async {
         while forward.borrow().mode != Mode::Open || back.borrow().mode == Mode::Cut {
             if forward.borrow().mode == Mode::Cut || back.borrow().mode == Mode::Cut {
@@ -70,7 +70,7 @@ async fn serve(downstream: TcpStream, from: End, to: End, upstream: SocketAddr, 
         (&mut upstream.0, &mut downstream.1, back),
     )
     .await
-        == CopyEnd::Reset
+        == CopyOutcome::Reset
     {
         for half in [downstream.1, upstream.1] {
             // Best effort: zero linger turns the close into a reset.
@@ -80,10 +80,10 @@ async fn serve(downstream: TcpStream, from: End, to: End, upstream: SocketAddr, 
     }
 }
 
-fn find_opener(downstream: &TcpStream, peer_addr: SocketAddr, pids: &Pids) -> Option<End> {
+fn identify_source(downstream: &TcpStream, peer_addr: SocketAddr, pids: &Pids) -> Option<LinkEnd> {
     let local = downstream.local_addr().ok()?;
     let pids = pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    tokio::task::block_in_place(|| opener(peer_addr, local, &pids)).map(End::Node)
+    tokio::task::block_in_place(|| find_connecting_node(peer_addr, local, &pids)).map(LinkEnd::Node)
 }
 
 /// Resets connections instead of closing them normally, like a machine that has crashed.

@@ -1,13 +1,13 @@
 //! Runs one test: starts a new cluster and its clients, lets the caller inject faults, and collects the history.
 //!
 //! ```text
-//! open    create the cluster, start it, wait until it is ready, start the clients and the status samplers
+//! start   create the cluster, start it, wait until it is ready, start the clients and the status samplers
 //! …       the caller injects faults
 //! finish  revert all faults, wait for recovery, let traffic continue for a while, stop the clients,
 //!         do the final reads, compare the state hashes, stop the nodes, read their committed logs
 //! ```
 
-mod evidence;
+mod collect;
 mod faults;
 
 use std::{
@@ -26,38 +26,38 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    cluster::{Cluster, LATE_MEMBER, Plan},
-    fault_kind::ChangedLink,
-    findings::{Findings, HARNESS},
+    cluster::{Cluster, ClusterConfig, LATE_MEMBER},
+    fault_kind::LinkChange,
+    results::{HARNESS_FAILURE, RunResults},
 };
 use crate::{
     history::{Fault, HISTORY_FILE, History, Run},
     recorder::Recorder,
-    traffic::{self, Kind, Target},
+    traffic::{self, ClientKind, Target},
 };
 
 /// The timeout for operations that must succeed. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The client number of the harness's own calls in the history.
-pub(crate) const OWN_CLIENT: u32 = 1_000_000;
+/// The client id under which the harness records its own calls in the history.
+pub(crate) const HARNESS_CLIENT_ID: u32 = 1_000_000;
 
-pub(crate) use faults::{FROZEN_QUORUM, OpenFault, RECOVERY};
+pub(crate) use faults::{FROZEN_QUORUM_KIND, FaultHandle, RECOVERY_SUFFIX};
 
 /// A running test.
 pub(crate) struct TestRun {
     pub(crate) recorder: Recorder,
     pub(crate) rng: StdRng,
-    pub(crate) findings: Findings,
+    pub(crate) results: RunResults,
     pub(crate) dir: PathBuf,
     /// The nodes currently affected by an exclusive fault.
-    pub(crate) busy: BTreeSet<usize>,
+    pub(crate) reserved_nodes: BTreeSet<usize>,
     pub(crate) options: traffic::Options,
     /// The link changes of each active fault, oldest first.
-    pub(crate) link_changes: Vec<(u64, Vec<ChangedLink>)>,
+    pub(crate) link_changes: Vec<(u64, Vec<LinkChange>)>,
     /// The fault that keeps one member unreachable during bootstrap, if any.
-    pub(crate) late_member: Option<OpenFault>,
-    open_faults: BTreeMap<u64, Fault>,
+    pub(crate) late_member: Option<FaultHandle>,
+    active_faults: BTreeMap<u64, Fault>,
     last_fault_id: u64,
     /// The wall-clock time at which the recorder's clock started.
     started_at: SystemTime,
@@ -65,57 +65,62 @@ pub(crate) struct TestRun {
     clients: JoinSet<()>,
     samplers: Vec<AbortOnDropHandle<()>>,
     /// For each node, the next log index to copy into the history.
-    archived: Vec<u64>,
+    next_log_index: Vec<u64>,
     pub(crate) cluster: Cluster,
 }
 
 impl TestRun {
     /// Starts a cluster, waits until it is ready, and starts the clients.
-    pub(crate) async fn open(plan: &Plan, run: Run, options: traffic::Options, dir: &Path) -> io::Result<Self> {
+    pub(crate) async fn start(
+        config: &ClusterConfig,
+        run: Run,
+        options: traffic::Options,
+        dir: &Path,
+    ) -> io::Result<Self> {
         let seed = run.seed;
-        let cluster = Cluster::create(plan, dir).await?;
+        let cluster = Cluster::create(config, dir).await?;
         let recorder = Recorder::to_file(run, &dir.join(HISTORY_FILE))?;
         let mut test = Self {
             recorder,
             rng: StdRng::seed_from_u64(seed),
-            findings: Findings::default(),
+            results: RunResults::default(),
             dir: dir.to_owned(),
-            busy: BTreeSet::new(),
+            reserved_nodes: BTreeSet::new(),
             options,
             link_changes: Vec::new(),
             late_member: None,
-            open_faults: BTreeMap::new(),
+            active_faults: BTreeMap::new(),
             last_fault_id: 0,
             started_at: SystemTime::now(),
             stop: CancellationToken::new(),
             clients: JoinSet::new(),
             samplers: Vec::new(),
-            archived: vec![0; plan.nodes],
+            next_log_index: vec![0; config.nodes],
             cluster,
         };
-        for node in test.cluster.all() {
+        for node in test.cluster.all_nodes() {
             test.cluster.start(node)?;
         }
-        let all = test.cluster.all();
+        let all = test.cluster.all_nodes();
         let mut reachable = all.clone();
-        if plan.late_member {
-            test.cluster.cut_off_late_member().await?;
+        if config.late_member {
+            test.cluster.isolate_late_member().await?;
             reachable.retain(|node| *node != LATE_MEMBER);
             let details = "unreachable while the cluster forms".to_owned();
-            test.late_member = Some(test.fault("late_member", &[LATE_MEMBER], false, 0, details));
+            test.late_member = Some(test.begin_fault("late_member", &[LATE_MEMBER], false, 0, details));
         }
         test.cluster
             .wait_ready(&reachable, TIMEOUT)
             .await
             .map_err(io::Error::other)?;
-        test.samplers = all.iter().map(|&node| test.sample(node)).collect();
+        test.samplers = all.iter().map(|&node| test.spawn_sampler(node)).collect();
         let (target, options, recorder) = (test.target(0), test.options.clone(), test.recorder.clone());
         if !traffic::grant_background_lease(target, options, recorder).await {
             return Err(io::Error::other(
                 "cannot grant the background lease before the first fault",
             ));
         }
-        for (number, kind) in (0..).zip(Kind::mixture(plan.clients as usize)) {
+        for (number, kind) in (0..).zip(ClientKind::mix(config.clients as usize)) {
             let client = traffic::run_client(
                 kind,
                 number,
@@ -147,14 +152,14 @@ impl TestRun {
         if !self.cluster.stop(node) {
             let server = &self.cluster.servers[node];
             let description = format!("{} did not stop cleanly: {}", server.name, server.log_tail());
-            self.findings.violation("clean-shutdown", description);
+            self.results.add_violation("clean-shutdown", description);
         }
     }
 
     /// Stops all clients.
     pub(crate) async fn stop_clients(&mut self) {
         self.stop.cancel();
-        self.findings.wait_for_clients(&mut self.clients, TIMEOUT).await;
+        self.results.wait_for_clients(&mut self.clients, TIMEOUT).await;
     }
 
     /// Sleeps while the clients keep running. Records a violation if a node exits unexpectedly.
@@ -170,20 +175,20 @@ impl TestRun {
     }
 
     fn check_for_exits(&mut self) {
-        for node in self.cluster.all() {
+        for node in self.cluster.all_nodes() {
             let server = &mut self.cluster.servers[node];
             if let Some(status) = server.exit_status()
                 && !server.may_exit
             {
                 let description = format!("{} exited unexpectedly ({status}): {}", server.name, server.log_tail());
-                self.findings.violation("no-unexpected-exit", description);
+                self.results.add_violation("no-unexpected-exit", description);
                 self.cluster.kill(&[node]);
             }
         }
     }
 
     /// Waits until a node returns its status. Returns false if it exits or takes too long.
-    pub(crate) async fn wait_status(&mut self, node: usize, timeout: Duration) -> bool {
+    pub(crate) async fn wait_for_status(&mut self, node: usize, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while self.cluster.status(node).await.is_none() {
             if Instant::now() > deadline || self.cluster.servers[node].exit_status().is_some() {
@@ -198,38 +203,39 @@ impl TestRun {
     ///
     /// Failures are recorded as violations, so that the history up to that point is still checked. Returns an error
     /// only if the history can't be written.
-    pub(crate) async fn finish(mut self, traffic: Duration) -> io::Result<(History, Findings)> {
+    pub(crate) async fn finish(mut self, cooldown: Duration) -> io::Result<(History, RunResults)> {
         if let Err(error) = self.cluster.heal() {
-            self.findings
-                .violation(HARNESS, format!("cannot revert all faults: {error}"));
+            self.results
+                .add_violation(HARNESS_FAILURE, format!("cannot revert all faults: {error}"));
         }
-        let all = self.cluster.all();
+        let all = self.cluster.all_nodes();
         let readiness = self.cluster.wait_ready(&all, TIMEOUT).await;
         match &readiness {
-            Ok(recovery_time) => self.findings.recovery_time = *recovery_time,
-            Err(reason) => self.findings.violation("recovers-after-all-faults", reason.clone()),
+            Ok(recovery_time) => self.results.recovery_time = *recovery_time,
+            Err(reason) => self.results.add_violation("recovers-after-all-faults", reason.clone()),
         }
-        self.wait(traffic).await;
+        self.wait(cooldown).await;
         if self.samplers.iter().any(AbortOnDropHandle::is_finished) {
-            self.findings.violation(HARNESS, "a status sampler exited unexpectedly");
+            self.results
+                .add_violation(HARNESS_FAILURE, "a status sampler exited unexpectedly");
         }
         self.stop_clients().await;
         if readiness.is_ok()
-            && let Err(error) = self.collect_evidence().await
+            && let Err(error) = self.collect_final_state().await
         {
-            let description = format!("cannot complete the history: {error}");
-            self.findings.violation(HARNESS, description);
+            let description = format!("cannot collect the final state: {error}");
+            self.results.add_violation(HARNESS_FAILURE, description);
         }
         self.samplers.clear();
         for server in &self.cluster.servers {
             let log = server.log();
             self.record_snapshots(&server.name, &log);
             if let Some(panicked) = log.lines().find(|line| line.contains("panicked at")) {
-                self.findings
-                    .violation("no-panic", format!("{}: {panicked}", server.name));
+                self.results
+                    .add_violation("no-panic", format!("{}: {panicked}", server.name));
             }
         }
         let history = self.recorder.clone().finish()?;
-        Ok((history, self.findings))
+        Ok((history, self.results))
     }
 }

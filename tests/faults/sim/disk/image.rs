@@ -1,4 +1,4 @@
-//! An in-memory log image, used for both the durable state and the node's view.
+//! An in-memory copy of a log. The simulated disk keeps one with the durable writes and one with all writes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,7 @@ use roster::{
 
 /// The contents of a log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Image {
+pub(super) struct LogImage {
     pub(super) start: u64,
     pub(super) is_purged: bool,
     pub(super) records: VecDeque<Bytes>,
@@ -20,14 +20,14 @@ pub(super) struct Image {
 
 /// A log mutation.
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum LogMutation {
     Append(Vec<RawEntry>),
     Truncate(u64),
     Purge(u64, Bytes),
-    Mark(Marker, Bytes),
+    SetMarker(Marker, Bytes),
 }
 
-impl Image {
+impl LogImage {
     pub(super) fn end(&self) -> u64 {
         self.start + self.records.len() as u64
     }
@@ -37,10 +37,10 @@ impl Image {
         self.records.get(at)
     }
 
-    /// Returns the highest index known to be committed when purging through `index`. If the entry at `index` has the
-    /// purge marker's term, the whole prefix is committed. Otherwise a snapshot is replacing a divergent log, and only
-    /// the commit marker can be trusted.
-    fn committed_before(&self, index: u64, marker: &Bytes) -> u64 {
+    /// Returns the highest index that is known to be committed when the log is purged through `index`. If the local
+    /// entry at `index` has the term given in `marker`, all entries up to `index` are committed. Otherwise a snapshot
+    /// is replacing a divergent log, and only entries up to the stored commit index are known to be committed.
+    fn highest_committed_index(&self, index: u64, marker: &Bytes) -> u64 {
         let id = |bytes: &Bytes| PeerLog::decode(bytes.as_ref()).ok().and_then(|marked| marked.log_id);
         let term = |bytes: &Bytes| LogRecord::decode(bytes.as_ref()).ok().map(|record| record.term);
         let purged = id(marker).map(|id| id.term);
@@ -52,21 +52,21 @@ impl Image {
     }
 
     /// Applies a change. For a purge, returns the committed entries that were removed.
-    pub(super) fn apply(&mut self, change: &Change) -> Vec<(u64, Bytes)> {
+    pub(super) fn apply(&mut self, change: &LogMutation) -> Vec<(u64, Bytes)> {
         let mut purged = Vec::new();
         match change {
-            Change::Append(records) => {
+            LogMutation::Append(records) => {
                 if let (true, Some(first)) = (self.records.is_empty(), records.first()) {
                     self.start = first.index;
                 }
                 self.records.extend(records.iter().map(|record| record.bytes.clone()));
             }
-            Change::Truncate(index) => {
+            LogMutation::Truncate(index) => {
                 let keep = usize::try_from(index.saturating_sub(self.start)).unwrap_or(usize::MAX);
                 self.records.truncate(keep);
             }
-            Change::Purge(index, marker) => {
-                let committed = self.committed_before(*index, marker);
+            LogMutation::Purge(index, marker) => {
+                let committed = self.highest_committed_index(*index, marker);
                 while self.start <= *index
                     && let Some(record) = self.records.pop_front()
                 {
@@ -79,7 +79,7 @@ impl Image {
                 self.is_purged = true;
                 self.markers.insert(marker_key(Marker::Purged), marker.clone());
             }
-            Change::Mark(marker, bytes) => {
+            LogMutation::SetMarker(marker, bytes) => {
                 self.markers.insert(marker_key(*marker), bytes.clone());
             }
         }

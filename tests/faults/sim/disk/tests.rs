@@ -21,7 +21,7 @@ fn append(log: &SimulatedLog, index: u64) -> oneshot::Receiver<Result<(), Storag
 }
 
 #[tokio::test(start_paused = true)]
-async fn confirmed_records_survive_a_crash() {
+async fn acknowledged_entries_survive_a_crash() {
     let mut survived = 0;
     for seed in 0..40 {
         let disk = Disk::new(seed);
@@ -33,7 +33,7 @@ async fn confirmed_records_survive_a_crash() {
             (Some(1), Some(2)),
             "the record must be readable immediately"
         );
-        disk.crash(Crash::Power, Duration::ZERO);
+        disk.crash(CrashKind::Power, Duration::ZERO);
         let log = disk.open();
         assert_eq!(log.read(1..2, 100).unwrap(), [record(1)], "seed {seed}");
         survived += u32::from(log.bounds().1 == Some(2));
@@ -42,13 +42,13 @@ async fn confirmed_records_survive_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn killed_process_loses_only_what_was_just_written() {
+async fn process_kill_preserves_older_unsynced_writes() {
     let marker = Bytes::from_static(b"committed");
     for seed in 0..40 {
         let disk = Disk::new(seed);
         let log = disk.open();
         log.set_marker(Marker::Committed, marker.clone(), None);
-        assert!(disk.crash(Crash::Process, WRITE_DELAY_MAX));
+        assert!(disk.crash(CrashKind::Process, WRITE_DELAY_MAX));
         let log = disk.open();
         assert_eq!(log.marker(Marker::Committed), Some(marker.clone()), "seed {seed}");
     }
@@ -64,7 +64,7 @@ async fn commit_marker_is_written_without_further_operations() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_confirmed_after_a_failed_sync() {
+async fn writes_fail_after_a_failed_sync() {
     let disk = Disk::new(1);
     let log = disk.open();
     append(&log, 1).await.unwrap().unwrap();
@@ -76,21 +76,21 @@ async fn nothing_is_confirmed_after_a_failed_sync() {
     append(&log, 4).await.unwrap().unwrap_err();
     log.truncate_from(1).unwrap_err();
     disk.wait_failed().await;
-    disk.crash(Crash::Power, Duration::ZERO);
+    disk.crash(CrashKind::Power, Duration::ZERO);
     let log = disk.open();
     let next = log.bounds().1.unwrap() + 1;
     append(&log, next).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn frozen_disk_confirms_after_thaw() {
+async fn frozen_disk_completes_writes_after_thaw() {
     let disk = Disk::new(1);
     let log = disk.open();
     let (one, two) = (disk.freeze(), disk.freeze());
     let mut outcome = append(&log, 1);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(outcome.try_recv().is_err());
-    assert_eq!(disk.durable_record(1), DurableRecord::Nothing);
+    assert_eq!(disk.durable_record(1), DurableRecord::Missing);
     disk.thaw(one);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(outcome.try_recv().is_err(), "another fault still freezes the disk");
@@ -100,7 +100,7 @@ async fn frozen_disk_confirms_after_thaw() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replaced_uncommitted_records_are_not_archived() {
+async fn purge_archives_only_committed_entries() {
     let marker = |term: u64, index: u64| {
         let log_id = roster::wire::internal::LogId { term, index };
         let marked = PeerLog {
@@ -129,7 +129,7 @@ async fn replaced_uncommitted_records_are_not_archived() {
         outcome.await.unwrap().unwrap();
         log.purge_through(3, marker(purged_term, 3)).unwrap();
         append(&log, 4).await.unwrap().unwrap();
-        let archived: Vec<u64> = disk.archive(3).into_keys().collect();
+        let archived: Vec<u64> = disk.entries_through(3).into_keys().collect();
         assert_eq!(archived, kept);
     }
 }

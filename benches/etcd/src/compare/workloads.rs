@@ -1,0 +1,391 @@
+//! The workloads to compare and Roster's performance targets.
+
+/// A workload to run and the metrics to compare. Each metric gets one row in the results table.
+pub(super) struct WorkloadSpec {
+    /// The name that selects this workload with `--only`.
+    pub(super) id: &'static str,
+    /// The description shown in the results table.
+    pub(super) description: &'static str,
+    /// The command-line arguments to pass to `roster bench` or `bench-etcd etcd`.
+    pub(super) arguments: &'static [&'static str],
+    pub(super) baseline: Baseline,
+    pub(super) metrics: &'static [Metric],
+}
+
+/// The result to compare Roster against.
+pub(super) enum Baseline {
+    /// The same workload on etcd.
+    Etcd,
+    /// The etcd result of the workload with this id. Used when etcd has no equivalent of the current workload.
+    OtherEtcdWorkload(&'static str),
+    /// The Roster result of the workload with this id.
+    OtherRosterWorkload(&'static str),
+    /// No baseline. Only absolute targets apply.
+    None,
+}
+
+/// A metric extracted from a workload's report.
+pub(super) struct Metric {
+    pub(super) name: &'static str,
+    pub(super) unit: Unit,
+    /// The JSON pointer to the value in Roster's result. Arrays are averaged.
+    pub(super) roster_path: &'static str,
+    /// The JSON pointer to the value in the baseline result.
+    pub(super) baseline_path: &'static str,
+    pub(super) target: Target,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Unit {
+    PerSecond,
+    Micros,
+    Bytes,
+    Count,
+}
+
+/// Roster's target for a metric.
+#[derive(Clone, Copy)]
+pub(super) enum Target {
+    /// The minimum ratio to the baseline.
+    MinRatio(f64),
+    /// The maximum ratio to the baseline.
+    MaxRatio(f64),
+    /// The maximum absolute value.
+    AbsoluteMax(f64),
+    /// No target. The metric is informational.
+    None,
+}
+
+const fn metric(name: &'static str, unit: Unit, path: &'static str, target: Target) -> Metric {
+    Metric {
+        name,
+        unit,
+        roster_path: path,
+        baseline_path: path,
+        target,
+    }
+}
+
+const fn rate(target: Target) -> Metric {
+    metric("rate", Unit::PerSecond, "/per_second", target)
+}
+
+const fn p99(target: Target) -> Metric {
+    metric("p99", Unit::Micros, "/p99_us", target)
+}
+
+const fn cpu(target: Target) -> Metric {
+    metric(
+        "server CPU per operation",
+        Unit::Micros,
+        "/server/cpu_us_per_operation",
+        target,
+    )
+}
+
+/// Targets relative to the baseline: at most one third and at most one sixth of its value.
+const AT_MOST_ONE_THIRD: Target = Target::MaxRatio(0.334);
+const AT_MOST_ONE_SIXTH: Target = Target::MaxRatio(0.167);
+
+/// All workloads, in execution order.
+pub(super) const WORKLOADS: &[WorkloadSpec] = &[
+    WorkloadSpec {
+        id: "register-1",
+        description: "register, 1 client on the leader",
+        arguments: &["register", "--clients", "1", "--to", "leader"],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            rate(Target::MinRatio(3.0)),
+            p99(AT_MOST_ONE_THIRD),
+            cpu(AT_MOST_ONE_SIXTH),
+        ],
+    },
+    WorkloadSpec {
+        id: "register-1-follower",
+        description: "register, 1 client on a follower",
+        arguments: &["register", "--clients", "1", "--to", "follower"],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            rate(Target::MinRatio(3.0)),
+            p99(AT_MOST_ONE_THIRD),
+            cpu(AT_MOST_ONE_SIXTH),
+        ],
+    },
+    WorkloadSpec {
+        id: "register-16",
+        description: "register, 16 clients",
+        arguments: &["register", "--clients", "16"],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            rate(Target::MinRatio(6.0)),
+            p99(AT_MOST_ONE_THIRD),
+            cpu(AT_MOST_ONE_SIXTH),
+        ],
+    },
+    WorkloadSpec {
+        id: "register-128",
+        description: "register, 128 clients",
+        arguments: &["register", "--clients", "128"],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            rate(Target::MinRatio(8.0)),
+            p99(AT_MOST_ONE_THIRD),
+            cpu(AT_MOST_ONE_SIXTH),
+        ],
+    },
+    WorkloadSpec {
+        id: "shared-1",
+        description: "register under a shared lease, 1 client on the leader",
+        arguments: &["register-shared", "--clients", "1", "--to", "leader"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(1.5)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "shared-1-follower",
+        description: "register under a shared lease, 1 client on a follower",
+        arguments: &["register-shared", "--clients", "1", "--to", "follower"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(1.5)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "shared-16",
+        description: "register under a shared lease, 16 clients",
+        arguments: &["register-shared", "--clients", "16"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "shared-128",
+        description: "register under a shared lease, 128 clients",
+        arguments: &["register-shared", "--clients", "128"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "batch",
+        description: "batch-register, 100 per call, 16 clients; etcd: register, 16 clients",
+        arguments: &["batch-register", "--batch", "100", "--clients", "16"],
+        baseline: Baseline::OtherEtcdWorkload("register-16"),
+        metrics: &[Metric {
+            name: "instances",
+            unit: Unit::PerSecond,
+            roster_path: "/instances_per_second",
+            baseline_path: "/per_second",
+            target: Target::MinRatio(40.0),
+        }],
+    },
+    WorkloadSpec {
+        id: "keepalive-leader",
+        description: "keep-alive on the leader, 10,000 leases, 16 streams, one id per message",
+        arguments: &["keepalive", "--to", "leader"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(1.0)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "keepalive-follower",
+        description: "keep-alive on followers, same load",
+        arguments: &["keepalive", "--to", "follower"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(5.0)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "keepalive-all",
+        description: "keep-alive on all nodes, same load",
+        arguments: &["keepalive", "--to", "all"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(2.0)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "keepalive-100",
+        description: "keep-alive on the leader, 100 ids per message; etcd: one id per message",
+        arguments: &["keepalive", "--to", "leader", "--ids-per-message", "100"],
+        baseline: Baseline::OtherEtcdWorkload("keepalive-leader"),
+        metrics: &[rate(Target::MinRatio(5.0)), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "list-linearizable",
+        description: "list of 100, linearizable, 16 clients",
+        arguments: &["list", "--consistency", "linearizable"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "list-stale",
+        description: "list of 100, stale (etcd: serializable), 16 clients",
+        arguments: &["list", "--consistency", "stale"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "watch-none",
+        description: "16 writers without watchers",
+        arguments: &["watch", "--watchers", "0", "--writers", "16"],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "watch",
+        description: "16 writers, 1,000 watchers on 16 streams and connections",
+        arguments: &[
+            "watch",
+            "--watchers",
+            "1000",
+            "--writers",
+            "16",
+            "--streams",
+            "16",
+            "--connections",
+            "16",
+        ],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric("delivered", Unit::PerSecond, "/per_second", Target::MinRatio(3.0)),
+            p99(Target::MaxRatio(0.5)),
+            cpu(Target::None),
+            metric("writes", Unit::PerSecond, "/write/per_second", Target::None),
+            metric("lost", Unit::Count, "/lost_events", Target::AbsoluteMax(0.0)),
+            metric("duplicated", Unit::Count, "/doubled_events", Target::AbsoluteMax(0.0)),
+        ],
+    },
+    WorkloadSpec {
+        id: "watch-paced",
+        description: "100 writes per second, 1,000 watchers",
+        arguments: &[
+            "watch",
+            "--watchers",
+            "1000",
+            "--writers",
+            "16",
+            "--rate",
+            "100",
+            "--streams",
+            "16",
+            "--connections",
+            "16",
+        ],
+        baseline: Baseline::None,
+        metrics: &[
+            p99(Target::None),
+            metric("lost", Unit::Count, "/lost_events", Target::AbsoluteMax(0.0)),
+        ],
+    },
+    WorkloadSpec {
+        id: "failover",
+        description: "longest gap between acknowledgements when the leader is killed, median of 5 kills",
+        arguments: &["failover", "--rounds", "5"],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric("write", Unit::Micros, "/write_gap_median_us", Target::MaxRatio(0.5)),
+            metric("renewal", Unit::Micros, "/renewal_gap_median_us", Target::MaxRatio(0.5)),
+        ],
+    },
+    WorkloadSpec {
+        id: "expiry-1000",
+        description: "1,000 leases expire at the same time: expiry delay",
+        arguments: &["expiry", "--leases", "1000"],
+        baseline: Baseline::Etcd,
+        metrics: &[p99(AT_MOST_ONE_THIRD)],
+    },
+    WorkloadSpec {
+        id: "expiry-10000",
+        description: "10,000 leases expire at the same time, while other clients renew theirs",
+        arguments: &["expiry", "--leases", "10000", "--ttl", "20s", "--within", "5m"],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric(
+                "delay of the last expiry",
+                Unit::Micros,
+                "/last_gone_after_us",
+                Target::AbsoluteMax(1e6),
+            ),
+            metric(
+                "renewals before expiry, p99",
+                Unit::Micros,
+                "/renew_before/p99_us",
+                Target::None,
+            ),
+            metric(
+                "renewals during expiry, p99",
+                Unit::Micros,
+                "/renew_meanwhile/p99_us",
+                Target::None,
+            ),
+        ],
+    },
+    WorkloadSpec {
+        id: "expiry-100000",
+        description: "100,000 leases expire at the same time",
+        arguments: &["expiry", "--leases", "100000", "--ttl", "60s"],
+        baseline: Baseline::None,
+        metrics: &[
+            metric(
+                "delay of the last expiry",
+                Unit::Micros,
+                "/last_gone_after_us",
+                Target::AbsoluteMax(5e6),
+            ),
+            metric(
+                "renewals before expiry, p99",
+                Unit::Micros,
+                "/renew_before/p99_us",
+                Target::None,
+            ),
+            metric(
+                "renewals during expiry, p99",
+                Unit::Micros,
+                "/renew_meanwhile/p99_us",
+                Target::None,
+            ),
+        ],
+    },
+    WorkloadSpec {
+        id: "memory",
+        description: "100,000 instances, each with its own lease",
+        arguments: &["memory", "--instances", "100000", "--keep"],
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric(
+                "memory per instance, per node",
+                Unit::Bytes,
+                "/resident_bytes_per_instance",
+                Target::MaxRatio(0.35),
+            ),
+            metric("disk usage, all nodes", Unit::Bytes, "/disk_bytes", Target::None),
+            metric(
+                "restart time, one node",
+                Unit::Micros,
+                "/restart_one_us",
+                Target::MaxRatio(0.5),
+            ),
+            metric(
+                "restart time, all nodes",
+                Unit::Micros,
+                "/restart_all_us",
+                Target::MaxRatio(0.5),
+            ),
+        ],
+    },
+    WorkloadSpec {
+        id: "watch-cost",
+        description: "16 writers with 1,000 watchers, compared with no watchers",
+        arguments: &[
+            "watch",
+            "--watchers",
+            "1000",
+            "--writers",
+            "16",
+            "--streams",
+            "16",
+            "--connections",
+            "16",
+        ],
+        baseline: Baseline::OtherRosterWorkload("watch-none"),
+        metrics: &[Metric {
+            name: "writes",
+            unit: Unit::PerSecond,
+            roster_path: "/write/per_second",
+            baseline_path: "/per_second",
+            target: Target::MinRatio(0.8),
+        }],
+    },
+];

@@ -1,0 +1,34 @@
+//! Serves requests that other nodes forward to this one. The leader receives writes, renewals and read index requests.
+//! Any node may receive requests for later pages of a list that it started serving.
+
+use futures_util::future::BoxFuture;
+use tonic::Status;
+
+use super::{leases::LeasesService, paging::page_expired, registry::RegistryService};
+use crate::{
+    model::NodeId,
+    node::Node,
+    peer::ForwardHandler,
+    wire::internal::{ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse},
+};
+
+impl ForwardHandler for Node {
+    fn handle_request(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
+        let node = self.clone();
+        Box::pin(async move { node.serve_forwarded(from, request).await })
+    }
+
+    fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
+        let (node, ForwardPageRequest { method, request }) = (self.clone(), request);
+        Box::pin(async move {
+            let (registry, leases) = (RegistryService { node: node.clone() }, LeasesService { node });
+            let result = match registry.serve_forwarded_page(&method, &request).await {
+                None => leases.serve_forwarded_page(&method, &request).await,
+                result => result,
+            };
+            // An unknown method must have been added in a newer release, so this node can't have issued the page token.
+            let response = result.ok_or_else(page_expired)??;
+            Ok(ForwardPageResponse { response })
+        })
+    }
+}

@@ -1,0 +1,130 @@
+//! Determines how a fault changes the links between nodes and clients.
+
+use std::time::Duration;
+
+use rand::seq::SliceRandom as _;
+
+use super::FaultKind;
+use crate::processes::{
+    network::{Flow, LinkEnd, Mode},
+    test_run::TestRun,
+};
+
+/// A directed link and its new state.
+pub(crate) type LinkChange = ((LinkEnd, LinkEnd), Flow);
+
+/// Returns the link changes for a fault that targets `nodes`.
+pub(super) fn for_fault(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Vec<LinkChange> {
+    let size = test.cluster.servers.len();
+    let others: Vec<usize> = (0..size).filter(|node| !nodes.contains(node)).collect();
+    let clients = test.cluster.clients();
+    match fault {
+        FaultKind::Isolate {
+            mode,
+            clients: isolate_clients,
+            ..
+        } => {
+            let peers = cross_pairs(nodes, &others)
+                .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &blocked(mode)));
+            let clients = client_links(nodes, if isolate_clients { clients } else { 0 });
+            peers
+                .chain(clients.flat_map(|(node, client)| both_directions(node, client, &blocked(mode))))
+                .collect()
+        }
+        FaultKind::OneWay { outgoing, mode, .. } => cross_pairs(nodes, &others)
+            .map(|(a, b)| if outgoing { (a, b) } else { (b, a) })
+            .map(|(from, to)| ((LinkEnd::Node(from), LinkEnd::Node(to)), blocked(mode)))
+            .collect(),
+        FaultKind::Flap(_) | FaultKind::Stragglers(_) => {
+            let flapping = Flow {
+                flapping: true,
+                ..Flow::default()
+            };
+            cross_pairs(nodes, &others)
+                .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &flapping))
+                .collect()
+        }
+        FaultKind::Throttle { bytes_per_s, .. } => {
+            let throttled = Flow {
+                bytes_per_s: Some(bytes_per_s),
+                ..Flow::default()
+            };
+            cross_pairs(nodes, &others)
+                .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &throttled))
+                .collect()
+        }
+        FaultKind::Bridge => bridge(test, size),
+        FaultKind::Ring => ring(size),
+        FaultKind::Delay { delay_ms, jitter_ms } => {
+            let flow = Flow {
+                delay: Duration::from_millis(delay_ms),
+                jitter: Duration::from_millis(jitter_ms),
+                ..Flow::default()
+            };
+            peer_links(size).map(|link| (link, flow.clone())).collect()
+        }
+        FaultKind::ResetConnections { peers: true, .. } => {
+            peer_links(size).map(|link| (link, Flow::default())).collect()
+        }
+        FaultKind::ResetConnections { peers: false, .. } => client_links(nodes, clients)
+            .map(|(node, client)| ((client, node), Flow::default()))
+            .collect(),
+        FaultKind::ClientBlackhole { outgoing } => client_links(nodes, clients)
+            .map(|(node, client)| if outgoing { (client, node) } else { (node, client) })
+            .map(|link| (link, blocked(Mode::Dropped)))
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Separates two halves of the cluster, but lets one node reach both.
+fn bridge(test: &mut TestRun, size: usize) -> Vec<LinkChange> {
+    let mut order: Vec<usize> = (0..size).collect();
+    order.shuffle(&mut test.rng);
+    let half = (size - 1) / 2;
+    cross_pairs(&order[..half], &order[half..size - 1])
+        .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &blocked(Mode::Held)))
+        .collect()
+}
+
+fn ring(size: usize) -> Vec<LinkChange> {
+    let neighbours = |a: usize, b: usize| {
+        // A ring of three nodes is fully connected, so remove one link to give the fault an effect.
+        let adjacent = b - a == 1 || b - a == size - 1;
+        adjacent && (size != 3 || (a, b) != (0, 1))
+    };
+    (0..size)
+        .flat_map(|a| (a + 1..size).map(move |b| (a, b)))
+        .filter(|&(a, b)| !neighbours(a, b))
+        .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &blocked(Mode::Held)))
+        .collect()
+}
+
+fn blocked(mode: Mode) -> Flow {
+    Flow {
+        mode,
+        ..Flow::default()
+    }
+}
+
+fn both_directions(a: LinkEnd, b: LinkEnd, flow: &Flow) -> [LinkChange; 2] {
+    [((a, b), flow.clone()), ((b, a), flow.clone())]
+}
+
+fn cross_pairs<'a>(nodes: &'a [usize], others: &'a [usize]) -> impl Iterator<Item = (usize, usize)> + 'a {
+    nodes.iter().flat_map(move |&a| others.iter().map(move |&b| (a, b)))
+}
+
+fn client_links(nodes: &[usize], clients: u32) -> impl Iterator<Item = (LinkEnd, LinkEnd)> {
+    nodes
+        .iter()
+        .flat_map(move |&node| (0..clients).map(move |client| (LinkEnd::Node(node), LinkEnd::Client(client))))
+}
+
+fn peer_links(size: usize) -> impl Iterator<Item = (LinkEnd, LinkEnd)> {
+    (0..size).flat_map(move |a| {
+        (0..size)
+            .filter(move |b| *b != a)
+            .map(move |b| (LinkEnd::Node(a), LinkEnd::Node(b)))
+    })
+}

@@ -1,0 +1,178 @@
+//! Checks that a fault had an effect, and that the nodes reacted to it correctly.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{ActiveFault, FaultKind, apply::FILL_TIME_MAX};
+use crate::{
+    history::{Answer, Call, Request, RunNanos},
+    processes::{gaps::has_renewed, test_run::TestRun},
+};
+
+/// The timeout for a node to exit after a failed fsync.
+const SYNC_ERROR_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time allowed for a node to detect a full disk. Nodes check their free space once a second.
+const DETECTION_TIME: Duration = Duration::from_secs(2);
+/// The message a node logs when its disk fills up.
+const LOW_SPACE_MESSAGE: &str = "low disk space: free up space";
+/// The message a node logs when it has enough free space again.
+const SPACE_RECOVERED_MESSAGE: &str = "disk space recovered";
+/// The error reason for registrations rejected because of a full disk.
+const DISK_FULL_REASON: &str = "DISK_FULL";
+/// The metric that counts log lines dropped because the node's output was blocked.
+const LINES_DROPPED_METRIC: &str = "roster_log_lines_dropped_total";
+/// The timeout for the dropped lines counter to increase while a node's output isn't being read.
+const LINE_DROP_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The checks run only if the disk stays full for this long after the node notices. In a shorter period, there are too
+/// few client calls to check.
+const OBSERVATION_TIME_MIN: Duration = Duration::from_millis(1_500);
+
+impl ActiveFault {
+    /// Checks that at least one sync failed, and that the node then exited with an error.
+    pub(super) fn check_failed_sync(&self, test: &mut TestRun, node: usize) {
+        let server = &mut test.cluster.servers[node];
+        let exit_status = server.wait_for_exit(SYNC_ERROR_EXIT_TIMEOUT);
+        // Stop strace first, so that its output is complete.
+        server.detach_strace();
+        let (sync_failed, name, output) = (server.injection_had_effect(), server.name.clone(), server.log_tail());
+        test.cluster.kill(&[node]);
+        let description = match (sync_failed, exit_status) {
+            (true, None) => format!("{name} kept running after a failed fsync: {output}"),
+            (true, Some(status)) if status.success() => {
+                format!("{name} exited cleanly ({status}) after a failed fsync: {output}")
+            }
+            (true, Some(_)) => return,
+            (false, Some(status)) => {
+                format!("{name} exited ({status}) although no fsync had failed: {output}")
+            }
+            (false, None) => {
+                test.discard_fault(&self.fault, "the node made no fsync calls during the fault");
+                return;
+            }
+        };
+        test.results.add_violation("node-exits-on-fsync-error", description);
+    }
+
+    /// Checks that at least one sync was delayed.
+    pub(super) fn check_slow_sync(&self, test: &mut TestRun, node: usize) {
+        let server = &mut test.cluster.servers[node];
+        server.detach_strace();
+        if !server.injection_had_effect() {
+            test.discard_fault(&self.fault, "the node made no fsync calls during the fault");
+        }
+    }
+
+    /// Checks that the nodes are dropping log lines. If they aren't, their output pipe never filled up and the fault
+    /// had no effect.
+    pub(super) async fn check_blocked_output(&self, test: &mut TestRun) {
+        if !matches!(self.fault_kind, FaultKind::BlockOutput(_)) {
+            return;
+        }
+        for &node in &self.nodes {
+            let deadline = Instant::now() + LINE_DROP_TIMEOUT;
+            let dropped = test.cluster.counter(node, LINES_DROPPED_METRIC).await;
+            // If the node doesn't respond, it may be blocked on logging. That is a bug for the checkers to report, so
+            // don't discard the fault.
+            while dropped.is_some() && test.cluster.counter(node, LINES_DROPPED_METRIC).await == dropped {
+                if Instant::now() > deadline {
+                    return test.discard_fault(&self.fault, "no log lines were dropped");
+                }
+                test.wait(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Checks that nodes with a full disk report it and don't exit.
+    ///
+    /// If a quorum of nodes has free space, all calls must succeed. Otherwise, registrations must be rejected, but
+    /// renewals and removals must still succeed.
+    pub(super) async fn check_full_disk(&self, test: &mut TestRun) {
+        let full_after = match self.fault_kind {
+            FaultKind::DiskFull { .. } => DETECTION_TIME,
+            FaultKind::GradualDiskFill(_) => FILL_TIME_MAX + DETECTION_TIME,
+            _ => return,
+        };
+        let elapsed = self.started_at.elapsed();
+        if elapsed <= full_after + OBSERVATION_TIME_MIN {
+            return;
+        }
+        for &node in &self.nodes {
+            let server = &test.cluster.servers[node];
+            // Search the whole log, because the warning may date from an earlier fault. A node doesn't repeat it unless
+            // it has seen free space in between.
+            let output = server.log();
+            if output.rfind(LOW_SPACE_MESSAGE) <= output.rfind(SPACE_RECOVERED_MESSAGE) {
+                let description = format!(
+                    "{} did not report within {elapsed:?} that its disk is full: {}",
+                    server.name,
+                    server.log_tail()
+                );
+                test.results.add_violation("full-disk-is-detected", description);
+            }
+        }
+        if !test.is_only_fault(&self.fault) {
+            return;
+        }
+        let nodes_with_space = test.cluster.servers.len() - self.nodes.len();
+        let quorum_is_full = nodes_with_space < test.cluster.quorum();
+        let detected_at = self.from + u64::try_from(full_after.as_nanos()).unwrap_or(u64::MAX);
+        let (rejected, accepted) = test.recorder.with_history(|history| {
+            (
+                history
+                    .calls
+                    .iter()
+                    .any(|call| failed_with_disk_full(call, detected_at)),
+                history
+                    .calls
+                    .iter()
+                    .any(|call| shows_progress(call, detected_at, quorum_is_full)),
+            )
+        });
+        if quorum_is_full && !rejected {
+            let description = format!(
+                "{}: no registration was rejected, although no quorum of nodes has free disk space",
+                self.fault_kind
+            );
+            test.results
+                .add_violation("full-disk-refuses-registrations", description);
+        }
+        if !accepted {
+            let operation = if quorum_is_full {
+                "renewal or removal"
+            } else {
+                "registration"
+            };
+            let description = format!(
+                "{}: no {operation} succeeded for {:?}",
+                self.fault_kind,
+                elapsed - full_after
+            );
+            test.results.add_violation("full-disk-keeps-serving", description);
+        }
+    }
+}
+
+fn failed_with_disk_full(call: &Call, from: RunNanos) -> bool {
+    call.sent >= from && matches!(&call.answer, Answer::Failed { reason } if reason == DISK_FULL_REASON)
+}
+
+/// Returns true if a call shows that the cluster is still serving: a successful registration or, if `quorum_is_full`, a
+/// successful renewal or removal. Ignores calls sent before `from`.
+fn shows_progress(call: &Call, from: RunNanos, quorum_is_full: bool) -> bool {
+    let renews = matches!(call.request, Request::Renew { .. });
+    let allowed_when_full = renews || matches!(call.request, Request::Revoke { .. } | Request::Deregister { .. });
+    let is_relevant = if quorum_is_full {
+        allowed_when_full
+    } else {
+        matches!(call.request, Request::Register { .. })
+    };
+    // A Renew call can succeed without renewing any lease, so check its outcomes.
+    let accepted = if renews {
+        has_renewed(&call.answer)
+    } else {
+        matches!(call.answer, Answer::Done { .. })
+    };
+    is_relevant && accepted && call.sent >= from
+}

@@ -1,0 +1,362 @@
+"""Calls every RPC listed by the server's reflection service. Fails if an RPC has no test case here."""
+
+from __future__ import annotations
+
+import grpc
+from google.protobuf import descriptor_pb2
+from grpc_reflection.v1alpha import reflection_pb2
+
+from .checks import CheckFailed, assert_equal, check, http_get, require
+from .client import (
+    CALL_TIMEOUT_S,
+    WatchStream,
+    batch_register,
+    grant_lease,
+    instance_key,
+    new_instance,
+    parse_error,
+    register,
+    select_services,
+    to_duration,
+)
+from .stubs import pb
+
+# The v1 and v1alpha reflection services use the same message types.
+REFLECTION_METHODS = (
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+)
+
+
+def call_reflection(node, requests) -> list:
+    """Calls the server's reflection service, whichever version it supports."""
+    last_error = None
+    for method in REFLECTION_METHODS:
+        call = node.channel.stream_stream(
+            method,
+            request_serializer=reflection_pb2.ServerReflectionRequest.SerializeToString,
+            response_deserializer=reflection_pb2.ServerReflectionResponse.FromString,
+        )
+        try:
+            return list(call(iter(requests), timeout=CALL_TIMEOUT_S))
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.UNIMPLEMENTED:
+                raise
+            last_error = error
+    raise CheckFailed(f"no reflection service: {parse_error(last_error)}")
+
+
+def reflected_methods(node) -> dict:
+    """Maps each `roster.v1` method reported by reflection to its (client_streaming, server_streaming) flags."""
+    listing = call_reflection(node, [reflection_pb2.ServerReflectionRequest(list_services="*")])[0]
+    services = [service.name for service in listing.list_services_response.service]
+    require("grpc.health.v1.Health" in services, f"health service is missing from {services}")
+    roster_services = [name for name in services if name.startswith("roster.v1.")]
+    requests = [reflection_pb2.ServerReflectionRequest(file_containing_symbol=name) for name in roster_services]
+    methods = {}
+    for response in call_reflection(node, requests):
+        require(response.HasField("file_descriptor_response"), f"reflection: {response.error_response}")
+        for encoded in response.file_descriptor_response.file_descriptor_proto:
+            file = descriptor_pb2.FileDescriptorProto.FromString(encoded)
+            for service in file.service:
+                name = f"{file.package}.{service.name}"
+                if name in roster_services:
+                    for method in service.method:
+                        methods[f"{name}/{method.name}"] = (method.client_streaming, method.server_streaming)
+    return methods
+
+
+def proto_methods() -> dict:
+    """Maps each method defined in `proto/` to its (client_streaming, server_streaming) flags."""
+    methods = {}
+    for file in pb.files:
+        for service in file.services_by_name.values():
+            for method in service.methods:
+                streams = (method.client_streaming, method.server_streaming)
+                methods[f"{service.full_name}/{method.name}"] = streams
+    return methods
+
+
+RPC_TESTS: dict = {}
+
+
+def rpc_test(method: str):
+    """Registers the test case for an RPC."""
+
+    def decorator(function):
+        RPC_TESTS[f"roster.v1.{method}"] = function
+        return function
+
+    return decorator
+
+
+def check_header(response):
+    """Checks the header of a response, and returns the response."""
+    header = response.header
+    require(len(header.cluster_id) == 16, f"invalid cluster id {header.cluster_id!r}")
+    require(header.node and header.leader and header.term > 0, f"incomplete header: {header}")
+    return response
+
+
+@rpc_test("Registry/Register")
+def _test_register(node):
+    response = check_header(register(node, new_instance("rpc", "a")))
+    require(response.HasField("renew_after"), "renew_after is not set")
+    require(response.instance.HasField("registered_at"), "registered_at is not set")
+    assert_equal((response.instance.weight, response.instance.status), (100, pb.Instance.UP), "defaults")
+
+
+@rpc_test("Registry/BatchRegister")
+def _test_batch_register(node):
+    assert_equal(
+        list(check_header(batch_register(node, [new_instance("rpc", "b"), new_instance("rpc", "c")])).ids),
+        ["b", "c"],
+        "ids",
+    )
+
+
+@rpc_test("Registry/Update")
+def _test_update(node):
+    request = pb.UpdateRequest(
+        key=instance_key("rpc", "a"),
+        status=pb.Instance.DRAINING,
+        weight=3,
+        version="2",
+        add_tags=["t"],
+        set_metadata={"k": "v"},
+    )
+    response = check_header(node.registry.Update(request))
+    updated = response.instance
+    require(response.changed, "changed is not set")
+    assert_equal((updated.status, updated.weight, updated.version), (pb.Instance.DRAINING, 3, "2"), "fields")
+    assert_equal((list(updated.tags), dict(updated.metadata)), (["t"], {"k": "v"}), "tags and metadata")
+    request = pb.UpdateRequest(key=instance_key("rpc", "a"), remove_tags=["t"], remove_metadata=["k"])
+    updated = node.registry.Update(request).instance
+    assert_equal((list(updated.tags), dict(updated.metadata)), ([], {}), "tags and metadata removed")
+    require(not node.registry.Update(request).changed, "repeating the update changed something")
+
+
+@rpc_test("Registry/Get")
+def _test_get(node):
+    assert_equal(
+        check_header(node.registry.Get(pb.GetRequest(key=instance_key("rpc", "b")))).instance.key.id, "b", "id"
+    )
+
+
+@rpc_test("Registry/List")
+def _test_list(node):
+    response = check_header(node.registry.List(pb.ListRequest(selector=select_services("rpc"))))
+    assert_equal(response.position.revision, response.header.revision, "position")
+    assert_equal(response.position.cluster_id, response.header.cluster_id, "cluster of the position")
+    assert_equal([i.key.id for i in response.instances], ["a", "b", "c"], "ids")
+
+
+@rpc_test("Registry/ListServices")
+def _test_list_services(node):
+    response = check_header(node.registry.ListServices(pb.ListServicesRequest(page_size=1)))
+    assert_equal(len(response.services), 1, "number of services with page_size=1")
+
+
+@rpc_test("Registry/ListNamespaces")
+def _test_list_namespaces(node):
+    response = check_header(node.registry.ListNamespaces(pb.ListNamespacesRequest()))
+    require("default" in [n.namespace for n in response.namespaces], "the default namespace is missing")
+
+
+@rpc_test("Registry/Watch")
+def _test_watch(node):
+    with WatchStream(node, select_services("rpc"), now=True, progress_interval=to_duration(0.2)) as stream:
+        check_header(stream.next())  # a watch sends its first message immediately, even if it has no changes
+        message = stream.until(lambda m: m.kind == pb.WatchResponse.PROGRESS)
+        register(node, new_instance("rpc", "d"), permanent=True)
+        step = stream.until(lambda m: m.changes)
+        assert_equal(step.changes[0].instance.key.id, "d", "id")
+        require(step.position.revision > message.position.revision, "the position didn't advance after a change")
+
+
+@rpc_test("Registry/WatchMany")
+def _test_watch_many(node):
+    def create(watch_id):
+        watch = pb.WatchRequest(selector=select_services("rpc"))
+        return pb.WatchManyRequest(create=pb.CreateWatch(watch_id=watch_id, watch=watch))
+
+    call = node.registry.WatchMany(iter([create(1), create(2)]), timeout=CALL_TIMEOUT_S)
+    completed = set()
+    for message in call:
+        if message.kind == pb.WatchResponse.SNAPSHOT and not message.more:
+            completed.add(message.watch_id)
+        if completed == {1, 2}:
+            break
+    call.cancel()
+    assert_equal(completed, {1, 2}, "watches with a complete snapshot")
+
+
+@rpc_test("Registry/Deregister")
+def _test_deregister(node):
+    for name, existed in (("a", True), ("b", True), ("c", True), ("d", True), ("a", False)):
+        assert_equal(
+            check_header(node.registry.Deregister(pb.DeregisterRequest(key=instance_key("rpc", name)))).existed,
+            existed,
+            name,
+        )
+
+
+@rpc_test("Leases/GrantLease")
+def _test_grant_lease(node):
+    response = check_header(grant_lease(node, 30))
+    require(0 < response.lease.lease_id < 1 << 62, f"lease id out of range: {response.lease.lease_id}")
+    require(
+        0 < response.renew_after.ToMilliseconds() < 30_000,
+        f"renew_after out of range: {response.renew_after.ToMilliseconds()} ms",
+    )
+    chosen_id = (1 << 62) + 77
+    assert_equal(grant_lease(node, 30, chosen_id).lease.lease_id, chosen_id, "caller-chosen id")
+
+
+@rpc_test("Leases/GetLease")
+def _test_get_lease(node):
+    lease = grant_lease(node, 30).lease.lease_id
+    register(node, new_instance("rpc-lease", "a"), lease=lease)
+    response = check_header(node.leases.GetLease(pb.GetLeaseRequest(lease_id=lease)))
+    assert_equal(response.lease.ttl.ToMilliseconds(), 30_000, "ttl in ms")
+    require(25_000 < response.lease.remaining.ToMilliseconds() <= 30_000, "remaining TTL out of range")
+    assert_equal([k.id for k in response.instances], ["a"], "instances")
+
+
+@rpc_test("Leases/ListLeases")
+def _test_list_leases(node):
+    expected = {grant_lease(node, 30).lease.lease_id for _ in range(3)}
+    seen, token = set(), ""
+    while True:
+        response = check_header(node.leases.ListLeases(pb.ListLeasesRequest(page_size=2, page_token=token)))
+        seen |= {lease.lease_id for lease in response.leases}
+        token = response.next_page_token
+        if not token:
+            break
+    require(expected <= seen, f"leases {expected - seen} are not listed")
+
+
+@rpc_test("Leases/Renew")
+def _test_renew(node):
+    lease = grant_lease(node, 30).lease.lease_id
+    response = check_header(node.leases.Renew(pb.RenewRequest(seq=5, lease_ids=[lease, 999_999_999])))
+    assert_equal(response.seq, 5, "seq")
+    outcomes = [result.outcome for result in response.results]
+    assert_equal(outcomes, [pb.RenewResult.RENEWED, pb.RenewResult.NOT_FOUND], "outcomes")
+
+
+@rpc_test("Leases/KeepAlive")
+def _test_keep_alive(node):
+    lease = grant_lease(node, 30).lease.lease_id
+    requests = [pb.RenewRequest(seq=i, lease_ids=[lease] if i != 3 else [999_999_999]) for i in range(1, 6)]
+    responses = sorted(node.leases.KeepAlive(iter(requests), timeout=CALL_TIMEOUT_S), key=lambda response: response.seq)
+    assert_equal([response.seq for response in responses], [1, 2, 3, 4, 5], "sequence numbers on a pipelined stream")
+    renewed, missing = pb.RenewResult.RENEWED, pb.RenewResult.NOT_FOUND
+    outcomes = [response.results[0].outcome for response in responses]
+    assert_equal(outcomes, [renewed, renewed, missing, renewed, renewed], "outcomes on a stream with one unknown lease")
+
+
+@rpc_test("Leases/RevokeLease")
+def _test_revoke_lease(node):
+    lease = grant_lease(node, 30).lease.lease_id
+    for existed in (True, False):
+        response = check_header(node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=lease)))
+        assert_equal(response.existed, existed, "existed")
+
+
+@rpc_test("Cluster/GetNodeStatus")
+def _test_get_node_status(node):
+    response = check_header(node.status())
+    require(response.version and response.role, f"missing version ({response.version!r}) or role ({response.role!r})")
+    require(
+        response.applied_index > 0 and response.log_index >= response.applied_index,
+        "applied_index is 0 or exceeds log_index",
+    )
+    require(response.HasField("uptime"), "uptime is not set")
+
+
+@rpc_test("Cluster/ListMembers")
+def _test_list_members(node):
+    members = check_header(node.cluster.ListMembers(pb.ListMembersRequest())).members
+    assert_equal(sorted(m.name for m in members), ["n1", "n2", "n3"], "members")
+    assert_equal({m.role for m in members}, {pb.Member.VOTER}, "roles")
+    require(all(m.peer_address for m in members), "a member has no peer address")
+    require(len({m.member_id for m in members}) == 3, "duplicate member ids")
+
+
+@rpc_test("Cluster/GetSettings")
+def _test_get_settings(node):
+    response = check_header(node.cluster.GetSettings(pb.GetSettingsRequest()))
+    assert_equal(
+        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 1), "settings"
+    )
+
+
+@rpc_test("Cluster/ChangeSettings")
+def _test_change_settings(node):
+    for limit in (70_000, 100_000):
+        request = pb.ChangeSettingsRequest(settings=pb.Settings(max_fences=limit))
+        settings = check_header(node.cluster.ChangeSettings(request)).settings
+        assert_equal((settings.max_fences, settings.max_instances), (limit, 2_000_000), "settings")
+
+
+@rpc_test("Cluster/GetStateHash")
+def _test_get_state_hash(node):
+    response = check_header(node.cluster.GetStateHash(pb.GetStateHashRequest()))
+    require(response.applied_index > 0 and response.hash, "hash or applied_index is not set")
+
+
+@check("every-rpc-works-on-every-node")
+def every_rpc_works_on_every_node(harness):
+    """Every node supports every RPC."""
+    cluster = harness.healthy_cluster()
+    node = cluster.nodes[0]
+    reflected = reflected_methods(node)
+    assert_equal(reflected, proto_methods(), "methods reported by reflection")
+    missing = sorted(reflected.keys() - RPC_TESTS.keys())
+    require(not missing, f"no test case for {missing}")
+    unknown = sorted(RPC_TESTS.keys() - reflected.keys())
+    require(not unknown, f"test cases for unknown methods: {unknown}")
+    for node in cluster.nodes:
+        for method in RPC_TESTS:
+            try:
+                RPC_TESTS[method](node)
+            except CheckFailed as failed:
+                raise CheckFailed(f"{method} at {node.name}: {failed}") from failed
+            except grpc.RpcError as error:
+                raise CheckFailed(f"{method} at {node.name}: {parse_error(error)}") from error
+    return f"{len(reflected)} RPCs on 3 nodes"
+
+
+@check("health-service-reports-status")
+def health_service_reports_status(harness):
+    """grpc.health.v1 reports the health of the process and of the registry. Unknown services are NOT_FOUND."""
+    node = harness.healthy_cluster().nodes[1]
+    # Encoded by hand: the request has a single string field (the service name), and the response a single enum.
+    check_health = node.channel.unary_unary(
+        "/grpc.health.v1.Health/Check",
+        request_serializer=lambda name: b"\x0a" + bytes([len(name)]) + name if name else b"",
+        response_deserializer=lambda data: data,
+    )
+    for name in (b"", b"roster.v1.Registry"):
+        assert_equal(check_health(name, timeout=CALL_TIMEOUT_S), b"\x08\x01", f"health of {name.decode()!r}")
+    try:
+        check_health(b"no.such.Service", timeout=CALL_TIMEOUT_S)
+    except grpc.RpcError as error:
+        assert_equal(error.code().name, "NOT_FOUND", "health of an unknown service")
+    else:
+        raise CheckFailed("health check succeeded for an unknown service")
+    return "SERVING for the process and the registry"
+
+
+@check("client-port-serves-plain-http")
+def client_port_serves_plain_http(harness):
+    """The client port serves /livez, /readyz and /metrics over plain HTTP."""
+    server = next(iter(harness.healthy_cluster()))
+    sizes = []
+    for path in ("/livez", "/readyz", "/metrics"):
+        with http_get(f"http://{server.client_address}{path}") as response:
+            assert_equal(response.status, 200, path)
+            sizes.append(len(response.read()))
+    require(sizes[2] > 0, "/metrics is empty")
+    return f"/metrics has {sizes[2]} bytes"

@@ -1,0 +1,103 @@
+//! Connection floods against a node with a low file descriptor limit. The node must keep descriptors in reserve: it
+//! would exit if the database couldn't open a file, and drop out of the cluster if its peers couldn't connect.
+
+use std::{net::SocketAddr, time::Duration};
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::{canary::Canary, frames::RawConnection};
+use crate::harness::processes::{Cluster, TIMEOUT};
+
+/// The file descriptor limit: enough for the database, peer connections and a few clients.
+const FILE_DESCRIPTOR_LIMIT: u32 = 512;
+/// The duration of the flood of connections that never send data.
+const FLOOD_DURATION: Duration = Duration::from_secs(12);
+/// The number of client connections, which exceeds `FILE_DESCRIPTOR_LIMIT`.
+const FLOOD_CONNECTIONS: usize = 2_000;
+
+/// Opens HTTP/2 connections that only acknowledge pings, and reconnects whenever one is closed.
+async fn flood_with_pings(address: SocketAddr, duration: Duration) {
+    let run_client = async || {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline {
+            if let Ok(mut connection) = RawConnection::open_http2(address).await {
+                connection.wait_for_close(true, deadline - Instant::now()).await;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    join_all((0..FLOOD_CONNECTIONS).map(|_| run_client())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_flood_does_not_exhaust_file_descriptors() {
+    let mut cluster = Cluster::stopped(3);
+    for node in &mut cluster.nodes {
+        node.start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
+    }
+    for node in &cluster.nodes {
+        node.wait_ready().await;
+    }
+    let canary = Canary::start(&cluster).await;
+    let node_index = cluster.leader().await;
+    let client: SocketAddr = cluster.nodes[node_index].addresses.client;
+    let flood = tokio::spawn(flood_with_pings(client, Duration::from_secs(4)));
+
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let open_files = std::fs::read_dir(format!("/proc/{}/fd", cluster.nodes[node_index].pid()))
+        .expect("the node is running")
+        .count();
+    assert!(open_files > 100, "only {open_files} files are open");
+    assert!(
+        open_files < 400,
+        "{open_files} of {FILE_DESCRIPTOR_LIMIT} files are open, so the node has too few left"
+    );
+    flood.await.expect("the task doesn't panic");
+    let stats = canary.stop().await;
+    println!("{open_files} of {FILE_DESCRIPTOR_LIMIT} files open; canary: {stats:?}");
+    assert!(stats.failures.len() * 10 < stats.calls, "{:#?}", stats.failures);
+
+    let deadline = Instant::now() + TIMEOUT;
+    while cluster.nodes[node_index]
+        .registry()
+        .await
+        .list(crate::support::list_all_request())
+        .await
+        .is_err()
+    {
+        assert!(
+            Instant::now() < deadline,
+            "the node doesn't accept new clients\n{}",
+            cluster.logs()
+        );
+    }
+    assert!(!cluster.logs().contains("cannot accept"), "{}", cluster.logs());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_rejoins_during_flood_of_silent_connections() {
+    let mut cluster = Cluster::start(3).await;
+    let node_index = cluster.leader().await;
+    let other = (node_index + 1) % 3;
+    let peer: SocketAddr = cluster.nodes[node_index].addresses.peer;
+    // Exhaust the peer connection limit with silent connections, reconnecting whenever the node closes one.
+    let flood_task = tokio::spawn(async move {
+        let run_client = async || {
+            let deadline = Instant::now() + FLOOD_DURATION;
+            while Instant::now() < deadline {
+                if let Ok(mut connection) = RawConnection::open(peer).await {
+                    connection.wait_for_close(false, FLOOD_DURATION).await;
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        join_all((0..200).map(|_| run_client())).await;
+    });
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    cluster.nodes[other].kill();
+    cluster.nodes[other].start();
+    cluster.nodes[other].wait_ready().await;
+    assert!(!flood_task.is_finished(), "the node was ready only after the flood");
+    flood_task.await.expect("the task doesn't panic");
+}

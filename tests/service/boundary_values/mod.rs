@@ -1,0 +1,476 @@
+//! Boundary tests for every field of every API request, run against real nodes. A rejected request must change nothing,
+//! and its error must name the field. No request may break a connection or crash a node.
+
+mod peer;
+mod raw;
+mod variants;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use prost::Message;
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
+use roster::{
+    registry::Settings,
+    wire::{
+        ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
+        settings::settings_to_proto,
+        v1::{self, cluster_client::ClusterClient, leases_client::LeasesClient, registry_client::RegistryClient},
+    },
+};
+use tonic::{Code, Status, metadata::MetadataMap, transport::Channel};
+
+use self::variants::{Variant, variants};
+use crate::{
+    harness::processes::{Cluster, Node},
+    support::{key, list_all_request, new_instance, proto_duration, put, service_selector},
+};
+
+/// A lease that exists before each request.
+const EXISTING_LEASE_ID: i64 = (1 << 62) + 7;
+
+/// Stands in for the existing instance's id in encoded requests. Must be the same length as a real id.
+const ID_PLACEHOLDER: &str = "id-SOMEID";
+
+/// Replaces the placeholder in an encoded message with `id`.
+fn replace_id_placeholder(mut message: Vec<u8>, id: &str) -> Vec<u8> {
+    while let Some(offset) = message
+        .windows(ID_PLACEHOLDER.len())
+        .position(|part| part == ID_PLACEHOLDER.as_bytes())
+    {
+        message[offset..offset + ID_PLACEHOLDER.len()].copy_from_slice(id.as_bytes());
+    }
+    message
+}
+
+/// The registry under test. Before each request, it contains one instance and one lease.
+struct Fixture {
+    channel: Channel,
+    registry: RegistryClient<Channel>,
+    leases: LeasesClient<Channel>,
+    revision: i64,
+    /// The numeric suffix of the existing instance's id. Each reset uses a new id, because a Deregister may leave a
+    /// tombstone (fence) that blocks the old one.
+    id: u32,
+}
+
+impl Fixture {
+    async fn connect(node: &Node) -> Self {
+        let channel = Channel::from_shared(node.url()).expect("a valid URL").connect().await;
+        let channel = channel.expect("the node accepts connections");
+        let mut fixture = Self {
+            registry: RegistryClient::new(channel.clone()),
+            leases: LeasesClient::new(channel.clone()),
+            channel,
+            revision: 0,
+            id: 0,
+        };
+        fixture.reset().await;
+        fixture
+    }
+
+    /// Removes everything, and then creates one permanent instance and one lease.
+    async fn reset(&mut self) {
+        for instance in self.all_instances().await {
+            let key = instance.key.expect("a record has a key");
+            let request = v1::DeregisterRequest {
+                key: Some(key),
+                ..v1::DeregisterRequest::default()
+            };
+            self.registry
+                .deregister(request)
+                .await
+                .expect("the deregistration succeeds");
+        }
+        let leases = self.leases.list_leases(v1::ListLeasesRequest::default()).await;
+        for lease in leases.expect("the list succeeds").into_inner().leases {
+            let request = v1::RevokeLeaseRequest {
+                lease_id: lease.lease_id,
+                ..Default::default()
+            };
+            self.leases
+                .revoke_lease(request)
+                .await
+                .expect("the revocation succeeds");
+        }
+        let grant = v1::GrantLeaseRequest {
+            lease_id: EXISTING_LEASE_ID,
+            ttl: Some(proto_duration(Duration::from_secs(86_400))),
+            ..Default::default()
+        };
+        self.leases.grant_lease(grant).await.expect("the grant succeeds");
+        self.id += 1;
+        let existing = new_instance("existing", &self.current_id(), 10);
+        put(&mut self.registry, existing).await;
+        self.revision = self.current_revision().await;
+    }
+
+    async fn reset_settings(&mut self) {
+        let request = v1::ChangeSettingsRequest {
+            settings: Some(default_settings()),
+            ..Default::default()
+        };
+        let mut cluster = ClusterClient::new(self.channel.clone());
+        cluster
+            .change_settings(request)
+            .await
+            .expect("the settings can be changed");
+    }
+
+    fn current_id(&self) -> String {
+        format!("id-{:06}", self.id)
+    }
+
+    async fn all_instances(&mut self) -> Vec<v1::Instance> {
+        let list = self
+            .registry
+            .list(list_all_request())
+            .await
+            .expect("the list succeeds")
+            .into_inner();
+        assert_eq!(
+            list.next_page_token, "",
+            "a request registered more than a page of instances"
+        );
+        list.instances
+    }
+
+    /// Returns the current revision from a linearizable read.
+    async fn current_revision(&mut self) -> i64 {
+        let request = v1::ListNamespacesRequest {
+            page_size: 1,
+            ..v1::ListNamespacesRequest::default()
+        };
+        let response = self
+            .registry
+            .list_namespaces(request)
+            .await
+            .expect("the list succeeds")
+            .into_inner();
+        response.header.expect("the response has a header").revision
+    }
+}
+
+/// Converts a message to its dynamic form.
+fn to_dynamic(descriptor: &MessageDescriptor, message: &impl Message) -> DynamicMessage {
+    DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice()).expect("the wire format is the same")
+}
+
+/// Returns a valid request for a method. All interdependent fields are set, so that mutating one field leaves the
+/// others valid.
+fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
+    let input = method.input();
+    match method.name() {
+        "Get" => to_dynamic(
+            &input,
+            &v1::GetRequest {
+                key: Some(key("existing", ID_PLACEHOLDER)),
+                read: valid_read_options(),
+            },
+        ),
+        "List" => to_dynamic(
+            &input,
+            &v1::ListRequest {
+                selector: Some(service_selector("existing")),
+                read: valid_read_options(),
+                ..v1::ListRequest::default()
+            },
+        ),
+        "GetLease" => to_dynamic(
+            &input,
+            &v1::GetLeaseRequest {
+                lease_id: EXISTING_LEASE_ID,
+                read: valid_read_options(),
+                ..v1::GetLeaseRequest::default()
+            },
+        ),
+        "Watch" => to_dynamic(&input, &valid_watch()),
+        "WatchMany" => {
+            let create = v1::CreateWatch {
+                watch_id: 3,
+                watch: Some(valid_watch()),
+            };
+            let request = Some(v1::watch_many_request::Request::Create(create));
+            to_dynamic(&input, &v1::WatchManyRequest { request })
+        }
+        "Renew" | "KeepAlive" => to_dynamic(
+            &input,
+            &v1::RenewRequest {
+                seq: 3,
+                lease_ids: vec![EXISTING_LEASE_ID, 5],
+            },
+        ),
+        "ListServices" | "ListNamespaces" | "ListLeases" | "GetNodeStatus" | "ListMembers" | "GetSettings"
+        | "GetStateHash" => DynamicMessage::new(input),
+        _ => valid_write(method),
+    }
+}
+
+fn valid_read_options() -> Option<v1::ReadOptions> {
+    Some(v1::ReadOptions {
+        consistency: v1::read_options::Consistency::Stale.into(),
+        max_age: Some(proto_duration(Duration::from_secs(5))),
+        min_revision: 1,
+    })
+}
+
+fn valid_watch() -> v1::WatchRequest {
+    v1::WatchRequest {
+        selector: Some(service_selector("existing")),
+        start: Some(v1::watch_request::Start::Snapshot(true)),
+        progress_interval: Some(proto_duration(Duration::from_secs(1))),
+        max_age: Some(proto_duration(Duration::from_secs(5))),
+    }
+}
+
+fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
+    let input = method.input();
+    let instance = || {
+        let mut instance = new_instance("web", ID_PLACEHOLDER, 10);
+        instance.ports = vec![v1::Port {
+            name: "http".into(),
+            number: 80,
+            ..v1::Port::default()
+        }];
+        instance
+    };
+    match method.name() {
+        "Register" => to_dynamic(
+            &input,
+            &v1::RegisterRequest {
+                instance: Some(instance()),
+                hold: Some(v1::register_request::Hold::LeaseId(EXISTING_LEASE_ID)),
+                expected_mod_revision: None,
+                ..Default::default()
+            },
+        ),
+        "BatchRegister" => to_dynamic(
+            &input,
+            &v1::BatchRegisterRequest {
+                instances: vec![instance()],
+                hold: Some(v1::batch_register_request::Hold::LeaseId(EXISTING_LEASE_ID)),
+                ..Default::default()
+            },
+        ),
+        "Update" => to_dynamic(
+            &input,
+            &v1::UpdateRequest {
+                key: Some(key("existing", ID_PLACEHOLDER)),
+                weight: Some(7),
+                ..v1::UpdateRequest::default()
+            },
+        ),
+        "Deregister" => to_dynamic(
+            &input,
+            &v1::DeregisterRequest {
+                key: Some(key("existing", ID_PLACEHOLDER)),
+                ..v1::DeregisterRequest::default()
+            },
+        ),
+        "GrantLease" => to_dynamic(
+            &input,
+            &v1::GrantLeaseRequest {
+                lease_id: EXISTING_LEASE_ID + 1,
+                ttl: Some(proto_duration(Duration::from_secs(3_600))),
+                ..Default::default()
+            },
+        ),
+        "RevokeLease" => to_dynamic(
+            &input,
+            &v1::RevokeLeaseRequest {
+                lease_id: EXISTING_LEASE_ID,
+                ..Default::default()
+            },
+        ),
+        "ChangeSettings" => to_dynamic(
+            &input,
+            &v1::ChangeSettingsRequest {
+                settings: Some(v1::Settings {
+                    max_fences: Some(50_000),
+                    ..default_settings()
+                }),
+                ..Default::default()
+            },
+        ),
+        other => panic!("no valid request is defined for {other}"),
+    }
+}
+
+fn default_settings() -> v1::Settings {
+    settings_to_proto(&Settings::default())
+}
+
+/// Pairs of related fields. Mutating the first field may cause an error that names the second.
+const DEPENDENT_FIELDS: &[(&str, &str)] = &[
+    ("namespace", "all_namespaces"),
+    ("all_namespaces", "namespace"),
+    ("permanent", "hold"),
+    ("lease_id", "hold"),
+    ("create", "request"),
+    ("cancel", "request"),
+];
+
+/// Returns true if mutating `mutated_field` can explain an error about `reported_field`. The reported field must be the
+/// same field, an ancestor, a sibling or a dependent field.
+fn is_related(reported_field: &str, mutated_field: &str) -> bool {
+    let parent_path = mutated_field.rsplit_once('.').map_or("", |(parent, _)| parent);
+    let top_level_field = |path: &str| path.split(['.', '[']).next().unwrap_or_default().to_owned();
+    is_within(mutated_field, reported_field)
+        || (!parent_path.is_empty() && is_within(reported_field, parent_path))
+        || (parent_path.is_empty() && top_level_field(reported_field) == top_level_field(mutated_field))
+        || DEPENDENT_FIELDS.contains(&(mutated_field, reported_field))
+}
+
+/// Returns true if `path` is `ancestor` or is nested inside it.
+fn is_within(path: &str, ancestor: &str) -> bool {
+    path.strip_prefix(ancestor)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+}
+
+#[test]
+fn field_paths_are_compared_by_element() {
+    assert!(is_related("instances", "instances[0].key"));
+    assert!(!is_related("id", "identity"));
+    assert!(!is_related("keys.id", "key.id"));
+}
+
+/// Checks the error of a rejected request.
+fn check_rejection(method: &str, variant: &Variant, status: &Status) {
+    let context = format!("{method}, {} {}: {status:?}", variant.path, variant.description);
+    let detail = ApiError::from_status(status).unwrap_or_else(|| panic!("no details: {context}"));
+    assert_eq!(status.code(), detail.reason.code(), "{context}");
+    if !variant.is_well_formed {
+        assert_eq!(detail.reason, Reason::InvalidField, "{context}");
+        return;
+    }
+    assert_ne!(detail.reason, Reason::OutcomeUnknown, "{context}");
+    if variant.path.is_empty() && is_write(method) {
+        assert_eq!(detail.reason, Reason::FormatNotActive, "{context}");
+    }
+    if detail.reason == Reason::InvalidField {
+        assert_eq!(status.code(), Code::InvalidArgument, "{context}");
+        assert!(!variant.path.is_empty(), "reads must ignore unknown fields: {context}");
+        let reported: Vec<&str> = detail.violations.iter().map(|(path, _)| path.as_str()).collect();
+        assert!(
+            reported.iter().any(|reported| is_related(reported, &variant.path)),
+            "{context}\nreported fields: {reported:?}"
+        );
+    }
+}
+
+fn is_write(method: &str) -> bool {
+    [
+        "Register",
+        "BatchRegister",
+        "Update",
+        "Deregister",
+        "GrantLease",
+        "RevokeLease",
+        "ChangeSettings",
+    ]
+    .contains(&method)
+}
+
+/// The number of accepted and rejected requests for one method. Both must be non-zero, or the test has not reached the
+/// limits.
+#[derive(Debug, Default)]
+struct MethodStats {
+    accepted: usize,
+    rejected: usize,
+    reasons: BTreeMap<String, usize>,
+}
+
+async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> MethodStats {
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let mutates_state = is_write(method.name());
+    let mut count = MethodStats::default();
+    for variant in variants(&valid_request(method)) {
+        let message = replace_id_placeholder(variant.bytes.clone(), &fixture.current_id());
+        let send = async |timeout| {
+            raw::call(
+                &fixture.channel,
+                &path,
+                vec![message.clone()],
+                MetadataMap::new(),
+                timeout,
+            )
+            .await
+        };
+        let mut response = send(if mutates_state {
+            raw::CALL_TIMEOUT
+        } else {
+            raw::READ_TIMEOUT
+        })
+        .await;
+        // A read that fails without error details may just have timed out on a busy machine. Retry with a longer
+        // timeout.
+        if !mutates_state && response.as_ref().is_err_and(|status| status.details().is_empty()) {
+            response = send(raw::CALL_TIMEOUT).await;
+        }
+        match response {
+            Ok(_) => {
+                assert!(
+                    variant.is_well_formed,
+                    "{path} accepted {} {}",
+                    variant.path, variant.description
+                );
+                count.accepted += 1;
+                if method.name() == "ChangeSettings" {
+                    fixture.reset_settings().await;
+                }
+                if mutates_state {
+                    fixture.reset().await;
+                }
+            }
+            Err(status) => {
+                check_rejection(method.name(), &variant, &status);
+                count.rejected += 1;
+                let reason = ApiError::from_status(&status).map(|detail| detail.reason.name().to_owned());
+                *count.reasons.entry(reason.unwrap_or_default()).or_default() += 1;
+                if mutates_state {
+                    let write_outcome = ApiError::from_status(&status).and_then(|detail| detail.outcome);
+                    assert_eq!(
+                        write_outcome,
+                        Some(WriteOutcome::NotApplied),
+                        "{path} {} {}",
+                        variant.path,
+                        variant.description
+                    );
+                    let current = fixture.current_revision().await;
+                    assert_eq!(
+                        current, fixture.revision,
+                        "{path} {} {} was rejected but changed the revision",
+                        variant.path, variant.description
+                    );
+                }
+            }
+        }
+    }
+    count
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_requests_are_rejected_without_side_effects() {
+    let cluster = Cluster::start(3).await;
+    // Call a follower, so that writes are forwarded as well.
+    let follower = (cluster.leader().await + 1) % 3;
+    let mut fixture = Fixture::connect(&cluster.nodes[follower]).await;
+    let pool = DescriptorPool::decode(DESCRIPTOR_SET).expect("build.rs generates a valid descriptor set");
+    let mut counts = BTreeMap::new();
+    for service in pool.services().filter(|service| service.package_name() == "roster.v1") {
+        for method in service.methods() {
+            let count = send_all_variants(&mut fixture, &method).await;
+            counts.insert(method.name().to_owned(), count);
+        }
+    }
+    println!("{counts:?}");
+    assert_eq!(counts.len(), 21, "unexpected number of API methods");
+    assert!(
+        counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
+        "{counts:?}"
+    );
+    // Few requests may fail with FENCED. Such a request was rejected because of an earlier one, so its own mutated
+    // field went untested.
+    let fenced = |count: &MethodStats| count.reasons.get("FENCED").copied().unwrap_or_default();
+    assert!(counts.values().map(fenced).sum::<usize>() < 5, "{counts:?}");
+    cluster.assert_equal_states().await;
+}

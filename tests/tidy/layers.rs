@@ -1,0 +1,82 @@
+//! The import rules for each layer of `src/`. See ARCHITECTURE.md for a diagram.
+
+/// The rules of one layer.
+pub(crate) struct Layer {
+    /// The name of the top-level module.
+    pub(crate) name: &'static str,
+    /// The layers that this layer may import. All of them are lower layers.
+    pub(crate) imports: &'static [&'static str],
+    /// The crates and items that this layer must never use.
+    pub(crate) banned: &'static [&'static str],
+}
+
+/// The crates and items banned in deterministic layers. These layers must not use clocks, randomness or I/O, so that
+/// the same log produces the same state on every node.
+const NONDETERMINISTIC_ITEMS: &[&str] = &[
+    "tokio",
+    "tonic",
+    "openraft",
+    "rocksdb",
+    "rand",
+    "tracing",
+    "std::time::Instant",
+    "std::time::SystemTime",
+    "std::fs",
+    "std::net::TcpStream",
+    "std::net::TcpListener",
+    "std::net::UdpSocket",
+    "std::net::ToSocketAddrs",
+    "std::thread",
+    "std::env",
+];
+
+/// All layers, from the bottom up.
+#[rustfmt::skip] // a table is easier to read with one layer per row
+pub(crate) const LAYERS: &[Layer] = &[
+    Layer { name: "model", imports: &[], banned: NONDETERMINISTIC_ITEMS },
+    Layer { name: "blocking", imports: &[], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
+    Layer { name: "registry", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
+    Layer { name: "lease_clock", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
+    Layer {
+        name: "wire",
+        imports: &["model", "registry"],
+        banned: &["tokio", "openraft", "rocksdb", "rand", "std::time::Instant", "std::fs", "std::net::TcpStream"],
+    },
+    Layer { name: "storage", imports: &["model"], banned: &["tonic", "openraft", "tokio::net"] },
+    Layer { name: "watch", imports: &["model", "registry"], banned: &["tonic", "openraft", "rocksdb", "tokio::net"] },
+    Layer { name: "peer", imports: &["model", "wire"], banned: &["openraft", "rocksdb"] },
+    Layer {
+        name: "raft",
+        imports: &["blocking", "model", "registry", "wire", "storage", "watch", "peer"],
+        banned: &["rocksdb"],
+    },
+    Layer {
+        name: "node",
+        imports: &["blocking", "model", "registry", "lease_clock", "wire", "watch", "peer", "raft"],
+        banned: &["tonic", "openraft", "rocksdb"],
+    },
+    Layer {
+        name: "service",
+        imports: &["blocking", "model", "registry", "wire", "watch", "peer", "node"],
+        banned: &["openraft", "rocksdb"],
+    },
+    // `config` imports `raft` to convert settings into Raft options.
+    Layer { name: "config", imports: &["model", "raft"], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
+    Layer {
+        name: "server",
+        imports: &[
+            "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
+            "service", "config", "telemetry",
+        ],
+        banned: &["openraft", "rocksdb"],
+    },
+    Layer {
+        name: "cli",
+        imports: &["model", "wire", "config", "telemetry", "server"],
+        banned: &["openraft", "rocksdb"],
+    },
+];
+
+/// The only layer that `main` may import.
+pub(crate) const MAIN_IMPORTS: &[&str] = &["cli"];
