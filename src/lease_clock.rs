@@ -26,16 +26,17 @@ pub struct LeaseClock {
 }
 
 impl LeaseClock {
-    /// The maximum amount by which one step advances the clock. The clock also stops if no quorum has acknowledged the
-    /// leader for this long.
+    /// The maximum amount by which one call to [`LeaseClock::step`] advances the clock. The clock also stops if no
+    /// quorum has acknowledged the leader for this long.
     pub const MAX_STEP: Duration = Duration::from_millis(500);
     /// The interval at which the leader must call [`LeaseClock::step`].
     pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
-    /// The interval between tick entries while leases exist and nothing else is written.
+    /// The interval between tick entries, which are empty log entries that advance the replicated clock. The leader
+    /// proposes them while leases exist and nothing else is written.
     pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
 
-    /// Starts the lease clock for a new term. `base` is the lease time after applying the leader's initial no-op
-    /// entry.
+    /// Starts the lease clock for a new term. `base` is the value of the replicated clock after the leader's initial
+    /// no-op entry has been applied.
     pub fn new(base: LeaseTime, now: MonotonicTime) -> Self {
         Self {
             reading: base,
@@ -66,15 +67,15 @@ impl LeaseClock {
     }
 }
 
-/// Decides when the leader proposes a tick entry. Each term has its own schedule.
+/// Decides when the leader proposes an empty entry to advance the replicated clock. Each term has its own schedule.
 #[derive(Debug, Default)]
 pub struct TickSchedule {
-    /// The time at which the last entry was proposed, and its lease timestamp.
+    /// The time at which the last entry was proposed, on both the local and the replicated clock.
     last_proposal: Option<(MonotonicTime, LeaseTime)>,
 }
 
 impl TickSchedule {
-    /// Records that an entry of any kind was proposed at `now` with the lease timestamp `stamp`.
+    /// Records that an entry of any kind was proposed at `now`. `stamp` is the lease clock reading in that entry.
     pub fn record_proposal(&mut self, now: MonotonicTime, stamp: LeaseTime) {
         self.last_proposal = Some((now, stamp));
     }
@@ -83,8 +84,8 @@ impl TickSchedule {
     /// is the current lease time, and `in_flight` is true if a proposed entry hasn't been applied yet.
     ///
     /// If a lease is past its deadline, a tick is due immediately, unless an in-flight entry will already expire that
-    /// lease. Otherwise, ticks are due every [`LeaseClock::TICK_INTERVAL`]. They keep the replicated lease time
-    /// current, so that little of it is lost when the leader changes.
+    /// lease. Otherwise, a tick is due every [`LeaseClock::TICK_INTERVAL`]. Regular ticks keep the replicated lease
+    /// time close to the leader's lease clock, so the next leader resumes from a recent value.
     pub fn is_due(
         &self,
         now: MonotonicTime,
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_order_steps_do_not_double_count() {
+    fn out_of_order_clock_readings_are_not_counted_twice() {
         let mut clock = LeaseClock::new(at_ms(0), ms(0));
         clock.step(ms(300), ms(300));
         clock.step(ms(100), ms(300));
@@ -163,7 +164,8 @@ mod tests {
     }
 
     proptest! {
-        /// Lease time never goes backwards or outruns real time, for any step intervals and acknowledgement delays.
+        /// The lease clock never goes backwards or runs faster than real time, regardless of how often it is advanced
+        /// and how late acknowledgements arrive.
         #[test]
         fn clock_is_monotonic_and_never_too_fast(
             steps in prop::collection::vec((0_u64..3_000, 0_u64..4_000), 1..200),

@@ -28,7 +28,9 @@ ROSTER_BIN=${ROSTER_BIN:-$ROSTER_ROOT/bin/roster}
 ROSTER_VENV=$ROSTER_CACHE/python
 ROSTER_PYTHON=$ROSTER_VENV/bin/python
 
-# ensure_binary [OPTION]: runs scripts/build, unless the caller has chosen a binary with ROSTER_BIN.
-ensure_binary() { [ "$ROSTER_BIN" != "$ROSTER_ROOT/bin/roster" ] || "$ROSTER_ROOT/scripts/build" "$@"; }
+# has_custom_binary: succeeds if the caller has chosen a binary with ROSTER_BIN.
+has_custom_binary() { [ "$ROSTER_BIN" != "$ROSTER_ROOT/bin/roster" ]; }
+# ensure_binary [OPTION]: runs scripts/build, unless the caller has chosen a binary.
+ensure_binary() { has_custom_binary || "$ROSTER_ROOT/scripts/build" "$@"; }
 
 export PATH ROSTER_ROOT ROSTER_CACHE ROSTER_BIN ROSTER_VENV ROSTER_PYTHON

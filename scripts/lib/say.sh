@@ -42,7 +42,7 @@ stage() {
   shift 2
   printf '\n%s==> %s%s (expected: %s)\n' "$SAY_BOLD" "$name" "$SAY_END" "$expected"
   (
-    # The sleep must not outlive this subshell, or hold a pipe on stdout open.
+    # Kill `sleep` when this subshell is terminated. Redirect its output so that it can't keep a stdout pipe open.
     trap 'kill "$sleep_pid" 2>/dev/null; exit 0' TERM
     while :; do
       sleep "$SAY_PROGRESS_INTERVAL_S" >/dev/null 2>&1 &

@@ -79,8 +79,7 @@ async fn print_status(session: &mut Session) -> Result<(), Failure> {
         session.output.print_lines(table(&nodes, wide).lines())?;
     }
     if lacks_quorum(&nodes) {
-        let warning =
-            "no node that responded has a quorum: writes and linearizable reads fail until a majority is connected";
+        let warning = "none of the reachable nodes has a quorum: writes and linearizable reads on them will fail";
         session.output.flush()?;
         session.output.print_note(warning);
     }

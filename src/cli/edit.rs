@@ -44,7 +44,7 @@ impl TargetArgs {
 #[command(after_help = "\
 Examples:
   roster deregister web 10.0.0.7:8080
-  roster deregister web/1 --incarnation 1700000000    # unless a newer process has registered it")]
+  roster deregister web/1 --incarnation 1700000000    # fails if the instance has a higher incarnation")]
 pub(super) struct DeregisterArgs {
     #[command(flatten)]
     target: TargetArgs,
@@ -74,9 +74,9 @@ impl DeregisterArgs {
         let line = if response.existed {
             format!("deregistered {key}")
         } else if let Some(lease) = self.lease {
-            format!("{key} was not registered with lease {lease}")
+            format!("nothing to deregister: {key} is not registered with lease {lease}")
         } else {
-            format!("{key} was not registered")
+            format!("nothing to deregister: {key} is not registered")
         };
         session.output.print_response(&response, || [line])
     }

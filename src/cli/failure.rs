@@ -116,11 +116,11 @@ fn advice(error: &Error) -> Option<&'static str> {
             Reason::LeaseNotFound => {
                 Some("`roster lease list` shows active leases; if the lease expired, register again")
             }
-            Reason::LeaseExists => Some("use another id, or the TTL of the existing lease"),
-            Reason::RevisionMismatch => Some("read the record again, and retry with its current revision"),
+            Reason::LeaseExists => Some("use a different lease id, or set --ttl to match the existing lease"),
+            Reason::RevisionMismatch => Some("read the instance again, and retry with its current revision"),
             Reason::Fenced => Some(
-                "the instance was deregistered, or a newer process has registered it; restart this process, or use \
-                 `--incarnation $(date +%s%N)`",
+                "a newer process has registered the instance, or it was deregistered; if this process should replace \
+                 it, register with a higher --incarnation, such as $(date +%s%N)",
             ),
             Reason::RevisionInFuture => Some("check that the requested revision came from this cluster"),
             Reason::TooManyInstances | Reason::TooManyLeases => {

@@ -17,7 +17,9 @@ pub(super) struct Json<'a>(Cow<'a, Value>, Kind);
 impl Json<'_> {
     pub(super) fn new<M: prost::Name>(message: &M) -> Self {
         let mut dynamic = DynamicMessage::new(message_descriptor::<M>());
-        dynamic.transcode_from(message).expect("the descriptor matches");
+        dynamic
+            .transcode_from(message)
+            .expect("a message matches its own descriptor");
         let kind = Kind::Message(dynamic.descriptor());
         Self(Cow::Owned(Value::Message(dynamic)), kind)
     }

@@ -21,7 +21,7 @@ use super::{
 #[command(after_help = "\
 Examples:
   roster list                              # all instances in the namespace
-  roster list web --serving --zone a       # those in zone a that accept traffic
+  roster list web --serving --zone a       # instances in zone a that accept traffic
   roster list --prefix pay. -o wide
   roster list web --stale --max-age 5s     # also works without a quorum
   roster list web -o json | jq -r '.instances[].address'")]
@@ -47,7 +47,7 @@ impl ListArgs {
             && !header.cluster_id.eq_ignore_ascii_case(&cluster_id)
         {
             return Err(Failure::Other(format!(
-                "invalid position: --after refers to cluster {cluster_id}, but this is cluster {}",
+                "invalid --after: the revision is from cluster {cluster_id}, but this is cluster {}",
                 header.cluster_id
             )));
         }

@@ -1,8 +1,8 @@
 //! The child process of `roster run`: starts it, forwards signals to it, and waits for its exit.
 //!
-//! The child stays in our process group, so that it can still use the terminal. It therefore receives terminal signals
-//! (Ctrl-C, Ctrl-\) directly. We don't forward those as well, because many programs skip their cleanup after a second
-//! Ctrl-C.
+//! The child stays in our process group so that it can use the terminal. It therefore receives terminal signals
+//! (Ctrl-C, Ctrl-\) directly. We don't forward these signals, because the child would receive them twice, and many
+//! programs skip their cleanup after a second Ctrl-C.
 //!
 //! If this process is killed with SIGKILL, the child continues to run, but its lease is no longer renewed. Its instance
 //! then expires within one TTL.
@@ -70,12 +70,12 @@ fn forward_signal(child: &Child, signal: Signal) {
 
 /// Returns true if this process is in the terminal's foreground process group.
 fn is_in_foreground() -> bool {
-    std::fs::read_to_string("/proc/self/stat").is_ok_and(|stat| stat_shows_foreground(&stat))
+    std::fs::read_to_string("/proc/self/stat").is_ok_and(|stat| is_foreground_in_proc_stat(&stat))
 }
 
 /// Returns true if `pgrp` equals `tpgid` in the contents of `/proc/self/stat`. The format is `pid (name) state ppid
 /// pgrp session tty tpgid …`, where the name may contain spaces and parentheses.
-fn stat_shows_foreground(stat: &str) -> bool {
+fn is_foreground_in_proc_stat(stat: &str) -> bool {
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let fields: Vec<&str> = fields.split(' ').collect();
     matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
@@ -125,9 +125,9 @@ mod tests {
 
     #[test]
     fn foreground_check_handles_parentheses_in_process_name() {
-        assert!(stat_shows_foreground("1 (a) b (c) S 0 7 7 34816 7 4194304"));
-        assert!(!stat_shows_foreground("1 (roster) S 0 7 7 34816 9 4194304"));
-        assert!(!stat_shows_foreground("1 (roster) S 0 7 7 0 -1 4194304"));
-        assert!(!stat_shows_foreground(""));
+        assert!(is_foreground_in_proc_stat("1 (a) b (c) S 0 7 7 34816 7 4194304"));
+        assert!(!is_foreground_in_proc_stat("1 (roster) S 0 7 7 34816 9 4194304"));
+        assert!(!is_foreground_in_proc_stat("1 (roster) S 0 7 7 0 -1 4194304"));
+        assert!(!is_foreground_in_proc_stat(""));
     }
 }

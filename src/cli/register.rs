@@ -241,7 +241,7 @@ mod tests {
     use roster_client::Clock;
 
     #[test]
-    fn missed_lease_loss_is_still_reported() {
+    fn lease_loss_is_reported_even_if_lost_state_was_missed() {
         let (first, second) = (Arc::default(), Arc::default());
         let registered_state = |response: &Arc<v1::RegisterResponse>| RegistrationState::Registered {
             response: Arc::clone(response),

@@ -22,7 +22,7 @@ use super::{
     signals::Signals,
 };
 
-/// The retry interval for detecting the local address. Detection fails as long as no endpoint's host name resolves.
+/// The retry interval for detecting the local address, which requires resolving at least one endpoint's host name.
 const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between attempts to connect to the child process's port.
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,7 +44,11 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 #[command(after_help = "\
 Examples:
   roster run web --port 8080 -- python3 -m http.server 8080
+
+  # Start ./server only if the instance can be registered.
   roster run web/a --port http=8080 --zone a --tag canary --require -- ./server --listen :8080
+
+  # Mark the instance as UP immediately.
   roster run worker --no-wait -- ./worker")]
 pub(super) struct RunArgs {
     #[command(flatten)]
@@ -77,8 +81,8 @@ impl RunArgs {
                 signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
             }
         } else if self.instance.address.is_some() {
-            // `prepare_record` sets `pending_port`, which `warn_if_port_is_open` needs. Without `--address`, it could
-            // block on a DNS lookup and delay the child process, so it is only called if an address was given.
+            // Set `pending_port` for the check below. Without `--address`, skip this step: detecting the local address
+            // may block on DNS, which would delay the child process.
             registrar.prepare_record().await?;
         }
         registrar.warn_if_port_is_open().await;
@@ -193,7 +197,7 @@ impl Registrar<'_> {
             Err(_) => format!("no response within {}", format_duration(DEREGISTER_TIMEOUT)),
         };
         let ttl = format_duration(self.args.instance.ttl.unwrap_or(DEFAULT_TTL));
-        let note = format!("could not deregister {key}: {error}; its lease expires within {ttl}");
+        let note = format!("cannot deregister {key}: {error}; its lease expires within {ttl}");
         self.session.output.print_note(&note);
     }
 }

@@ -19,8 +19,11 @@ Settings:
   instances             maximum number of instances in the cluster ({})
   leases                maximum number of leases in the cluster ({})
   instances-per-lease   maximum number of instances per lease ({})
-  fences                maximum number of tombstones for removed instances ({}); the oldest are dropped
-  remembered-requests   maximum number of request ids kept for deduplication ({}); the oldest are dropped
+  fences                maximum number of fences ({}); the oldest are evicted first.
+                        A fence is a tombstone that stores the incarnation of a removed instance,
+                        so that an outdated process cannot register the instance again
+  remembered-requests   maximum number of recent request ids ({}); the oldest are evicted first.
+                        The cluster stores these ids so that a retried write is applied only once
   format-max            highest log format version to use; auto = the highest that all nodes support
 
 Examples:
@@ -110,7 +113,8 @@ fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
             "auto" => Some(0),
             number => number.parse().ok().filter(|&format| format > 0),
         };
-        let format = format.ok_or_else(|| format!("invalid format {value:?}: expected auto, or a number above 0"))?;
+        let format = format
+            .ok_or_else(|| format!("invalid log format version {value:?}: expected auto, or a number above 0"))?;
         return set_once(&mut settings.format_max, format, name);
     }
     let mut names = Vec::new();

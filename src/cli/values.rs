@@ -34,7 +34,9 @@ pub(super) fn parse_port(text: &str) -> Result<v1::Port, String> {
         .filter(|(_, protocol)| !protocol.is_empty())
         .unwrap_or((rest, ""));
     let Some(number @ 1..) = parse_digits::<u16>(number) else {
-        return Err(format!("invalid port {text:?}: expected 8080, http=8080 or dns=53/udp"));
+        return Err(format!(
+            "invalid port {text:?}: expected a value such as 8080, http=8080 or dns=53/udp"
+        ));
     };
     Ok(v1::Port {
         name: name.into(),
@@ -90,7 +92,9 @@ impl FromStr for MetadataChange {
         }
         match text.strip_suffix('-') {
             Some(key) if !key.is_empty() => Ok(Self::Remove(key.into())),
-            _ => Err(format!("invalid metadata {text:?}: expected KEY=VALUE or KEY-")),
+            _ => Err(format!(
+                "invalid metadata {text:?}: expected KEY=VALUE to set a key, or KEY- to remove it"
+            )),
         }
     }
 }
@@ -142,7 +146,7 @@ impl FromStr for PositionArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid position {text:?}: expected CLUSTER:REVISION, as printed by `roster watch`");
+        let invalid = || format!("invalid revision {text:?}: expected CLUSTER:REVISION, as printed by `roster watch`");
         let (cluster_id, revision) = match text.split_once(':') {
             Some((cluster, revision)) => (Some(cluster), revision),
             None => (None, text),

@@ -36,7 +36,7 @@ Examples:
   roster watch web
   roster watch --all --serving -o json
   roster watch web --after 5f0c6d1e2a3b4c5d:1042    # continue an earlier watch
-  roster watch web --max-age 3s                     # fail over if the node is more than 3s stale")]
+  roster watch web --max-age 3s                     # fail over if the node's data is more than 3s old")]
 pub(super) struct WatchArgs {
     #[command(flatten)]
     select: SelectArgs,
@@ -164,11 +164,11 @@ impl StepPrinter {
             let reason = match reason {
                 v1::reset::Reason::Compacted => "the requested revision has been compacted",
                 v1::reset::Reason::Lagged => "the watch fell too far behind",
-                v1::reset::Reason::OtherCluster => "the position is from another cluster",
+                v1::reset::Reason::OtherCluster => "the requested revision is from another cluster",
                 v1::reset::Reason::Unspecified => "unknown reason",
             };
             let action = if self.has_printed {
-                "printing the differences since the last output"
+                "printing only the instances that were added, changed or removed in the meantime"
             } else {
                 "printing all instances"
             };
@@ -242,7 +242,7 @@ fn format_reason(reason: change::Reason) -> &'static str {
         change::Reason::Deregistered => "deregistered",
         change::Reason::Expired => "expired",
         change::Reason::Revoked => "revoked",
-        change::Reason::LeftSelector => "no longer selected",
+        change::Reason::LeftSelector => "no longer matches the filter",
     }
 }
 

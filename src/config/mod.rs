@@ -224,7 +224,8 @@ impl Config {
             None if !self.initial_cluster.is_empty() => format!("does not list this node: add {name}={address}"),
             Some((_, listed_address)) if listed_address != address && !address.ends_with(":0") => format!(
                 "lists {name} at {listed_address}, but this node's peer address is {address}: \
-                 another node may have this name, or --peer-advertise-addr {listed_address} is missing"
+                 if other nodes reach this node at the listed address, pass --peer-advertise-addr {listed_address}; \
+                 otherwise, check --name"
             ),
             _ => return Ok(()),
         };
@@ -347,7 +348,10 @@ mod tests {
                 "--data-dir: is required",
             ),
             (settings("n1", "n2=127.0.0.1:7500"), "does not list this node: add n1="),
-            (settings("n1", "n1=127.0.0.1:7501"), "another node may have this name"),
+            (
+                settings("n1", "n1=127.0.0.1:7501"),
+                "pass --peer-advertise-addr 127.0.0.1:7501",
+            ),
             (settings("n1", "n1=127.0.0.1:7500,n1=127.0.0.1:7501"), "lists n1 twice"),
             (
                 settings("n1", "n1=127.0.0.1:7500,n2=127.0.0.1:7500"),

@@ -91,8 +91,10 @@ pub struct Instance {
 }
 
 impl InstanceSpec {
-    /// Returns the protobuf-encoded size of the spec. All field numbers are below 16, so each field tag takes one byte.
-    /// Empty strings are omitted, but the weight is always encoded.
+    /// Returns the protobuf-encoded size of the spec. Empty strings are omitted, but the weight is always encoded.
+    ///
+    /// The calculation assumes that all field numbers are below 16, so that each field tag takes one byte. A field with
+    /// a higher number would need an extra byte.
     pub fn encoded_bytes(&self) -> usize {
         let Self {
             key,

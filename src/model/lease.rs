@@ -1,4 +1,4 @@
-//! Lease time, TTLs, and the kinds of lease that an instance can have.
+//! The clock that expires leases, TTLs, and the kinds of lease that an instance can have.
 
 use std::{num::NonZeroU32, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Compact strings, tags and metadata for records.
 //!
-//! Most records have few tags and metadata entries, so both are sorted slices. A B-tree would allocate space for eleven
-//! elements even to store just one.
+//! Tags and metadata are stored as sorted slices, because most records have only a few entries. A B-tree would allocate
+//! space for eleven elements even to store just one.
 
 use std::ops::Deref;
 
@@ -53,8 +53,8 @@ impl<K: Into<Text>, V: Into<Text>> FromIterator<(K, V)> for Metadata {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let entries = entries.into_iter().map(|(key, value)| (key.into(), value.into()));
         let mut entries: Vec<(Text, Text)> = entries.collect();
-        // `dedup_by` keeps the first of several equal keys. Reversing before the stable sort makes it keep the last
-        // one.
+        // The last value of a duplicate key must win, but `dedup_by` keeps the first. Reverse the entries before the
+        // stable sort, so that the last value comes first.
         entries.reverse();
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
         entries.dedup_by(|(a, _), (b, _)| a == b);

@@ -1,9 +1,11 @@
 //! The read barrier, which batches linearizable reads so that they share one read index request.
 //!
-//! A read index only covers writes that were acknowledged before it was *requested*. A read therefore waits for the
-//! next request (a *round*) instead of joining one that is already in flight. Once this node has applied the index, it
-//! can serve all reads of that round from its local state. That state is at least as recent as the request, so stale
-//! reads measure its age from the time of the request.
+//! A read index only covers writes that were acknowledged before the index was *requested*. A read therefore waits for
+//! the next request (a *round*) instead of joining one that is already in flight. Once this node has applied the index,
+//! it can serve all reads of that round from its local state.
+//!
+//! Rounds also determine the age that stale reads report. After a round completes, the local state includes every write
+//! that was acknowledged before the round began. The age is therefore the time since the last completed round began.
 
 use std::{
     sync::{
@@ -25,17 +27,17 @@ use crate::{model::LogIndex, raft::Leadership};
 
 /// The maximum number of waiting reads, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
-/// A second concurrent read index request is only sent if the first one is slow.
+/// The batching thresholds. With one read index request in flight, a second is sent only if the first is slow.
 const BATCH_THRESHOLDS: &[BatchThreshold] = &[
     BatchThreshold::new(QUEUE_CAPACITY, Duration::from_millis(1)),
     BatchThreshold::new(QUEUE_CAPACITY, Duration::from_millis(5)),
 ];
 /// The timeout for one read index request. If the request fails, its reads wait for the next one.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which an idle node requests a read index, to bound the age of its state.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before retrying a failed periodic read index request. It is short because a node isn't ready until one
-/// succeeds.
+/// The delay before retrying a failed periodic read index request. The delay is short because the node doesn't become
+/// ready until a request succeeds.
 const REFRESH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
@@ -89,7 +91,7 @@ impl Node {
 pub(super) struct Barrier {
     node: Node,
     queue: Queue<WaitingRead>,
-    /// The time of the next periodic round, which runs even if no read is waiting.
+    /// The time of the next periodic read index request, which is sent even if no read is waiting.
     refresh_at: Instant,
 }
 
@@ -116,7 +118,7 @@ impl Barrier {
         let latest_deadline = reads.iter().map(|read| read.deadline).max();
         let progress = self.node.0.barrier.progress.clone();
         let complete = move || {
-            // Rounds may complete out of order.
+            // Read index requests may complete out of order.
             progress
                 .requested_at_ns
                 .fetch_max(nanos(requested_at).max(1), Ordering::AcqRel);
@@ -128,7 +130,7 @@ impl Barrier {
         }
         self.node.0.barrier.progress.is_behind.store(true, Ordering::Relaxed);
         let hub = self.node.hub().clone();
-        let deadline = latest_deadline.unwrap_or_else(|| Instant::now() + ROUND_TIMEOUT);
+        let deadline = latest_deadline.unwrap_or_else(|| Instant::now() + READ_INDEX_TIMEOUT);
         tokio::spawn(tokio::time::timeout_at(deadline, async move {
             hub.wait_applied(index).await;
             complete();
@@ -159,7 +161,7 @@ impl Batcher for Barrier {
         let requested_at = self.node.now();
         let node = self.node.clone();
         NextAction::Batch(Box::pin(async move {
-            let round = node.read_index(now + ROUND_TIMEOUT);
+            let round = node.read_index(now + READ_INDEX_TIMEOUT);
             (reads, requested_at, node.until_leader_changes(round).await)
         }))
     }
@@ -179,7 +181,7 @@ impl Batcher for Barrier {
     }
 
     fn leadership_changed(&mut self, _: &Leadership) {
-        self.queue.resume();
+        self.queue.cancel_backoff();
         self.refresh_at = Instant::now();
     }
 }

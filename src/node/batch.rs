@@ -1,9 +1,9 @@
 //! Batches concurrent calls, because a log entry or a round trip costs about the same for one call as for a hundred.
 //!
-//! Calls wait in a [`Queue`] until they reach a target size or the batching window elapses. The size and the window
-//! form a [`BatchThreshold`], which depends on the number of batches in flight. If none is in flight, the target size
-//! is capped at the number of calls that were pending when the last batch completed. A single sequential caller
-//! therefore never waits for the window.
+//! Calls wait in a [`Queue`] until their total size reaches a target or the batching window elapses. The target size
+//! and the window form a [`BatchThreshold`], which depends on the number of batches in flight. If no batch is in
+//! flight, the target size is capped at the number of calls that were pending when the last batch completed. With a
+//! single sequential caller, the target is therefore one call, and the caller never waits for the window.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
 //! implement [`Batcher`]. See ADR 11.
@@ -250,7 +250,7 @@ impl<C: Call> Queue<C> {
     }
 
     /// Cancels the backoff after a failed batch.
-    pub(super) fn resume(&mut self) {
+    pub(super) fn cancel_backoff(&mut self) {
         self.paused_until = None;
     }
 
@@ -351,7 +351,7 @@ mod tests {
         assert_eq!(batch, [0, 1]);
         queue.0.retry(batch);
         assert_eq!(queue.wait_ms(0), Some(RETRY_DELAY.as_millis()));
-        queue.0.resume();
+        queue.0.cancel_backoff();
         assert_eq!(queue.wait_ms(0), Some(0));
         assert_eq!(queue.0.take(2, |_| 9), [0], "the first call may exceed the budget");
     }

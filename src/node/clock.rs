@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 use crate::model::{NodeId, Term};
 
-/// The time source for lease time, staleness bounds and forwarded deadlines. Local timeouts use tokio's clock.
+/// The time source for lease expiry, staleness bounds and the deadlines of forwarded requests. Local timeouts use
+/// tokio's clock.
 pub trait Clock: Send + Sync + 'static {
     /// Returns monotonic time since an arbitrary epoch, including time spent in system suspend.
     fn now(&self) -> Duration;
@@ -48,8 +49,7 @@ pub(super) struct LeaderClock(Mutex<Option<ClockSample>>);
 
 #[derive(Clone, Copy, Debug)]
 struct ClockSample {
-    /// The term in which the sample is valid. A restart may reset the leader's clock, but it always leads to a new
-    /// term.
+    /// The term in which the sample is valid. If the leader restarts, its clock may be reset, but the term changes too.
     term: Term,
     leader: NodeId,
     leader_clock: Duration,
@@ -74,7 +74,7 @@ impl LeaderClock {
     pub(super) fn convert(&self, leader: NodeId, term: Term, deadline: Duration) -> Option<Duration> {
         let last = *self.0.lock();
         let last = last.filter(|last| (last.leader, last.term) == (leader, term))?;
-        // Deadlines before `arrived_at` are clamped to the sample, so the leader sees them as expired.
+        // A deadline before `arrived_at` maps to the leader's last reported time, which has passed on the leader too.
         Some(last.leader_clock + deadline.saturating_sub(last.arrived_at))
     }
 }

@@ -28,7 +28,7 @@ pub enum NodeError {
     /// The leader is unreachable or has lost its quorum. Nothing was proposed.
     #[error("cannot reach a quorum")]
     NoQuorum {
-        /// The leader that this node still follows.
+        /// The current leader, as far as this node knows.
         leader: Option<NodeName>,
     },
     /// There is a quorum, but this node hasn't applied the entries that the read must reflect.
@@ -48,7 +48,7 @@ pub enum NodeError {
     #[error("the quorum was lost during the write, which may still be applied")]
     QuorumLost,
     /// The node's local state is older than the caller accepts, and the node couldn't update it in time.
-    #[error("this node's state is {}, but the requested maximum age is {max_age:?}", describe_age(*age))]
+    #[error("this node's data is {}, but the requested maximum age is {max_age:?}", describe_age(*age))]
     TooStale {
         /// An upper bound on the state's age. `None` if the node hasn't heard from a quorum since it started.
         age: Option<Duration>,
@@ -58,7 +58,7 @@ pub enum NodeError {
     #[error("this node is shutting down")]
     ShuttingDown,
     /// A queue is full. Nothing was proposed.
-    #[error("too many {call_kind} are waiting on this node")]
+    #[error("this node has too many pending {call_kind}")]
     Overloaded {
         /// The type of call whose queue is full, such as "writes".
         call_kind: &'static str,
@@ -71,7 +71,7 @@ pub enum NodeError {
     #[error("this node has reached its limit of {limit} watches")]
     TooManyWatches { limit: usize },
     /// Too few voters have free disk space to form a quorum. Nothing was proposed.
-    #[error("not enough free disk space on a quorum of nodes")]
+    #[error("too few nodes have enough free disk space to form a quorum")]
     DiskFull,
 }
 

@@ -13,7 +13,7 @@ use super::Node;
 use crate::{
     model::{Member, Term},
     registry::Format,
-    wire::request::Write,
+    wire::command::Write,
 };
 
 /// The time to wait before upgrading, once all members support a newer format.
@@ -39,7 +39,7 @@ fn active_format(node: &Node) -> u32 {
     node.hub().view().state.format().number
 }
 
-/// Polls all members, and upgrades the format if they have supported a newer one long enough.
+/// Polls all members, and upgrades the log format once all of them have supported a newer one for `format_delay`.
 async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
     let term = node.raft().leadership().borrow().lead?.term;
     let format_max = match node.hub().view().state.settings().format_max {
@@ -50,7 +50,7 @@ async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandida
     let members = node.raft().members();
     let formats = join_all(members.iter().map(|member| newest_format_of(node, member))).await;
     for (member, _) in members.iter().zip(&formats).filter(|(_, format)| **format == 0) {
-        tracing::warn!(node = %member.name, "format upgrade is waiting for an unreachable member");
+        tracing::warn!(node = %member.name, "log format upgrade is waiting for an unreachable member");
     }
     let newest = formats.into_iter().min()?.min(format_max);
     if newest <= active_format(node) {
@@ -67,7 +67,7 @@ async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandida
     None
 }
 
-/// Returns the newest format that a member supports, or 0 if it doesn't respond.
+/// Returns the newest data format version that a member supports, or 0 if it doesn't respond.
 async fn newest_format_of(node: &Node, member: &Member) -> u32 {
     if member.node_id == node.node_id() {
         return node.raft().newest_format();
@@ -84,10 +84,10 @@ async fn propose(node: &Node, number: u32, term: Term) {
     let propose_by = node.now() + PROPOSE_TIMEOUT;
     let result = node.0.proposer.write(write, Some(term), propose_by).await;
     match result.map(|(_, reply)| reply.result) {
-        Ok(Ok(_)) => tracing::info!(format = number, "format upgraded"),
+        Ok(Ok(_)) => tracing::info!(format = number, "log format upgraded"),
         // The `format_max` setting was lowered concurrently.
-        Ok(Err(rejection)) => tracing::info!(%rejection, "format upgrade rejected"),
+        Ok(Err(rejection)) => tracing::info!(%rejection, "log format upgrade rejected"),
         // A later check retries, on this node or on the next leader.
-        Err(failure) => tracing::warn!(?failure, "format upgrade failed"),
+        Err(failure) => tracing::warn!(?failure, "log format upgrade failed"),
     }
 }

@@ -3,9 +3,9 @@
 //! If this node is the leader, a call goes to the local proposer. Otherwise, it is forwarded to the leader over the
 //! forward stream. A call is retried only if it definitely wasn't applied, and only for a limited time.
 //!
-//! A forwarded write can still reach the leader after its connection has broken. If it has no request id, it could then
-//! be applied after the caller's next write and overwrite it. The failure is therefore only reported once the leader
-//! can no longer accept the write.
+//! A forwarded write can still reach the leader after the connection has broken. Without a request id, such a delayed
+//! write could be applied after the caller's next write and undo it. To prevent this, the follower doesn't report the
+//! failure until the leader can no longer accept the write.
 
 use std::{fmt::Display, time::Duration};
 
@@ -20,13 +20,13 @@ use crate::{
     raft::Leadership,
     registry::{CommandReply, Outcome},
     wire::{
-        command, deltas,
+        command::{self, Write},
+        deltas,
         internal::{
             ForwardCommand, ForwardFailure, ForwardRenewals, ForwardRequest, ForwardResponse, ReadIndexRequest,
             forward_request::Request, forward_response::Response,
         },
         lease,
-        request::Write,
     },
 };
 
@@ -35,7 +35,7 @@ use crate::{
 pub(super) const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The maximum duration of a call that needs a quorum, regardless of its deadline.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before a retry. A leadership change cuts it short.
+/// The delay before a retry. If the leadership changes, the call is retried immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A leader is considered to have lost its quorum after this long without a quorum acknowledgement.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ impl Node {
         let mut write = Some(write);
         loop {
             let leader = self.locate_leader();
-            let attempt = timeout_at(deadline, self.write_once(leader, &mut write, &encoded, propose_by)).await;
+            let attempt = timeout_at(deadline, self.attempt_write(leader, &mut write, &encoded, propose_by)).await;
             match attempt.map_err(|_| self.no_response_error())? {
                 Ok((_, CommandReply { revision, result })) => {
                     let outcome = result.map_err(|rejection| NodeError::Rejected { rejection, revision })?;
@@ -81,7 +81,7 @@ impl Node {
                         && !has_id
                         && let LeaderLocation::Remote(_, term) = leader
                     {
-                        // Wait until the write can no longer take effect late: either its deadline has passed, or an
+                        // Wait until the leader can no longer propose the write: either its deadline has passed, or an
                         // entry of a later term has been applied.
                         let _ = timeout_at(retry_deadline, self.raft().wait_for_later_term(term)).await;
                     }
@@ -92,8 +92,9 @@ impl Node {
         }
     }
 
-    /// Makes one attempt to propose a write. The first local attempt consumes `write`; later attempts decode `encoded`.
-    async fn write_once(
+    /// Makes one attempt at a write: proposes it if this node is the leader, and forwards it to the leader otherwise.
+    /// Proposing consumes `write`, so a retry on this node decodes a new copy from `encoded`.
+    async fn attempt_write(
         &self,
         leader: LeaderLocation,
         write: &mut Option<Write>,
@@ -233,8 +234,8 @@ impl Node {
                 Err(_elapsed) => Err(Failure::NoQuorum),
             },
             LeaderLocation::Remote(leader, term) => {
-                // Piggyback this node's confirmation of the leader. The leader may count it towards its quorum, because
-                // the confirmation is made after the reads arrived.
+                // Tell the leader that this node still follows it. This confirmation is made after the waiting reads
+                // arrived, so the leader can count it towards the quorum for this read index.
                 let confirmed_through = self.raft().confirm_leader(term, leader).map(|last| last.0);
                 let request = Request::ReadIndex(ReadIndexRequest { confirmed_through });
                 match self.forward(leader, term, request, remaining).await? {
@@ -299,14 +300,14 @@ impl Node {
             _ if !is_leader => Err(Failure::NotLeader),
             Request::Command(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
-                let write = Write::decode(forwarded.command).map_err(|error| decode_failure(from, &error))?;
+                let write = Write::decode(forwarded.command).map_err(|error| report_decode_error(from, &error))?;
                 let (index, command_reply) = self.0.proposer.write(write, Some(term), propose_by).await?;
                 Ok(Response::Command(command::reply_to_proto(index, &command_reply)))
             }
             Request::Renewals(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
                 let ids = deltas::ids_from_deltas(&forwarded.lease_id_deltas);
-                let ids = ids.map_err(|error| decode_failure(from, &error))?;
+                let ids = ids.map_err(|error| report_decode_error(from, &error))?;
                 let (renewals, revision) = self.0.proposer.renew(ids, Some(term), propose_by).await?;
                 Ok(Response::Renewals(lease::renewals_to_proto(&renewals, revision)))
             }
@@ -329,9 +330,9 @@ impl Node {
     }
 }
 
-/// Logs an undecodable forwarded call, which indicates a bug. Returning `Overloaded` tells the other node that nothing
-/// was applied, and stops it from retrying.
-fn decode_failure(from: NodeId, error: &impl Display) -> Failure {
+/// Logs a forwarded call that can't be decoded, which indicates a bug. Returns `Overloaded`, which the sender treats as
+/// not applied and doesn't retry.
+fn report_decode_error(from: NodeId, error: &impl Display) -> Failure {
     tracing::error!(node = %from, %error, "cannot decode forwarded call");
     Failure::Overloaded
 }

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use crate::registry::State;
 
 const PINS_MAX: usize = 64;
-/// The idle timeout of a pin. Reading a page restarts it.
+/// The time for which a state is retained for a paginated list. Reading a page restarts the timeout.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on the estimated memory of old records that only pinned states keep alive.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
-/// The estimated memory that a pinned state retains per lease. Renewing a lease copies its entry, so the pinned state
-/// stops sharing it with the live state.
+/// The estimated memory that a pinned state retains per lease. A renewal copies the lease in the live state, and the
+/// pinned state keeps the old copy alive.
 const PINNED_BYTES_PER_LEASE: u64 = 16;
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -26,7 +26,7 @@ pub struct Pins(Mutex<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     last_id: u64,
-    /// The pins, oldest first.
+    /// The states retained for paginated lists, oldest first.
     pins: VecDeque<Pin>,
 }
 
@@ -71,7 +71,8 @@ impl Pins {
             let live_state = live_state();
             let pins = &mut self.0.lock().pins;
             pins.retain(|pin| pin.expires_at > Instant::now());
-            // For each pin, count only the records that it doesn't share with the next newer pin or the live state.
+            // Pinned states share memory. Going from newest to oldest, count only the records that each state doesn't
+            // share with the one before it, starting with the live state.
             let (mut total_bytes, mut newer) = (0, &live_state);
             let within_limit = pins.iter().rev().take_while(|&pin| {
                 total_bytes +=
@@ -108,7 +109,7 @@ mod tests {
     }
 
     /// Runs the eviction for some time, and returns the number of pins that remain.
-    async fn evict_for(pins: &Pins, duration: Duration, live_state: &State) -> usize {
+    async fn run_eviction(pins: &Pins, duration: Duration, live_state: &State) -> usize {
         let eviction = pins.evict_periodically(|| live_state.clone());
         tokio::time::timeout(duration, eviction).await.unwrap_err();
         pins.0.lock().pins.len()
@@ -118,14 +119,14 @@ mod tests {
     async fn unused_pins_expire() {
         let pins = Pins::default();
         let (first, second) = (pins.pin(State::default()), pins.pin(State::default()));
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2, &State::default()).await, 2);
+        assert_eq!(run_eviction(&pins, PIN_TIMEOUT / 2, &State::default()).await, 2);
         assert!(pins.get(second).is_some(), "reading a page restarts the timeout");
         assert_eq!(
-            evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, &State::default()).await,
+            run_eviction(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, &State::default()).await,
             1
         );
         assert!(pins.get(first).is_none());
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT, &State::default()).await, 0);
+        assert_eq!(run_eviction(&pins, PIN_TIMEOUT, &State::default()).await, 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -135,30 +136,33 @@ mod tests {
         let state = write_records(&mut harness, 200, 2);
         pins.pin(state.clone());
         pins.pin(state.clone());
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, &state).await, 3);
+        assert_eq!(run_eviction(&pins, 2 * EVICT_INTERVAL, &state).await, 3);
 
         let state = write_records(&mut harness, 200, 3);
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, &state).await, 2);
+        assert_eq!(run_eviction(&pins, 2 * EVICT_INTERVAL, &state).await, 2);
         assert!(pins.get(oldest).is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn small_pin_survives_many_writes() {
+    async fn small_pinned_state_survives_many_writes() {
         let (pins, mut harness) = (Pins::default(), RegistryHarness::default());
         pins.pin(write_records(&mut harness, 10, 1));
         for weight in 2..50 {
             write_records(&mut harness, 10, weight);
         }
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, harness.registry.state()).await, 1);
+        assert_eq!(
+            run_eviction(&pins, 2 * EVICT_INTERVAL, harness.registry.state()).await,
+            1
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn installed_snapshot_evicts_a_large_pin() {
+    async fn installing_snapshot_evicts_large_pin() {
         let pins = Pins::default();
         let pinned = write_records(&mut RegistryHarness::default(), 300, 1);
         let mut restored = write_records(&mut RegistryHarness::default(), 300, 1);
         restored.account_for_replaced_state(&pinned);
         pins.pin(pinned);
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, &restored).await, 0);
+        assert_eq!(run_eviction(&pins, 2 * EVICT_INTERVAL, &restored).await, 0);
     }
 }

@@ -33,7 +33,7 @@ use crate::{
     model::{LeaseId, LogIndex, Revision, Term},
     raft::{CommittedEntry, Leadership, Raft},
     registry::{CommandReply, RenewalOutcome},
-    wire::{log::Proposal, request::Write},
+    wire::{command::Write, log::Proposal},
 };
 
 /// The maximum number of entries in flight. A higher limit would only produce smaller batches.
@@ -49,13 +49,16 @@ const WRITE_QUEUE_CAPACITY: usize = 16_384;
 /// The maximum encoded size of the writes that are waiting or in flight.
 const PENDING_WRITES_MAX_BYTES: usize = 32 << 20;
 const RENEWAL_QUEUE_CAPACITY: usize = 4_096;
-/// The maximum encoded size of an entry's writes. A single write may exceed it.
-const ENTRY_MAX_BYTES: usize = 5 << 19;
-/// Each write counts as at least this many bytes towards `ENTRY_MAX_BYTES`, which limits an entry to 4,096 writes.
-const WRITE_MIN_BYTES: usize = ENTRY_MAX_BYTES / 4_096;
-/// The maximum number of renewals in an entry. A single call may exceed it.
+/// The maximum encoded size of an entry's writes (2.5 MiB). A single write may exceed it.
+const ENTRY_MAX_BYTES: usize = 2_560 << 10;
+/// The maximum number of writes in an entry.
+const ENTRY_MAX_WRITES: usize = 4_096;
+/// Smaller writes are counted as this size, so that the limit on an entry's bytes also enforces `ENTRY_MAX_WRITES`.
+const MIN_BYTES_COUNTED_PER_WRITE: usize = ENTRY_MAX_BYTES / ENTRY_MAX_WRITES;
+/// The maximum number of renewals in an entry. A call is never split, so one large call can exceed this limit.
 pub(super) const ENTRY_MAX_RENEWALS: usize = 100_000;
-/// The polling interval while calls wait for a quorum. Also the backoff for tick entries after a failed proposal.
+/// The polling interval while calls wait for a quorum. After a failed proposal, it is also the delay before the next
+/// empty entry is proposed to advance the replicated clock.
 const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The outcomes of a batch of renewals, and the revision at which they were applied.
@@ -205,7 +208,7 @@ impl Batcher for Proposer {
         let last_ack = self.lead.as_ref().and_then(|_| self.raft.last_quorum_ack());
         let has_quorum = last_ack.is_some_and(|ack| ack.elapsed() <= self.quorum_timeout);
         self.reject_calls(has_quorum);
-        self.step_clock();
+        self.advance_lease_clock();
 
         let now = Instant::now();
         if !has_quorum || in_flight >= IN_FLIGHT_MAX {
@@ -318,7 +321,7 @@ impl Proposer {
     }
 
     /// Advances the lease clock if this node is the leader.
-    fn step_clock(&mut self) {
+    fn advance_lease_clock(&mut self) {
         let Some(lead) = &mut self.lead else { return };
         // Read `now` first, so that the acknowledgement's age is never underestimated.
         let now = self.clock.now();
@@ -332,20 +335,20 @@ impl Proposer {
             .store(lead.clock.is_running(now, ack), Ordering::Relaxed);
     }
 
-    /// Returns true if an empty entry is needed to advance lease time.
+    /// Returns true if an empty entry is needed to advance the replicated clock that expires leases.
     fn tick_is_due(&self, in_flight: usize) -> bool {
-        // Back off after a failure. Raft can reject entries immediately while it still reports this node as the leader,
-        // which would cause a busy loop.
+        // Back off after a failure to avoid a busy loop: Raft may reject every proposal immediately while still
+        // reporting this node as the leader.
         if self.last_failure.is_some_and(|at| at.elapsed() < QUORUM_RETRY_INTERVAL) {
             return false;
         }
-        let (now, deadline) = (self.clock.now(), self.raft.next_deadline());
+        let (now, deadline) = (self.clock.now(), self.raft.next_expiry());
         let is_due = |lead: &LeaderState| lead.ticks.is_due(now, lead.clock.reading(), deadline, in_flight > 0);
         self.lead.as_ref().is_some_and(is_due)
     }
 
     fn time_to_next_expiry(&self) -> Option<Duration> {
-        Some(self.raft.next_deadline()?.since(self.lead.as_ref()?.clock.reading()))
+        Some(self.raft.next_expiry()?.since(self.lead.as_ref()?.clock.reading()))
     }
 
     /// Batches queued calls into one entry with a lease timestamp, and passes the entry to [`Raft::propose`].
@@ -355,15 +358,15 @@ impl Proposer {
     fn propose_entry(&mut self) -> BoxFuture<'static, FinishedEntry> {
         let renewals = self.renewals.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(renewals.iter().map(|(ids, _)| ids));
-        let waiting = self
-            .writes
-            .take(ENTRY_MAX_BYTES, |(write, ..)| write.encoded.len().max(WRITE_MIN_BYTES));
+        let waiting = self.writes.take(ENTRY_MAX_BYTES, |(write, ..)| {
+            write.encoded.len().max(MIN_BYTES_COUNTED_PER_WRITE)
+        });
         let (writes, callers) = waiting
             .into_iter()
             .map(|(write, caller, bytes)| (write, (caller, bytes)))
             .unzip();
 
-        self.step_clock();
+        self.advance_lease_clock();
         let lead = self
             .lead
             .as_mut()

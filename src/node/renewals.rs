@@ -1,8 +1,8 @@
 //! Merges the renewals of many clients into a few messages for the leader.
 //!
-//! A failed message is retried, because duplicate renewals are harmless. If a renewal isn't confirmed in time, its
-//! client receives `UNCONFIRMED` and can retry on another node. This node keeps retrying too, and sends the renewal to
-//! the next leader.
+//! A failed message is retried, because duplicate renewals are harmless. If a renewal isn't confirmed in time, the
+//! client receives `UNCONFIRMED` and can retry on another node. This node also keeps retrying the renewal, even after a
+//! leader change.
 
 use std::time::Duration;
 
@@ -21,13 +21,14 @@ use crate::{
 };
 
 /// The upper bound on the renewal timeout. A renewal that times out is reported as unconfirmed.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+const RENEWAL_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The renewal timeout for a lease that isn't in the local state. The lease may have just been granted through another
 /// node, so assume the minimum TTL.
 const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum number of waiting requests, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
-/// The first two concurrent messages are sent without a batching window, because the leader batches renewals anyway.
+/// The batching thresholds. There is no batching window while fewer than two messages are in flight, because the leader
+/// batches renewals anyway.
 const BATCH_THRESHOLDS: &[BatchThreshold] = &[
     BatchThreshold::new(0, Duration::ZERO),
     BatchThreshold::new(0, Duration::ZERO),
@@ -71,7 +72,7 @@ impl Node {
         ids.iter()
             .map(|id| view.state.lease(*id))
             .map(|lease| lease.map_or(UNKNOWN_LEASE_RENEWAL_TIMEOUT, |lease| lease.ttl.as_duration() / 4))
-            .fold(RENEWAL_TIMEOUT, Duration::min)
+            .fold(RENEWAL_TIMEOUT_MAX, Duration::min)
     }
 }
 
@@ -147,6 +148,6 @@ impl Batcher for RenewalMerger {
     }
 
     fn leadership_changed(&mut self, _: &Leadership) {
-        self.queue.resume();
+        self.queue.cancel_backoff();
     }
 }

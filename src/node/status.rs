@@ -21,7 +21,7 @@ pub(crate) struct NodeStatus {
     pub(crate) applied_index: LogIndex,
     /// The time since the node last heard from a quorum, or `None` if it hasn't heard from one since startup.
     pub(crate) since_quorum: Option<Duration>,
-    /// True if lease time is advancing, as far as the node can tell.
+    /// True if the replicated clock that expires leases is advancing, as far as the node can tell.
     pub(crate) lease_clock_running: bool,
     pub(crate) uptime: Duration,
 }

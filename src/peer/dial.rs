@@ -136,8 +136,9 @@ impl Peers {
         Ok(request)
     }
 
-    /// Forwards a request to the leader of `term`, over one long-lived stream. Requests to the same node are sent in
-    /// the order of the calls. Dropping the future doesn't cancel the request.
+    /// Sends a request to the node `to`, over one long-lived stream. Followers use this to forward calls to the leader
+    /// of `term`, and that leader uses it to send `ConfirmLeader` to the other voters. Requests to the same node are
+    /// sent in the order of the calls. Dropping the future doesn't cancel the request.
     ///
     /// The peer passes the request to [`ForwardHandler::handle_request`](super::ForwardHandler::handle_request).
     pub fn forward(
@@ -174,7 +175,7 @@ impl Peers {
         call(timeout, client.forward_page(self.request(to, request)?)).await
     }
 
-    /// Requests the identity of the node at an address. Idempotent.
+    /// Asks the node at `address` for its identity. Idempotent.
     pub async fn hello(&self, address: &str) -> Result<HelloResponse, PeerError> {
         let name = self.name.to_string();
         call(HELLO_TIMEOUT, self.dial(address)?.hello(HelloRequest { name })).await
@@ -195,7 +196,7 @@ impl Peers {
         let calls = others.map(async |member| {
             self.set_address(member.node_id, &member.peer_address);
             if let Err(error) = self.announce_start(member.node_id).await {
-                tracing::debug!(member = %member.name, %error, "cannot notify a member of this node's restart");
+                tracing::debug!(member = %member.name, %error, "cannot notify a peer that this node has restarted");
             }
         });
         futures_util::future::join_all(calls).await;
@@ -244,7 +245,8 @@ async fn call<T>(timeout: Duration, rpc: impl Future<Output = Result<Response<T>
     let result = tokio::time::timeout(timeout, rpc).await;
     let result = result.map_err(|_elapsed| PeerError::TimedOut)?;
     result.map(Response::into_inner).map_err(|status| match status.code() {
-        // tonic returns `Unavailable` if it can't connect. A peer only returns it if the request had no effect.
+        // `Unavailable` usually means that the request had no effect, but tonic also returns it after a keepalive
+        // timeout. This function is therefore only for idempotent calls.
         Code::Unavailable => PeerError::NotSent(status.message().to_owned()),
         Code::DeadlineExceeded => PeerError::TimedOut,
         Code::Unknown | Code::Cancelled | Code::Internal => PeerError::Broken,

@@ -15,14 +15,14 @@ use tonic::{
 use crate::model::{ClusterId, NodeId};
 
 const CLUSTER_ID_KEY: &str = "roster-cluster-id";
-const FROM_KEY: &str = "roster-from";
-const TO_KEY: &str = "roster-to";
+const SENDER_ID_KEY: &str = "roster-from";
+const RECIPIENT_ID_KEY: &str = "roster-to";
 
 pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: NodeId, to: NodeId) {
     let cluster_id: MetadataValue<Ascii> = cluster_id.to_string().parse().expect("hex digits are ASCII");
     metadata.insert(CLUSTER_ID_KEY, cluster_id);
-    metadata.insert(FROM_KEY, MetadataValue::from(from.0));
-    metadata.insert(TO_KEY, MetadataValue::from(to.0));
+    metadata.insert(SENDER_ID_KEY, MetadataValue::from(from.0));
+    metadata.insert(RECIPIENT_ID_KEY, MetadataValue::from(to.0));
 }
 
 /// Checks that a call is addressed to this cluster and node, and returns its sender. Must run before the message is
@@ -40,13 +40,13 @@ pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node
         let message = format!("wrong cluster: this node belongs to cluster {cluster_id}");
         return Err(Status::failed_precondition(message));
     }
-    let to = node(TO_KEY)?;
+    let to = node(RECIPIENT_ID_KEY)?;
     if to != node_id {
         return Err(Status::failed_precondition(format!(
             "wrong node: this is node {node_id}, but the call is for node {to}"
         )));
     }
-    node(FROM_KEY)
+    node(SENDER_ID_KEY)
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
             |metadata: &MetadataMap, id, node| check_metadata(metadata, cluster(id), NodeId(node)).unwrap_err().code();
         assert_eq!(code(&valid_metadata(), 8, 1), Code::FailedPrecondition);
         assert_eq!(code(&valid_metadata(), 7, 3), Code::FailedPrecondition);
-        for key in [CLUSTER_ID_KEY, FROM_KEY, TO_KEY] {
+        for key in [CLUSTER_ID_KEY, SENDER_ID_KEY, RECIPIENT_ID_KEY] {
             let mut metadata = valid_metadata();
             metadata.remove(key);
             assert_eq!(code(&metadata, 7, 1), Code::FailedPrecondition, "{key}");

@@ -72,14 +72,16 @@ pub trait Consensus: Send + Sync + 'static {
     fn transfer_leader(&self, from: NodeId, request: TransferLeaderRequest) -> ResponseFuture<TransferLeaderResponse>;
 }
 
-/// Handles the requests that nodes send to each other on behalf of their clients.
+/// Handles the requests that other nodes forward on behalf of their clients.
+///
+/// `Node` implements this trait in `service/forward_handler.rs`.
 pub trait ForwardHandler: Send + Sync + 'static {
     /// Handles a forwarded request, and returns a response with the same `seq`. The requests of a stream are passed in
     /// their original order. Dropping the future discards the response, but doesn't cancel the request.
     fn handle_request(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse>;
 
     /// Serves a page of a paginated list from a state pinned on this node.
-    fn forward_page(&self, request: ForwardPageRequest) -> ResponseFuture<ForwardPageResponse>;
+    fn handle_page_request(&self, request: ForwardPageRequest) -> ResponseFuture<ForwardPageResponse>;
 }
 
 /// The identity of this node in its cluster, and the handlers for calls from other members.
@@ -164,7 +166,8 @@ impl Peer for PeerService {
     type ForwardStream = MessageStream<ForwardResponse>;
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
-        // A `Hello` with metadata announces that a member has started. Without metadata, it is an identity probe.
+        // A `Hello` with cluster and node ids in its gRPC metadata announces that a member has started. Without them,
+        // the caller is only asking for this node's identity.
         if let Ok((handlers, from)) = self.check_call(request.metadata()) {
             handlers.consensus.peer_started(from).await;
         }
@@ -212,7 +215,7 @@ impl Peer for PeerService {
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
-        let responses = serve_forwards(Arc::clone(&handlers.forwards), from, request.into_inner());
+        let responses = serve_forward_stream(Arc::clone(&handlers.forwards), from, request.into_inner());
         Ok(Response::new(responses))
     }
 
@@ -221,14 +224,14 @@ impl Peer for PeerService {
         request: Request<ForwardPageRequest>,
     ) -> Result<Response<ForwardPageResponse>, Status> {
         let (handlers, _from) = self.check_call(request.metadata())?;
-        let response = handlers.forwards.forward_page(request.into_inner()).await?;
+        let response = handlers.forwards.handle_page_request(request.into_inner()).await?;
         Ok(Response::new(response))
     }
 }
 
 /// Handles the requests of one stream, at most [`IN_FLIGHT_MAX`] at a time. Yields each response as soon as it is
 /// ready.
-fn serve_forwards(
+fn serve_forward_stream(
     handler: Arc<dyn ForwardHandler>,
     from: NodeId,
     mut requests: Streaming<ForwardRequest>,

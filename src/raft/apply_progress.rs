@@ -21,8 +21,8 @@ use crate::{
 
 /// The number of renewals that triggers a snapshot. Renewals are small in the log but slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
-/// The minimum space that a snapshot must free to be taken early when disk space is low. For large snapshots, the
-/// minimum is the last snapshot's size divided by [`RECLAIM_MIN_DIVISOR`] instead.
+/// When disk space is low, a snapshot is taken early if it would free enough space. The threshold is the larger of this
+/// value and `last_snapshot_bytes / RECLAIM_MIN_DIVISOR`.
 const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
 /// The delay before retrying a snapshot that didn't fit on the disk.
@@ -35,7 +35,8 @@ const NO_DEADLINE: u64 = u64::MAX;
 pub(super) struct ApplyProgress {
     /// The latest term whose first entry has been applied.
     pub(super) term_start: watch::Sender<Option<TermStart>>,
-    next_deadline: AtomicU64,
+    /// The value of [`Raft::next_expiry`](super::Raft::next_expiry), or `NO_DEADLINE` if there is none.
+    next_expiry: AtomicU64,
     growth: Mutex<LogGrowth>,
     snapshot_due: Notify,
     state_waiters: Mutex<StateWaiters>,
@@ -59,7 +60,7 @@ struct LogGrowth {
     backoff_until: Option<Instant>,
 }
 
-/// The log growth since the previous snapshot and the size of the state, at one point in time.
+/// A point-in-time record of the state's size and of how much the log has grown since the previous snapshot.
 #[derive(Clone, Copy, Debug, Default)]
 struct GrowthCounters {
     log_bytes: u64,
@@ -106,7 +107,7 @@ impl ApplyProgress {
         };
         Self {
             term_start: watch::Sender::new(None),
-            next_deadline: AtomicU64::new(NO_DEADLINE),
+            next_expiry: AtomicU64::new(NO_DEADLINE),
             growth: Mutex::new(growth),
             snapshot_due: Notify::new(),
             state_waiters: Mutex::default(),
@@ -169,23 +170,24 @@ impl ApplyProgress {
         Some(receiver)
     }
 
-    /// Records the next lease deadline and the size of the request deduplication table.
+    /// Records the next expiry time and the size of the request deduplication table.
     pub(super) fn update_from_registry(&self, registry: &mut Registry) {
         let mut growth = self.growth.lock();
         let state = registry.state();
         growth.current.dedup_bytes = state.dedup_bytes();
         let worth_reclaiming = state.dedup_bytes().max(growth.last_snapshot.dedup_bytes) > RECLAIM_MIN_BYTES;
-        // Request ids expire in lease time, and an idle cluster only advances lease time while a deadline is pending.
-        // Report their expiry as a deadline so that they get evicted even when there are no leases.
+        // Request ids expire on the same replicated clock as leases, and an idle cluster only advances that clock while
+        // a deadline is pending. Report their expiry as a deadline so that they get evicted even when there are no
+        // leases.
         let requests_expire_at = state.dedup_expires_at().filter(|_| worth_reclaiming);
         let deadline = registry.next_deadline().or(requests_expire_at);
-        self.next_deadline
+        self.next_expiry
             .store(deadline.map_or(NO_DEADLINE, |deadline| deadline.0), Ordering::Relaxed);
         self.notify_if_due(&growth);
     }
 
-    pub(super) fn next_deadline(&self) -> Option<LeaseTime> {
-        let deadline = self.next_deadline.load(Ordering::Relaxed);
+    pub(super) fn next_expiry(&self) -> Option<LeaseTime> {
+        let deadline = self.next_expiry.load(Ordering::Relaxed);
         (deadline != NO_DEADLINE).then_some(LeaseTime(deadline))
     }
 
@@ -207,7 +209,7 @@ impl ApplyProgress {
         (growth.current.log_bytes, growth.current.renewals) = (0, 0);
     }
 
-    pub(super) fn snapshot_built(&self, bytes: u64) {
+    pub(super) fn record_snapshot(&self, bytes: u64) {
         let mut growth = self.growth.lock();
         growth.last_snapshot_bytes = bytes;
         if let Some(counters) = growth.in_progress.take() {
@@ -233,7 +235,8 @@ impl ApplyProgress {
     }
 
     /// Returns a rough upper bound on the next snapshot's size: the size of the last snapshot plus the log written
-    /// since. If a larger snapshot from the leader was rejected for lack of space, returns its size instead.
+    /// since. If this node has rejected a larger snapshot from the leader for lack of space, returns the size of the
+    /// rejected snapshot instead.
     pub(super) fn next_snapshot_bytes(&self) -> u64 {
         let growth = self.growth.lock();
         let in_progress = growth.in_progress.map_or(0, |counters| counters.log_bytes);
@@ -290,13 +293,13 @@ mod tests {
         assert!(due());
         assert!(due(), "the snapshot stays due until it is started");
         progress.snapshot_started(1);
-        progress.snapshot_built(100 << 20);
+        progress.record_snapshot(100 << 20);
         progress.record_growth(100 << 20, 0, 1);
         assert!(!due(), "the log must outgrow the last snapshot");
         progress.record_growth(1, 0, 1);
         assert!(due());
         progress.snapshot_started(1);
-        progress.snapshot_built(100 << 20);
+        progress.record_snapshot(100 << 20);
         progress.record_growth(10, 4_999_999, 1);
         assert!(!due());
         progress.record_growth(10, 1, 1);
@@ -327,13 +330,13 @@ mod tests {
         let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
         let due = || progress.snapshot_due().now_or_never().is_some();
         progress.snapshot_started(1_000);
-        progress.snapshot_built(100 << 20);
+        progress.record_snapshot(100 << 20);
         progress.record_growth(1 << 20, 0, 500);
         assert!(!due());
         progress.set_low_space(true);
         assert!(due());
         progress.snapshot_started(500);
-        progress.snapshot_built(50 << 20);
+        progress.record_snapshot(50 << 20);
         progress.record_growth(1 << 20, 0, 495);
         assert!(!due(), "a snapshot would free too little");
     }
@@ -358,16 +361,16 @@ mod tests {
         apply(30, 50_000..100_000);
         progress.set_low_space(true);
         progress.snapshot_started(0);
-        progress.snapshot_built(6 << 20);
+        progress.record_snapshot(6 << 20);
         apply(70, 0..0);
         assert!(progress.snapshot_due().now_or_never().is_none());
         assert!(
-            progress.next_deadline().is_some(),
+            progress.next_expiry().is_some(),
             "lease time must advance without leases"
         );
         apply(100, 0..0);
         assert!(progress.snapshot_due().now_or_never().is_some());
-        assert_eq!(progress.next_deadline(), None);
+        assert_eq!(progress.next_expiry(), None);
     }
 
     #[test]
@@ -375,7 +378,7 @@ mod tests {
         let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
         progress.set_low_space(true);
         progress.snapshot_started(1_000);
-        progress.snapshot_built(100 << 20);
+        progress.record_snapshot(100 << 20);
         progress.record_growth(1, 0, 500);
         assert!(progress.snapshot_due().now_or_never().is_some());
         progress.snapshot_started(500);
@@ -383,7 +386,7 @@ mod tests {
         assert!(next.as_mut().now_or_never().is_none());
         progress.record_growth(200 << 20, 0, 500);
         assert!(next.as_mut().now_or_never().is_none());
-        progress.snapshot_built(50 << 20);
+        progress.record_snapshot(50 << 20);
         assert!(next.now_or_never().is_some());
     }
 
@@ -429,7 +432,7 @@ mod tests {
         assert_eq!(progress.next_snapshot_bytes(), 10, "a new leader sent entries instead");
         progress.set_rejected_snapshot_bytes(500);
         progress.snapshot_started(1);
-        progress.snapshot_built(300);
+        progress.record_snapshot(300);
         assert_eq!(
             progress.next_snapshot_bytes(),
             500,

@@ -77,11 +77,10 @@ fn newer_version_message(format: Option<&Format>) -> String {
     const VERSION: &str = env!("CARGO_PKG_VERSION");
     match format.filter(|format| format.number > FORMAT) {
         Some(Format { number, version }) => format!(
-            "cannot read format {number}, introduced in {version}: this is version {VERSION}. \
-             Start {version} or newer; the data is intact"
+            "log format {number} requires Roster {version} or newer, but this node runs {VERSION}; the data is intact"
         ),
         None => format!(
-            "cannot read data written by a newer version: this is version {VERSION}. \
+            "cannot read data written by a newer version: this node runs {VERSION}. \
              Start the newer version; the data is intact"
         ),
     }
@@ -151,7 +150,8 @@ pub(super) fn members_of(membership: &Membership) -> Vec<Member> {
     let member = |(&node_id, address): (&u64, &NodeAddress)| {
         Some(Member {
             node_id: NodeId(node_id),
-            // Only an empty name can fail here: all others were validated when they were decoded or configured.
+            // Parsing only fails for an empty name. Non-empty names were validated when they were decoded or
+            // configured.
             name: NodeName::parse(&address.name).ok()?,
             peer_address: address.peer_address.clone(),
             client_address: address.client_address.clone(),
@@ -376,7 +376,7 @@ mod tests {
     use crate::model::{LeaseId, LeaseTime};
 
     use super::*;
-    use crate::wire::request::Write;
+    use crate::wire::command::Write;
 
     fn address(name: &str) -> NodeAddress {
         NodeAddress {
@@ -444,18 +444,17 @@ mod tests {
         assert_eq!(
             error_message(vec![entry_to_bytes(&set_format), newer.clone()]),
             format!(
-                "cannot read format {}, introduced in 9.8.7: this is version {version}. \
-                 Start 9.8.7 or newer; the data is intact",
+                "log format {} requires Roster 9.8.7 or newer, but this node runs {version}; the data is intact",
                 FORMAT + 1
             )
         );
         let without_payload = Bytes::from(internal::LogRecord::default().encode_to_vec());
         let message = error_message(vec![entry_to_bytes(&set_format), without_payload]);
-        assert!(message.contains("introduced in 9.8.7"), "{message}");
+        assert!(message.contains("requires Roster 9.8.7"), "{message}");
         assert_eq!(
             error_message(vec![newer]),
             format!(
-                "cannot read data written by a newer version: this is version {version}. \
+                "cannot read data written by a newer version: this node runs {version}. \
                  Start the newer version; the data is intact"
             )
         );

@@ -20,44 +20,46 @@ use tokio::time::Instant;
 use super::types::TypeConfig;
 
 /// The maximum delay for an append that only carries the commit index. Timer granularity may add 1 ms.
-const NOTICE_DELAY_MAX: Duration = Duration::from_millis(1);
-/// Notices are delayed only after this many in a row were each followed by entries within `NOTICE_DELAY_MAX`.
+const EMPTY_APPEND_DELAY_MAX: Duration = Duration::from_millis(1);
+/// Delaying an empty append only pays off if new entries follow within `EMPTY_APPEND_DELAY_MAX`. That must happen this
+/// many times in a row before any append is delayed.
 const MERGEABLE_NOTICES_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// The stream of appends to one follower in one term.
-struct NoticeMerger<S> {
+/// The stream of appends to one follower in one term. Drops an empty append if the next append can carry its commit
+/// index instead.
+struct EmptyAppendFilter<S> {
     input: Fuse<S>,
-    /// The arrival time of the first commit notice after the last non-empty append.
+    /// The arrival time of the first empty append since the last one that had entries.
     first_notice_at: Option<Instant>,
     pending_notice: Option<Append>,
-    /// The number of consecutive notices that were followed by entries within `NOTICE_DELAY_MAX`.
+    /// The number of consecutive empty appends that were followed by new entries within `EMPTY_APPEND_DELAY_MAX`.
     streak: u32,
 }
 
 /// Filters out commit notices (empty appends) whose commit index can be piggybacked on the next append.
-pub(super) fn merge_notices<S>(input: S) -> impl Stream<Item = Append> + Send + Unpin + 'static
+pub(super) fn skip_redundant_empty_appends<S>(input: S) -> impl Stream<Item = Append> + Send + Unpin + 'static
 where
     S: Stream<Item = Append> + Send + Unpin + 'static,
 {
-    let appends = NoticeMerger {
+    let appends = EmptyAppendFilter {
         input: input.fuse(),
         first_notice_at: None,
         pending_notice: None,
         streak: 0,
     };
-    let next = async |mut appends: NoticeMerger<S>| Some((appends.next().await?, appends));
+    let next = async |mut appends: EmptyAppendFilter<S>| Some((appends.next().await?, appends));
     stream::unfold(appends, next).boxed()
 }
 
-impl<S: Stream<Item = Append> + Unpin> NoticeMerger<S> {
+impl<S: Stream<Item = Append> + Unpin> EmptyAppendFilter<S> {
     async fn next(&mut self) -> Option<Append> {
         loop {
             let input = self.input.next();
             let append = match self.first_notice_at.filter(|_| self.pending_notice.is_some()) {
                 None => input.await,
-                Some(notice_at) => match tokio::time::timeout_at(notice_at + NOTICE_DELAY_MAX, input).await {
+                Some(notice_at) => match tokio::time::timeout_at(notice_at + EMPTY_APPEND_DELAY_MAX, input).await {
                     Ok(append) => append,
                     Err(_elapsed) => {
                         self.streak = 0;
@@ -70,10 +72,11 @@ impl<S: Stream<Item = Append> + Unpin> NoticeMerger<S> {
             };
             if !append.entries.is_empty() {
                 if let Some(notice_at) = self.first_notice_at.take() {
-                    let within_delay = notice_at.elapsed() <= NOTICE_DELAY_MAX;
+                    let within_delay = notice_at.elapsed() <= EMPTY_APPEND_DELAY_MAX;
                     self.streak = if within_delay { self.streak.saturating_add(1) } else { 0 };
                 }
-                // A later append has the same or a higher commit index, so it replaces the waiting notice.
+                // A later append carries the same or a higher commit index, so the delayed commit index update is no
+                // longer needed.
                 self.pending_notice = None;
                 return Some(append);
             }
@@ -114,7 +117,7 @@ mod tests {
         append(last, true, committed)
     }
 
-    fn notice(committed: u64) -> Append {
+    fn commit_notice(committed: u64) -> Append {
         append(committed, false, committed)
     }
 
@@ -132,25 +135,25 @@ mod tests {
             let appends = stream::unfold(appends, async |mut appends: mpsc::UnboundedReceiver<_>| {
                 Some((appends.recv().await?, appends))
             });
-            let mut merged = merge_notices(appends.boxed());
+            let mut merged = skip_redundant_empty_appends(appends.boxed());
             tokio::spawn(async move {
                 while let Some(append) = merged.next().await {
                     sender.send(append).expect("the test receives all appends");
                 }
             });
             let mut stream = Self { input, output };
-            stream.send(notice(0));
+            stream.send(commit_notice(0));
             assert_eq!(stream.drain().await, [(0, 0)], "the first append is never delayed");
             stream
         }
 
-        /// Creates a stream that is already delaying notices. Returns the stream and the last commit index that it has
-        /// sent.
+        /// Creates a stream that has started to delay appends that only carry a commit index. Returns the stream and
+        /// the last commit index that it has sent.
         async fn start_delaying_notices() -> (Self, u64) {
             let mut stream = Self::start().await;
             let last = u64::from(MERGEABLE_NOTICES_MIN);
             for index in 1..=last {
-                stream.send(notice(index));
+                stream.send(commit_notice(index));
                 assert_eq!(stream.drain().await, [(0, index)], "notices aren't delayed yet");
                 tokio::time::advance(SHORT_GAP).await;
                 stream.send(entries(index, index));
@@ -179,22 +182,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn notice_is_sent_immediately_in_quiet_cluster() {
+    async fn commit_index_is_sent_immediately_in_quiet_cluster() {
         let mut stream = TestStream::start().await;
         for index in 1..20 {
             stream.send(entries(index - 1, index - 1));
             assert_eq!(stream.drain().await, [(1, index - 1)]);
-            stream.send(notice(index));
+            stream.send(commit_notice(index));
             assert_eq!(stream.drain().await, [(0, index)]);
             tokio::time::advance(LONG_GAP).await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn notice_is_merged_with_following_entries() {
+    async fn commit_index_is_sent_with_following_entries() {
         let (mut stream, last) = TestStream::start_delaying_notices().await;
         for index in last + 1..last + 9 {
-            stream.send(notice(index));
+            stream.send(commit_notice(index));
             assert_eq!(stream.drain().await, [], "the notice is delayed");
             tokio::time::advance(SHORT_GAP).await;
             stream.send(entries(index, index));
@@ -203,14 +206,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn timeout_stops_notices_from_being_delayed() {
+    async fn commit_index_is_no_longer_delayed_after_timeout() {
         let (mut stream, last) = TestStream::start_delaying_notices().await;
-        stream.send(notice(last + 1));
+        stream.send(commit_notice(last + 1));
         assert_eq!(stream.drain().await, []);
         tokio::time::advance(SHORT_GAP).await;
-        stream.send(notice(last + 2));
+        stream.send(commit_notice(last + 2));
         assert_eq!(stream.drain().await, [], "the later notice replaces the earlier one");
-        tokio::time::advance(2 * NOTICE_DELAY_MAX - SHORT_GAP).await;
+        tokio::time::advance(2 * EMPTY_APPEND_DELAY_MAX - SHORT_GAP).await;
         assert_eq!(
             stream.drain().await,
             [(0, last + 2)],
@@ -218,11 +221,11 @@ mod tests {
         );
 
         stream.send(entries(last + 2, last + 2));
-        stream.send(notice(last + 3));
+        stream.send(commit_notice(last + 3));
         assert_eq!(stream.drain().await, [(1, last + 2), (0, last + 3)]);
         tokio::time::advance(SHORT_GAP).await;
         stream.send(entries(last + 3, last + 3));
-        stream.send(notice(last + 4));
+        stream.send(commit_notice(last + 4));
         assert_eq!(
             stream.drain().await,
             [(1, last + 3), (0, last + 4)],
@@ -231,9 +234,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_notice_is_sent_when_stream_ends() {
+    async fn delayed_commit_index_is_sent_when_stream_ends() {
         let (mut stream, last) = TestStream::start_delaying_notices().await;
-        stream.send(notice(last + 1));
+        stream.send(commit_notice(last + 1));
         assert_eq!(stream.drain().await, []);
         let TestStream { input, mut output } = stream;
         drop(input);

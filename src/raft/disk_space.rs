@@ -22,7 +22,7 @@ const TRANSFER_DELAY: Duration = Duration::from_secs(3);
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay before a leadership transfer, and between retries, if the leader can't write at all. It is short because
 /// all writes fail until another node takes over.
-const EXHAUSTED_TRANSFER_DELAY: Duration = Duration::from_secs(1);
+const NO_SPACE_TRANSFER_DELAY: Duration = Duration::from_secs(1);
 
 /// The free space level of a node's data disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,13 +151,14 @@ pub(super) async fn handle_low_space(raft: Arc<SharedState>) {
             full_since = (disks.local() >= DiskSpace::Full).then(|| full_since.unwrap_or_else(Instant::now));
             let exhausted = disks.local() == DiskSpace::Exhausted;
             let (delay, retry_interval) = match exhausted {
-                true => (EXHAUSTED_TRANSFER_DELAY, EXHAUSTED_TRANSFER_DELAY),
+                true => (NO_SPACE_TRANSFER_DELAY, NO_SPACE_TRANSFER_DELAY),
                 false => (TRANSFER_DELAY, TRANSFER_RETRY_INTERVAL),
             };
             if full_since.is_some_and(|since| since.elapsed() >= delay)
                 && last_transfer.is_none_or(|at| at.elapsed() > retry_interval)
                 && let Some(successor) = best_successor(&raft)
-                // A `Full` disk is better than an `Exhausted` one: it can still store removals and renewals.
+                // A node with a `Full` disk can still write to its log, but one with an `Exhausted` disk can't. In that
+                // case, even a `Full` successor is better.
                 && disks.reported_space(successor).is_some_and(|space| space < DiskSpace::Full || exhausted)
             {
                 last_transfer = Some(Instant::now());

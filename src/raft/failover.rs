@@ -29,13 +29,14 @@ const ELECTION_STAGGER: Duration = Duration::from_millis(60);
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 20..=35;
 /// The initial backoff between election attempts after a member has started.
 const STARTUP_BACKOFF: Duration = Duration::from_millis(200);
-/// If the leader is silent for this long, it may have been presumed dead, so its next append counts as a new contact.
+/// A leader that is silent for longer than this may be presumed dead. If it then sends another append, that counts as
+/// new contact and wakes [`LeaderContact::wait_for_new_contact`].
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of queued notifications about closed connections. Further notifications are redundant and are
 /// dropped.
 const CLOSED_CONNECTION_QUEUE_CAPACITY: usize = 16;
 
-/// The sender and term of an append.
+/// A leader and its term, as identified by an append request that it sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Leader {
     pub(super) term: u64,
@@ -152,7 +153,7 @@ async fn elect_while_leaderless(raft: &SharedState) {
     loop {
         let term = current_term();
         tokio::time::sleep(delay).await;
-        // A new term means that an election is in progress.
+        // Skip this attempt if the term changed during the sleep, because an election is already in progress.
         if raft.leadership.borrow().leader.is_none() && current_term() == term {
             tracing::debug!(term, "no leader: requesting an election");
             if raft.core.trigger().elect(true).await.is_err() {

@@ -37,9 +37,10 @@ use crate::{
     registry::{Format, Registry, State},
     storage::{DataDir, SnapshotStore},
     wire::{
-        FORMAT, internal,
+        FORMAT,
+        command::{Write, WriteRequest},
+        internal,
         log::Proposal,
-        request::{Write, WriteRequest},
         snapshot::{item_to_proto, write_item},
         time::duration_to_proto,
         v1::{self, batch_register_request::Hold as BatchHold, instance::Status, register_request::Hold},
@@ -127,7 +128,7 @@ impl GoldenFiles {
     /// Replays the whole log, then loads the snapshot and replays the entries that follow it.
     fn replay(&self) {
         let entries = codec::entries_from_bytes(self.entries()).unwrap();
-        assert_eq!(replay_hashes(Registry::new(), &entries), self.hashes);
+        assert_eq!(replay_and_hash(Registry::new(), &entries), self.hashes);
 
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
@@ -139,7 +140,7 @@ impl GoldenFiles {
             .skip_while(|entry| Some(entry.log_id) <= meta.last_log_id)
             .collect();
         assert!(!rest.is_empty());
-        let hashes = replay_hashes(Registry::from_state(state), &rest);
+        let hashes = replay_and_hash(Registry::from_state(state), &rest);
         assert!(self.hashes.ends_with(&hashes), "{hashes}");
     }
 }
@@ -151,7 +152,7 @@ fn apply(registry: &mut Registry, entry: &LogEntry) {
     }
 }
 
-fn replay_hashes(mut registry: Registry, entries: &[LogEntry]) -> String {
+fn replay_and_hash(mut registry: Registry, entries: &[LogEntry]) -> String {
     let apply_and_hash = |entry: &LogEntry| {
         apply(&mut registry, entry);
         hash_line(entry, registry.state())
@@ -305,7 +306,8 @@ fn change_settings() -> WriteRequest {
     })
 }
 
-/// Returns batches of writes that cover every command, outcome and rejection, each with its lease time in seconds.
+/// Returns batches of writes that cover every command, outcome and rejection. Each batch is paired with the reading of
+/// the replicated clock, in seconds.
 #[rustfmt::skip] // one entry per line is easier to read
 fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
     let lease = Hold::OwnLease(v1::OwnLease { ttl: ttl(2_500) });

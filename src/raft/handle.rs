@@ -207,7 +207,7 @@ impl Raft {
         ];
         let tasks = tasks.map(|task| shared.stopping.clone().run_until_cancelled_owned(task).map(drop));
         let mut tasks = Vec::from(tasks.map(|task| shared.core_tasks.spawn(task)));
-        // This task outlives the core, to report why the core has stopped.
+        // This task keeps running after openraft has stopped, so that it can report the reason.
         tasks.push(tokio::spawn(leadership::track_leadership(
             shared.clone(),
             leadership_sender,
@@ -319,10 +319,12 @@ impl Raft {
         voters_with_space.is_none_or(|voters_with_space| is_quorum(membership, &voters_with_space))
     }
 
-    /// Returns the earliest lease deadline in the applied state. If there are no leases and the request deduplication
-    /// table is large, returns the table's expiry time instead, so that its memory is eventually freed.
-    pub fn next_deadline(&self) -> Option<LeaseTime> {
-        self.shared.progress.next_deadline()
+    /// Returns the next expiry deadline in the applied state, on the replicated clock that expires leases.
+    ///
+    /// This is normally the earliest lease deadline. If there are no leases and the request deduplication table is
+    /// large, it is the table's expiry time instead, so that the table's memory is eventually freed.
+    pub fn next_expiry(&self) -> Option<LeaseTime> {
+        self.shared.progress.next_expiry()
     }
 
     /// Returns the members according to the latest configuration in this node's log.
@@ -380,7 +382,7 @@ impl Raft {
         // A timeout is harmless: at worst, openraft logs an error about a late message.
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.shared.core_tasks.wait()).await;
         if self.shared.core.shutdown().await.is_err() {
-            tracing::warn!("raft did not shut down cleanly");
+            tracing::warn!("Raft did not shut down cleanly");
         }
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
@@ -423,7 +425,7 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Periodically stores the peers' acknowledgements. They become durable with the next fsync.
+/// Periodically stores which log entries each peer has acknowledged. The data becomes durable with the next fsync.
 async fn persist_acknowledgements(raft: Arc<SharedState>) {
     loop {
         tokio::time::sleep(ACK_PERSIST_INTERVAL).await;

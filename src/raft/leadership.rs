@@ -19,7 +19,7 @@ pub struct Leadership {
     /// The leader's name and addresses. They are cached here because every response header includes the leader.
     pub leader_member: Option<Arc<Member>>,
     /// Set while this node is the leader and has applied the first entry of its term. Until then, the node must not
-    /// propose entries, because it doesn't know the current lease time.
+    /// propose entries, because it doesn't know the current value of the replicated clock that expires leases.
     pub lead: Option<TermStart>,
 }
 
@@ -27,7 +27,7 @@ pub struct Leadership {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TermStart {
     pub term: Term,
-    /// The lease time at which the first entry of the term was applied.
+    /// The reading of the replicated clock that expires leases, as of the term's first entry.
     pub base: LeaseTime,
 }
 
@@ -57,8 +57,8 @@ pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::
                 Err(_) => break,
             },
             _ = ticks.tick() => {}
-            // An append from the leader doesn't always change the metrics. After a restart, they already name the
-            // leader from this node's stored vote.
+            // Also wake up on contact with the leader, which doesn't always change the metrics: after a restart, the
+            // metrics already report the leader from this node's stored vote.
             () = raft.leader_contact.wait_for_new_contact() => {}
             Ok(()) = term_start.changed() => {}
             changed = full_metrics.changed(), if metrics_stale => match changed {

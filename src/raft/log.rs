@@ -2,7 +2,7 @@
 
 use std::{
     fmt::Debug,
-    io,
+    future, io,
     ops::{Bound, RangeBounds},
     sync::Arc,
 };
@@ -64,7 +64,7 @@ impl Log {
 
     /// Returns the last log index. If a snapshot has replaced the whole log, returns the last purged index.
     pub(super) fn last_index(&self) -> LogIndex {
-        let purged = || self.marker_log_id(Marker::Purged).ok()??.index().into();
+        let purged = || self.stored_log_id(Marker::Purged).ok()??.index().into();
         LogIndex(self.store.bounds().1.or_else(purged).unwrap_or_default())
     }
 
@@ -73,12 +73,12 @@ impl Log {
         write_durably(|done| self.store.append(Vec::new(), done)).await
     }
 
-    /// Returns a marker's value. An empty value means that the marker is unset.
+    /// Returns a piece of Raft metadata, such as the vote. An empty value is treated as unset.
     pub(super) fn marker(&self, marker: Marker) -> Option<Bytes> {
         self.store.marker(marker).filter(|bytes| !bytes.is_empty())
     }
 
-    fn marker_log_id(&self, marker: Marker) -> io::Result<Option<LogId>> {
+    fn stored_log_id(&self, marker: Marker) -> io::Result<Option<LogId>> {
         let Some(bytes) = self.marker(marker) else {
             return Ok(None);
         };
@@ -88,13 +88,27 @@ impl Log {
 
     /// Reads entries from `start` up to, but not including, `end`. Takes at most `max_bytes` from the store.
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
-        if let Some(entries) = self.entry_cache().read(start, end, READ_MAX_BYTES) {
-            return Ok(entries);
-        }
-        match self.store.read_cached(start..end, max_bytes)? {
-            Some(entries) => self.decode(start, entries),
+        match self.read_from_memory(start, end, max_bytes)? {
+            Some(entries) => Ok(entries),
             None => self.read_in_background(start, end, max_bytes).await,
         }
+    }
+
+    /// Like [`read`](Self::read), but starts at once instead of when the future is polled.
+    fn prefetch(&self, start: u64, end: u64, max_bytes: usize) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
+        // Try the memory first: while the disk is full, reads from the database can block indefinitely.
+        match self.read_from_memory(start, end, max_bytes).transpose() {
+            Some(result) => Box::pin(future::ready(result)),
+            None => self.read_in_background(start, end, max_bytes),
+        }
+    }
+
+    fn read_from_memory(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Option<Vec<LogEntry>>> {
+        if let Some(entries) = self.entry_cache().read(start, end, READ_MAX_BYTES) {
+            return Ok(Some(entries));
+        }
+        let stored = self.store.read_cached(start..end, max_bytes)?;
+        stored.map(|entries| self.decode(start, entries)).transpose()
     }
 
     /// Immediately starts to read and decode entries on a blocking thread. This keeps both disk I/O and decoding off
@@ -157,8 +171,8 @@ impl Log {
     }
 }
 
-/// Encodes a log id for a marker. `None` becomes an empty value. The id is wrapped in another message, because
-/// term 0, index 0 would otherwise encode to zero bytes and read back as `None`.
+/// Encodes a log id to be stored as Raft metadata alongside the log. `None` becomes an empty value. The id is wrapped
+/// in another message, because term 0, index 0 would otherwise encode to zero bytes and read back as `None`.
 fn encode_marker(id: Option<&LogId>) -> Bytes {
     let Some(id) = id else { return Bytes::new() };
     let message = internal::PeerLog {
@@ -214,7 +228,7 @@ impl RaftLogReader<TypeConfig> for Log {
                 return io::Result::Ok(None);
             }
             let next = start + chunk.len() as u64;
-            let prefetch = (next < end).then(|| log.read_in_background(next, end, READ_AHEAD_BYTES));
+            let prefetch = (next < end).then(|| log.prefetch(next, end, READ_AHEAD_BYTES));
             Ok(Some((stream::iter(chunk).map(Ok), (next, prefetch))))
         });
         chunks.try_flatten()
@@ -245,7 +259,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let last_purged_log_id = self.marker_log_id(Marker::Purged)?;
+        let last_purged_log_id = self.stored_log_id(Marker::Purged)?;
         let last_log_id = match self.store.bounds().1 {
             Some(last) => self.id_at(last).await?,
             None => None,
@@ -268,17 +282,18 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // openraft calls this before each apply, so it must not wait for a sync. Writes become durable in submission
-        // order, so the marker can't become durable before the entries that it covers.
+        // order, so the commit index can't become durable before the entries that it covers.
         self.store
             .set_marker(Marker::Committed, encode_marker(committed.as_ref()), None);
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        self.marker_log_id(Marker::Committed)
+        self.stored_log_id(Marker::Committed)
     }
 
-    /// Queues entries for the log writer, which calls `callback` once they are durable.
+    /// Queues entries for the [log writer](crate::storage::log_writer::LogWriter::run_writer), which calls `callback`
+    /// once they are durable.
     ///
     /// An entry is committed once it is durable on a majority, and followers learn that from the leader's next append.
     /// openraft then reads the entry back with [`Log::entries_stream`](Log#method.entries_stream), and passes it to

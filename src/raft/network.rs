@@ -98,7 +98,7 @@ impl Network {
         match &result {
             Ok(Some(matched)) => self.acknowledgements.record_ack(from, term, *matched),
             Err(StreamAppendError::Conflict(id)) if self.acknowledgements.report_conflict(from, term, *id) => {
-                return Err(Unreachable::from_string(format!("node {from} is quarantined")).into());
+                return Err(quarantine_error(from).into());
             }
             Ok(None) | Err(_) => {}
         }
@@ -159,7 +159,7 @@ impl RaftConnection {
 
     fn check_quarantine(&self) -> Result<(), Unreachable<TypeConfig>> {
         if self.network.acknowledgements.is_quarantined(self.target) {
-            return Err(Unreachable::from_string(format!("node {} is quarantined", self.target)));
+            return Err(quarantine_error(self.target));
         }
         Ok(())
     }
@@ -172,12 +172,12 @@ impl RaftConnection {
             leader_transfer: request.leadership_transfer,
         };
         let (mut client, message) = self.prepare(ConnectionClass::Control, message)?;
-        let committed_ack = self.network.acknowledgements.committed_ack(self.target);
+        let last_acked_commit = self.network.acknowledgements.last_acked_commit(self.target);
         let rpc = client.vote(message);
         let response = self.call(RPCTypes::Vote, option.hard_ttl(), rpc).await?;
         let last = codec::optional_log_id_from_proto(response.last_log_id.as_ref())?;
         let vote = codec::vote_from_proto(response.vote.as_ref())?;
-        if !Acknowledgements::verify_voter_log(self.target, committed_ack, last) {
+        if !Acknowledgements::verify_voter_log(self.target, last_acked_commit, last) {
             return Err(Unreachable::from_string(format!("node {} lost acknowledged log entries", self.target)).into());
         }
         Ok(VoteResponse::new(vote, last, response.granted))
@@ -205,7 +205,7 @@ impl NetStreamAppend<TypeConfig> for RaftConnection {
             // All requests of a stream belong to one term. Responses may arrive after that term has ended.
             let term = first.vote.leader_id.term;
             // The first append probes the follower's log, so it is never delayed.
-            let requests = stream::iter([first]).chain(commit_notice::merge_notices(input));
+            let requests = stream::iter([first]).chain(commit_notice::skip_redundant_empty_appends(input));
             let requests = requests.map(move |request| {
                 acks.record_leadership(term, request.leader_commit);
                 codec::append_request_to_proto(&request)
@@ -296,7 +296,9 @@ impl NetBackoff<TypeConfig> for RaftConnection {
 /// Sends a snapshot's header and then its file in chunks. Stops early if the receiver is dropped.
 async fn send_chunks(vote: Vote, snapshot: Snapshot, chunks: mpsc::Sender<SnapshotChunk>) -> io::Result<()> {
     let SnapshotData::Stored(file) = snapshot.snapshot else {
-        return Err(io::Error::other("cannot send a snapshot that is not yet installed"));
+        return Err(io::Error::other(
+            "cannot send the snapshot: this node is still installing it",
+        ));
     };
     let mut chunk = Chunk::Head(SnapshotHead {
         vote: Some(codec::vote_to_proto(&vote)),
@@ -323,6 +325,12 @@ impl From<CodecError> for RPCError<TypeConfig> {
     fn from(error: CodecError) -> Self {
         NetworkError::new(&error).into()
     }
+}
+
+fn quarantine_error(node: NodeId) -> Unreachable<TypeConfig> {
+    Unreachable::from_string(format!(
+        "node {node} is quarantined (excluded from replication and quorums) because it lost acknowledged log entries"
+    ))
 }
 
 /// Converts an error response. openraft only backs off from unreachable nodes, so a node that rejects the call is

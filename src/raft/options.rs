@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use super::{FatalErrorSlot, LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, StartError, Timings};
 use crate::{storage::Identity, wire::FORMAT};
 
-/// The minimum number of entries per purge. A range deletion is too expensive for smaller batches.
+/// The minimum number of entries per purge. Each purge is a range deletion, which is too expensive to run often.
 const PURGE_BATCH_ENTRIES: u64 = 5_000;
 /// The maximum number of entries in one append to a follower. `log.rs` also limits their total size.
 const APPEND_MAX_ENTRIES: u64 = 1_024;
@@ -17,10 +17,10 @@ const CORE_QUEUE_CAPACITY: u64 = 4_096;
 /// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
 /// another leader. This is the minimum duration of each phase.
 const QUORUM_PROBE_INTERVAL_MIN: Duration = Duration::from_millis(2_000);
-/// The minimum length of a quorum probe interval, in multiples of `election_max`. [`ELECTION_DURATION`] is added on
-/// top. In the worst case, a follower waits this long before it campaigns: one `election_max` for the leader lease, two
-/// more if it has seen a longer log than its own, and one for its election timeout.
-const ELECTION_TIMEOUTS_PER_PROBE: u32 = 4;
+/// The longest time that a follower waits before it starts an election, in multiples of `election_max`. It waits 1x for
+/// the leader lease to expire, 2x more if it has seen a longer log than its own, and 1x for its election timeout. The
+/// quorum probe interval must cover this wait plus [`ELECTION_DURATION`].
+const ELECTION_DELAY_FACTOR: u32 = 4;
 /// The time allowed for an election once it has started.
 const ELECTION_DURATION: Duration = Duration::from_millis(200);
 
@@ -33,7 +33,7 @@ pub struct RaftOptions {
     pub log_kept_entries: u64,
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     pub snapshot_after_bytes: u64,
-    /// The newest format that this node supports.
+    /// The newest data format version that this node supports.
     pub format: u32,
     /// The runtime for all of Raft's tasks. It has its own threads, so that client load can't delay heartbeats.
     pub runtime: Handle,
@@ -75,7 +75,7 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         // A leader that can send but not receive must stop sending heartbeats. Otherwise its followers could never
         // replace it.
         quorum_loss_probe_interval: Some(millis(
-            QUORUM_PROBE_INTERVAL_MIN.max(ELECTION_TIMEOUTS_PER_PROBE * election_max + ELECTION_DURATION),
+            QUORUM_PROBE_INTERVAL_MIN.max(ELECTION_DELAY_FACTOR * election_max + ELECTION_DURATION),
         )),
         // `take_snapshots` triggers snapshots, because openraft's policies don't account for bytes or renewals.
         snapshot_policy: SnapshotPolicy::Never,
@@ -98,8 +98,8 @@ mod tests {
     use super::*;
     use crate::model::{ClusterId, NodeId, NodeName};
 
-    /// The worst-case delay before a follower campaigns, in multiples of `election_max`: one for the leader lease, two
-    /// if the follower has seen a longer log than its own, and one for its election timeout.
+    /// The worst-case delay before a follower starts an election, in multiples of `election_max`: one for the leader
+    /// lease, two more if the follower has seen a longer log than its own, and one for its election timeout.
     const TIMEOUTS_BEFORE_CAMPAIGN: u32 = 1 + 2 + 1;
 
     #[test]

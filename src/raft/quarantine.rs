@@ -73,7 +73,8 @@ impl Acknowledgements {
         Some(internal::Acknowledged { peers }.encode_to_vec().into())
     }
 
-    /// Records that this node leads `term`, and that everything through `committed` is committed.
+    /// Records that this node is the leader in `term`, and that all entries up to and including `committed` are
+    /// committed.
     pub(super) fn record_leadership(&self, term: u64, committed: Option<LogId>) {
         let mut inner = self.0.lock();
         if term > inner.term {
@@ -118,8 +119,8 @@ impl Acknowledgements {
                 node = peer.0,
                 acknowledged = %last_ack,
                 differs_at = %conflict,
-                "node lost log entries that it had acknowledged: quarantining it; \
-                 restart it with its original data directory, or stop it"
+                "peer lost acknowledged log entries and is now quarantined (excluded from replication and \
+                 quorums); stop the peer, or restart it with its original data directory"
             );
         }
         true
@@ -133,7 +134,7 @@ impl Acknowledgements {
     /// Returns the last committed entry that a voter has acknowledged. Call this before sending the vote request.
     /// Otherwise, a newer acknowledgement could arrive before the vote response, and the voter would appear to have
     /// lost entries.
-    pub(super) fn committed_ack(&self, voter: NodeId) -> Option<LogId> {
+    pub(super) fn last_acked_commit(&self, voter: NodeId) -> Option<LogId> {
         self.0.lock().committed_acks.get(&voter.0).copied()
     }
 
@@ -146,8 +147,8 @@ impl Acknowledgements {
         !inner.quarantined.contains(&peer.0) && committed_ack.is_none_or(|ack| ack.index() <= last.0)
     }
 
-    /// Returns true if the voter's `last` log id is at least `committed_ack`, which it acknowledged before the vote
-    /// request.
+    /// Returns true if the voter's log, which ends at `last`, still reaches `committed_ack`: the last committed entry
+    /// that the voter acknowledged before the vote request was sent.
     pub(super) fn verify_voter_log(voter: NodeId, committed_ack: Option<LogId>, last: Option<LogId>) -> bool {
         if committed_ack <= last {
             return true;
@@ -156,8 +157,8 @@ impl Acknowledgements {
             node = voter.0,
             acknowledged = ?committed_ack,
             last = ?last,
-            "node lost log entries that it had acknowledged: ignoring its vote; \
-             restart it with its original data directory, or stop it"
+            "peer lost acknowledged log entries: ignoring its vote; \
+             stop the peer, or restart it with its original data directory"
         );
         false
     }
@@ -208,7 +209,8 @@ mod tests {
         let acks = Acknowledgements::default();
         acks.record_leadership(2, Some(log_id(2, 4)));
         acks.record_ack(PEER, 2, log_id(2, 6));
-        let verify_voter_log = |voter, last| Acknowledgements::verify_voter_log(voter, acks.committed_ack(voter), last);
+        let verify_voter_log =
+            |voter, last| Acknowledgements::verify_voter_log(voter, acks.last_acked_commit(voter), last);
         assert!(verify_voter_log(PEER, Some(log_id(2, 4))));
         assert!(verify_voter_log(PEER, Some(log_id(3, 2))));
         assert!(!verify_voter_log(PEER, Some(log_id(2, 3))));
@@ -220,7 +222,7 @@ mod tests {
     #[test]
     fn later_acknowledgement_does_not_invalidate_vote() {
         let acks = Acknowledgements::default();
-        let committed_ack = acks.committed_ack(PEER);
+        let committed_ack = acks.last_acked_commit(PEER);
         // The election was won without this voter, whose response is still in flight.
         acks.record_leadership(1, Some(log_id(1, 1)));
         acks.record_ack(PEER, 1, log_id(1, 1));
@@ -259,11 +261,11 @@ mod tests {
         // Another leader replaced the entries from index 3 on, and this node leads again.
         acks.record_leadership(3, Some(log_id(3, 6)));
         acks.record_ack(PEER, 1, log_id(1, 5));
-        assert_eq!(acks.committed_ack(PEER), None);
+        assert_eq!(acks.last_acked_commit(PEER), None);
         assert!(!acks.report_conflict(PEER, 3, log_id(1, 5)));
         assert!(Acknowledgements::verify_voter_log(
             PEER,
-            acks.committed_ack(PEER),
+            acks.last_acked_commit(PEER),
             Some(log_id(1, 2))
         ));
     }

@@ -60,8 +60,8 @@ impl Raft {
         receiver.await.unwrap_or(Err(ReadIndexError::ShuttingDown))
     }
 
-    /// Confirms that this node still follows `leader` in `term` by returning its last log index. Returns `None` if its
-    /// latest vote is for another leader or term.
+    /// Returns this node's last log index if it still follows `leader` in `term`. Returns `None` if its latest vote is
+    /// for another leader or term, or if it is shutting down.
     pub fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
         let is_follower = self.shared.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0));
         (is_follower && !self.shared.stopping.is_cancelled()).then(|| self.shared.log.last_index())
@@ -110,7 +110,7 @@ impl SharedState {
     /// Returns the commit index after a quorum of voters has confirmed this leader. `slow_voters` contains the voters
     /// that responded late in earlier rounds. They are asked last.
     async fn confirm_with_quorum(&self, slow_voters: &mut BTreeSet<NodeId>) -> Result<LogIndex, ReadIndexError> {
-        let (term, membership, mut others) = self.current_voters()?;
+        let (term, membership, mut others) = self.term_and_voters()?;
         others.sort_by_key(|voter| !slow_voters.contains(voter));
         // The commit index of a new leader may be stale until the leader has committed an entry of its own term.
         self.progress.wait_for_term(term).await;
@@ -160,7 +160,7 @@ impl SharedState {
 
     /// Returns the term in which this node is leader, the configuration, and the other voters, ordered from least to
     /// most recently heard from.
-    fn current_voters(&self) -> Result<(Term, Membership, Vec<NodeId>), ReadIndexError> {
+    fn term_and_voters(&self) -> Result<(Term, Membership, Vec<NodeId>), ReadIndexError> {
         let metrics = self.core.metrics();
         let metrics = metrics.borrow_watched();
         if !metrics.state.is_leader() {

@@ -83,7 +83,7 @@ impl Consensus for Raft {
         let requests = stream::unfold(incoming, async |mut incoming| Some((incoming.next().await?, incoming)));
         // openraft spawns a task for each stream, which must run on Raft's runtime.
         let _guard = self.shared.options.runtime.enter();
-        let window_guard = WindowGuard {
+        let window_guard = CloseWindowOnDrop {
             window,
             _task_token: self.shared.core_tasks.token(),
         };
@@ -194,8 +194,8 @@ impl SharedState {
         };
         let snapshot = transfer.await.inspect_err(|status| {
             if status.code() == disk_full().code() {
-                // Record the snapshot's size so that this node reports its disk as full. The leader then stops counting
-                // on it to store new data.
+                // Record the snapshot's size so that this node reports its disk as full. The leader then no longer
+                // counts this node among the voters with free space.
                 self.progress.set_rejected_snapshot_bytes(head.size_bytes);
             }
         })?;
@@ -212,7 +212,11 @@ impl SharedState {
         let meta = head.meta.clone().ok_or_else(|| invalid_snapshot("missing metadata"))?;
         let meta = codec::meta_from_proto(meta)?;
         let Some(last) = meta.last_log_id.filter(|_| vote.committed) else {
-            return Err(invalid_snapshot("missing last log id, or the sender is not a leader"));
+            return Err(invalid_snapshot(if vote.committed {
+                "missing last log id"
+            } else {
+                "the sender is not a leader"
+            }));
         };
         let committed = self.metrics(|metrics| metrics.local_committed);
         let has_conflict = committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
@@ -231,7 +235,7 @@ impl SharedState {
 /// Creates the file for another node's snapshot if the disk has space for all of it. Performs blocking I/O.
 fn create_file(store: &SnapshotStore, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, Status> {
     let needed = size_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    if store.insufficient_space(needed).is_some() {
+    if store.make_room(needed).is_err() {
         return Err(disk_full());
     }
     store.receive(index, size_bytes).map_err(|error| match error {
@@ -282,13 +286,13 @@ fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &FatalErro
 }
 
 /// Closes the `window` semaphore when the response stream is dropped, so that no more requests are read.
-struct WindowGuard {
+struct CloseWindowOnDrop {
     window: Arc<Semaphore>,
     /// Delays shutdown until the last response has been sent.
     _task_token: TaskTrackerToken,
 }
 
-impl Drop for WindowGuard {
+impl Drop for CloseWindowOnDrop {
     fn drop(&mut self) {
         self.window.close();
     }

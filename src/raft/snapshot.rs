@@ -186,7 +186,7 @@ pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
         let (store, view) = (raft.snapshots.clone(), raft.hub.view());
         let estimated_bytes = raft.progress.next_snapshot_bytes();
         let task = blocking::run(move || {
-            let shortage = space_shortage(&store, &view.state, estimated_bytes, &mut size_cache);
+            let shortage = find_space_shortage(&store, &view.state, estimated_bytes, &mut size_cache);
             (shortage, size_cache)
         });
         let Ok((shortage, updated_cache)) = task.await else {
@@ -208,23 +208,26 @@ pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
     }
 }
 
-/// Returns the free and the needed bytes if a snapshot doesn't fit on the disk. Performs blocking I/O. The snapshot's
+/// Returns `(free_bytes, needed_bytes)` if a snapshot doesn't fit on the disk. Performs blocking I/O. The snapshot's
 /// exact size is cached in `size_cache`, because computing it for a large state takes seconds.
-fn space_shortage(
+fn find_space_shortage(
     store: &SnapshotStore,
     state: &State,
     estimated_bytes: u64,
     size_cache: &mut Option<((Revision, u64), u64)>,
 ) -> Option<(u64, u64)> {
     let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    store.insufficient_space(needed)?;
-    // The estimate is far too high after many removals, so measure the state. The revision alone isn't enough as a
-    // cache key, because the state also shrinks when request ids expire.
+    if store.make_room(needed).is_ok() {
+        return None;
+    }
+    // The estimate doesn't account for removals and can be far too high, so try again with the exact size. The cache
+    // key includes the deduplication table's size in MiB, because that table can shrink without a new revision.
     let cache_key = (state.revision(), state.dedup_bytes() >> 20);
     let cached = size_cache.filter(|(key, _)| *key == cache_key);
     let (_, bytes) = *size_cache.insert(cached.unwrap_or_else(|| (cache_key, encoded_bytes(state))));
     let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
-    store.insufficient_space(needed).map(|free| (free, needed))
+    let error = store.make_room(needed).err()?;
+    Some((error.available_bytes, needed))
 }
 
 /// Returns the size of a snapshot of this state. This takes as long as encoding the whole state.
@@ -264,7 +267,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let (meta, snapshot) = match blocking::run(move || write(&store, &meta, &state)).await? {
             Ok(file) => {
                 tracing::info!(index = file.index, bytes = file.size_bytes, "snapshot written");
-                self.progress.snapshot_built(file.size_bytes);
+                self.progress.record_snapshot(file.size_bytes);
                 (self.meta.clone(), SnapshotData::Stored(file))
             }
             Err(error) if is_disk_full(&error) => {
@@ -308,7 +311,7 @@ mod tests {
                 status: Status::Up,
                 incarnation: Incarnation(0),
             },
-            hold: LeaseMode::Permanent,
+            lease_mode: LeaseMode::Permanent,
             expected_mod_revision: None,
         })
         .into()
@@ -362,7 +365,7 @@ mod tests {
         file.write_all(&body).unwrap();
         let fatal = FatalErrorSlot::default();
         let error = read(&file.commit().unwrap(), &fatal).unwrap_err().to_string();
-        assert!(error.contains("introduced in 9.8.7"), "{error}");
+        assert!(error.contains("requires Roster 9.8.7"), "{error}");
         assert_eq!(fatal.reason(), Some(error));
     }
 
@@ -402,6 +405,6 @@ mod tests {
             file.write_all(&bytes).unwrap();
         }
         let error = read(&file.commit().unwrap(), &FatalErrorSlot::default()).unwrap_err();
-        assert!(error.to_string().contains("duplicate state item"), "{error}");
+        assert!(error.to_string().contains("duplicate snapshot header"), "{error}");
     }
 }

@@ -123,7 +123,7 @@ impl StateMachine {
         self.membership = meta.last_membership.clone();
         self.progress.update_from_registry(&mut self.registry);
         self.progress.snapshot_started(self.registry.state().instance_count());
-        self.progress.snapshot_built(file.size_bytes);
+        self.progress.record_snapshot(file.size_bytes);
         self.progress.set_rejected_snapshot_bytes(0);
         self.current_snapshot = Some((meta.clone(), file.path));
         Ok(())
@@ -164,7 +164,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Returns an error and stops the node if it doesn't support the format of `state`.
+    /// Stops the node and returns an error if `state` uses a newer data format than this node supports.
     fn check_format(&self, state: &State) -> io::Result<()> {
         let format = state.format();
         if format.number <= self.format {
@@ -211,6 +211,7 @@ impl StateMachine {
     }
 
     /// Publishes a batch, then sends its responses to the callers of [`Raft::propose`](super::Raft::propose).
+    /// This order lets callers read their own writes.
     fn publish(&mut self, batch: &mut Batch) {
         let batch = std::mem::take(batch);
         let Some(applied) = batch.last else { return };

@@ -48,7 +48,7 @@ pub struct RaftStatus {
 impl Raft {
     /// Returns this node's view of its Raft state. Doesn't require a quorum.
     pub fn status(&self) -> RaftStatus {
-        let mut status = self.shared.metrics(status_of);
+        let mut status = self.shared.metrics(status_from_metrics);
         let leadership = self.shared.leadership.borrow();
         // The metrics may still report the former leader: see `leadership::current_leadership`.
         if leadership.term > status.term {
@@ -61,7 +61,7 @@ impl Raft {
     }
 }
 
-fn status_of(metrics: &Metrics) -> RaftStatus {
+fn status_from_metrics(metrics: &Metrics) -> RaftStatus {
     let index = |id: Option<LogId>| id.map(|id| LogIndex(id.index()));
     let followers = metrics
         .replication

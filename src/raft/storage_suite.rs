@@ -3,9 +3,9 @@
 
 use std::{io, sync::Arc};
 
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, stream};
 use openraft::{
-    EntryPayload, OptionalSend, StorageError,
+    EntryPayload, OptionalSend, RaftLogReader as _, StorageError,
     storage::{EntryResponder, RaftStateMachine},
     testing::log::{StoreBuilder, Suite},
 };
@@ -13,16 +13,18 @@ use tempfile::TempDir;
 
 use super::{
     apply_progress::ApplyProgress,
+    codec,
     fatal::FatalErrorSlot,
     log::Log,
     snapshot::{self, SnapshotBuilder, SnapshotData},
     state_machine::StateMachine,
-    types::{LogEntry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id},
+    types::{LogEntry, LogId, SharedEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id},
 };
 use crate::{
-    storage::{DataDir, LogStore, SnapshotStore},
+    model::{LeaseId, LeaseTime},
+    storage::{DataDir, LogStore, RawEntry, SnapshotStore},
     watch::{Hub, HubLimits},
-    wire::FORMAT,
+    wire::{FORMAT, log::Proposal},
 };
 
 /// Pads index gaps with blank entries. openraft's suite skips indexes when applying, which real Raft never does and the
@@ -123,4 +125,25 @@ async fn apply_rejects_gaps_and_repeated_entries() {
     apply(1).await.unwrap_err();
     apply(3).await.unwrap_err();
     apply(2).await.unwrap();
+}
+
+/// Database reads can block while the disk is full. Entries that are still in memory must therefore reach the state
+/// machine without a database read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn entries_in_memory_are_streamed_without_waiting() {
+    let (_dir, mut log, _) = DiskStoreBuilder.build().await.unwrap();
+    // About 1 MB in total: several chunks, but less than the store keeps in memory.
+    let entries = (0..100).map(|index| {
+        let proposal = Proposal::new(LeaseTime(index), 0, (1..=10_000).map(LeaseId).collect(), Vec::new());
+        let bytes = codec::entry_to_bytes(&LogEntry {
+            log_id: log_id(1, index),
+            payload: EntryPayload::Normal(SharedEntry::new(proposal)),
+        });
+        RawEntry { index, bytes }
+    });
+    log.store.append(entries.collect(), Box::new(Result::unwrap));
+    log.sync().await.unwrap();
+
+    let streamed = log.entries_stream(0..100).await.try_collect::<Vec<_>>().now_or_never();
+    assert_eq!(streamed.expect("no chunk needs a blocking read").unwrap().len(), 100);
 }

@@ -90,8 +90,8 @@ impl SharedEntry {
         &self.0.entry
     }
 
-    /// Returns the encoded entry. If there is none yet, `encode` creates it from the entry's message.
-    /// An entry is appended at only one index, so the bytes can be cached.
+    /// Returns the encoded entry, calling `encode` on first use. The result can be cached because an entry's log id
+    /// never changes once it is appended.
     pub(super) fn get_or_encode(&self, encode: impl FnOnce(internal::Entry) -> Bytes) -> Bytes {
         let encode = || encode(std::mem::take(&mut *self.0.message.lock()));
         self.0.encoded.get_or_init(encode).clone()

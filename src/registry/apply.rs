@@ -1,4 +1,5 @@
-//! Applies log entries: first lease time and renewals, then lease expiry, then the commands.
+//! Applies log entries. Each entry advances the replicated clock, renews leases, expires overdue leases and then runs
+//! its commands, in that order.
 //!
 //! This file implements the commands that change instances and leases. See `settings.rs` for the commands that change
 //! the settings or the format version.
@@ -45,8 +46,8 @@ impl Registry {
 
     /// Applies an entry. The result depends on nothing but the state and the entry.
     ///
-    /// 1. Lease time advances to the entry's timestamp, and leases are renewed. Lease time never goes backwards, so
-    ///    a renewal gets its full TTL even if a new leader's timestamp is behind.
+    /// 1. The replicated clock advances to the entry's timestamp, and leases are renewed. The clock never goes
+    ///    backwards, so a renewal gets its full TTL even if a new leader's timestamp is behind.
     /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is deferred
     ///    is still listed and can be renewed.
     /// 3. The commands run in order. Retries of already applied requests are deduplicated.
@@ -158,7 +159,7 @@ impl Applier<'_> {
         let before = self.state.instance(&key).cloned();
         self.state.check_fence(before.as_deref(), &key, spec.incarnation)?;
         check_revision(before.as_deref(), &key, command.expected_mod_revision)?;
-        let target = match command.hold {
+        let target = match command.lease_mode {
             LeaseMode::Dedicated { ttl } => self.state.resolve_dedicated_lease(before.as_deref(), spec, ttl),
             LeaseMode::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
             LeaseMode::Permanent => TargetLease::Permanent,
@@ -173,7 +174,7 @@ impl Applier<'_> {
     }
 
     fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
-        let target = match command.hold {
+        let target = match command.lease_mode {
             LeaseMode::Dedicated { .. } => {
                 return Err(Rejection::invalid_field("hold", InvalidFieldReason::BatchWithOwnLease));
             }
@@ -236,7 +237,8 @@ impl Applier<'_> {
         (self.put(revision, spec, lease, before), effect)
     }
 
-    /// Moves an instance from lease `old` to lease `to`, and renews `to`.
+    /// Moves an instance from its old lease, if any, to the target lease, which is created or renewed. Returns the
+    /// target lease's id and TTL, or `None` if the instance is permanent.
     fn move_to_lease(&mut self, key: &InstanceKey, old: Option<LeaseId>, to: TargetLease) -> Option<(LeaseId, Ttl)> {
         let new = match to {
             TargetLease::ExistingDedicated { lease_id, .. } | TargetLease::Shared { lease_id, .. } => Some(lease_id),
@@ -310,8 +312,9 @@ impl Applier<'_> {
         Ok(Outcome::Deregistered { existed: true })
     }
 
-    /// Handles a Deregister for an instance that was already removed because its lease expired or was revoked. Raises
-    /// the instance's fence to the command's incarnation, so that a delayed Register can't recreate the instance.
+    /// Handles a Deregister for an instance that was already removed because its lease expired or was revoked. Updates
+    /// the instance's tombstone (its fence) to also reject the command's incarnation, so that a delayed Register can't
+    /// recreate the instance.
     ///
     /// Does nothing if there is no fence, so that deregistering unknown instances can't grow the state.
     fn fence_removed_instance(&mut self, command: &Deregister) {
@@ -380,8 +383,8 @@ impl Applier<'_> {
         self.state.revision.next()
     }
 
-    /// Writes a record at `revision`, replacing `before`. The key's fence is no longer needed and is removed, because
-    /// writes are now checked against the record's incarnation.
+    /// Writes a record at `revision`, replacing `before`. Removes the key's fence (the tombstone that rejects stale
+    /// incarnations), because writes are now checked against the record's incarnation.
     fn put(
         &mut self,
         revision: Revision,

@@ -11,7 +11,7 @@ use crate::model::{
     Status, Ttl,
 };
 
-/// A log entry: a batch of renewals and requests, and the lease time at which the leader proposed it.
+/// A log entry: a batch of renewals and requests, and the time at which the leader proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     /// The time on the leader's lease clock, read after the entry's renewals and commands were collected.
@@ -82,7 +82,7 @@ impl Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Register {
     pub instance: InstanceSpec,
-    pub hold: LeaseMode,
+    pub lease_mode: LeaseMode,
     /// The `mod_revision` that the record must have, or 0 if the record must not exist.
     pub expected_mod_revision: Option<Revision>,
 }
@@ -92,7 +92,7 @@ pub struct BatchRegister {
     /// The instances, with distinct keys; at most [`BATCH_SIZE_MAX`](crate::model::limits::BATCH_SIZE_MAX).
     pub instances: Vec<InstanceSpec>,
     /// The lease mode of all instances in the batch. [`LeaseMode::Dedicated`] isn't allowed.
-    pub hold: LeaseMode,
+    pub lease_mode: LeaseMode,
 }
 
 /// A partial update. Fields that are `None` stay unchanged. Tags and metadata are removed before new ones are added.
@@ -137,7 +137,7 @@ pub struct ApplyResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewalOutcome {
     Renewed {
-        /// The lease's TTL, measured from the time at which the renewal was applied.
+        /// The lease's TTL, counted from the timestamp of the log entry that contains the renewal.
         ttl: Ttl,
         /// The number of instances attached to the lease.
         instances: u32,

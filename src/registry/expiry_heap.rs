@@ -15,8 +15,8 @@ use std::{
 use super::leases::Leases;
 use crate::model::{LeaseId, LeaseTime};
 
-/// The number of additional stale entries that are allowed before a rebuild, so that a small heap isn't rebuilt too
-/// often.
+/// The heap is rebuilt when stale entries outnumber the leases by more than this. The slack avoids frequent rebuilds of
+/// a small heap.
 const COMPACTION_SLACK: usize = 64;
 
 /// A min-heap of lease deadlines.

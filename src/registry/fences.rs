@@ -1,8 +1,8 @@
 //! Fences: tombstones that reject stale incarnations of removed instances.
 //!
 //! While a record exists, writes with an older incarnation are rejected. When the record is removed, a fence remains
-//! for [`FENCE_TTL`] of lease time, so that neither an old process nor one of its delayed messages can bring the record
-//! back. A key never has both a record and a fence.
+//! for [`FENCE_TTL`], measured on the replicated clock, so that neither an old process nor one of its delayed messages
+//! can bring the record back. A key never has both a record and a fence.
 
 use std::time::Duration;
 
@@ -10,21 +10,21 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::model::{Incarnation, InstanceKey, LeaseTime};
 
-/// The lifetime of a fence, in lease time.
+/// The time for which a removed instance's tombstone is kept, measured on the replicated clock that expires leases.
 pub(super) const FENCE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The maximum number of expired fences to garbage-collect per log entry.
+/// The maximum number of expired fences (tombstones of removed instances) to garbage-collect per log entry.
 pub(super) const MAX_FENCE_REMOVALS_PER_ENTRY: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fence {
     /// The highest incarnation that is rejected.
     pub(super) incarnation: Incarnation,
-    /// The lease time after which the fence expires.
+    /// The time after which this tombstone expires, on the replicated clock that expires leases.
     pub(super) expires_at: LeaseTime,
 }
 
-/// All fences, indexed by instance key and by expiry time.
+/// The tombstones that reject old incarnations of removed instances, indexed by instance key and by expiry time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fences {
     by_key: OrdMap<InstanceKey, Fence>,
@@ -36,14 +36,15 @@ impl Fences {
         self.by_key.len()
     }
 
-    /// Returns the highest fenced incarnation of `key`, unless the fence has expired by `clock`.
+    /// Returns the highest incarnation of `key` that must be rejected, or `None` if the key has no tombstone or its
+    /// tombstone expired before `clock`.
     pub(super) fn get(&self, key: &InstanceKey, clock: LeaseTime) -> Option<Incarnation> {
         let fence = self.by_key.get(key)?;
         (fence.expires_at >= clock).then_some(fence.incarnation)
     }
 
-    /// Sets the fence of `key` to reject all incarnations up to and including `incarnation`, until `clock` +
-    /// [`FENCE_TTL`]. A higher existing incarnation is kept. Evicts the oldest fences if there are more than `limit`.
+    /// Blocks all incarnations of `key` up to and including `incarnation` for [`FENCE_TTL`], counted from `clock`. If a
+    /// higher incarnation is already blocked, it stays blocked. Evicts the oldest entries beyond `limit`.
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = incarnation.max(self.get(key, clock).unwrap_or_default());
         let expires_at = clock.after(FENCE_TTL);
@@ -74,8 +75,8 @@ impl Fences {
         }
     }
 
-    /// Removes up to [`MAX_FENCE_REMOVALS_PER_ENTRY`] expired fences. Any others can be removed later, because lookups
-    /// ignore them.
+    /// Removes up to [`MAX_FENCE_REMOVALS_PER_ENTRY`] expired fences. It is safe to leave the rest for later, because
+    /// lookups ignore expired fences.
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
         for _ in 0..MAX_FENCE_REMOVALS_PER_ENTRY {
             match self.by_expiry.get_min() {
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn fence_is_never_lowered() {
+    fn fenced_incarnation_never_decreases() {
         let mut fences = Fences::default();
         fences.raise(&key(1), Incarnation(7), LeaseTime(0), 10);
         fences.raise(&key(1), Incarnation(5), LeaseTime(1), 10);

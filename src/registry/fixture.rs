@@ -99,7 +99,7 @@ pub(super) fn deregister(text: &str, incarnation: u64) -> Deregister {
 pub(crate) struct RegistryHarness {
     pub(crate) registry: Registry,
     pub(super) changes: Vec<Change>,
-    /// The lease time of the next entry, in milliseconds.
+    /// The replicated clock's reading for the next entry, in milliseconds.
     pub(super) now_ms: u64,
 }
 
@@ -131,10 +131,14 @@ impl RegistryHarness {
         applied.replies.remove(0).result
     }
 
-    pub(crate) fn register(&mut self, instance: InstanceSpec, hold: LeaseMode) -> Result<RegisterEffect, Rejection> {
+    pub(crate) fn register(
+        &mut self,
+        instance: InstanceSpec,
+        lease_mode: LeaseMode,
+    ) -> Result<RegisterEffect, Rejection> {
         let command = Register {
             instance,
-            hold,
+            lease_mode,
             expected_mod_revision: None,
         };
         match self.run(Command::Register(command))? {
@@ -155,7 +159,7 @@ impl RegistryHarness {
         self.apply(&[id], Vec::new()).renewals[0]
     }
 
-    /// Advances lease time to `ms` by applying an empty entry. Returns the keys of the instances that expired.
+    /// Applies an empty entry that advances the lease expiry clock to `ms`. Returns the keys of the expired instances.
     pub(super) fn advance_to(&mut self, ms: u64) -> Vec<InstanceKey> {
         self.now_ms = ms;
         let applied = self.apply(&[], Vec::new());

@@ -27,7 +27,7 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
         }
     }
 
-    /// Builds a map a page at a time. The ids must be strictly ascending.
+    /// Builds a map from entries whose ids are strictly ascending. Fills each page completely before inserting it.
     pub(super) fn from_ascending(entries: impl Iterator<Item = (LeaseId, T)>) -> Self {
         let (mut map, mut entries) = (Self::new(), entries.peekable());
         while let Some(page_number) = entries.peek().and_then(|(id, _)| Self::page_number(*id)) {

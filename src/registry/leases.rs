@@ -13,7 +13,7 @@ use crate::model::{InstanceKey, LeaseId, LeaseTime, Ttl};
 /// The fields of a lease that are needed to renew it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lease {
-    /// The lease time after which the lease may expire.
+    /// The lease may expire once the replicated clock has passed this time.
     pub(super) deadline: LeaseTime,
     pub(super) ttl: Ttl,
     pub(super) instances: u32,
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn own_lease_is_removed_with_its_instance() {
+    fn dedicated_lease_is_removed_with_its_instance() {
         let mut leases = Leases::default();
         let id = leases.allocate_id();
         leases.insert(id, LeaseKeys::Dedicated(key("a")), ttl(1_000), LeaseTime(9));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn shorter_ttl_returns_the_earlier_deadline() {
+    fn renewal_with_shorter_ttl_moves_deadline_earlier() {
         let mut leases = Leases::default();
         let id = leases.allocate_id();
         leases.insert(id, LeaseKeys::Dedicated(key("a")), ttl(5_000), LeaseTime(5_000_000_000));

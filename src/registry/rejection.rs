@@ -26,19 +26,19 @@ pub enum Rejection {
         current: Revision,
     },
     /// The caller's incarnation is stale: it was deregistered, or a newer incarnation has registered the instance.
-    #[error("stale incarnation: {key} was already registered or deregistered by incarnation {current} or later")]
+    #[error("stale incarnation for {key}: it was registered or deregistered by incarnation {current} or later")]
     Fenced {
         key: InstanceKey,
         /// The record's incarnation. If the record was removed, this is the highest incarnation that is rejected.
         current: Incarnation,
     },
-    #[error("too many instances: {} may have at most {limit}", limit_scope(*lease_id))]
+    #[error("too many instances for {}: the limit is {limit}", describe_scope(*lease_id))]
     TooManyInstances {
         /// The lease that is at its limit, or `None` for the cluster-wide limit.
         lease_id: Option<LeaseId>,
         limit: u64,
     },
-    #[error("too many leases: the cluster may have at most {limit}")]
+    #[error("too many leases in the cluster: the limit is {limit}")]
     TooManyLeases { limit: u64 },
     /// A field has a value that is invalid in the current state.
     #[error("{path}: {reason}")]
@@ -56,7 +56,7 @@ impl Rejection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidFieldReason {
     #[error(
-        "was already used for a different request in the last {} s; use a new id for each request",
+        "was already used in the last {} s for a request with different contents; use a new id for each request",
         DEDUP_RETENTION.as_secs()
     )]
     RequestIdReused,
@@ -80,12 +80,12 @@ pub enum InvalidFieldReason {
     RecordTooLarge(u64),
     #[error("must be at least {0} (the current usage)")]
     BelowCurrentUsage(u64),
-    #[error("must be at most {0} (the format_max setting)")]
+    #[error("must not exceed the format_max setting ({0})")]
     AboveFormatMax(u64),
-    #[error("must be 0 or at least {0} (the active format); formats cannot be downgraded")]
+    #[error("must be 0 (auto) or at least {0}, the log format version in use; downgrades are not supported")]
     BelowFormatInUse(u64),
 }
 
-fn limit_scope(lease_id: Option<LeaseId>) -> String {
+fn describe_scope(lease_id: Option<LeaseId>) -> String {
     lease_id.map_or_else(|| "the cluster".to_owned(), |id| format!("lease {id}"))
 }

@@ -13,8 +13,9 @@ use super::{
 };
 use crate::model::{Instance, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Ttl};
 
-/// The time for which a request's outcome is cached, in lease time. The API guarantees deduplication for 60 s. The
-/// extra 5 s cover a retry that arrives just in time and then waits for up to 2.5 s to be proposed.
+/// The time for which a request's outcome is cached, measured on the replicated clock that expires leases. The API
+/// guarantees deduplication for 60 s. The extra 5 s cover a retry that arrives just in time and then waits for up to
+/// 2.5 s to be proposed.
 pub(super) const DEDUP_RETENTION: Duration = Duration::from_secs(65);
 /// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
 /// are evicted, but their requests are still deduplicated.
@@ -27,7 +28,7 @@ const DEDUP_ENTRY_BYTES: u64 = 64;
 pub struct DedupEntry {
     pub id: RequestId,
     pub checksum: u32,
-    /// The lease time at which the first attempt was applied.
+    /// The time on the replicated clock when the first attempt was applied.
     pub applied_at: LeaseTime,
     /// The registry's revision after the first attempt.
     pub revision: Revision,
@@ -63,7 +64,7 @@ pub(super) struct DedupTable {
     entries: Vector<DedupEntry>,
     /// The total size of the instance records that are cached in `entries`.
     record_bytes: u64,
-    /// The sequence number at which record eviction continues. Older entries no longer hold an instance record.
+    /// The sequence number of the oldest entry that may still hold an instance record. Record eviction resumes here.
     first_record_seq: u64,
     /// The sequence number of `entries[0]`, which equals the number of evicted entries.
     first_seq: u64,
@@ -130,7 +131,8 @@ impl State {
         self.requests.record_bytes + self.requests.len() as u64 * DEDUP_ENTRY_BYTES
     }
 
-    /// Returns the lease time at which the last deduplication entry expires, or `None` if the table is empty.
+    /// Returns the time on the replicated clock at which the newest deduplication entry expires, or `None` if the table
+    /// is empty.
     pub fn dedup_expires_at(&self) -> Option<LeaseTime> {
         Some(self.requests.newest()?.applied_at.after(DEDUP_RETENTION))
     }
@@ -258,7 +260,7 @@ impl Applier<'_> {
         let lease_id = match (&first.result, command) {
             (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
             (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
-            (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.hold {
+            (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.lease_mode {
                 LeaseMode::Shared { lease_id } => Some(lease_id),
                 LeaseMode::Dedicated { .. } | LeaseMode::Permanent => None,
             },
@@ -272,7 +274,7 @@ impl Applier<'_> {
 mod tests {
     use super::*;
     use crate::{
-        model::{Revision, limits::REMEMBERED_REQUESTS_MAX},
+        model::{Revision, limits::REMEMBERED_REQUESTS_MAX_DEFAULT},
         registry::{
             Entry, Register, Registry, Update,
             fixture::{RegistryHarness, deregister, key, own_lease, spec, update},
@@ -290,7 +292,7 @@ mod tests {
     fn register(text: &str) -> Command {
         Command::Register(Register {
             instance: spec(text),
-            hold: own_lease(5),
+            lease_mode: own_lease(5),
             expected_mod_revision: None,
         })
     }
@@ -468,7 +470,7 @@ mod tests {
         assert_eq!(applied.replies, [first]);
         assert_eq!(
             restored.state().settings().max_remembered_requests,
-            REMEMBERED_REQUESTS_MAX
+            REMEMBERED_REQUESTS_MAX_DEFAULT
         );
     }
 }

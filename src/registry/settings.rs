@@ -22,12 +22,12 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            max_instances: limits::INSTANCES_MAX,
-            max_leases: limits::LEASES_MAX,
-            max_instances_per_lease: limits::INSTANCES_PER_LEASE_MAX,
-            max_fences: limits::FENCES_MAX,
+            max_instances: limits::INSTANCES_MAX_DEFAULT,
+            max_leases: limits::LEASES_MAX_DEFAULT,
+            max_instances_per_lease: limits::INSTANCES_PER_LEASE_MAX_DEFAULT,
+            max_fences: limits::FENCES_MAX_DEFAULT,
             format_max: 0,
-            max_remembered_requests: limits::REMEMBERED_REQUESTS_MAX,
+            max_remembered_requests: limits::REMEMBERED_REQUESTS_MAX_DEFAULT,
         }
     }
 }

@@ -47,6 +47,7 @@ const REVISION_MAX: Revision = Revision(1 << 62);
 pub enum SnapshotItem {
     /// The format version of the snapshot. Omitted for version 1.
     Format(Format),
+    /// The snapshot header: the counters and settings.
     State {
         revision: Revision,
         clock: LeaseTime,
@@ -110,11 +111,13 @@ impl State {
         let mut format = Format::default();
         if let Some(SnapshotItem::Format(current)) = first {
             let is_upgrade = current.number > Format::FIRST;
-            ensure!(is_upgrade, "format item must have a version above the initial format");
+            ensure!(is_upgrade, "invalid log format version: expected 2 or higher");
             format = current;
             first = items.next().transpose()?;
         }
-        let Some(first) = first else { bail!("no items") };
+        let Some(first) = first else {
+            bail!("the snapshot is empty")
+        };
         let SnapshotItem::State {
             revision,
             clock,
@@ -122,13 +125,13 @@ impl State {
             settings,
         } = first
         else {
-            bail!("missing state item");
+            bail!("expected the snapshot header at the start");
         };
         let in_range = (LeaseId(1)..=LeaseId::FIRST_CALLER_CHOSEN).contains(&next_lease_id);
         ensure!(in_range, "invalid next lease id {next_lease_id}");
         ensure!(revision <= REVISION_MAX, "revision {revision} is too large");
         let allowed = settings.format_max == 0 || format.number <= settings.format_max;
-        ensure!(allowed, "format {} exceeds format_max", format.number);
+        ensure!(allowed, "log format version {} exceeds format_max", format.number);
         let mut builder = StateBuilder {
             state: State {
                 revision,
@@ -153,7 +156,7 @@ type ValidationResult = Result<(), InvalidSnapshot>;
 struct PendingLease {
     ttl: Ttl,
     deadline: LeaseTime,
-    /// The instance keys restored so far. `None` for a single-instance lease until its instance has been restored.
+    /// The instance keys restored so far. `None` for a dedicated lease until its instance has been restored.
     keys: Option<LeaseKeys>,
 }
 
@@ -171,10 +174,10 @@ struct StateBuilder {
 impl StateBuilder {
     fn add(&mut self, item: SnapshotItem) -> ValidationResult {
         let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
-        ensure!(in_order, "unexpected item after the request items");
+        ensure!(in_order, "contents are out of order: request ids must come last");
         match item {
-            SnapshotItem::Format(_) => bail!("format item is out of order"),
-            SnapshotItem::State { .. } => bail!("duplicate state item"),
+            SnapshotItem::Format(_) => bail!("the log format version must come before the snapshot header"),
+            SnapshotItem::State { .. } => bail!("duplicate snapshot header"),
             SnapshotItem::Lease {
                 lease_id,
                 ttl,
@@ -198,9 +201,9 @@ impl StateBuilder {
         ensure!(in_order, "lease {lease_id} is out of order");
         let assigned = lease_id >= LeaseId(1) && lease_id < self.state.leases.next_id();
         let is_valid = assigned || (!own && lease_id.is_caller_chosen());
-        ensure!(is_valid, "lease {lease_id} was never assigned");
+        ensure!(is_valid, "lease id {lease_id} was never allocated");
         let in_range = deadline <= self.state.clock.after(ttl.as_duration());
-        ensure!(in_range, "the deadline of lease {lease_id} is more than one TTL ahead");
+        ensure!(in_range, "lease {lease_id} expires more than one TTL in the future");
         self.lease_ids.push(lease_id);
         let keys = (!own).then(|| LeaseKeys::Shared(Arc::default()));
         self.leases.push(PendingLease { ttl, deadline, keys });
@@ -216,7 +219,8 @@ impl StateBuilder {
             Revision(1) <= create_revision && create_revision <= mod_revision && mod_revision <= self.state.revision;
         ensure!(
             revisions_valid,
-            "instance {key} has create_revision {create_revision} and mod_revision {mod_revision} at revision {}",
+            "instance {key} has invalid revisions: \
+             expected 1 <= create_revision ({create_revision}) <= mod_revision ({mod_revision}) <= {}",
             self.state.revision
         );
         let key = self.state.summaries.intern_with_hint(key, self.last_instance.as_ref());
@@ -252,11 +256,11 @@ impl StateBuilder {
 
     fn add_fence(&mut self, key: InstanceKey, incarnation: Incarnation, expires_at: LeaseTime) -> ValidationResult {
         let in_order = self.last_fence.as_ref().is_none_or(|last| *last < key);
-        ensure!(in_order, "fence for {key} is out of order");
+        ensure!(in_order, "tombstone for {key} is out of order");
         let is_removed = self.state.instance(&key).is_none();
-        ensure!(is_removed, "{key} has both a record and a fence");
+        ensure!(is_removed, "{key} has both a record and a tombstone");
         let in_range = expires_at <= self.state.clock.after(fences::FENCE_TTL);
-        ensure!(in_range, "fence for {key} exceeds the maximum lifetime");
+        ensure!(in_range, "tombstone for {key} exceeds the maximum lifetime");
         self.state.fences.insert(
             key.clone(),
             Fence {
@@ -265,7 +269,7 @@ impl StateBuilder {
             },
         );
         let limit = self.state.settings.max_fences;
-        ensure!(self.state.fences.len() as u64 <= limit, "more than {limit} fences");
+        ensure!(self.state.fences.len() as u64 <= limit, "more than {limit} tombstones");
         self.last_fence = Some(key);
         Ok(())
     }

@@ -58,7 +58,7 @@ impl State {
     }
 
     /// Inserts or replaces a record, updates the counts, and returns the previous record. The caller must update the
-    /// record's lease and fence.
+    /// record's lease and the key's fence (the tombstone that rejects stale incarnations).
     pub(super) fn put(&mut self, instance: &Arc<Instance>) -> Option<Arc<Instance>> {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
@@ -67,7 +67,8 @@ impl State {
         before
     }
 
-    /// Removes and returns a record, and updates the counts. The caller must update the record's lease and fence.
+    /// Removes and returns a record, and updates the counts. The caller must update the record's lease, and the
+    /// tombstone (fence) that rejects stale incarnations.
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);

@@ -89,9 +89,9 @@ impl Bootstrap {
         let mut logged_at = Instant::now();
         loop {
             let result = self.probe(nodes, peers, is_first, cluster_id).await;
-            // Check for an identity before handling the probe result. The first node may have sent us one and started
-            // the cluster during the probe. The probe then reports a running cluster, but this node is a valid member
-            // of it.
+            // Check for an identity before handling the probe result. During the probe, the first node may have
+            // assigned this node its identity and started the cluster. The probe then reports that the cluster is
+            // already running, which isn't an error because this node is a valid member.
             if !is_first && let Some(identity) = self.data_dir.identity() {
                 return Ok((identity.clone(), None));
             }
@@ -164,7 +164,7 @@ impl Bootstrap {
         members: &[Member],
         peers: &Peers,
     ) -> Result<Identity, ServerError> {
-        let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the range excludes 0");
+        let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the random id is at least 1");
         let cluster_id = cluster_id.unwrap_or_else(random_id);
         let result = self.save_identity(cluster_id, FIRST_NODE_ID);
         // If `--initial-cluster` differs between nodes, another node may also consider itself first, and may have
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_first_nodes_report_order_mismatch() {
+    async fn conflicting_initial_cluster_order_is_reported() {
         let (bootstrap, _directory) = empty_node("n2");
         accept(&bootstrap, vec![node_info(1, "n1"), node_info(2, "n2")]).unwrap();
         let result = bootstrap.create_cluster(None, &[], &peers(&bootstrap)).await;

@@ -76,7 +76,7 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result
             _ = signals.next() => return Ok(()),
         };
         on_ready(&nodes.iter().map(|node| node.client_address.clone()).collect::<Vec<_>>());
-        let fatal = select_all(nodes.iter().map(|node| Box::pin(node.wait_fatal())));
+        let fatal = select_all(nodes.iter().map(|node| Box::pin(node.wait_for_fatal_error())));
         let result = tokio::select! {
             _ = signals.next() => Ok(()),
             (reason, ..) = fatal => Err(ServerError::Fatal(reason)),

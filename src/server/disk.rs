@@ -104,7 +104,7 @@ fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
     if allocate_reserve && let Err(error) = data_dir.allocate_reserve() {
         tracing::debug!(%error, "cannot reserve space for the log");
     }
-    Ok(data_dir.free_bytes()? + data_dir.reserve_bytes())
+    Ok(data_dir.free_bytes()? + data_dir.reserved_bytes())
 }
 
 /// Returns the free space below which a disk is considered full.
@@ -144,10 +144,7 @@ fn log_space_transition(previous: DiskSpace, now: DiskSpace, free_bytes: u64, ne
 /// Logs a slow write and reports a hung one as fatal. Returns true if the disk is slow.
 fn check_write_age(fatal: &FatalErrorSlot, was_slow: bool, write_age: Duration) -> bool {
     if write_age > HUNG_WRITE_THRESHOLD {
-        fatal.report(format!(
-            "the disk has not finished a write for {} s",
-            write_age.as_secs()
-        ));
+        fatal.report(format!("a disk write has been pending for {} s", write_age.as_secs()));
     }
     let is_slow = write_age > SLOW_WRITE_THRESHOLD;
     if is_slow && !was_slow {

@@ -1,7 +1,7 @@
 //! Raises the file descriptor limit, and derives the maximum number of client connections from it.
 //!
-//! The node stops if RocksDB can't open a file, so clients must not be able to exhaust the descriptors. Some are
-//! reserved for the log, snapshots and peer connections.
+//! The node stops if RocksDB can't open a file, so clients must not be able to exhaust the descriptors. Some
+//! descriptors are therefore reserved for the log, snapshots and peer connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -35,10 +35,10 @@ pub(super) fn raise_limit() {
 
 /// Returns the maximum number of client connections: `limit`, or less if the file descriptor limit is too low.
 pub(super) fn max_clients(limit: usize) -> usize {
-    client_limit_for(getrlimit(Resource::Nofile).current, limit)
+    cap_by_file_limit(getrlimit(Resource::Nofile).current, limit)
 }
 
-fn client_limit_for(files: Option<u64>, limit: usize) -> usize {
+fn cap_by_file_limit(files: Option<u64>, limit: usize) -> usize {
     let Some(files) = files else {
         return limit;
     };
@@ -53,10 +53,10 @@ mod tests {
 
     #[test]
     fn client_limit_excludes_reserved_descriptors() {
-        assert_eq!(client_limit_for(None, 20_000), 20_000);
-        assert_eq!(client_limit_for(Some(1 << 20), 20_000), 20_000);
-        assert_eq!(client_limit_for(Some(1_024), 20_000), 640);
-        assert_eq!(client_limit_for(Some(400), 20_000), 50);
-        assert_eq!(client_limit_for(Some(64), 20_000), 8);
+        assert_eq!(cap_by_file_limit(None, 20_000), 20_000);
+        assert_eq!(cap_by_file_limit(Some(1 << 20), 20_000), 20_000);
+        assert_eq!(cap_by_file_limit(Some(1_024), 20_000), 640);
+        assert_eq!(cap_by_file_limit(Some(400), 20_000), 50);
+        assert_eq!(cap_by_file_limit(Some(64), 20_000), 8);
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     wire::request::ReadOptions,
 };
 
-const READY_TIMEOUT: Duration = Duration::from_secs(2);
+const READYZ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The health service reports the node as ready only if its state is known to be at most this stale.
 const READY_MAX_AGE: Duration = Duration::from_secs(2);
 const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ pub(super) fn router(node: Arc<OnceLock<Node>>, storage: NodeStorage) -> Router 
 /// Handles `/readyz`. The node is ready if it can serve a linearizable read.
 async fn handle_readyz(State((node, _)): HttpState) -> Result<&'static str> {
     let node = node.get().ok_or(NOT_JOINED_RESPONSE)?;
-    match node.read(ReadOptions::default(), Instant::now() + READY_TIMEOUT).await {
+    match node.read(ReadOptions::default(), Instant::now() + READYZ_TIMEOUT).await {
         Ok(_) => Ok("ok\n"),
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into()),
     }
@@ -71,7 +71,7 @@ pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<
                 tracing::info!("ready");
                 api.set_readiness(Readiness::Ready).await;
             } else {
-                tracing::info!("not ready: this node has not synced with a quorum recently");
+                tracing::info!("not ready: no quorum has recently confirmed that this node is up to date");
                 api.set_readiness(Readiness::NotReady).await;
             }
             ready_tx.send_replace(is_ready);

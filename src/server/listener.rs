@@ -50,7 +50,7 @@ pub(super) struct Listener {
 impl Listener {
     /// Binds a port. Rejects non-loopback addresses unless `insecure` is set.
     pub(super) async fn bind(config: &PortConfig, insecure: bool) -> Result<Self, ServerError> {
-        let to_error = || ServerError::system(format!("could not listen on --{} {}", config.setting, config.listen));
+        let to_error = || ServerError::system(format!("cannot listen on --{} {}", config.setting, config.listen));
         let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in tokio::net::lookup_host(&config.listen).await.map_err(to_error())? {
             config.check_loopback(address, insecure)?;
@@ -137,7 +137,7 @@ async fn serve_connection(connection: Connection, api: Api, stop: CancellationTo
 
 fn add_bind_hint(error: io::Error) -> io::Error {
     let hint = match error.kind() {
-        io::ErrorKind::AddrInUse => "another process, perhaps another node, uses the port",
+        io::ErrorKind::AddrInUse => "the port is in use, possibly by another Roster node",
         io::ErrorKind::PermissionDenied => "choose port 1024 or higher",
         _ => return error,
     };

@@ -123,7 +123,7 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
                 node.shut_down(true).await;
                 Ok(())
             }
-            reason = node.wait_fatal() => {
+            reason = node.wait_for_fatal_error() => {
                 tracing::error!(reason, "stopping after a fatal error");
                 Err(ServerError::Fatal(reason))
             }
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn check_ignores_initial_cluster_if_node_has_data() {
+    fn config_check_ignores_initial_cluster_if_node_has_data() {
         let directory = tempfile::tempdir().unwrap();
         let settings = Settings {
             name: Some("n1".into()),

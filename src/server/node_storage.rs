@@ -55,8 +55,8 @@ impl NodeStorage {
             LogStore::open(&data_dir, move |error| fatal.report(error.to_string()))
         };
         if let Err(OpenError::DiskFull(..)) = log {
-            // Partial snapshots may have filled the disk, and opening the snapshot store deletes them. This must happen
-            // after trying to open the log, whose format check stops us from modifying data written by a newer release.
+            // Partial snapshots may have filled the disk, so open the snapshot store, which deletes them. Do this only
+            // after trying to open the log: the log's format check prevents changes to data written by a newer release.
             SnapshotStore::open(&data_dir)?;
         }
         let log = log?;

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The timeout for checking the peers' cluster ids after a restart.
-const CHECK_MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
+const CLUSTER_ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for transferring the leadership and draining the calls and connections at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The graceful shutdown timeout, chosen so that the process exits within 10 s, including runtime shutdown.
@@ -78,7 +78,7 @@ impl RunningNode {
         let peer_service = PeerService::new(Arc::new(bootstrap.clone()));
         let shutdown = stop_peer_port.clone().cancelled_owned();
         let peer_server = peer::serve(peer.socket, peer_service.clone(), shutdown);
-        raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer port failed")));
+        raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer listener failed")));
 
         // Join the cluster.
         let peers = Peers::new(config.name.clone(), raft_runtime.clone(), Connector::default());
@@ -90,7 +90,7 @@ impl RunningNode {
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         if has_log {
             let check = bootstrap::check_members(&identity, raft.members(), &config.initial_cluster, &peers);
-            timeout(CHECK_MEMBERS_TIMEOUT, check).await.unwrap_or(Ok(()))?;
+            timeout(CLUSTER_ID_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
         }
         peer_service.set_handlers(PeerHandlers {
             cluster_id: identity.cluster_id,
@@ -136,7 +136,7 @@ impl RunningNode {
     }
 
     /// Waits for a fatal error, and returns its message.
-    pub(super) async fn wait_fatal(&self) -> String {
+    pub(super) async fn wait_for_fatal_error(&self) -> String {
         let mut fatal = self.node.raft().fatal();
         let reason = fatal.wait_for(Option::is_some).await;
         let reason = reason.ok().and_then(|reason| reason.clone());

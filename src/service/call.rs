@@ -12,6 +12,7 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, metadata::MetadataMap};
+use tracing::Instrument as _;
 
 use super::status::{read_error, with_quota};
 use crate::{
@@ -99,9 +100,10 @@ pub(super) async fn reserve<'a, T>(tx: &'a mpsc::Sender<T>, name: &str) -> Resul
     if let Ok(Ok(permit)) = tokio::time::timeout(STALL_TIMEOUT, tx.reserve()).await {
         return Ok(permit);
     }
-    // If the client disconnected, it won't see this error, so the message can assume a timeout.
+    // Either the wait timed out or the client disconnected. Report a timeout in both cases, because a disconnected
+    // client won't receive the error anyway.
     let seconds = STALL_TIMEOUT.as_secs();
-    let message = format!("{name} closed: client has not read for {seconds} s");
+    let message = format!("{name} closed: the client has not read any responses for {seconds} s");
     let error = ApiError::new(Reason::Overloaded, message);
     Err(with_quota(error, name, format!("{seconds} s without reading")).into())
 }
@@ -114,7 +116,7 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(capacity);
-    let task = AbortOnDropHandle::new(tokio::spawn(task(sender)));
+    let task = AbortOnDropHandle::new(tokio::spawn(task(sender).in_current_span()));
     let error = stream::once(task).filter_map(|joined| {
         // Joining only fails if the runtime is shutting down.
         let result = joined.unwrap_or_else(|_| Err(read_error(NodeError::ShuttingDown)));

@@ -12,13 +12,8 @@ use crate::{
     node::Node,
     registry::Outcome,
     wire::{
-        FieldErrors, Path,
-        member::member_to_proto,
-        request::{self, WriteRequest},
-        server_stubs::cluster_server::Cluster,
-        settings::settings_to_proto,
-        time::duration_to_proto,
-        v1,
+        FieldErrors, Path, command::WriteRequest, member::member_to_proto, request,
+        server_stubs::cluster_server::Cluster, settings::settings_to_proto, time::duration_to_proto, v1,
     },
 };
 

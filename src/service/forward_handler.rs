@@ -18,7 +18,10 @@ impl ForwardHandler for Node {
         Box::pin(async move { node.serve_forwarded(from, request).await })
     }
 
-    fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
+    fn handle_page_request(
+        &self,
+        request: ForwardPageRequest,
+    ) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
         let (node, ForwardPageRequest { method, request }) = (self.clone(), request);
         Box::pin(async move {
             let (registry, leases) = (RegistryService { node: node.clone() }, LeasesService { node });
@@ -26,7 +29,7 @@ impl ForwardHandler for Node {
                 None => leases.serve_forwarded_page(&method, &request).await,
                 result => result,
             };
-            // An unknown method must have been added in a newer release, so this node can't have issued the page token.
+            // If this node doesn't know the method, it can't have issued the page token. Report the token as expired.
             let response = result.ok_or_else(page_expired)??;
             Ok(ForwardPageResponse { response })
         })

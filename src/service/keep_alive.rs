@@ -10,7 +10,7 @@ use tonic::{Status, Streaming};
 
 use super::{
     call::{ResponseStream, encode, flatten_batches, header, reserve, spawn_stream},
-    status::{invalid_write_error, stream_error, write_error},
+    status::{invalid_write_error, map_stream_error, write_error},
 };
 use crate::{
     model::{LeaseId, Revision, limits::RENEWAL_IDS_MAX},
@@ -32,7 +32,7 @@ const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
 
-/// One outcome for each valid lease id in a request, in request order. `None` if no renewal was committed.
+/// One outcome for each valid lease id in a request, in request order. `None` if no renewal was confirmed.
 type RenewalOutcomes = Option<Vec<RenewalOutcome>>;
 
 /// Renews leases and returns a result for each of them. Renewals that aren't committed by the deadline are reported as
@@ -135,7 +135,7 @@ async fn serve(
                 }
                 failure.map_or(Ok(()), Err)?;
             }
-            request = requests.message(), if open && has_capacity => match request.map_err(stream_error)? {
+            request = requests.message(), if open && has_capacity => match request.map_err(map_stream_error)? {
                 None => open = false,
                 Some(request) => {
                     let renew = request::renew(request).map_err(invalid_write_error)?;

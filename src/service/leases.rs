@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     call::{ResponseStream, RpcResult, deadline},
     keep_alive,
-    paging::{serve_forwarded, serve_page},
+    paging::{dispatch_page_request, serve_page},
     registry::{unexpected_outcome, write},
     status::{invalid_write_error, not_found, read_error, write_error},
 };
@@ -13,10 +13,10 @@ use crate::{
     node::Node,
     registry::{Outcome, Rejection},
     wire::{
+        command::WriteRequest,
         instance::key_to_proto,
         lease::{count_to_proto, lease_to_proto},
-        raw,
-        request::{self, WriteRequest},
+        raw, request,
         server_stubs::leases_server::Leases,
         time::duration_to_proto,
         v1,
@@ -35,8 +35,8 @@ impl LeasesService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
     pub(super) async fn serve_forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            GET_LEASE_METHOD => serve_forwarded(request, |request| self.get_lease(request)).await,
-            LIST_LEASES_METHOD => serve_forwarded(request, |request| self.list_leases(request)).await,
+            GET_LEASE_METHOD => dispatch_page_request(request, |request| self.get_lease(request)).await,
+            LIST_LEASES_METHOD => dispatch_page_request(request, |request| self.list_leases(request)).await,
             _ => return None,
         })
     }

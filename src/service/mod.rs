@@ -5,7 +5,8 @@
 //!
 //! All handlers follow these rules:
 //!
-//! - They validate all fields of a request before they act on it ([`crate::wire::request`]).
+//! - They validate all fields of a request before they act on it: writes with [`crate::wire::command`], and other
+//!   requests with [`crate::wire::request`].
 //! - Each response has a header and stays below the message size limit.
 //! - The `status` module maps every error to a gRPC status. For a failed write, the status says whether the write may
 //!   have been applied.

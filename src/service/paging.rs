@@ -46,8 +46,8 @@ const INLINE_SCAN_MAX_INSTANCES: usize = 20_000;
 struct AlreadyForwarded;
 
 /// Serves one page of a list. Calls `respond` with the current state for the first page, and with the pinned state for
-/// later pages. If another node issued the page token, forwards the call to that node. There, [`serve_forwarded`]
-/// passes it to the handler for `method`.
+/// later pages. If another node issued the page token, forwards the call to that node, where
+/// [`dispatch_page_request`] passes it to the handler for `method`.
 pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = Result<R, Status>>>(
     node: &'a Node,
     method: &str,
@@ -64,7 +64,7 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
         }
         Some(token) if token.node_id == node.node_id() => {
             let state = node.pins().get(token.pin_id).ok_or_else(page_expired)?;
-            // Pin ids are reused after a restart. Comparing revisions detects a token from the previous process.
+            // A token from before a restart may name a pin id that has since been reused, so check the revision too.
             if state.revision() != token.revision {
                 return Err(page_expired());
             }
@@ -97,7 +97,7 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
 }
 
 /// Decodes a request that another node has forwarded, passes it to its handler, and encodes the response.
-pub(super) async fn serve_forwarded<Q: Message + Default, R: Message, F: Future<Output = RpcResult<R>>>(
+pub(super) async fn dispatch_page_request<Q: Message + Default, R: Message, F: Future<Output = RpcResult<R>>>(
     encoded: &[u8],
     handler: impl FnOnce(Request<Q>) -> F,
 ) -> Result<Vec<u8>, Status> {
@@ -114,7 +114,7 @@ pub(super) struct Page<'a, C> {
 }
 
 impl<C: Cursor> Page<'_, C> {
-    /// Returns the maximum number of elements.
+    /// Returns the maximum number of elements on the page.
     pub(super) fn size(&self) -> usize {
         self.request.size
     }

@@ -18,7 +18,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::status::malformed_request;
 
-/// The timeout for receiving a complete request message. It starts when a read first blocks.
+/// The timeout for receiving a complete request message. It starts the first time that a read has to wait for data.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The methods with streaming requests, which have no timeout.
@@ -63,7 +63,7 @@ where
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(READ_TIMEOUT)));
             ready!(timer.as_mut().poll(cx));
         }
-        let description = format!("incomplete after {} s", READ_TIMEOUT.as_secs());
+        let description = format!("not fully received within {} s", READ_TIMEOUT.as_secs());
         Poll::Ready(Some(Err(malformed_request(&description).into())))
     }
 

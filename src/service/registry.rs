@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     call::{ResponseStream, RpcResult, deadline, encode, header, read},
-    paging::{PAGE_MAX_BYTES, collect_instance_page, serve_forwarded, serve_page},
+    paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page},
     status::{invalid_write_error, not_found, read_error, write_error},
     watch::serve_watch,
     watch_many::serve_watch_many,
@@ -18,12 +18,11 @@ use crate::{
     node::{Freshness, Node, NodeError},
     registry::{BatchRegister, Command, Outcome, Rejection},
     wire::{
-        command::register_effect_to_proto,
-        instance::{encoded, encoded_uncached},
+        command::{Write, WriteRequest, register_effect_to_proto},
+        instance::{encode_uncached, encoded},
         lease::count_to_proto,
         member::position_to_proto,
-        raw,
-        request::{self, Write, WriteRequest},
+        raw, request,
         server_stubs::registry_server::Registry,
         time::duration_to_proto,
         v1,
@@ -43,9 +42,9 @@ impl RegistryService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
     pub(super) async fn serve_forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            LIST_METHOD => serve_forwarded(request, |request| self.list(request)).await,
-            LIST_SERVICES_METHOD => serve_forwarded(request, |request| self.list_services(request)).await,
-            LIST_NAMESPACES_METHOD => serve_forwarded(request, |request| self.list_namespaces(request)).await,
+            LIST_METHOD => dispatch_page_request(request, |request| self.list(request)).await,
+            LIST_SERVICES_METHOD => dispatch_page_request(request, |request| self.list_services(request)).await,
+            LIST_NAMESPACES_METHOD => dispatch_page_request(request, |request| self.list_namespaces(request)).await,
             _ => return None,
         })
     }
@@ -61,7 +60,7 @@ impl Registry for RegistryService {
         Ok(Response::new(raw::RegisterResponse {
             header: encode(&header),
             renew_after: instance.lease.map(|(_, ttl)| duration_to_proto(ttl.renew_after())),
-            instance: encoded_uncached(&instance),
+            instance: encode_uncached(&instance),
             outcome: register_effect_to_proto(effect).into(),
         }))
     }
@@ -92,7 +91,7 @@ impl Registry for RegistryService {
         let instance = instance.ok_or_else(|| write_error(NodeError::OutcomeEvicted))?;
         Ok(Response::new(raw::UpdateResponse {
             header: encode(&header),
-            instance: encoded_uncached(&instance),
+            instance: encode_uncached(&instance),
             changed,
         }))
     }

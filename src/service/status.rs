@@ -52,7 +52,7 @@ pub(super) fn not_found(rejection: Rejection, revision: Revision) -> Status {
 }
 
 /// Returns the status for a stream whose next message can't be read. Transport errors pass through unchanged.
-pub(super) fn stream_error(status: Status) -> Status {
+pub(super) fn map_stream_error(status: Status) -> Status {
     match status.code() {
         Code::OutOfRange | Code::Internal if status.details().is_empty() => malformed_request(status.message()),
         _ => status,
@@ -73,7 +73,8 @@ impl From<NodeError> for ApiError {
         match error {
             NodeError::Rejected { rejection, revision } => {
                 let mut error = rejection_to_api_error(rejection);
-                // A revision mismatch already carries the record's revision, which is what the client needs.
+                // Don't overwrite the revision in a revision mismatch error: the client needs the record's revision,
+                // not the registry's.
                 error.revision.get_or_insert(revision.0);
                 error
             }

@@ -135,8 +135,8 @@ impl RunningWatch {
             Some(delivery) => self.deliver(tx, delivery).await?,
             None => self.send_progress(tx).await?,
         }
-        // Sending changes only moves the deadline later, so the timer isn't reset after each delivery. If it fires too
-        // early, it is simply rearmed.
+        // A delivery can postpone the deadline but never brings it forward, so there is no need to reset the timer
+        // after each one. If the timer fires too early, it is rearmed.
         let mut timer = pin!(tokio::time::sleep_until(self.next_deadline()?));
         loop {
             tokio::select! {
@@ -176,7 +176,7 @@ impl RunningWatch {
             self.send(permit, revision, response);
         }
         drop(changes);
-        let window = batching_window(self.node.hub().watches(), busy);
+        let window = batching_window(self.node.hub().watch_count(), busy);
         if self.watch.is_drained() && window >= MIN_BATCH_WINDOW {
             tokio::time::sleep(time_until_window_end(self.node.uptime(), window)).await;
         }
@@ -292,7 +292,7 @@ fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> Sh
 
 fn encode_change(change: &WatchChange) -> Bytes {
     match &change.kind {
-        // The revisions differ only if the change comes from an installed snapshot.
+        // A change has the same revision as its record, unless it comes from an installed snapshot.
         ChangeKind::Put(record) if record.mod_revision == change.revision => encoded_put(record),
         ChangeKind::Put(record) => encoded_put_at(record, change.revision),
         ChangeKind::Remove(key, reason) => encoded_removal(key, reason_to_proto(*reason), change.revision),
@@ -334,7 +334,8 @@ fn age_check_delay(remaining: Duration) -> Duration {
     remaining.clamp(MIN_AGE_CHECK_INTERVAL, request::MAX_PROGRESS_INTERVAL)
 }
 
-/// Returns true if `changes` changes within `elapsed` are frequent enough to use the longer batching window.
+/// Returns true if the rate of changes is high enough for the longer batching window. `changes` is the number of
+/// changes that arrived within `elapsed`.
 fn is_busy(changes: usize, elapsed: Duration) -> bool {
     let changes = u32::try_from(changes).unwrap_or(u32::MAX);
     changes >= BUSY_WATCH_MIN_CHANGES && elapsed <= BUSY_WATCH_MAX_INTERVAL.saturating_mul(changes)
@@ -350,8 +351,12 @@ fn batching_window(watches: usize, busy: bool) -> Duration {
     per_watch.saturating_mul(watches).min(max)
 }
 
-/// Returns the time until the next multiple of `window` that is at least a quarter of a window away. Aligned windows
-/// let watchers with the same selector read at the same time and share one encoded response.
+/// Returns the time until the current batching window ends. `window` is the length of a window, and a window ends
+/// whenever the node's `uptime` reaches a multiple of that length. If no more than a quarter of the current window is
+/// left, returns the time until the next one ends.
+///
+/// Because all watches share these boundaries, watchers with the same selector read at the same time and share one
+/// encoded response.
 fn time_until_window_end(uptime: Duration, window: Duration) -> Duration {
     let earliest = uptime + window / 4;
     let remainder = Duration::from_nanos_u128(earliest.as_nanos() % window.as_nanos().max(1));

@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 
 use super::{
     call::{ResponseStream, encode, spawn_stream, stale_header},
-    status::{read_error, stream_error, with_quota},
+    status::{map_stream_error, read_error, with_quota},
     watch::{RunningWatch, STREAM_BUFFER_LEN, Sender, api_error},
 };
 use crate::{
@@ -80,7 +80,7 @@ impl WatchManyStream {
                     self.watches.remove(&watch_id);
                     self.send_canceled(watch_id, error).await;
                 }
-                request = requests.message(), if !half_closed => match request.map_err(stream_error)? {
+                request = requests.message(), if !half_closed => match request.map_err(map_stream_error)? {
                     None => half_closed = true,
                     Some(request) => self.handle(request::watch_many(request).map_err(read_error)?).await,
                 }

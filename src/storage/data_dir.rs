@@ -39,8 +39,9 @@ const KNOWN_FILE_NAMES: [&str; 6] = [
 const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserved space, which is enough for hours of renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// The reserve file is only allocated while the free space is in this range. With less space, the file itself could
-/// fill the disk. With more, ordinary writes can't fill the disk before the next check. ADR 13 lists the exceptions.
+/// The reserve file is only allocated while the free space is in this range. Below the range, the file itself could
+/// fill the disk. Above it, the file isn't needed yet, because ordinary writes can't fill the disk before the free
+/// space is checked again. ADR 13 lists the exceptions.
 const FREE_SPACE_RANGE_FOR_RESERVE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.
@@ -130,14 +131,14 @@ impl DataDir {
     }
 
     /// Returns the reserved space in bytes, or 0 if none is allocated.
-    pub fn reserve_bytes(&self) -> u64 {
+    pub fn reserved_bytes(&self) -> u64 {
         fs::metadata(self.path().join(RESERVE_FILE)).map_or(0, |metadata| metadata.blocks() * 512)
     }
 
     /// Allocates the reserved space if it is missing and the disk could fill up soon. Blocks on disk I/O. Fails if the
     /// file system doesn't support `fallocate`.
     pub fn allocate_reserve(&self) -> io::Result<()> {
-        if self.reserve_bytes() >= RESERVE_BYTES || !FREE_SPACE_RANGE_FOR_RESERVE.contains(&self.free_bytes()?) {
+        if self.reserved_bytes() >= RESERVE_BYTES || !FREE_SPACE_RANGE_FOR_RESERVE.contains(&self.free_bytes()?) {
             return Ok(());
         }
         let path = self.path().join(RESERVE_FILE);
@@ -183,7 +184,7 @@ fn lock(directory: &Path) -> Result<File, OpenError> {
     }
     result.context("lock", &path)?;
     match file.set_len(0).and_then(|()| write!(file, "{}", std::process::id())) {
-        // The pid is only used in error messages, so a full disk doesn't have to block startup.
+        // The pid is only used in error messages, so start without it if the disk is full.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(file),
         result => result.map(|()| file).context("write to", &path),
     }
@@ -201,7 +202,8 @@ fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
         if !KNOWN_FILE_NAMES.iter().any(|file_name| name == *file_name) {
             tracing::warn!(
                 path = %path.display(),
-                "data directory is accessible to other users: not changing its mode because it contains unknown files"
+                "data directory is accessible to other users: leaving its permissions unchanged because it contains \
+                 files that Roster did not create"
             );
             return Ok(());
         }
@@ -210,11 +212,12 @@ fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             tracing::warn!(
                 path = %path.display(),
-                "data directory is accessible to other users: cannot change its mode because another user owns it"
+                "data directory is accessible to other users: cannot change its permissions because another user \
+                 owns it"
             );
             Ok(())
         }
-        result => result.context("change the mode of", path),
+        result => result.context("change the permissions of", path),
     }
 }
 

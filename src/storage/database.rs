@@ -24,9 +24,9 @@ const LOG_COLUMN_FAMILY: &str = "log";
 const MARKER_COLUMN_FAMILY: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
 /// The size of the block cache. It is small because blocks are usually read once, in sequence.
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
-/// The size of the write buffer for markers. Markers are tiny and frequently overwritten, so a larger buffer would only
-/// waste memory.
-const MARKERS_BUFFER_BYTES: usize = 1 << 20;
+/// The size of the write buffer for Raft metadata, such as the vote and the commit index. These values are tiny and
+/// frequently overwritten, so a larger buffer would only waste memory.
+const MARKER_WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// The maximum total size of the write-ahead logs, as a multiple of the write buffer size. It bounds the replay time at
 /// startup.
 const WAL_SIZE_FACTOR: u64 = 3;
@@ -58,7 +58,7 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     // The default recovery mode treats any corrupt record as the end of the log, and silently drops everything after
     // it. This mode reports the corruption, but still accepts a torn tail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // Detects closed write-ahead logs that are missing or were truncated.
+    // Detect whether a write-ahead log that RocksDB had finished writing is missing or truncated.
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_paranoid_checks(true);
 
@@ -67,7 +67,8 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_max_background_jobs(2);
 
-    // Unflushed markers would keep all old write-ahead logs alive. Above this size, RocksDB flushes the markers.
+    // The column family for Raft metadata rarely fills its write buffer, which would keep old write-ahead logs from
+    // being deleted. When their total size exceeds this limit, RocksDB forces a flush.
     options.set_max_total_wal_size(write_buffer_bytes as u64 * WAL_SIZE_FACTOR);
     options.set_bytes_per_sync(TABLE_BYTES_PER_SYNC);
     options.set_max_manifest_file_size(MANIFEST_MAX_BYTES);
@@ -85,7 +86,7 @@ fn column_family(name: &str, write_buffer_bytes: usize) -> ColumnFamilyDescripto
     table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     table.set_block_size(32 << 10);
     options.set_block_based_table_factory(&table);
-    // Only background flushes compress. Appends go to the write-ahead log, which is uncompressed.
+    // Compression doesn't slow down appends: it runs in the background, and the write-ahead log is uncompressed.
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(3);
@@ -118,7 +119,7 @@ impl Database {
         let mut options = database_options(write_buffer_bytes);
         options.create_if_missing(!must_exist);
         let families = [
-            column_family(MARKER_COLUMN_FAMILY, MARKERS_BUFFER_BYTES),
+            column_family(MARKER_COLUMN_FAMILY, MARKER_WRITE_BUFFER_BYTES),
             column_family(LOG_COLUMN_FAMILY, write_buffer_bytes),
         ];
         let path = path.to_owned();
@@ -132,18 +133,18 @@ impl Database {
         let Some(value) = self.marker(START_INDEX_KEY)? else {
             return Ok(0);
         };
-        encoding::log_index(&value).ok_or_else(|| self.corrupt_marker(START_INDEX_KEY, "invalid log index"))
+        encoding::log_index(&value).ok_or_else(|| self.corrupt_marker_error(START_INDEX_KEY, "invalid log index"))
     }
 
     pub(super) fn marker(&self, key: [u8; 1]) -> Result<Option<Bytes>, StorageError> {
         let Some(value) = self.db.get(key).map_err(|error| self.error("read from", error))? else {
             return Ok(None);
         };
-        let bytes = encoding::decode(&key, &value).map_err(|reason| self.corrupt_marker(key, reason))?;
+        let bytes = encoding::decode(&key, &value).map_err(|reason| self.corrupt_marker_error(key, reason))?;
         Ok(Some(Bytes::copy_from_slice(bytes)))
     }
 
-    fn corrupt_marker(&self, key: [u8; 1], reason: &'static str) -> StorageError {
+    fn corrupt_marker_error(&self, key: [u8; 1], reason: &'static str) -> StorageError {
         let location = format!("{}, marker '{}'", self.path.display(), key.escape_ascii());
         StorageError::Corrupt(Corruption::new(location, reason))
     }
@@ -195,7 +196,7 @@ impl Database {
         // Unlike other ranges in RocksDB, this one includes its end.
         let (first, last) = (encoding::log_key(0), encoding::log_key(last));
         let result = self.db.delete_file_in_range_cf(self.log(), first, last);
-        result.map_err(|error| self.error("delete purged files in", error))
+        result.map_err(|error| self.error("delete obsolete log files from", error))
     }
 
     /// Cancels flushes and compactions, and waits until they have stopped.

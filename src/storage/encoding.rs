@@ -1,4 +1,4 @@
-//! The encoding of log entries and markers in the database.
+//! The encoding of log entries and Raft metadata (markers) in the database.
 //!
 //! ```text
 //! column family "log"       key    log index, 8 bytes, big-endian: keys sort as the log does
@@ -27,8 +27,8 @@ pub struct RawEntry {
     pub bytes: Bytes,
 }
 
-/// A small metadata value that is stored alongside the log. Writes of markers and entries reach the disk in submission
-/// order.
+/// A small metadata value that is stored alongside the log. Markers and entries reach the disk in the order in which
+/// they were submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marker {
     Vote,
@@ -36,7 +36,8 @@ pub enum Marker {
     Committed,
     /// The last purged entry. Only `purge_through` writes it.
     Purged,
-    /// Each peer's last acknowledged and committed log id, used to detect data loss on the peer.
+    /// For each peer, the id of the last committed entry that it has acknowledged. Used to detect data loss on the
+    /// peer.
     Acknowledged,
 }
 

@@ -37,7 +37,8 @@ pub enum OpenError {
     #[error("{} is in use by {}: stop that process, or choose another data directory",
         path.display(), pid.map_or_else(|| "another process".to_owned(), |id| format!("process {id}")))]
     InUse { path: PathBuf, pid: Option<u32> },
-    #[error("{} has format {found}, but this release supports formats up to {supported}: use the release that wrote it, or a newer one", path.display())]
+    #[error("cannot read {}: it uses storage format {found}, but this release only supports formats up to \
+        {supported}; run the Roster release that wrote it, or a newer one", path.display())]
     NewerFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("{0}")]
     Corrupt(Corruption),

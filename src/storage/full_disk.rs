@@ -81,7 +81,8 @@ impl LogWriter {
         result
     }
 
-    /// Completes the recovery once the batch is written, or has failed for another reason.
+    /// Ends the recovery from a full disk. Call this once the batch has been written, or has failed for a reason other
+    /// than lack of space.
     pub(super) fn finish_recovery(&self) {
         let mut state = self.state.lock();
         state.is_disk_full = false;

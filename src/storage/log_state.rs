@@ -6,8 +6,8 @@
 //!          ├──────────────────┼────────────────┼─────────────┤
 //! ```
 //!
-//! Entries before `tail_start` are on disk, and only a purge can affect them. A database iterator created under the
-//! state lock is therefore guaranteed to see all of them.
+//! Entries before `tail_start` are on disk, and the only pending write that can affect them is a purge. A database
+//! iterator created under the state lock therefore sees all of them.
 
 use std::{collections::VecDeque, ops::Range};
 

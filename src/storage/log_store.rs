@@ -1,4 +1,5 @@
-//! The on-disk log and its markers. Handles can be used from any thread; a single writer thread updates the database.
+//! The on-disk log and its Raft metadata, such as the vote. Handles can be used from any thread; a single writer thread
+//! updates the database.
 //!
 //! Writes are applied in memory, where they are readable immediately, and then flushed in order through a bounded
 //! queue. Many writes share one fsync (group commit). [`super`] lists the guarantees.
@@ -29,9 +30,9 @@ use super::{
 const FORMAT_HEADER_PREFIX: &str = "roster log ";
 const FORMAT: u32 = 1;
 
-/// A log of opaque entries, with markers. Writes are readable immediately, and reach the disk in submission order.
-/// `done` is called once a write has been synced. After a failed write, no later write succeeds. A write blocks only
-/// while the queue of pending writes is full.
+/// Stores opaque log entries and Raft metadata, such as the vote (see [`Marker`]). Writes are readable immediately, and
+/// reach the disk in submission order. `done` is called once a write has been synced. After a failed write, no later
+/// write succeeds. A write blocks only while the queue of pending writes is full.
 ///
 /// [`LogStore`] implements it on disk, and tests implement it with a simulated disk.
 pub trait LogStorage: Debug + Send + Sync + 'static {
@@ -41,11 +42,11 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// An empty log that has never been purged may start at any index.
     fn append(&self, entries: Vec<RawEntry>, done: WriteCallback);
 
-    /// Writes a marker. Without `done`, the marker becomes durable only with the next synced write.
-    /// [`Marker::Purged`] is rejected.
+    /// Writes a Raft metadata value, such as the vote. If `done` is `None`, the value becomes durable only with the
+    /// next synced write. [`Marker::Purged`] is rejected.
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<WriteCallback>);
 
-    /// Returns the latest value of a marker, whether it is on disk or not.
+    /// Returns the latest value of a piece of Raft metadata, such as the vote, even if it isn't on disk yet.
     fn marker(&self, marker: Marker) -> Option<Bytes>;
 
     /// Removes entries at and after `index`. The truncation is durable before any later append completes.
@@ -95,7 +96,8 @@ pub struct LogStats {
     pub durable_index: Option<u64>,
 }
 
-/// A handle to the log and its markers. Clones share the same store, which closes when the last one is dropped.
+/// A handle to the log and to the small metadata values stored with it, such as the vote (see [`Marker`]). Clones share
+/// the same store, which closes when the last clone is dropped.
 #[derive(Clone)]
 pub struct LogStore(Arc<Inner>);
 
@@ -196,11 +198,12 @@ impl LogStorage for LogStore {
     }
 
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<WriteCallback>) {
-        // Errors go to `done`. If there is no callback, a stopped store is still reported by the next write.
+        // Errors are passed to `done`. Without a callback, the caller learns that the store has stopped when its next
+        // write fails.
         let _ = self.0.writer.submit(done, |state| {
             if marker == Marker::Purged {
                 return Err(StorageError::InvalidOperation(
-                    "only a purge may write the purged marker",
+                    "cannot set the Purged marker directly: call purge_through instead",
                 ));
             }
             state.markers[marker as usize] = Some(bytes.clone());

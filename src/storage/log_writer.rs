@@ -30,8 +30,8 @@ const BATCH_MAX_BYTES: usize = 8 << 20;
 const OVERHEAD_BYTES: usize = 64;
 /// The queue length at which a batch is written even if no write needs a sync.
 const DEFERRED_MAX_WRITES: usize = 64;
-/// The maximum delay for writes that don't need a sync. It ensures that the stored commit index is at most 50 ms out of
-/// date after a `kill -9`.
+/// The maximum delay for writes that don't need a sync. It is chosen so that, including the time for the write itself,
+/// the stored commit index is at most 50 ms out of date after a `kill -9`.
 const DEFERRED_MAX_DELAY: Duration = Duration::from_millis(40);
 // Each range tombstone slows down reads, so purged entries are deleted in batches. A deletion is issued after
 // `DELETE_AFTER_ENTRIES` entries have been purged or `DELETE_AFTER_BYTES` have been written.
@@ -72,7 +72,7 @@ impl QueuedWrite {
         self.done.is_some() || matches!(self.operation, Operation::Purge { .. })
     }
 
-    /// Returns the marker that this write sets, unless the write needs a sync.
+    /// If this write sets Raft metadata and doesn't need a sync, returns the key that it sets.
     fn deferred_marker(&self) -> Option<Marker> {
         match self.operation {
             Operation::SetMarker(marker, _) if self.done.is_none() => Some(marker),
@@ -108,7 +108,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Reads the markers and the whole log, and checks the index and the checksum of every entry.
+    /// Reads the Raft metadata and the whole log, and checks the index and the checksum of every entry.
     pub(super) fn load(database: Database, tail_max_bytes: usize) -> Result<Self, StorageError> {
         let mut state = Self::default();
         for marker in Marker::ALL {
@@ -123,7 +123,7 @@ impl State {
         drop(reader);
         state.deleted_before = database.first_index_on_disk()?.unwrap_or(start).min(start);
         if !state.log.range().is_empty() {
-            // An existing log may contain purged entries that haven't been deleted.
+            // An existing log may contain purged entries that are still on disk, so let the next purge delete them.
             state.bytes_since_deletion = DELETE_AFTER_BYTES;
         }
         state.database = Some(Arc::new(database));
@@ -176,7 +176,7 @@ impl State {
             bytes: bytes + OVERHEAD_BYTES,
             queued_at: Instant::now(),
         };
-        // Coalesce consecutive writes of the same marker.
+        // Coalesce consecutive unsynced writes of the same metadata value, such as the commit index.
         if let Some(marker) = write.deferred_marker()
             && let Some(previous) = self.queue.pop_back_if(|last| last.deferred_marker() == Some(marker))
         {
@@ -319,8 +319,8 @@ impl LogWriter {
     /// Waits until a batch is ready. Returns `None` if the store is closing and the queue is empty.
     fn wait_for_batch(&self) -> Option<MutexGuard<'_, State>> {
         let mut state = self.state.lock();
-        // An append is usually followed by a write of the commit index. Wait with a timeout first, so that this write
-        // doesn't have to wake the thread.
+        // An append is usually followed by a write of the commit index, which needs no sync. Wait with a timeout first,
+        // so that submitting that write doesn't have to wake the writer thread.
         if state.queue.is_empty() && !state.is_closing {
             self.wake_writer.wait_for(&mut state, DEFERRED_MAX_DELAY);
         }

@@ -5,7 +5,7 @@
 //!   lock               locked with flock while a process uses the directory; contains its process id
 //!   identity           the node and cluster that the directory belongs to (identity.rs)
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
-//!   log/               RocksDB database with the log entries and markers (database.rs, encoding.rs)
+//!   log/               RocksDB database with the log entries and Raft metadata (database.rs, encoding.rs)
 //!   reserve            space that is released for the log when the disk is full (data_dir.rs)
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
 //! ```
@@ -13,8 +13,8 @@
 //! Writes take effect in the order in which they are submitted. A write is acknowledged after it has been synced, and
 //! then survives `kill -9` and power loss.
 //!
-//! Every entry, marker and file has a checksum. Corruption is reported as an error with its location; nothing is
-//! repaired or dropped. The only exception is the torn tail of the write-ahead log, which contains no acknowledged
+//! Every entry, metadata value and file has a checksum. Corruption is reported as an error with its location; nothing
+//! is repaired or dropped. The only exception is the torn tail of the write-ahead log, which contains no acknowledged
 //! writes. There is deliberately no way to salvage a corrupt log: the node could lose entries that it has acknowledged,
 //! and still vote.
 //!
@@ -44,7 +44,7 @@ pub use identity::Identity;
 pub use log_store::{LogLimits, LogStats, LogStorage, LogStore};
 pub use log_writer::WriteCallback;
 pub use snapshot_file::SnapshotFile;
-pub use snapshot_store::{ReceivedSnapshot, SnapshotStore, SnapshotWriter};
+pub use snapshot_store::{InsufficientSpace, ReceivedSnapshot, SnapshotStore, SnapshotWriter};
 
 /// Checks that the latest snapshot covers all purged log entries, so that no part of the history is missing. Must be
 /// called once at startup, before the log or the snapshots are used.

@@ -1,5 +1,5 @@
-//! Stores a node's snapshots. Only the snapshot with the highest log index is used. Older snapshots are deleted once it
-//! is durable.
+//! Stores a node's snapshots. Only the latest snapshot, the one with the highest log index, is used. Older snapshots
+//! are deleted once the latest is durable.
 //!
 //! ```text
 //! snapshots/00000000000000004711-state.snapshot   complete; renamed to this after its fsync
@@ -36,6 +36,14 @@ const WRITE_BUFFER_BYTES: usize = 256 << 10;
 const TRUNCATE_STEP_BYTES: u64 = 4 << 20;
 const TRUNCATE_STEP_PAUSE: Duration = Duration::from_millis(5);
 const RENAME_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The error returned when a snapshot doesn't fit on the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not enough disk space for the snapshot: only {available_bytes} bytes are available")]
+pub struct InsufficientSpace {
+    /// The free space plus the size of the reserve file.
+    pub available_bytes: u64,
+}
 
 /// The snapshots in a data directory. Clones are handles to the same store. All methods block on disk I/O.
 #[derive(Clone, Debug)]
@@ -97,20 +105,25 @@ impl SnapshotStore {
         self.0.data_dir.free_bytes()
     }
 
-    /// Returns the available bytes if a snapshot of `size_bytes` doesn't fit, or `None` if it does. If the snapshot
-    /// only fits without the reserve file, deletes that file. Purging the log after the snapshot frees the space again.
-    pub fn insufficient_space(&self, size_bytes: u64) -> Option<u64> {
+    /// Makes room for a snapshot of `size_bytes`, deleting the reserve file if the snapshot needs that space. The log
+    /// purge after the snapshot frees up space again.
+    ///
+    /// # Errors
+    /// [`InsufficientSpace`] if the snapshot wouldn't fit even without the reserve file. The file is then kept.
+    pub fn make_room(&self, size_bytes: u64) -> Result<(), InsufficientSpace> {
         let data_dir = &self.0.data_dir;
         // If the free space is unknown, try to take the snapshot.
-        let free_bytes = data_dir.free_bytes().ok()?;
-        let available_bytes = free_bytes + data_dir.reserve_bytes();
+        let Ok(free_bytes) = data_dir.free_bytes() else {
+            return Ok(());
+        };
+        let available_bytes = free_bytes + data_dir.reserved_bytes();
         if available_bytes < size_bytes {
-            return Some(available_bytes);
+            return Err(InsufficientSpace { available_bytes });
         }
         if free_bytes < size_bytes {
             data_dir.release_reserve();
         }
-        None
+        Ok(())
     }
 
     /// Returns the complete snapshot with the greatest log index.
@@ -137,7 +150,7 @@ impl SnapshotStore {
     /// Starts receiving a snapshot file from another node. `size_bytes` includes the footer.
     pub fn receive(&self, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
         let Some(body_bytes) = size_bytes.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(damaged("file is too short to contain a footer".to_owned()));
+            return Err(damage_error("file is too short to contain a footer".to_owned()));
         };
         Ok(ReceivedSnapshot {
             writer: self.create(index)?,
@@ -272,7 +285,7 @@ pub struct ReceivedSnapshot {
     /// The expected size of the body, as announced by the sender.
     body_bytes: u64,
     footer: Vec<u8>,
-    /// The partial file, once it has been verified and synced.
+    /// The received file under its temporary name. Set once the file has been verified and synced.
     file: Option<SnapshotFile>,
 }
 
@@ -285,11 +298,11 @@ impl ReceivedSnapshot {
         let size_bytes = self.body_bytes + FOOTER_BYTES as u64;
         let Ok(footer) = self.footer.as_slice().try_into() else {
             let received_bytes = self.writer.body_bytes + self.footer.len() as u64;
-            return Err(damaged(format!("received {received_bytes} of {size_bytes} bytes")));
+            return Err(damage_error(format!("received {received_bytes} of {size_bytes} bytes")));
         };
-        let footer = Footer::from_bytes(footer, size_bytes).map_err(damaged)?;
+        let footer = Footer::from_bytes(footer, size_bytes).map_err(damage_error)?;
         if !footer.matches(self.writer.checksum) {
-            return Err(damaged("checksum mismatch".to_owned()));
+            return Err(damage_error("checksum mismatch".to_owned()));
         }
         Ok(self.file.insert(self.writer.finish()?).clone())
     }
@@ -332,7 +345,7 @@ impl Write for ReceivedSnapshot {
     }
 }
 
-fn damaged(reason: String) -> StorageError {
+fn damage_error(reason: String) -> StorageError {
     StorageError::DamagedSnapshot(reason)
 }
 

@@ -92,7 +92,7 @@ impl SharedState {
             if dropped_lines > reported_drops {
                 tracing::warn!(
                     lines = dropped_lines - reported_drops,
-                    "log lines were dropped: stderr was not read in time"
+                    "log lines were dropped because stderr was blocked"
                 );
                 reported_drops = dropped_lines;
             }

@@ -62,12 +62,12 @@ struct Inner {
 }
 
 impl Changes {
-    /// Returns true if other watchers may also send these changes.
+    /// Returns true if other watchers may also receive these changes.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Returns the cached encoding of these changes. The first watcher that sends them fills the cache.
+    /// Returns the cache for the encoded form of these changes. It is empty until they are first encoded.
     pub fn encoded(&self) -> &OnceLock<Bytes> {
         &self.0.encoded
     }

@@ -1,6 +1,7 @@
 //! Watcher groups: the cursors of all watches with the same selector.
 //!
-//! Each change is matched against the selector once per group. Watchers at the same cursor share the same [`Step`].
+//! Each change is matched against the selector once per group. Watchers at the same cursor share the same batch of
+//! changes (a [`Step`]).
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -34,8 +35,8 @@ pub(super) struct WatcherGroup {
     pub(super) notify: Arc<Notify>,
     watchers: Slab<WatcherState>,
     cursors: BTreeMap<Offset, Cursor>,
-    /// The matching changes that at least one watcher hasn't read yet. They are pinned in the history, so compaction
-    /// keeps them.
+    /// The matching changes that at least one watcher hasn't read yet. These changes are pinned in the history, so they
+    /// survive compaction.
     unread: VecDeque<ChangeRef>,
     pub(super) unread_bytes: usize,
 }
@@ -52,8 +53,8 @@ pub(super) enum WatcherState {
 #[derive(Clone, Debug)]
 pub(super) struct ResumePoint {
     pub(super) revision: Revision,
-    /// The state at `revision`, against which a diff can be computed. Set only if the watcher's next change came from
-    /// an installed snapshot.
+    /// The state at `revision`, used as the base for a diff. Set only if the watcher's next unread change was caused by
+    /// installing a Raft snapshot.
     pub(super) diff_base: Option<Arc<View>>,
 }
 
@@ -81,7 +82,7 @@ impl ChangeRef {
     pub(super) fn new(selector: &Selector, offset: Offset, change: &Change, key_hash: u64) -> Option<Self> {
         let effect = filter::effect(selector, change.before.as_deref(), change.after.as_deref())?;
         let bytes = match (&change.after, effect) {
-            (Some(instance), Effect::Put) => history::put_bytes(instance),
+            (Some(instance), Effect::Put) => history::encoded_put_size(instance),
             _ => history::removal_bytes(change),
         };
         Some(Self {
@@ -103,7 +104,7 @@ pub(super) fn key_hash(change: &Change) -> u64 {
 pub(super) struct Step {
     pub(super) changes: Changes,
     pub(super) revision: Revision,
-    /// True if this step includes the group's newest change.
+    /// True if this batch includes the group's newest change.
     pub(super) reaches_end: bool,
     last_offset: Offset,
     /// Keeps the pre-snapshot state alive, so that it isn't dropped while the hub is locked. Dropping a large state can
@@ -128,7 +129,7 @@ impl WatcherGroup {
     }
 
     /// Returns true if at least one watcher isn't lagged.
-    pub(super) fn has_cursors(&self) -> bool {
+    pub(super) fn has_active_watchers(&self) -> bool {
         !self.cursors.is_empty()
     }
 
@@ -144,7 +145,8 @@ impl WatcherGroup {
         self.unread.back().is_some_and(|newest| newest.offset >= offset)
     }
 
-    /// Returns a watcher's next step, if any, and advances its cursor. Fails if the watcher is lagged.
+    /// Returns a watcher's next batch of changes, if any, and advances its cursor. Fails if the watcher has fallen too
+    /// far behind.
     pub(super) fn next_step(
         &mut self,
         id: WatcherId,
@@ -157,7 +159,7 @@ impl WatcherGroup {
             WatcherState::Lagged(point) => return Err(point.clone()),
         };
         let step = match &self.cursors[&offset].cached_step {
-            // Reuse the cached step, unless it ended at the newest change and more changes have arrived since.
+            // Reuse the cached batch, unless it could now be extended with changes that arrived after it was built.
             Some(step) if !(step.reaches_end && self.has_changes_from(step.last_offset + 1)) => step.clone(),
             _ => {
                 let step = self.build_step(offset, history, limits);
@@ -184,15 +186,15 @@ impl WatcherGroup {
         }
     }
 
-    /// Returns the end (exclusive) of the step that begins at index `start` of `unread`. A step grows by whole
-    /// revisions until it is full or would contain the same instance twice. Changes from an installed snapshot always
-    /// form a separate step.
+    /// Returns the end (exclusive) of the batch of changes that begins at index `start` of `unread`. Whole revisions
+    /// are added until the batch is full or would contain the same instance twice. Changes from an installed snapshot
+    /// always form a separate batch.
     fn step_end(&self, start: usize, history: &History, limits: &HubLimits) -> usize {
         let len = self.unread.len();
         let revision = |index: usize| history.get(self.unread[index].offset).revision;
         let revision_end = |first| (first + 1..len).find(|&index| revision(index) != revision(first));
         let Some(mut end) = revision_end(start) else { return len };
-        // Comparing key hashes instead of keys is safe, because a collision only ends the step early.
+        // Comparing key hashes instead of keys is safe, because a collision only makes this batch of changes smaller.
         let mut keys = HashSet::with_capacity(limits.step_changes.min(len - start));
         let mut can_merge = |change: &ChangeRef| change.diff_base.is_none() && keys.insert(change.key_hash);
         if !self.unread.range(start..end).all(&mut can_merge) {
@@ -208,7 +210,8 @@ impl WatcherGroup {
         end
     }
 
-    /// Returns the point just before a watcher's first unread change, or `None` if the watcher is up to date.
+    /// Returns the point from which a watcher would resume, just before its first unread change. Returns `None` if the
+    /// watcher is up to date.
     pub(super) fn resume_point(&self, id: WatcherId, history: &History) -> Option<ResumePoint> {
         let next = match &self.watchers[id] {
             WatcherState::Active(offset) => self.unread.get(self.index_of(*offset))?,
@@ -265,7 +268,10 @@ impl WatcherGroup {
                 .filter(|(_, state)| matches!(state, WatcherState::Active(offset) if *offset <= oldest))
                 .filter_map(|(id, _)| Some((id, self.resume_point(id, history)?)))
                 .collect();
-            assert!(!slowest.is_empty(), "no cursor precedes the oldest unread change");
+            assert!(
+                !slowest.is_empty(),
+                "the oldest queued change should be unread by at least one active watcher"
+            );
             for (id, point) in slowest {
                 self.set_state(id, WatcherState::Lagged(point), history);
                 count += 1;

@@ -33,7 +33,7 @@ pub(super) struct Entry {
 impl From<Change> for Entry {
     fn from(change: Change) -> Self {
         let records = change.before.iter().chain(&change.after);
-        let bytes = CHANGE_OVERHEAD_BYTES + records.map(|record| put_bytes(record)).sum::<usize>();
+        let bytes = CHANGE_OVERHEAD_BYTES + records.map(|record| encoded_put_size(record)).sum::<usize>();
         Self {
             change,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
@@ -43,7 +43,7 @@ impl From<Change> for Entry {
 }
 
 /// Returns the encoded size of a PUT change for `instance`, or an estimate if the instance isn't encoded yet.
-pub(super) fn put_bytes(instance: &Instance) -> usize {
+pub(super) fn encoded_put_size(instance: &Instance) -> usize {
     match instance.encoded.get() {
         Some(encoded) => encoded.len(),
         None => CHANGE_OVERHEAD_BYTES + instance.spec.encoded_bytes(),
@@ -64,7 +64,7 @@ pub(super) struct History {
     segments: VecDeque<Segment>,
     /// The offset of the first entry in `segments`.
     base: Offset,
-    /// Entries that were still pinned when their segment was freed.
+    /// Entries that a watcher still had to read when their segment was freed.
     retained: BTreeMap<Offset, Entry>,
     /// The offset of the next change to be appended.
     pub(super) end: Offset,
@@ -166,7 +166,7 @@ impl History {
             None => self
                 .retained
                 .get_mut(&offset)
-                .expect("compaction retains pinned entries"),
+                .expect("an entry that is still in use should survive compaction"),
         }
     }
 
@@ -300,9 +300,9 @@ mod tests {
         let mut spec = spec("web", "a", "z");
         spec.metadata = [("key", "v".repeat(1_000))].into_iter().collect();
         let instance = instance(spec, 1);
-        assert!((1_000..1_200).contains(&put_bytes(&instance)));
+        assert!((1_000..1_200).contains(&encoded_put_size(&instance)));
         instance.encoded.set(vec![0; 1_234].into()).unwrap();
-        assert_eq!(put_bytes(&instance), 1_234);
+        assert_eq!(encoded_put_size(&instance), 1_234);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The hub and its watches. The hub publishes each new state with its changes, and watches read those changes.
+//! The hub, which publishes each new state with its changes, and the watches that read those changes.
 
 use std::{
     fmt,
@@ -86,8 +86,8 @@ pub struct Hub {
     view: ArcSwap<View>,
     /// The number of open watches. Written only while `inner` is locked.
     watch_count: AtomicUsize,
-    /// Holding this lock blocks publishing, so slow work (history scans, diffs and encoding) must be done outside of
-    /// it.
+    /// Nothing can be published while this lock is held, so slow work (history scans, diffs and encoding) must be done
+    /// without the lock.
     inner: Mutex<Inner>,
     applied_tx: tokio::sync::watch::Sender<LogIndex>,
 }
@@ -146,7 +146,7 @@ impl Hub {
     fn finish_publish(&self, mut inner: MutexGuard<'_, Inner>, view: View, to_wake: Vec<Arc<Notify>>) {
         let (applied, revision) = (view.applied, view.state.revision());
         let previous = self.view.swap(Arc::new(view));
-        debug_assert!(previous.state.revision() <= revision, "the revision decreased");
+        debug_assert!(previous.state.revision() <= revision, "the revision must not decrease");
         let segments = inner.history.compact(&self.limits);
         drop(inner);
         self.applied_tx.send_replace(applied);
@@ -166,7 +166,7 @@ impl Hub {
     pub async fn wait_applied(&self, index: LogIndex) {
         let mut rx = self.applied_tx.subscribe();
         let result = rx.wait_for(|applied| *applied >= index).await;
-        drop(result.expect("the hub owns the sender"));
+        drop(result.expect("the channel should stay open while `self` holds its sender"));
     }
 
     /// Opens a watch. Fails if the node has reached its limit of watches, or hasn't reached the start revision.
@@ -271,14 +271,14 @@ impl Hub {
         }
     }
 
-    pub fn watches(&self) -> usize {
+    pub fn watch_count(&self) -> usize {
         self.watch_count.load(Ordering::Relaxed)
     }
 
     pub fn stats(&self) -> HubStats {
         let inner = self.inner.lock();
         HubStats {
-            watches: self.watches(),
+            watches: self.watch_count(),
             overflows: inner.overflows,
             resets: inner.resets,
             queued_bytes: inner.groups.iter().map(|(_, group)| group.unread_bytes as u64).sum(),
@@ -294,7 +294,7 @@ impl Hub {
 
     fn lock_for_new_watch(&self) -> Result<MutexGuard<'_, Inner>, WatchError> {
         let (inner, limit) = (self.inner.lock(), self.limits.watches);
-        if self.watches() >= limit {
+        if self.watch_count() >= limit {
             return Err(WatchError::TooManyWatches { limit });
         }
         Ok(inner)
@@ -325,7 +325,7 @@ impl Inner {
             let key_hash = key_hash(history.get(offset));
             for &id in &group_ids {
                 let group = &mut self.groups[id];
-                if group.has_cursors()
+                if group.has_active_watchers()
                     && let Some(mut change) = ChangeRef::new(&group.selector, offset, history.get(offset), key_hash)
                 {
                     if !group.has_changes_from(start) {
@@ -359,6 +359,8 @@ pub struct Watch {
 
 impl Watch {
     /// Waits for the next delivery. Call this only after sending the previous delivery to the client. Cancel-safe.
+    ///
+    /// `RunningWatch::serve` (in `service/watch.rs`) calls this in a loop and writes each delivery to the gRPC stream.
     pub async fn next(&mut self) -> Delivery {
         let notify = Arc::clone(&self.notify);
         loop {
@@ -375,7 +377,7 @@ impl Watch {
     pub fn try_next(&mut self) -> Option<Delivery> {
         self.is_drained = false;
         if let Some((view, reset)) = self.initial_snapshot.take() {
-            return Some(self.snapshot(view, reset));
+            return Some(self.snapshot_delivery(view, reset));
         }
         let diff_base = self.diff_base.take();
         let result = {
@@ -405,7 +407,7 @@ impl Watch {
         let changes = match (range, diff_base) {
             (Some(range), _) => filter::coalesce(&self.selector, range.iter().map(|(_, change)| change)),
             (None, Some(base)) => filter::coalesce(&self.selector, &view.state.changes_since(&base.state)),
-            (None, None) => return Some(self.snapshot(view, Some(ResetReason::Lagged))),
+            (None, None) => return Some(self.snapshot_delivery(view, Some(ResetReason::Lagged))),
         };
         self.position = view.state.revision();
         if changes.is_empty() {
@@ -418,7 +420,7 @@ impl Watch {
         })
     }
 
-    fn snapshot(&mut self, view: Arc<View>, reset: Option<ResetReason>) -> Delivery {
+    fn snapshot_delivery(&mut self, view: Arc<View>, reset: Option<ResetReason>) -> Delivery {
         if reset.is_some() {
             self.hub.inner.lock().resets += 1;
         }

@@ -79,7 +79,7 @@ fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
     };
     let (name, version) = (message.full_name(), env!("CARGO_PKG_VERSION"));
     let description =
-        format!("field {number} of {name} is unknown to version {version}: upgrade all nodes, or leave it unset");
+        format!("Roster {version} does not support field {number} of {name}: upgrade all nodes, or omit the field");
     let mut error = ApiError::new(Reason::FormatNotActive, description);
     error.outcome = Some(WriteOutcome::NotApplied);
     Err(error.into_status())

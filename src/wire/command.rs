@@ -18,7 +18,7 @@ use super::{
     DecodeError, FieldErrors,
     decode::{decode_strict, decode_ttl, missing_field},
     field::{Path, Validator},
-    instance::{encoded_uncached, instance_from_proto, instance_to_proto},
+    instance::{encode_uncached, instance_from_proto, instance_to_proto},
     internal,
     rejection::{rejection_from_proto, rejection_to_proto},
     settings::{format_from_proto, format_to_proto, settings_to_proto},
@@ -177,7 +177,7 @@ impl Validator {
         let instance = self
             .required(&path, instance)
             .and_then(|instance| self.spec(&path, instance));
-        let hold = match hold {
+        let lease_mode = match hold {
             None | Some(Proto::OwnLease(v1::OwnLease { ttl: None })) => {
                 Some(LeaseMode::Dedicated { ttl: Ttl::DEFAULT })
             }
@@ -191,7 +191,7 @@ impl Validator {
         let expected = self.expected_mod_revision(expected_mod_revision);
         Some(Register {
             instance: instance?,
-            hold: hold?,
+            lease_mode: lease_mode?,
             expected_mod_revision: expected?,
         })
     }
@@ -225,12 +225,15 @@ impl Validator {
             }
             instances.push(spec);
         }
-        let hold = match hold {
+        let lease_mode = match hold {
             Some(Proto::LeaseId(id)) => self.shared_lease(id),
             Some(Proto::Permanent(permanent)) => self.permanent(permanent),
             None => self.reject(&Path::Root.field("hold"), "must be lease_id or permanent"),
         };
-        Some(BatchRegister { instances, hold: hold? })
+        Some(BatchRegister {
+            instances,
+            lease_mode: lease_mode?,
+        })
     }
 
     fn update(&mut self, request: v1::UpdateRequest) -> Option<Update> {
@@ -303,7 +306,7 @@ impl Validator {
         let lease_id = self.non_negative(&path, lease_id).filter(|id| *id > 0).map(LeaseId);
         let first = LeaseId::FIRST_CALLER_CHOSEN;
         if lease_id.is_some_and(|id| id < first) {
-            let description = format!("must be 0 (the server chooses an id) or at least {first} (2^62)");
+            let description = format!("must be at least 2^62 ({first}), or 0 to let the server choose an id");
             self.reject::<()>(&path, description);
         }
         let path = Path::Root.field("ttl");
@@ -351,14 +354,14 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
     let CommandReply { revision, result } = reply;
     let result = match result {
         Ok(Outcome::Registered { instance, effect }) => Proto::Registered(internal::Registered {
-            instance: encoded_uncached(instance),
+            instance: encode_uncached(instance),
             outcome: register_effect_to_proto(*effect).into(),
         }),
         Ok(Outcome::BatchRegistered { changed }) => {
             Proto::BatchRegistered(internal::BatchRegistered { changed: *changed })
         }
         Ok(Outcome::Updated { instance, changed }) => Proto::Updated(internal::Updated {
-            instance: instance.as_deref().map(encoded_uncached).unwrap_or_default(),
+            instance: instance.as_deref().map(encode_uncached).unwrap_or_default(),
             changed: *changed,
         }),
         Ok(Outcome::Deregistered { existed }) => Proto::Deregistered(internal::Deregistered { existed: *existed }),

@@ -20,7 +20,7 @@ pub enum DecodeError {
     #[error("read failed: {0}")]
     Io(#[from] std::io::Error),
     /// The length prefix of an item exceeds the limit.
-    #[error("invalid item length {claimed}: at most {limit} bytes are allowed")]
+    #[error("invalid length prefix {claimed}: at most {limit} bytes are allowed")]
     ItemTooLong { claimed: u64, limit: usize },
     #[error(transparent)]
     InvalidSnapshot(#[from] crate::registry::InvalidSnapshot),

@@ -134,7 +134,7 @@ impl From<FieldErrors> for ApiError {
 #[derive(Debug, Default)]
 pub(super) struct Validator {
     errors: FieldErrors,
-    /// See [`Self::run_without_api_limits`].
+    /// True if the API limits aren't enforced. See [`Self::run_without_api_limits`].
     skip_limits: bool,
 }
 
@@ -232,7 +232,7 @@ impl Validator {
 
     /// Validates a `bool` in a `oneof`, which must be true if set.
     pub(super) fn must_be_true(&mut self, path: &Path<'_>, value: bool) -> Option<()> {
-        self.ok_or_reject(path, value.then_some(()).ok_or("must be true if it is set"))
+        self.ok_or_reject(path, value.then_some(()).ok_or("must be true or omitted"))
     }
 
     pub(super) fn check_max_len(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {

@@ -29,8 +29,8 @@ use crate::model::{
 /// An upper bound on the size of an encoded change minus the size of its `InstanceSpec`. It covers the lease, revisions
 /// and timestamps.
 const CHANGE_OVERHEAD_MAX_BYTES: usize = 96;
-/// The byte offset of the record's length prefix in an encoded change. It follows the `kind` field and the record's
-/// field tag.
+/// The byte offset of the record's length prefix in an encoded change. The prefix follows the `kind` field and the
+/// record's field tag.
 const RECORD_LENGTH_OFFSET: usize = 3;
 
 pub fn key_to_proto(key: &InstanceKey) -> v1::InstanceKey {
@@ -52,13 +52,13 @@ fn status_to_proto(status: Status) -> v1::instance::Status {
 }
 
 pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
-    v1::Instance::decode(encoded_uncached(instance)).expect("an encoded record can be decoded")
+    v1::Instance::decode(encode_uncached(instance)).expect("an encoded record can be decoded")
 }
 
 /// Returns an encoded `roster.v1.Change` of kind PUT. The bytes are cached in the record for later watchers and
 /// readers.
 pub fn encoded_put(instance: &Instance) -> Bytes {
-    cached_put(instance).clone()
+    cached_encoded_put(instance).clone()
 }
 
 pub fn encoded_removal(key: &InstanceKey, reason: v1::change::Reason, revision: Revision) -> Bytes {
@@ -74,25 +74,25 @@ pub fn encoded_removal(key: &InstanceKey, reason: v1::change::Reason, revision: 
 
 /// Returns an encoded record. The bytes are a slice of the cached change that [`encoded_put`] returns.
 pub fn encoded(instance: &Instance) -> Bytes {
-    let put = cached_put(instance);
+    let put = cached_encoded_put(instance);
     let mut rest = &put[RECORD_LENGTH_OFFSET..];
     let length = decode_varint(&mut rest).expect("the change contains the length of its record");
     put.slice_ref(&rest[..usize::try_from(length).expect("record length fits in usize")])
 }
 
-/// Encodes a record without caching the bytes. Responses to writes use this, so that a record takes no extra memory
-/// until it is listed or watched.
-pub fn encoded_uncached(instance: &Instance) -> Bytes {
+/// Encodes a record without caching the bytes. Used for write responses, so that a record takes no extra memory until
+/// it is listed or watched.
+pub fn encode_uncached(instance: &Instance) -> Bytes {
     encode_record(instance).into()
 }
 
 pub(super) fn encode_record(instance: &Instance) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + CHANGE_OVERHEAD_MAX_BYTES);
-    FieldWriter(&mut bytes).instance(instance);
+    FieldWriter(&mut bytes).write_instance(instance);
     bytes
 }
 
-fn cached_put(instance: &Instance) -> &Bytes {
+fn cached_encoded_put(instance: &Instance) -> &Bytes {
     instance
         .encoded
         .get_or_init(|| encoded_put_at(instance, instance.mod_revision))
@@ -102,9 +102,9 @@ fn cached_put(instance: &Instance) -> &Bytes {
 pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
     let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + CHANGE_OVERHEAD_MAX_BYTES);
     let mut change = FieldWriter(&mut bytes);
-    change.enum_value(1, v1::change::Kind::Put.into());
-    change.message(2, |record| record.instance(instance));
-    change.varint(5, revision.0);
+    change.write_enum_value(1, v1::change::Kind::Put.into());
+    change.write_message(2, |record| record.write_instance(instance));
+    change.write_varint(5, revision.0);
     // The bytes may live as long as the record, so copy them to an allocation of the exact size.
     Bytes::copy_from_slice(&bytes)
 }
@@ -326,33 +326,33 @@ struct FieldWriter<'a>(&'a mut Vec<u8>);
 
 impl FieldWriter<'_> {
     /// Writes a varint field, unless its value is 0.
-    fn varint(&mut self, tag: u32, value: u64) {
+    fn write_varint(&mut self, tag: u32, value: u64) {
         if value != 0 {
-            self.optional_varint(tag, value);
+            self.write_optional_varint(tag, value);
         }
     }
 
     /// Writes a varint field even if its value is 0, as `optional` fields require.
-    fn optional_varint(&mut self, tag: u32, value: u64) {
+    fn write_optional_varint(&mut self, tag: u32, value: u64) {
         encode_key(tag, WireType::Varint, self.0);
         encode_varint(value, self.0);
     }
 
     /// Writes a string, unless it is empty.
-    fn text(&mut self, tag: u32, text: &str) {
+    fn write_text(&mut self, tag: u32, text: &str) {
         if !text.is_empty() {
-            self.bytes(tag, text.as_bytes());
+            self.write_bytes(tag, text.as_bytes());
         }
     }
 
     /// Writes a length-delimited field, even if it is empty.
-    fn bytes(&mut self, tag: u32, bytes: &[u8]) {
+    fn write_bytes(&mut self, tag: u32, bytes: &[u8]) {
         encode_key(tag, WireType::LengthDelimited, self.0);
         encode_varint(bytes.len() as u64, self.0);
         self.0.put_slice(bytes);
     }
 
-    fn message(&mut self, tag: u32, write: impl FnOnce(&mut Self)) {
+    fn write_message(&mut self, tag: u32, write: impl FnOnce(&mut Self)) {
         encode_key(tag, WireType::LengthDelimited, self.0);
         // Reserve one byte for the length, which is usually enough. A longer prefix is spliced in afterwards.
         let start = self.0.len();
@@ -369,12 +369,12 @@ impl FieldWriter<'_> {
         }
     }
 
-    fn enum_value(&mut self, tag: u32, value: i32) {
-        self.varint(tag, i64::from(value).cast_unsigned());
+    fn write_enum_value(&mut self, tag: u32, value: i32) {
+        self.write_varint(tag, i64::from(value).cast_unsigned());
     }
 
     /// Writes the client-settable fields of a `roster.v1.Instance`.
-    fn spec(&mut self, spec: &InstanceSpec) {
+    fn write_spec(&mut self, spec: &InstanceSpec) {
         let InstanceSpec {
             key,
             address,
@@ -388,49 +388,49 @@ impl FieldWriter<'_> {
             status,
             incarnation,
         } = spec;
-        self.message(1, |message| message.key(key));
-        self.text(2, address);
+        self.write_message(1, |message| message.write_key(key));
+        self.write_text(2, address);
         for port in ports {
-            self.message(3, |message| message.port(port));
+            self.write_message(3, |message| message.write_port(port));
         }
-        self.optional_varint(4, (*weight).into());
-        self.text(5, region);
-        self.text(6, zone);
-        self.text(7, version);
+        self.write_optional_varint(4, (*weight).into());
+        self.write_text(5, region);
+        self.write_text(6, zone);
+        self.write_text(7, version);
         for tag in tags.iter() {
-            self.bytes(8, tag.as_bytes());
+            self.write_bytes(8, tag.as_bytes());
         }
         for (key, value) in metadata.iter() {
-            self.message(9, |entry| {
-                entry.text(1, key);
-                entry.text(2, value);
+            self.write_message(9, |entry| {
+                entry.write_text(1, key);
+                entry.write_text(2, value);
             });
         }
-        self.enum_value(10, status_to_proto(*status).into());
-        self.varint(11, incarnation.0);
+        self.write_enum_value(10, status_to_proto(*status).into());
+        self.write_varint(11, incarnation.0);
     }
 
-    fn key(&mut self, key: &InstanceKey) {
+    fn write_key(&mut self, key: &InstanceKey) {
         let KeyParts { namespace, service, id } = &**key;
-        self.text(1, namespace.as_str());
-        self.text(2, service.as_str());
-        self.text(3, id.as_str());
+        self.write_text(1, namespace.as_str());
+        self.write_text(2, service.as_str());
+        self.write_text(3, id.as_str());
     }
 
-    fn port(&mut self, port: &Port) {
+    fn write_port(&mut self, port: &Port) {
         let Port {
             name,
             number,
             protocol,
             address,
         } = port;
-        self.text(1, name);
-        self.varint(2, (*number).into());
-        self.text(3, protocol);
-        self.text(4, address);
+        self.write_text(1, name);
+        self.write_varint(2, (*number).into());
+        self.write_text(3, protocol);
+        self.write_text(4, address);
     }
 
-    fn instance(&mut self, instance: &Instance) {
+    fn write_instance(&mut self, instance: &Instance) {
         let Instance {
             spec,
             lease,
@@ -440,15 +440,15 @@ impl FieldWriter<'_> {
             updated_at_ms,
             encoded: _,
         } = instance;
-        self.spec(spec);
+        self.write_spec(spec);
         if let Some((lease_id, ttl)) = lease {
-            self.varint(20, lease_id.0);
-            self.message(21, |message| duration_to_proto(ttl.as_duration()).encode_raw(message.0));
+            self.write_varint(20, lease_id.0);
+            self.write_message(21, |message| duration_to_proto(ttl.as_duration()).encode_raw(message.0));
         }
-        self.varint(22, create_revision.0);
-        self.varint(23, mod_revision.0);
+        self.write_varint(22, create_revision.0);
+        self.write_varint(23, mod_revision.0);
         for (tag, unix_ms) in [(24, *registered_at_ms), (25, *updated_at_ms)] {
-            self.message(tag, |message| timestamp_to_proto(unix_ms).encode_raw(message.0));
+            self.write_message(tag, |message| timestamp_to_proto(unix_ms).encode_raw(message.0));
         }
     }
 }
@@ -459,7 +459,7 @@ mod tests {
     use crate::model::{Incarnation, InstanceId, Metadata, Namespace, ServiceName, Status, Tags, Text};
 
     #[test]
-    fn encoded_bytes_matches_encoded_length() {
+    fn computed_spec_size_matches_encoded_length() {
         let key = InstanceKey::new(
             Namespace::default(),
             ServiceName::parse("api").unwrap(),
@@ -496,7 +496,7 @@ mod tests {
         };
         for spec in [small, large] {
             let mut bytes = Vec::new();
-            FieldWriter(&mut bytes).spec(&spec);
+            FieldWriter(&mut bytes).write_spec(&spec);
             assert_eq!(spec.encoded_bytes(), bytes.len());
         }
     }

@@ -5,13 +5,13 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`request`] | validation of client requests, including the API limits |
+//! | [`request`] | validation of read, watch and renewal requests |
 //! | [`field`] | field validation and field paths |
 //! | `decode` | strict decoding of replicated data, and decode errors |
 //! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | conversions of the model types |
 //! | [`codec`] | the server's gRPC codec |
 //! | [`page_token`] | opaque page tokens |
-//! | [`command`], `rejection` | writes and their outcomes |
+//! | [`command`], `rejection` | validation and encoding of writes; encoding of their outcomes |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`] | replicated settings |
 //!
@@ -73,8 +73,10 @@ mod generated {
 ///   settings;
 /// - the default of a field in a write, such as the TTL, because the log contains requests as they were sent.
 ///
-/// Don't use a new format until the cluster has upgraded to it (see [`State::format`](crate::registry::State::format)).
-/// Until then, reject calls that need it with [`Reason::FormatNotActive`]. See ADR 16.
+/// Don't use a new format until the cluster has upgraded to it. Format 1 is the only one today, so no call has to check
+/// for this yet. When a call needs a newer format, add the check to its handler in `service`: compare the required
+/// format with [`State::format`](crate::registry::State::format), and reject the call with [`Reason::FormatNotActive`]
+/// if the cluster's format is older. See ADR 16.
 pub const FORMAT: u32 = 1;
 
 /// The descriptor set of the public API, for reflection and JSON.

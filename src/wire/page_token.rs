@@ -4,9 +4,9 @@
 //! token = hex(version:u8 cluster_id:u64 node_id:u64 pin_id:u64 revision:u64 request_hash:u32 cursor:text crc32c:u32)
 //! ```
 //!
-//! A token identifies the node that pins the state being listed, so every other node can forward the request there.
-//! Tokens aren't secret and grant no permission. The checksum only detects mistakes, so the content of a token is
-//! validated like any request.
+//! A token identifies the node that has pinned the list's state, so that other nodes can forward the request to that
+//! node. Tokens aren't secret and grant no permission. The checksum only detects accidental corruption, so a token's
+//! contents are validated like any other client input.
 
 use bytes::Buf as _;
 

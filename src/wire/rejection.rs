@@ -1,4 +1,4 @@
-//! Rejections: `roster.internal.v1.Rejection`.
+//! Converts the errors of rejected commands to and from `roster.internal.v1.Rejection`.
 
 use super::{
     DecodeError,

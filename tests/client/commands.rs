@@ -154,7 +154,7 @@ fn instance_can_be_shown_updated_and_deregistered() {
     );
     assert_eq!(
         run_roster(&address, &["deregister", "web/1"]).assert_success().out,
-        "default/web/1 was not registered\n"
+        "nothing to deregister: default/web/1 is not registered\n"
     );
     let output = run_roster(&address, &["get", "web/1"]);
     assert_eq!(output.code, Some(1));

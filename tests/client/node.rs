@@ -395,7 +395,7 @@ impl RegistryService for NodeService {
         self.begin_call("watch", &request).await?;
         let request = request.into_inner();
         let (tx, rx) = mpsc::channel(16);
-        tokio::spawn(self.clone().send_watch(request, tx));
+        tokio::spawn(self.clone().send_watch_responses(request, tx));
         Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
 
@@ -410,7 +410,11 @@ impl RegistryService for NodeService {
 }
 
 impl NodeService {
-    async fn send_watch(self, request: v1::WatchRequest, tx: mpsc::Sender<Result<raw::SharedWatchResponse, Status>>) {
+    async fn send_watch_responses(
+        self,
+        request: v1::WatchRequest,
+        tx: mpsc::Sender<Result<raw::SharedWatchResponse, Status>>,
+    ) {
         let selector = request.selector.clone().unwrap_or_default();
         let interval = request
             .progress_interval
@@ -418,7 +422,7 @@ impl NodeService {
         let interval = interval.unwrap_or(Duration::from_secs(2));
         let mut revisions = self.registry.subscribe();
         let mut sent_count = 0;
-        let mut pending = self.initial_step(&request, &selector);
+        let mut pending = self.initial_watch_messages(&request, &selector);
         let mut position = pending
             .last()
             .and_then(|last| last.position.clone())
@@ -462,7 +466,7 @@ impl NodeService {
         }
     }
 
-    fn initial_step(&self, request: &v1::WatchRequest, selector: &v1::Selector) -> Vec<v1::WatchResponse> {
+    fn initial_watch_messages(&self, request: &v1::WatchRequest, selector: &v1::Selector) -> Vec<v1::WatchResponse> {
         let split_changes = lock(&self.watch_script).split_changes;
         let reset = match &request.start {
             Some(Start::After(after)) => {

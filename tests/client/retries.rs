@@ -1,4 +1,4 @@
-//! Tests when the client retries a call on another node.
+//! Tests the conditions under which the client retries a call on another node.
 
 use std::{net::TcpListener, time::Duration};
 

@@ -26,7 +26,7 @@ use tonic::Status;
 
 use crate::{
     harness::in_process::{Cluster, eventually, identity, peer_service},
-    writes::register_entry,
+    writes::registration_entry,
 };
 
 /// The log index of the first write, which follows the configuration and the leader's blank entry.
@@ -60,7 +60,7 @@ async fn assert_stale_acks_cannot_confirm_read(size: u64) {
     let (_, term) = cluster.leader().await;
     eventually("a read index", async || raft.read_index().await.ok()).await;
 
-    let write = tokio::spawn(raft.propose(term, register_entry(0)));
+    let write = tokio::spawn(raft.propose(term, registration_entry(0)));
     eventually("all voters have the write", async || {
         voters.iter().all(FakeVoter::is_partitioned).then_some(())
     })
@@ -180,7 +180,10 @@ impl ForwardHandler for FakeVoter {
         async move { response }.boxed()
     }
 
-    fn forward_page(&self, _request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
+    fn handle_page_request(
+        &self,
+        _request: ForwardPageRequest,
+    ) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
         pending().boxed()
     }
 }

@@ -9,8 +9,8 @@ use roster::{
     registry::Format,
     wire::{
         FORMAT,
+        command::{Write, WriteRequest},
         log::Proposal,
-        request::{Write, WriteRequest},
         v1,
     },
 };
@@ -38,8 +38,8 @@ fn set_format_entry() -> Proposal {
 fn expected_format_error() -> String {
     let own_version = env!("CARGO_PKG_VERSION");
     format!(
-        "cannot read format {NEWER_FORMAT}, introduced in 9.8.7: this is version {own_version}. \
-         Start 9.8.7 or newer; the data is intact"
+        "log format {NEWER_FORMAT} requires Roster 9.8.7 or newer, but this node runs {own_version}; \
+         the data is intact"
     )
 }
 
@@ -53,7 +53,7 @@ async fn start_cluster_with_newer_format() -> Cluster {
 }
 
 /// Starts a node that supports only the current format, and returns its fatal error.
-async fn older_node_error(cluster: &mut Cluster, node_index: usize) -> String {
+async fn start_outdated_node(cluster: &mut Cluster, node_index: usize) -> String {
     cluster.settings.format = FORMAT;
     match cluster.try_start(node_index).await {
         Err(StartError::Fatal(reason)) => return reason,
@@ -77,7 +77,10 @@ async fn older_node_stops_on_newer_format_from_leader() {
     cluster.kill(follower);
     cluster.commit(set_format_entry()).await;
     cluster.register(0..5).await;
-    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
+    assert_eq!(
+        start_outdated_node(&mut cluster, follower).await,
+        expected_format_error()
+    );
     assert_eq!(cluster.node(follower).hub.view().state.instance_count(), 0);
 
     cluster.kill(follower);
@@ -95,7 +98,10 @@ async fn older_node_stops_on_newer_format_in_local_log() {
     cluster.assert_equal_states_at(last).await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
-    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
+    assert_eq!(
+        start_outdated_node(&mut cluster, follower).await,
+        expected_format_error()
+    );
 }
 
 #[tokio::test]
@@ -107,7 +113,10 @@ async fn older_node_stops_on_newer_format_in_local_snapshot() {
     let follower = cluster.follower().await;
     snapshot_and_purge(&cluster, follower, index).await;
     cluster.kill(follower);
-    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
+    assert_eq!(
+        start_outdated_node(&mut cluster, follower).await,
+        expected_format_error()
+    );
 
     // `roster server` must exit with the same error.
     let mut server = tokio::process::Command::new(env!("CARGO_BIN_EXE_roster"));
@@ -137,7 +146,10 @@ async fn older_node_stops_on_newer_format_in_received_snapshot() {
     cluster.register(0..100).await;
     let (leader, _) = cluster.leader().await;
     snapshot_and_purge(&cluster, leader, index).await;
-    assert_eq!(older_node_error(&mut cluster, follower).await, expected_format_error());
+    assert_eq!(
+        start_outdated_node(&mut cluster, follower).await,
+        expected_format_error()
+    );
 }
 
 /// Waits until the leader has polled the nodes' supported formats many times, long enough for any upgrade to have
@@ -190,7 +202,8 @@ async fn format_is_upgraded_once_all_nodes_support_it() {
     cluster.settings.format = NEWER_FORMAT;
     cluster.start(follower).await;
     nodes.push(cluster.start_registry_node(follower, FORMAT_UPGRADE_DELAY));
-    // The leader doesn't poll the nodes while `format_max` blocks the upgrade. There is no event to wait for, so sleep.
+    // While `format_max` blocks the upgrade, the leader doesn't ask the nodes for their supported formats. The test
+    // therefore has no event to wait for, and sleeps instead.
     tokio::time::sleep(3 * FORMAT_UPGRADE_DELAY).await;
     assert_eq!(
         active_format(&cluster, 0),

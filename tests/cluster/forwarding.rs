@@ -77,7 +77,10 @@ impl ForwardHandler for FakeLeader {
         .boxed()
     }
 
-    fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
+    fn handle_page_request(
+        &self,
+        request: ForwardPageRequest,
+    ) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
         async move {
             Ok(ForwardPageResponse {
                 response: request.request,
@@ -192,7 +195,7 @@ impl Drop for PeerServer {
 }
 
 /// Returns the peer client of node 1, configured to reach node 2 at `address`.
-fn new_peers(address: &str, cluster_id: ClusterId) -> Arc<Peers> {
+fn peer_client(address: &str, cluster_id: ClusterId) -> Arc<Peers> {
     let peers = Peers::new(NodeName::parse("n1").unwrap(), Handle::current(), Connector::default());
     peers.set_identity(cluster_id, NodeId(1));
     peers.set_members(&[Member {
@@ -225,7 +228,7 @@ fn unused_address() -> String {
 async fn requests_arrive_in_call_order() {
     let leader = FakeLeader::new(1_000);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
-    let peers = new_peers(&server.address, test_cluster_id());
+    let peers = peer_client(&server.address, test_cluster_id());
     let pending: Vec<_> = (0..500)
         .map(|number| peers.forward(NodeId(2), TERM, renewal_request(number), TIMEOUT))
         .collect();
@@ -242,7 +245,7 @@ async fn broken_connection_makes_outcome_unknown() {
     let leader = FakeLeader::new(0);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
     let address = server.address.clone();
-    let peers = new_peers(&address, test_cluster_id());
+    let peers = peer_client(&address, test_cluster_id());
     let pending = tokio::spawn(peers.forward(NodeId(2), TERM, read_index_request(), TIMEOUT));
     let start = Instant::now();
     while leader.requests.lock().unwrap().is_empty() {
@@ -270,7 +273,7 @@ async fn broken_connection_makes_outcome_unknown() {
 
 #[tokio::test]
 async fn request_without_connection_is_not_sent() {
-    let peers = new_peers(&unused_address(), test_cluster_id());
+    let peers = peer_client(&unused_address(), test_cluster_id());
     let error = peers
         .forward(NodeId(2), TERM, read_index_request(), TIMEOUT)
         .await
@@ -287,7 +290,7 @@ async fn request_without_connection_is_not_sent() {
 async fn timed_out_request_has_unknown_outcome() {
     let leader = FakeLeader::new(0);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
-    let peers = new_peers(&server.address, test_cluster_id());
+    let peers = peer_client(&server.address, test_cluster_id());
     let error = peers
         .forward(NodeId(2), TERM, read_index_request(), Duration::from_secs(1))
         .await
@@ -300,14 +303,14 @@ async fn node_outside_cluster_rejects_forwarded_requests() {
     let leader = FakeLeader::new(10);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
     let other = ClusterId::new(8).unwrap();
-    let error = new_peers(&server.address, other)
+    let error = peer_client(&server.address, other)
         .forward(NodeId(2), TERM, read_index_request(), TIMEOUT)
         .await
         .unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
 
     let unjoined = PeerServer::open("127.0.0.1:0", &leader, false);
-    let peers = new_peers(&unjoined.address, test_cluster_id());
+    let peers = peer_client(&unjoined.address, test_cluster_id());
     let error = peers
         .forward(NodeId(2), TERM, read_index_request(), TIMEOUT)
         .await
@@ -326,9 +329,9 @@ async fn node_outside_cluster_rejects_forwarded_requests() {
 async fn startup_announcement_from_another_cluster_is_ignored() {
     let leader = FakeLeader::new(0);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
-    let member = new_peers(&server.address, test_cluster_id());
+    let member = peer_client(&server.address, test_cluster_id());
     member.hello(&server.address).await.unwrap();
-    let non_member = new_peers(&server.address, ClusterId::new(8).unwrap());
+    let non_member = peer_client(&server.address, ClusterId::new(8).unwrap());
     // A startup announcement from another cluster gets a response, but is otherwise ignored.
     non_member.announce_start(NodeId(2)).await.unwrap();
     assert_eq!(*leader.started_peers.lock().unwrap(), []);
@@ -341,7 +344,7 @@ async fn startup_announcement_from_another_cluster_is_ignored() {
 
     // A node that hasn't joined a cluster ignores startup announcements.
     let unjoined = PeerServer::open("127.0.0.1:0", &leader, false);
-    new_peers(&unjoined.address, test_cluster_id())
+    peer_client(&unjoined.address, test_cluster_id())
         .announce_start(NodeId(2))
         .await
         .unwrap();
@@ -352,7 +355,7 @@ async fn startup_announcement_from_another_cluster_is_ignored() {
 async fn requests_beyond_the_queue_limit_fail_immediately() {
     let leader = FakeLeader::new(0);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
-    let peers = new_peers(&server.address, test_cluster_id());
+    let peers = peer_client(&server.address, test_cluster_id());
     let mut pending = Vec::new();
     let rejection = loop {
         assert!(pending.len() < 100_000, "the queue is unbounded");
@@ -369,7 +372,7 @@ async fn requests_beyond_the_queue_limit_fail_immediately() {
 async fn page_requests_are_forwarded() {
     let leader = FakeLeader::new(0);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
-    let peers = new_peers(&server.address, test_cluster_id());
+    let peers = peer_client(&server.address, test_cluster_id());
     let request = ForwardPageRequest {
         method: "List".into(),
         request: b"page".as_slice().into(),

@@ -24,7 +24,7 @@ use crate::{
         in_process::{Cluster, Settings, eventually},
         seeded_rng,
     },
-    writes::register_entry,
+    writes::registration_entry,
 };
 
 /// Makes the leader take a snapshot, and waits until its log is purged beyond `index`. Returns the last log index.
@@ -177,7 +177,7 @@ async fn uncommitted_entries_are_never_visible() {
     others.iter().for_each(|&node_index| cluster.kill(node_index));
     // Only the leader appends these entries.
     let proposals: Vec<_> = (10..30)
-        .map(|number| raft.propose(term, register_entry(number)))
+        .map(|number| raft.propose(term, registration_entry(number)))
         .collect();
     let before = hub.view();
     let appended = eventually("the leader appends the entries", async || {

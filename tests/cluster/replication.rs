@@ -25,7 +25,7 @@ use crate::{
         in_process::{Cluster, Settings, eventually},
         seeded_rng,
     },
-    writes::register_entry,
+    writes::registration_entry,
 };
 
 /// The number of times the test measures how quickly the leader reconnects to a restarted peer.
@@ -178,7 +178,7 @@ async fn follower_behind_purged_log_receives_snapshot() {
     })
     .await;
     eventually("deleted snapshots are closed", async || {
-        open_deleted_files(&cluster.data_dir_path(follower).join("snapshots"))
+        deleted_files_still_open(&cluster.data_dir_path(follower).join("snapshots"))
             .is_empty()
             .then_some(())
     })
@@ -186,7 +186,7 @@ async fn follower_behind_purged_log_receives_snapshot() {
 }
 
 /// Returns the deleted files under `directory` that this process still has open.
-fn open_deleted_files(directory: &Path) -> Vec<PathBuf> {
+fn deleted_files_still_open(directory: &Path) -> Vec<PathBuf> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
     // Skip descriptors that are closed while we iterate.
     let files = open.filter_map(|descriptor| std::fs::read_link(descriptor.ok()?.path()).ok());
@@ -235,7 +235,7 @@ async fn proposal_for_another_term_is_rejected() {
         let rejected = cluster
             .node(leader)
             .raft
-            .propose(other, register_entry(7))
+            .propose(other, registration_entry(7))
             .await
             .unwrap_err();
         assert!(matches!(rejected, ProposeError::NotLeader), "{rejected:?}");
@@ -244,7 +244,7 @@ async fn proposal_for_another_term_is_rejected() {
     let rejected = cluster
         .node(follower)
         .raft
-        .propose(term, register_entry(7))
+        .propose(term, registration_entry(7))
         .await
         .unwrap_err();
     assert_eq!(rejected, ProposeError::NotLeader);
@@ -259,7 +259,7 @@ async fn entries_are_appended_in_call_order() {
     let (leader, term) = cluster.leader().await;
     let raft = &cluster.node(leader).raft;
     let proposals: Vec<_> = (0..20)
-        .map(|number| raft.propose(term, register_entry(number)))
+        .map(|number| raft.propose(term, registration_entry(number)))
         .collect();
     let mut indexes = Vec::new();
     for proposal in proposals.into_iter().rev() {
@@ -280,7 +280,7 @@ async fn entries_are_appended_in_call_order() {
 async fn abandoned_proposal_is_still_applied() {
     let cluster = Cluster::with_size(1).await;
     let (leader, term) = cluster.leader().await;
-    drop(cluster.node(leader).raft.propose(term, register_entry(1)));
+    drop(cluster.node(leader).raft.propose(term, registration_entry(1)));
     eventually("the entry is applied", async || {
         (cluster.node(leader).hub.view().state.instance_count() == 1).then_some(())
     })
@@ -304,7 +304,7 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
             .then_some(())
     })
     .await;
-    let rejected = raft.propose(term, register_entry(99)).await.unwrap_err();
+    let rejected = raft.propose(term, registration_entry(99)).await.unwrap_err();
     assert!(
         matches!(rejected, ProposeError::NoQuorum | ProposeError::NotLeader),
         "{rejected:?}"
@@ -351,8 +351,8 @@ async fn requesting_follower_counts_towards_read_quorum() {
     assert_eq!(other.confirm_leader(Term(term.0 - 1), id), None);
     assert_eq!(other.confirm_leader(Term(term.0 + 1), id), None);
 
-    // A follower's read index request doubles as its confirmation of the leader. Together they form a quorum, so the
-    // leader doesn't need to contact the killed followers.
+    // By requesting a read index, a follower also confirms the leader. That follower and the leader form a quorum, so
+    // the request succeeds even though the leader can't contact any follower.
     for node_index in (0..3).filter(|&node_index| node_index != leader) {
         cluster.kill(node_index);
     }
@@ -394,7 +394,7 @@ async fn voters_reject_old_leader_after_election() {
     assert!(raft.transfer_leadership(Duration::from_secs(10)).await);
     let (_, later) = cluster.leader().await;
     assert!(later > term, "{later}");
-    // The new leader needed two votes. The third node may not know the new term yet.
+    // The two nodes that elected the new leader must reject the old one. The third node may not know the new term yet.
     let rejecting = cluster
         .running_nodes()
         .filter(|node| node.raft.confirm_leader(term, id).is_none());
@@ -437,7 +437,7 @@ async fn acknowledged_writes_survive_random_kills() {
         let (leader, term) = cluster.leader().await;
         let raft = cluster.node(leader).raft.clone();
         let proposals: Vec<_> = numbers
-            .map(|number| (number, raft.propose(term, register_entry(number))))
+            .map(|number| (number, raft.propose(term, registration_entry(number))))
             .collect();
         // Kill up to two nodes while the proposals are in flight.
         let wait = Duration::from_micros(rng.random_range(0..8_000));
@@ -572,7 +572,7 @@ async fn follower_without_disk_space_does_not_block_log_purge() {
 }
 
 #[tokio::test]
-async fn leader_without_disk_space_steps_down_despite_full_followers() {
+async fn leader_that_cannot_write_steps_down_even_if_all_disks_are_full() {
     let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;

@@ -34,7 +34,7 @@ impl Description {
         self
     }
 
-    /// Adds a watch step.
+    /// Adds a line that describes one update received by a watcher.
     #[must_use]
     pub fn step(mut self, stream: &WatchStream, step: &Step) -> Self {
         self.timed_lines.push((step.at, format_step(stream, step)));

@@ -148,8 +148,8 @@ async fn copy_one_way(
     let resets = flow.borrow().resets;
     tokio::select! {
         () = wait_for_cut_or_reset(flow.clone(), resets) => CopyOutcome::Reset,
-        // Only `write_chunks` may end the copy. When `read_chunks` finishes, chunks may still be queued, and while it
-        // is idle it can't detect that the receiver has disconnected.
+        // `read_chunks` must not end the copy, because chunks may still be queued when it finishes. It also can't
+        // detect that the receiver has disconnected, so `write_chunks` determines the outcome.
         ending = write_chunks(to, due, flow.clone()) => ending,
         ending = async { read_chunks(from, chunks, flow.clone()).await; std::future::pending().await } => ending,
     }
@@ -198,7 +198,8 @@ async fn write_chunks(
     mut flow: watch::Receiver<Flow>,
 ) -> CopyOutcome {
     let mut dropped_data = false;
-    // The time of the last paced release. Chunks that were due before then are sent with a pause in between.
+    // The time at which the link was last unblocked with `paced_release` set. Chunks that were due before that time are
+    // sent one by one, with a pause between them.
     let mut released_at = None;
     loop {
         let next = tokio::select! {

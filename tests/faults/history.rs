@@ -113,7 +113,7 @@ pub struct WatchStream {
     /// True if the client deliberately pauses reading. Delivery latency isn't checked for such streams.
     #[serde(default)]
     pub slow: bool,
-    /// The steps, in the order received.
+    /// The updates that the stream delivered, in the order received.
     pub steps: Vec<Step>,
     /// The time and reason the stream ended, or `None` if it was still open at the end of the run.
     #[serde(default)]
@@ -126,7 +126,7 @@ pub struct WatchStream {
 pub enum Start {
     /// A snapshot of all matching instances.
     Snapshot,
-    /// The first change after this revision.
+    /// Start with the first change after the given revision.
     After(i64),
     /// The first change after the node's current revision.
     Now,
@@ -146,7 +146,7 @@ pub struct StreamEnd {
 pub struct Step {
     /// A timestamp taken just after the last message was read.
     pub at: RunNanos,
-    /// The kind of step.
+    /// The kind of update.
     pub kind: StepKind,
     /// The watch's position: the watcher has received every change up to this revision.
     pub revision: i64,
@@ -161,7 +161,7 @@ pub struct Step {
     pub changes: Vec<Change>,
 }
 
-/// The kind of a watch step.
+/// The kind of update that a watcher received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepKind {
@@ -173,7 +173,7 @@ pub enum StepKind {
     Progress,
 }
 
-/// A change within a watch step.
+/// One of the changes in a [`Step`], an atomic update that a watcher received.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Change {
     /// The revision that the server reported for this change or snapshot record.
@@ -298,7 +298,7 @@ pub enum Payload {
 /// histories list the renewals and [`Request`]s as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The lease timestamp, in nanoseconds.
+    /// The entry's timestamp on the replicated clock that expires leases, in nanoseconds.
     pub stamp_ns: u64,
     /// The ids of the leases to renew.
     #[serde(default)]

@@ -38,7 +38,7 @@ pub(crate) struct InjectedBug {
 /// The test harness that is expected to catch a bug, and the limit on how long it may try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harness {
-    /// A test that directly exercises the code enforcing one guarantee.
+    /// A test written specifically for this bug, which directly exercises the affected code.
     Directed {
         /// The name of the test in `directed.rs`.
         test: &'static str,
@@ -47,7 +47,7 @@ pub(crate) enum Harness {
     Simulation {
         /// The maximum number of seeds to simulate, one after another.
         seeds: u32,
-        /// The minimum number of times that each simulation delays messages after its random faults have ended.
+        /// The minimum number of rounds of delayed messages. These rounds run after the random faults have ended.
         delay_rounds: u32,
     },
     /// Real processes, built with the `failpoints` feature.
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn table_references_existing_directed_tests() {
+    fn tests_named_in_bug_table_exist() {
         for bug in INJECTED_BUGS {
             if let Harness::Directed { test } = bug.harness {
                 assert!(directed::find_test(test).is_some(), "{test}");

@@ -181,7 +181,7 @@ impl Link {
 }
 
 impl Connection {
-    /// Recomputes the effective flow. Link cuts and resets take precedence over the connection's overrides.
+    /// Recomputes the effective flow. If the link is cut or reset, that takes precedence over any override.
     fn update(&self, link: &Flow) {
         let mut flow = link.clone();
         if let Some(override_flow) = self.overrides.current().filter(|_| link.mode != Mode::Cut) {

@@ -43,7 +43,7 @@ impl Recorder {
     /// inside the paused runtime.
     #[cfg(test)]
     pub fn new(run: Run) -> Self {
-        Self::with_clock(run, clock_since(Instant::now()))
+        Self::with_clock(run, clock_starting_at(Instant::now()))
     }
 
     /// Creates a recorder with a custom clock. Simulations need this because each simulated host has its own tokio
@@ -63,7 +63,7 @@ impl Recorder {
         Ok(Self::with_sink(
             History::new(run),
             Some(file),
-            Box::new(clock_since(Instant::now())),
+            Box::new(clock_starting_at(Instant::now())),
         ))
     }
 
@@ -135,7 +135,7 @@ impl Recorder {
     }
 }
 
-fn clock_since(start: Instant) -> impl Fn() -> Option<RunNanos> + Send + Sync + 'static {
+fn clock_starting_at(start: Instant) -> impl Fn() -> Option<RunNanos> + Send + Sync + 'static {
     move || u64::try_from(start.elapsed().as_nanos()).ok()
 }
 

@@ -13,7 +13,7 @@ use clap::Args;
 use rand::Rng as _;
 
 use crate::{
-    processes::ledger::{LedgerRow, count_other_campaigns},
+    processes::ledger::{LedgerRow, count_other_test_runs},
     simulate::{Campaign, Seed, child, run},
 };
 
@@ -77,7 +77,7 @@ fn print_error(error: &io::Error) -> ExitCode {
 }
 
 fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
-    let (started_at, others) = (Instant::now(), count_other_campaigns());
+    let (started_at, others) = (Instant::now(), count_other_test_runs());
     let Some(first) = campaign.seeds.first() else {
         return Err(io::Error::other("no seeds to simulate: --seeds must be at least 1"));
     };
@@ -101,8 +101,8 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
             calls: summary.total.calls.values().sum(),
             faults: summary.total.faults.values().sum(),
             skipped: "nothing".to_owned(),
-            other_campaigns: others.max(count_other_campaigns()),
-            violations: summary.failed.len() + summary.campaign_violations().len(),
+            other_campaigns: others.max(count_other_test_runs()),
+            violations: summary.failed.len() + summary.aggregate_violations().len(),
         };
         line.append()?;
     }
@@ -111,7 +111,7 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
         return Ok(ExitCode::FAILURE);
     }
     Ok(
-        if summary.failed.is_empty() && summary.campaign_violations().is_empty() {
+        if summary.failed.is_empty() && summary.aggregate_violations().is_empty() {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE

@@ -26,7 +26,7 @@ struct Arguments {
     /// Length of the phase with random faults, in simulated seconds
     #[arg(long, default_value_t = 12)]
     seconds: u64,
-    /// Minimum number of message delay rounds after the random faults
+    /// Minimum number of times to delay messages between nodes after the random faults
     #[arg(long, default_value_t = 0)]
     delays: u32,
     /// Write the history to this file

@@ -24,9 +24,9 @@ const HOLD_OUTGOING_AT_MS: std::ops::Range<u64> = 30..100;
 const RELEASE_RESPONSES_AT_MS: std::ops::Range<u64> = 700..2_300;
 /// The delay before the remaining traffic is released. This happens last, because that traffic tells the old leader
 /// that it has been deposed.
-const RELEASE_REST_AT_MS: std::ops::Range<u64> = 2_200..2_400;
+const RELEASE_REMAINING_AT_MS: std::ops::Range<u64> = 2_200..2_400;
 
-/// An active straggler fault. Dropping it ends the fault.
+/// An active fault that delivers delayed messages to an isolated leader. Dropping it ends the fault.
 #[derive(Debug)]
 pub(crate) struct StragglerFault<E: Clone + Ord> {
     links: Links<E>,
@@ -56,7 +56,7 @@ impl<E: Clone + Ord> StragglerFault<E> {
             let when = if carries_responses {
                 RELEASE_RESPONSES_AT_MS
             } else {
-                RELEASE_REST_AT_MS
+                RELEASE_REMAINING_AT_MS
             };
             (at(when), Step::Release(half))
         }));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use roster::{
     model::LeaseTime,
     wire::{
+        command::{Write, WriteRequest},
         log::Proposal,
-        request::{Write, WriteRequest},
         time::duration_to_proto,
         v1,
     },
@@ -50,7 +50,7 @@ pub(crate) fn grant(lease_id: i64) -> Write {
 }
 
 /// Returns a log entry that registers the test instance with the given number.
-pub(crate) fn register_entry(number: u64) -> Proposal {
+pub(crate) fn registration_entry(number: u64) -> Proposal {
     Proposal::new(LeaseTime(number), number, vec![], vec![register(instance(number), "")])
 }
 

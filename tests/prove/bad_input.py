@@ -43,7 +43,7 @@ def bad_instance(**fields):
 
 @check("bad-unknown-service")
 def bad_unknown_service(harness):
-    """Lists and watches of unknown services are empty, without an error."""
+    """Listing or watching an unknown service returns an empty result, not an error."""
     for node in harness.healthy_cluster().nodes:
         assert_equal(list_all(node, select_services("unknown-service"))[1], {}, "list of an unknown service")
         assert_equal(
@@ -196,8 +196,8 @@ def bad_batches(harness):
 
 @check("bad-unknown-lease")
 def bad_unknown_lease(harness):
-    """Register, BatchRegister and GetLease fail on an unknown lease. RevokeLease and Renew succeed, and report it in
-    their responses."""
+    """Register, BatchRegister and GetLease fail on an unknown lease. RevokeLease and Renew succeed, but report that
+    the lease wasn't found."""
     node = harness.healthy_cluster().nodes[0]
     unknown_id = 424_242_424_242
     not_found = ("NOT_FOUND", "LEASE_NOT_FOUND")

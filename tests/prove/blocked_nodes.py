@@ -13,9 +13,9 @@ from .failures import MAX_OUTAGE_MS, max_write_gap_ms
 from .load import BackgroundWriter
 
 WRITE_DURATION_S = 5.0
-# The watchdog transfers leadership after 2 s.
+# The time to wait for a new leader. The watchdog transfers leadership after 2 s.
 TRANSFER_TIMEOUT_S = 6.0
-# The watchdog exits the process after 10 s.
+# The time to wait for the blocked node to exit. The watchdog terminates the process after 10 s.
 EXIT_TIMEOUT_S = 25.0
 # Long enough to keep the threads blocked for the whole check.
 BLOCK_DURATION_S = 90.0
@@ -37,7 +37,7 @@ def create_full_pipe() -> tuple:
 
 
 @check("unread-log-output-blocks-no-node")
-def unread_log_output_blocks_no_node(harness):
+def full_log_pipe_does_not_block_nodes(harness):
     """Every node's stderr is a full pipe. The nodes still start and commit writes, but drop log lines. Once the pipe is
     drained, the log reports how many lines were dropped."""
     cluster = harness.new_cluster("unread", log_level="roster=trace,h2=debug")

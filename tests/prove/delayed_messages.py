@@ -17,7 +17,7 @@ from .stubs import pb
 
 # Matches a gRPC frame containing a ForwardRequest with the fields seq, term and confirm_leader (an empty message).
 CONFIRM_LEADER_FRAME = re.compile(rb"\0\0\0\0.\x08[\x80-\xff]*.\x10[\x80-\xff]*.\x32\0", re.DOTALL)
-# For each cluster size, REQUIRED_RACED_READS reads must hit the race within MAX_ATTEMPTS attempts.
+# The number of reads per cluster size that must race with the delayed acknowledgements.
 REQUIRED_RACED_READS = 4
 # An attempt misses the race if the election is slow, which on a busy machine happens three times out of four.
 MAX_ATTEMPTS = 40

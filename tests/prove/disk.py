@@ -286,7 +286,7 @@ def power_cut_cluster(harness) -> PowerCutCluster:
 
 @check("vote-survives-power-cut")
 def vote_survives_power_cut(harness):
-    """A granted vote survives a power cut: restarted without its peers, the voter still reports that term."""
+    """A vote survives a power cut: after restarting without its peers, the voter reports the term it voted in."""
     fixture = power_cut_cluster(harness)
     cluster = fixture.cluster
     terms = []
@@ -354,7 +354,8 @@ def writes_survive_power_cut_of_all_nodes(harness):
 
 @check("revisions-survive-kill-of-all-nodes")
 def revisions_survive_kill_of_all_nodes(harness):
-    """All nodes are killed 100 ms after a write. Restarted without its peers, each must still serve that revision."""
+    """All nodes are killed 100 ms after a write. Each node must still serve the write's revision when it is restarted
+    without its peers."""
     cluster = disk_cluster(harness)
 
     def revision_of(server) -> int:

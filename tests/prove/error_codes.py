@@ -30,7 +30,6 @@ from .client import (
     select_all,
     select_services,
     stale_read,
-    to_duration,
 )
 from .stubs import pb
 
@@ -59,8 +58,8 @@ ERROR_CASES: dict = {}
 
 
 def error_case(reason: str, outcome: str | None = None, timeout_s: int = 60, expected_logs: dict | None = None):
-    """Registers a function that triggers the error `reason` and returns it, or a list of such errors. If `outcome` is
-    given, each error must carry it. `expected_logs` is passed on to `check`."""
+    """Registers the decorated function as the test case for `reason`. The function must return the error that it
+    triggered, or a list of errors. If `outcome` is given, each error must have that outcome."""
     code = next(code for code, reasons in REASONS_BY_CODE.items() if reason in reasons)
 
     def decorator(function):
@@ -245,7 +244,7 @@ def _trigger_not_ready(harness):
     cluster = harness.new_cluster("alone")
     server = cluster["n1"].start()
 
-    def list_error():
+    def try_list_and_get_error():
         try:
             server.node.registry.List(pb.ListRequest(selector=select_all()), timeout=2)
         except grpc.RpcError as error:
@@ -254,12 +253,12 @@ def _trigger_not_ready(harness):
         raise CheckFailed("List succeeded on a node that hasn't joined a cluster")
 
     try:
-        return poll("a node waiting for its peers returns an error", list_error, 15)
+        return poll("a node waiting for its peers returns an error", try_list_and_get_error, 15)
     finally:
         cluster.close()
 
 
-def error_cluster(harness):
+def error_cases_cluster(harness):
     """Heals and returns the cluster shared by the error cases that pause or stop nodes."""
     cluster = harness.fixture("errors", lambda: harness.new_cluster("errors").start())
     cluster.heal()
@@ -269,7 +268,7 @@ def error_cluster(harness):
 @error_case("NO_LEADER")
 def _trigger_no_leader(harness):
     """A minority returns NO_LEADER or NO_QUORUM, depending on when the node last heard from a leader."""
-    cluster = error_cluster(harness)
+    cluster = error_cases_cluster(harness)
     leader = cluster.leader()
     survivor, other = cluster.others(leader.name)
     leader.pause()
@@ -291,7 +290,7 @@ def _trigger_no_leader(harness):
 
 @error_case("NO_QUORUM", outcome="not_applied")
 def _trigger_no_quorum(harness):
-    cluster = error_cluster(harness)
+    cluster = error_cases_cluster(harness)
     leader = cluster.leader()
     for server in cluster.others(leader.name):
         server.pause()
@@ -313,7 +312,7 @@ def _trigger_no_quorum(harness):
 
 @error_case("TOO_STALE")
 def _trigger_too_stale(harness):
-    cluster = error_cluster(harness)
+    cluster = error_cases_cluster(harness)
     leader = cluster.leader()
     survivor, other = cluster.others(leader.name)
     leader.pause()
@@ -332,7 +331,7 @@ def _trigger_outcome_unknown(harness):
     the deadline; a gRPC client would time out first and hide the server's error."""
     if not shutil.which("curl"):
         raise CheckSkipped("needs curl to send grpc-timeout without enforcing it on the client")
-    cluster = error_cluster(harness)
+    cluster = error_cases_cluster(harness)
     leader = cluster.leader()
     for server in cluster.others(leader.name):
         server.pause()
@@ -368,7 +367,7 @@ def curl_call(server, method: str, message: bytes, timeout: str) -> ApiError:
 def _trigger_leader_changed(harness):
     """The leader dies before responding to a write that a follower has forwarded. To arrange this, the leader is paused
     before the write is sent, and killed afterwards."""
-    cluster = error_cluster(harness)
+    cluster = error_cases_cluster(harness)
     leader = cluster.leader()
     follower = cluster.others(leader.name)[0]
     # This first write makes the follower open its forwarding stream to the leader.
@@ -390,7 +389,7 @@ def _trigger_leader_changed(harness):
 @error_case("OVERLOADED", outcome="not_applied", timeout_s=90)
 def _trigger_overloaded(harness):
     """Sends more concurrent writes than a node can queue, while there is no quorum to commit them."""
-    cluster = error_cluster(harness)
+    cluster = error_cases_cluster(harness)
     leader = cluster.leader()
     for server in cluster.others(leader.name):
         server.pause()
@@ -486,7 +485,7 @@ def can_register(node, instance) -> bool:
 
 @error_case("SHUTTING_DOWN")
 def _trigger_shutting_down(harness):
-    cluster = error_cluster(harness)
+    cluster = error_cases_cluster(harness)
     server = cluster.follower()
     with WatchStream(server.node, select_all(), snapshot=True) as stream:
         stream.next()
@@ -503,7 +502,7 @@ def _trigger_shutting_down(harness):
 
 @check("error-table-is-complete")
 def error_table_is_complete(harness):
-    """Every documented error is either triggered here or planned."""
+    """Every documented error is either triggered by a test here, or reserved for a future feature."""
     reasons = {reason for code_reasons in REASONS_BY_CODE.values() for reason in code_reasons}
     accounted_for = ERROR_CASES.keys() | PLANNED_REASONS.keys()
     assert_equal(sorted(reasons ^ accounted_for), [], "mismatches between documented and tested errors")

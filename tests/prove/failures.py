@@ -297,7 +297,7 @@ def wait_for_watch_error(stream) -> ApiError:
 
 @check("isolated-follower-reports-lost-quorum")
 def isolated_follower_reports_lost_quorum(harness):
-    """A follower is isolated from its peers."""
+    """A follower that is isolated from its peers reports that it has lost the quorum."""
     return check_isolated_node(harness, lambda cluster: cluster.follower())
 
 
@@ -426,7 +426,7 @@ def slow_watchers_are_reset(harness):
     resumed = Watcher(node, selector, "resuming watcher")
     resumed.view = original.view
     resumed.start()
-    resumed.wait_revision(revision)
+    resumed.wait_for_revision(revision)
     assert_equal(resumed.view.resets, ["COMPACTED"], "resets of the resuming watcher")
     resumed.assert_matches_list(cluster.nodes[0])
     resumed.stop()

@@ -233,8 +233,8 @@ def full_disk_of_leader_filled_by_others(harness):
 @check("full-disks-on-all-nodes-filled-by-others", timeout_s=90, expected_logs=EXPECTED_LOGS)
 def full_disks_on_all_nodes_filled_by_others(harness):
     """Other programs completely fill all disks. At first, the nodes use their reserved space for renewals and
-    removals. Once that runs out, writes stop, lease time pauses, and a restarted node waits for space. When space is
-    freed, the cluster recovers without losing any leases."""
+    removals. Once that runs out, writes stop, leases stop expiring, and a restarted node waits for space. When space
+    is freed, the cluster recovers without losing any leases."""
     with small_disk_cluster(harness, "n1", "n2", "n3") as disks:
         cluster = disks.cluster
         lease = grant_lease(cluster.nodes[0], TTL_S).lease.lease_id
@@ -253,7 +253,7 @@ def full_disks_on_all_nodes_filled_by_others(harness):
         def fill_until_writes_fail():
             for file in ballast:
                 fill_disk(file)
-            return not any(deregister_many(cluster.nodes))
+            return not any(grow_logs_with_deregistrations(cluster.nodes))
 
         # Check twice, because a single failed round could just be a timeout.
         poll("all writes fail", lambda: fill_until_writes_fail() and fill_until_writes_fail(), 60)
@@ -278,8 +278,9 @@ def full_disks_on_all_nodes_filled_by_others(harness):
         return f"registrations accepted again after {recovery_s:.1f} s, no lease lost"
 
 
-def deregister_many(nodes) -> list:
-    """Deregisters unknown instances, which adds nearly 1 MB to each log. Returns whether each call succeeded."""
+def grow_logs_with_deregistrations(nodes) -> list:
+    """Grows each node's log by nearly 1 MB by deregistering nonexistent instances. Returns whether each call
+    succeeded."""
     keys = [instance_key(*(os.urandom(126).hex() for _ in range(3))) for _ in range(1000)]
     calls = [
         nodes[i % len(nodes)].registry.Deregister.future(pb.DeregisterRequest(key=unknown), timeout=4)
@@ -289,8 +290,8 @@ def deregister_many(nodes) -> list:
 
 
 def registration_error(node, *reasons: str):
-    """Attempts a registration and returns its error. Returns None on success, or if `reasons` is given and doesn't
-    match."""
+    """Tries to register an instance. Returns the error, or None if the call succeeds. If `reasons` are given, an error
+    with any other reason is ignored and also yields None."""
     try:
         register(node, new_instance("others", "x"), permanent=True, timeout=4)
     except grpc.RpcError as error:

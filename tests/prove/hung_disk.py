@@ -12,12 +12,13 @@ from .disk import SYNC_SYSCALLS, delay_syscalls, disk_cluster, power_cut_cluster
 from .failures import MAX_OUTAGE_MS, max_write_gap_ms
 from .load import BackgroundWriter
 
-# A node treats a write as hung after 10 s. The extra 5 s allows for detection latency and busy machines.
+# A node treats a write as hung after 10 s.
 HANG_THRESHOLD_S = 10.0
+# The extra 5 s allows for detection latency and busy machines.
 DETECTION_TIMEOUT_S = HANG_THRESHOLD_S + 5.0
 # Longer than the whole check, so from the node's point of view the fsync never returns.
 BLOCK_DURATION_S = 90.0
-HANG_MESSAGE = "the disk has not finished a write for"
+HANG_MESSAGE = "a disk write has been pending for"
 EXPECTED_LOGS = {"stopping after a fatal error": "the check blocks the leader's disk, so the leader exits"}
 
 

@@ -159,7 +159,7 @@ def start_with_data_of_another_cluster(harness):
     home_cluster["n2"].data_dir.rename(backup)
     shutil.copytree(foreign_cluster["n2"].data_dir, home_cluster["n2"].data_dir)
     server = home_cluster["n2"].start()
-    message = wrong_cluster_message(server, home_cluster, 20)
+    message = wait_for_cluster_mismatch_error(server, home_cluster, 20)
     assert_equal(
         list_all(home_cluster.nodes[0], select_services("from-elsewhere"))[1], {}, "records of the other cluster"
     )
@@ -176,7 +176,7 @@ def start_with_data_of_another_cluster(harness):
     return f"new node: {line} | data of another cluster: {message}"
 
 
-def wrong_cluster_message(server, cluster, timeout_s: float) -> str:
+def wait_for_cluster_mismatch_error(server, cluster, timeout_s: float) -> str:
     """Returns the error logged when a node starts with another cluster's data. The node must either exit, or
     refuse to serve reads while it or a peer logs the cluster mismatch."""
     deadline = time.monotonic() + timeout_s

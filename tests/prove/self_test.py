@@ -115,7 +115,7 @@ def reset_replaces_the_view():
 
 
 @test
-def new_stream_discards_incomplete_step():
+def new_stream_discards_incomplete_batch():
     view = view_after(
         watch_message("SNAPSHOT", put_change("a", 1), revision=1),
         watch_message("CHANGES", put_change("b", 2), more=True),
@@ -309,7 +309,7 @@ def torn_tail_is_an_incomplete_record():
 
 
 @test
-def image_only_keeps_synced_data():
+def disk_image_keeps_only_synced_data():
     import os
     import shutil
 

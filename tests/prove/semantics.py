@@ -203,7 +203,7 @@ def watch_shows_changes_of_matching_instances(harness):
         unset, left = pb.Change.REASON_UNSPECIFIED, pb.Change.LEFT_SELECTOR
         assert_update_emits(pb.UpdateRequest(key=a, status=pb.Instance.UP), put, unset)
         assert_update_emits(pb.UpdateRequest(key=a, weight=0), remove, left)
-        # The instance doesn't match now, so the watch must not show this change.
+        # The instance no longer matches the selector, so the watch must not report this change.
         n1.registry.Update(pb.UpdateRequest(key=a, version="9"))
         assert_update_emits(pb.UpdateRequest(key=a, weight=5), put, unset)
         n1.registry.Deregister(pb.DeregisterRequest(key=a))
@@ -485,7 +485,7 @@ def new_watches_miss_no_changes(harness):
             writer.stop()
     revision, records = list_all(cluster.nodes[0], select_services("joined"))
     for watcher in watchers:
-        watcher.wait_revision(revision)
+        watcher.wait_for_revision(revision)
         require(
             watcher.view.records_at(revision) == records, f"{watcher.view.name} differs from the list at {revision}"
         )

@@ -252,7 +252,7 @@ class RunProcess:
         """Returns the instance, or None if it isn't registered."""
         return list_all(node, select_services(self.service))[1].get(("default", self.service, "r"))
 
-    def wait_reregistered(self, node, previous) -> float:
+    def wait_for_new_lease(self, node, previous) -> float:
         """Waits until the instance has a different lease from `previous`. Returns the elapsed time."""
         started_at = time.monotonic()
 
@@ -387,7 +387,7 @@ def run_registers_again_after_lost_lease(harness):
         run.bring_up(node)
         previous = run.instance(node)
         node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=previous.lease_id))
-        elapsed = run.wait_reregistered(node, previous)
+        elapsed = run.wait_for_new_lease(node, previous)
         run.wait_for_status(node, "UP")
         run.send_to_child("stop")
         run.assert_deregistered(node, 7)
@@ -410,7 +410,7 @@ def run_registers_again_after_long_pause(harness):
             removed_revision = list_all(node, select_services(run.service))[0]
         finally:
             run.process.signal(signal.SIGCONT)
-        elapsed = run.wait_reregistered(node, previous)
+        elapsed = run.wait_for_new_lease(node, previous)
         recreated = run.instance(node)
         require(
             recreated.create_revision > removed_revision,

@@ -1,9 +1,9 @@
 """Validates the messages of a watch stream.
 
 `View` applies watch messages as a client would, and fails on any message that a correct server could not have sent: an
-out-of-order or duplicate step, the removal of an unknown instance, an instance re-created without a removal, or an
-unexpected snapshot. It can also reconstruct its state at an earlier revision. Comparing that state with a list at the
-same revision reveals gaps that no single message would show.
+out-of-order or duplicate batch of changes, the removal of an unknown instance, an instance re-created without a
+removal, or an unexpected snapshot. It can also reconstruct its state at an earlier revision. Comparing that state with
+a list at the same revision reveals gaps that no single message would show.
 
 `Watcher` feeds a view from one node. It resumes after the last position whenever the stream ends.
 """
@@ -21,13 +21,13 @@ from .checks import CheckFailed, poll
 from .client import ApiError, NodeClient, key_tuple, list_all, parse_error, parse_status, select_all
 from .stubs import pb
 
-# The number of steps that a view can undo.
+# The maximum length of a view's undo log, which has one entry per atomic batch of changes.
 MAX_UNDO_STEPS = 50_000
 
 
 @dataclass
 class Step:
-    """An undo log entry: the revisions that a step moved the view between, and the records that it replaced."""
+    """An undo log entry for one update: the view's revision before and after, and the records it replaced."""
 
     from_revision: int
     to_revision: int
@@ -51,7 +51,7 @@ class View:
         self._lock = threading.Lock()
 
     def begin_stream(self) -> None:
-        """Prepares for a new stream by discarding any incomplete step from the previous one."""
+        """Prepares for a new stream by discarding any update that the previous stream delivered only in part."""
         with self._lock:
             self._partial_step = None
             self.end_error = None
@@ -145,8 +145,8 @@ class View:
             return  # a resumed watch starts with a message, even if nothing has changed
         if to_revision <= from_revision:
             self._fail(f"step to revision {to_revision} doesn't advance the view")
-        # A step that spans several revisions may be coalesced and omit intermediate changes, so some checks are
-        # relaxed. (It may also span revisions that watches don't report, such as lease grants.)
+        # A batch of changes that spans several revisions may be coalesced and omit intermediate changes, so some checks
+        # are relaxed. (It may also span revisions that watches don't report, such as lease grants.)
         multi_revision = to_revision != from_revision + 1
         last_revision, seen_keys, undo = from_revision, set(), []
         for change in changes:
@@ -190,7 +190,7 @@ class View:
 
     def records_at(self, revision: int) -> dict | None:
         """Returns the records as of `revision`, or None if that revision is in the future, falls inside a
-        multi-revision step, or is older than the undo log."""
+        watch update that spans several revisions, or is older than the undo log."""
         with self._lock:
             if self.revision is None or revision > self.revision or revision < self._oldest_revision:
                 return None
@@ -280,7 +280,7 @@ class Watcher(threading.Thread):
         if self.failure is not None:
             raise self.failure
 
-    def wait_revision(self, revision: int, timeout_s: float = 15.0) -> None:
+    def wait_for_revision(self, revision: int, timeout_s: float = 15.0) -> None:
         """Waits until the view has reached `revision`."""
 
         def has_reached():
@@ -291,13 +291,13 @@ class Watcher(threading.Thread):
 
     def assert_matches_list(self, source: NodeClient, timeout_s: float = 20.0) -> int:
         """Verifies that the view equals a list from `source` at the same revision, and returns the revision. Retries
-        with a new list if the view skipped that revision as part of a multi-revision step."""
+        with a new list if the view skipped that revision because the watch delivered several revisions at once."""
         selector = select_all() if self.selector is None else self.selector
 
         def try_compare():
             self.raise_if_failed()
             revision, expected = list_all(source, selector)
-            self.wait_revision(revision)
+            self.wait_for_revision(revision)
             actual = self.view.records_at(revision)
             if actual is None:
                 return None

@@ -19,11 +19,11 @@ use roster::{
         Rejection, RenewalOutcome, Settings, SettingsChange, SnapshotItem,
     },
     wire::{
-        ApiError, DecodeError, Reason, WriteOutcome, command, instance, lease, log, member,
+        ApiError, DecodeError, Reason, WriteOutcome,
+        command::{self, Write, WriteRequest},
+        instance, lease, log, member,
         page_token::PageToken,
-        raw,
-        request::{self, Write, WriteRequest},
-        selector, snapshot, v1,
+        raw, request, selector, snapshot, v1,
     },
 };
 
@@ -198,7 +198,7 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
             any::<u32>(),
             any::<u64>(),
             any::<u64>(),
-            first_outcome()
+            cached_outcome()
         )
             .prop_map(|(id, checksum, applied_at, revision, outcome)| {
                 SnapshotItem::Request(DedupEntry {
@@ -230,11 +230,11 @@ fn rejection() -> impl Strategy<Value = Rejection> {
         (option::of(lease_id()), any::<u64>())
             .prop_map(|(lease_id, limit)| Rejection::TooManyInstances { lease_id, limit }),
         any::<u64>().prop_map(|limit| Rejection::TooManyLeases { limit }),
-        (text(), field_problem()).prop_map(|(path, reason)| Rejection::InvalidField { path, reason }),
+        (text(), invalid_field_reason()).prop_map(|(path, reason)| Rejection::InvalidField { path, reason }),
     ]
 }
 
-fn field_problem() -> impl Strategy<Value = InvalidFieldReason> {
+fn invalid_field_reason() -> impl Strategy<Value = InvalidFieldReason> {
     prop_oneof![
         select(vec![
             InvalidFieldReason::RequestIdReused,
@@ -285,7 +285,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
     ]
 }
 
-fn first_outcome() -> impl Strategy<Value = CachedOutcome> {
+fn cached_outcome() -> impl Strategy<Value = CachedOutcome> {
     prop_oneof![
         (record(), register_effect()).prop_map(|(instance, effect)| CachedOutcome::Registered {
             effect,

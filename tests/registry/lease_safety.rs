@@ -28,7 +28,8 @@ enum Event {
     SendRenewal { lease: u64 },
     /// The leader's timer advances the lease clock.
     StepClock,
-    /// The leader proposes an entry with all queued renewals, or a tick entry without renewals if `tick` is set.
+    /// The leader proposes an entry with all queued renewals. If `tick` is set, the entry has only a timestamp, and the
+    /// renewals stay queued.
     Propose { tick: bool },
     /// The first `count` entries in flight are committed and applied.
     Commit { count: usize },
@@ -123,7 +124,7 @@ impl<C: Clock> Model<C> {
         let register = |n| {
             Command::Register(Register {
                 instance: spec(key(&format!("api/{n}"))),
-                hold: LeaseMode::Dedicated { ttl: ttl_ms(TTL_MS) },
+                lease_mode: LeaseMode::Dedicated { ttl: ttl_ms(TTL_MS) },
                 expected_mod_revision: None,
             })
         };
@@ -239,7 +240,7 @@ fn model_detects_clock_with_stale_timestamps() {
 }
 
 #[test]
-fn real_clock_never_expires_leases_early() {
+fn production_clock_never_expires_leases_early() {
     assert_eq!(count_early_expiries::<LeaseClock>(2_000), 0);
 }
 
@@ -263,7 +264,7 @@ proptest! {
         cluster.elect("n1");
         let register = |name: &str, ttl| Command::Register(Register {
             instance: spec(key(name)),
-            hold: LeaseMode::Dedicated { ttl: ttl_ms(ttl) },
+            lease_mode: LeaseMode::Dedicated { ttl: ttl_ms(ttl) },
             expected_mod_revision: None,
         });
         cluster.run_command(register("api/dead", ttl)).expect("the registration is valid");

@@ -52,7 +52,7 @@ fn parse_ttl(text: &str) -> Result<Ttl, ScriptError> {
 }
 
 impl ScriptRunner {
-    fn parse_hold(arguments: &mut ArgumentConsumer<'_>) -> Result<LeaseMode, ScriptError> {
+    fn parse_lease_mode(arguments: &mut ArgumentConsumer<'_>) -> Result<LeaseMode, ScriptError> {
         if let Some(lease_id) = arguments.lookup_parse("lease")? {
             let lease_id = LeaseId(lease_id);
             return Ok(LeaseMode::Shared { lease_id });
@@ -156,11 +156,11 @@ impl ScriptRunner {
         ))
     }
 
-    fn register_many(&mut self, count: usize, hold: LeaseMode) {
+    fn register_many(&mut self, count: usize, lease_mode: LeaseMode) {
         let register = |n: usize| {
             Command::Register(Register {
                 instance: spec(key(&format!("many/i{n:06}"))),
-                hold,
+                lease_mode,
                 expected_mod_revision: None,
             })
         };
@@ -208,10 +208,10 @@ impl ScriptRunner {
             "register" => {
                 let mut instance = spec(key(next_argument(arguments, "a name")?));
                 instance.incarnation = Incarnation(arguments.lookup_parse("incarnation")?.unwrap_or(0));
-                let hold = Self::parse_hold(arguments)?;
+                let lease_mode = Self::parse_lease_mode(arguments)?;
                 Command::Register(Register {
                     instance,
-                    hold,
+                    lease_mode,
                     expected_mod_revision: None,
                 })
             }
@@ -289,8 +289,8 @@ impl ScriptRunner {
             "register-many" => {
                 let count = next_argument(&mut arguments, "a count")?.parse()?;
                 self.cluster.logs_lease_events = false;
-                let hold = Self::parse_hold(&mut arguments)?;
-                self.register_many(count, hold);
+                let lease_mode = Self::parse_lease_mode(&mut arguments)?;
+                self.register_many(count, lease_mode);
             }
             "until-nothing-is-due" => output = self.expire_overdue_leases(),
             "state" => output = self.format_state(),

@@ -288,15 +288,15 @@ proptest! {
 
     #[test]
     fn removed_incarnations_and_leases_never_reappear(mut entries in any_entries(40)) {
-        // Leave `max_fences` at its default. A low limit would evict fences, which lets old incarnations register
-        // again.
+        // Leave `max_fences` at its default. With a low limit, the registry would forget removed incarnations and let
+        // them register again.
         for request in entries.iter_mut().flat_map(|entry| &mut entry.requests) {
             if let Command::ChangeSettings(change) = &mut request.command {
                 change.max_fences = None;
             }
         }
-        // When lease time jumps by a day, all fences expire and old incarnations may legitimately reappear. The checker
-        // is reset after such a jump.
+        // When the registry's clock jumps by a day, the tombstones of removed instances expire, so old incarnations may
+        // legitimately reappear. The checker is reset after such a jump.
         let mut registry = empty_registry(Settings::default());
         let mut checker = IncarnationChecker::default();
         for entry in &entries {

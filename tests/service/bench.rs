@@ -159,8 +159,8 @@ async fn watch_expiry_and_memory_workloads_run() {
     assert!(report["renew_before"]["operations"].as_u64() > Some(0), "{report:#}");
     assert!(report["write_before"]["operations"].as_u64() > Some(0), "{report:#}");
 
-    for hold in ["own", "shared"] {
-        let memory = format!("memory --instances 101 --clients 4 --settle 0s --hold {hold}");
+    for lease_mode in ["own", "shared"] {
+        let memory = format!("memory --instances 101 --clients 4 --settle 0s --lease-mode {lease_mode}");
         let report = bench(&cluster, &memory);
         assert_eq!(report["operations"], 101);
         assert_eq!(report["resident_bytes_per_instance"].as_array().map(Vec::len), Some(3));

@@ -57,7 +57,7 @@ async fn reads_on_all_nodes_see_acknowledged_writes() {
     }
     for reader in readers {
         reader.abort();
-        // An aborted task returns an error.
+        // Ignore the cancellation error caused by `abort`.
         let _aborted = reader.await;
     }
 }

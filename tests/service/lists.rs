@@ -107,7 +107,7 @@ async fn all_list_methods_support_pagination() {
     let services = all_services(&mut registry).await;
     assert_eq!(services.len(), 10);
     assert!(services.is_sorted() && services.iter().all(|(_, _, up)| *up == 1));
-    let namespaces = all_namespaces(&mut registry).await;
+    let namespaces = list_all_namespaces(&mut registry).await;
     assert_eq!(namespaces[0], ("default".to_owned(), 5));
     assert_eq!(namespaces.len(), 6);
     assert_eq!(all_lease_instances(&mut leases, granted[0]).await.len(), 10);
@@ -139,7 +139,7 @@ async fn all_services(client: &mut RegistryClient<Channel>) -> Vec<(String, Stri
     }
 }
 
-async fn all_namespaces(client: &mut RegistryClient<Channel>) -> Vec<(String, i32)> {
+async fn list_all_namespaces(client: &mut RegistryClient<Channel>) -> Vec<(String, i32)> {
     let mut request = ListNamespacesRequest {
         page_size: 4,
         ..Default::default()
@@ -270,8 +270,8 @@ async fn page_token_expires_when_pinned_state_is_evicted() {
         let rejected = client.list(request).await.expect_err("the page token is invalid");
         assert_eq!(error_detail(&rejected).violations[0].0, "page_token");
     }
-    // Each paginated list pins a version of the state. A node keeps at most 64 of them, so 70 new lists evict the
-    // first.
+    // Each paginated list pins a version of the state. A node keeps at most 64 versions, so 70 new lists evict the
+    // version pinned by the first list.
     for _ in 0..70 {
         client.list(request.clone()).await.expect("the list succeeds");
     }

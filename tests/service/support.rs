@@ -118,7 +118,7 @@ pub(crate) async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, Stat
 }
 
 /// Returns the next message that isn't PROGRESS.
-pub(crate) async fn next_non_progress(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
+pub(crate) async fn next_skipping_progress(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
     loop {
         let message = next_message(stream).await.expect("the watch is open");
         if message.kind() != Kind::Progress {

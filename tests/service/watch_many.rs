@@ -13,8 +13,8 @@ use tonic::Streaming;
 use crate::{
     harness::processes::{Cluster, Node},
     support::{
-        cancel_watch_request, create_watch_request, error_detail, new_instance, next_message, next_non_progress, put,
-        watch_service_request,
+        cancel_watch_request, create_watch_request, error_detail, new_instance, next_message, next_skipping_progress,
+        put, watch_service_request,
     },
 };
 
@@ -27,7 +27,7 @@ async fn open_stream(node: &Node) -> (mpsc::Sender<WatchManyRequest>, Streaming<
 
 async fn next_cancellation(stream: &mut Streaming<WatchResponse>) -> (i64, Option<ApiError>) {
     loop {
-        let message = next_non_progress(stream).await;
+        let message = next_skipping_progress(stream).await;
         if message.kind() == Kind::Canceled {
             let status = message.status.expect("CANCELED has a status");
             assert_eq!(status.code == 0, ApiError::from_proto(&status).is_none());
@@ -49,14 +49,14 @@ async fn watches_continue_after_request_stream_closes() {
     drop(sender);
     let mut started = BTreeSet::new();
     while started.len() < 3 {
-        let message = next_non_progress(&mut stream).await;
+        let message = next_skipping_progress(&mut stream).await;
         assert_eq!((message.kind(), message.more), (Kind::Snapshot, false));
         started.insert(message.watch_id);
     }
     let mut client = cluster.nodes[0].registry().await;
     for id in 1..=3 {
         put(&mut client, new_instance(&format!("s{id}"), "a", 0)).await;
-        let message = next_non_progress(&mut stream).await;
+        let message = next_skipping_progress(&mut stream).await;
         assert_eq!((message.watch_id, message.kind()), (id, Kind::Changes));
     }
 }
@@ -67,7 +67,7 @@ async fn invalid_watch_does_not_affect_others() {
     let (sender, mut stream) = open_stream(&cluster.nodes[0]).await;
     let send = |request| async { sender.send(request).await.expect("the stream is open") };
     send(create_watch_request(1, watch_service_request("web"))).await;
-    assert_eq!(next_non_progress(&mut stream).await.kind(), Kind::Snapshot);
+    assert_eq!(next_skipping_progress(&mut stream).await.kind(), Kind::Snapshot);
 
     for (request, watch_id, path) in [
         (
@@ -96,7 +96,7 @@ async fn invalid_watch_does_not_affect_others() {
     }
     let mut client = cluster.nodes[0].registry().await;
     put(&mut client, new_instance("web", "a", 0)).await;
-    let step = next_non_progress(&mut stream).await;
+    let step = next_skipping_progress(&mut stream).await;
     assert_eq!(
         (step.watch_id, step.kind()),
         (1, Kind::Changes),
@@ -108,7 +108,7 @@ async fn invalid_watch_does_not_affect_others() {
     assert_eq!(next_cancellation(&mut stream).await, (1, None));
     send(create_watch_request(1, watch_service_request("web"))).await;
     assert_eq!(
-        next_non_progress(&mut stream).await.kind(),
+        next_skipping_progress(&mut stream).await.kind(),
         Kind::Snapshot,
         "the id can be used again"
     );

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use crate::{
     harness::processes::Cluster,
     support::{
-        View, error_detail, key, new_instance, next_message, next_non_progress, proto_duration, put, service_selector,
-        watch_service_request,
+        View, error_detail, key, new_instance, next_message, next_skipping_progress, proto_duration, put,
+        service_selector, watch_service_request,
     },
 };
 
@@ -42,7 +42,7 @@ async fn watch_sends_existing_instances_then_changes() {
 
     let second = put(&mut client, new_instance("web", "b", 0)).await;
     put(&mut client, new_instance("else", "c", 0)).await;
-    let step = next_non_progress(&mut watch).await;
+    let step = next_skipping_progress(&mut watch).await;
     assert_eq!((step.kind(), step.changes.len()), (Kind::Changes, 1));
     assert_eq!(step.changes[0].instance, second.instance);
     assert_eq!(
@@ -62,7 +62,7 @@ async fn watch_sends_existing_instances_then_changes() {
         .header
         .expect("the response has a header")
         .revision;
-    let step = next_non_progress(&mut watch).await;
+    let step = next_skipping_progress(&mut watch).await;
     let change = &step.changes[0];
     assert_eq!(
         (change.kind(), change.reason()),
@@ -105,13 +105,13 @@ async fn watch_reports_instance_leaving_and_entering_selector() {
         .update(update(instance::Status::Draining))
         .await
         .expect("the update succeeds");
-    let step = next_non_progress(&mut watch).await;
+    let step = next_skipping_progress(&mut watch).await;
     assert_eq!(step.changes[0].reason(), change::Reason::LeftSelector);
     client
         .update(update(instance::Status::Up))
         .await
         .expect("the update succeeds");
-    let step = next_non_progress(&mut watch).await;
+    let step = next_skipping_progress(&mut watch).await;
     assert_eq!(step.changes[0].kind(), change::Kind::Put);
 }
 

@@ -24,7 +24,7 @@ fn crashed_log() -> tempfile::TempDir {
     copy_as_if_crashed(directory.path())
 }
 
-fn write_ahead_log(directory: &Path) -> std::path::PathBuf {
+fn wal_path(directory: &Path) -> std::path::PathBuf {
     non_empty_files(&directory.join("log"), "log")
         .pop()
         .expect("there is a write-ahead log with records")
@@ -50,10 +50,10 @@ fn assert_corrupt(directory: &Path, substrings: &[&str]) -> String {
 #[test]
 fn torn_tail_loses_no_earlier_records() {
     let template = crashed_log();
-    let length = fs::metadata(write_ahead_log(template.path())).unwrap().len();
+    let length = fs::metadata(wal_path(template.path())).unwrap().len();
     for removed_bytes in 1..=200 {
         let copy = copy_as_if_crashed(template.path());
-        let wal = write_ahead_log(copy.path());
+        let wal = wal_path(copy.path());
         fs::OpenOptions::new()
             .write(true)
             .open(&wal)
@@ -82,7 +82,7 @@ fn torn_tail_loses_no_earlier_records() {
 #[test]
 fn write_ahead_log_corruption_is_reported_with_offset() {
     let template = crashed_log();
-    let wal = write_ahead_log(template.path());
+    let wal = wal_path(template.path());
     let name = wal.file_name().unwrap().to_str().unwrap();
     let length = usize::try_from(fs::metadata(&wal).unwrap().len()).unwrap();
     let mut positions = 0;
@@ -99,7 +99,7 @@ fn write_ahead_log_corruption_is_reported_with_offset() {
 #[test]
 fn corrupt_last_record_is_reported() {
     let template = crashed_log();
-    let wal = write_ahead_log(template.path());
+    let wal = wal_path(template.path());
     let name = wal.file_name().unwrap().to_str().unwrap();
     let length = usize::try_from(fs::metadata(&wal).unwrap().len()).unwrap();
     flip_bit(&wal, length - 10);
@@ -128,7 +128,7 @@ fn corruption_that_rocksdb_ignores_is_reported() {
     let inflate_length = |record: &mut [u8]| record[5] |= 0x40;
     for damage in [&zero_header as &dyn Fn(&mut [u8]), &inflate_length] {
         let copy = crashed_log();
-        let wal = write_ahead_log(copy.path());
+        let wal = wal_path(copy.path());
         let mut bytes = fs::read(&wal).unwrap();
         let starts = record_offsets(&bytes);
         let fifth_last = starts[starts.len() - 5];

@@ -194,12 +194,12 @@ fn fill_disk(directory: &Path) {
     let data = directory.join("data");
     let data_dir = DataDir::open(&data).unwrap();
     let log = LogStore::open(&data_dir, |error| print_line(&format!("fatal: {error}"))).unwrap();
-    for (disk_size, reserve_bytes) in [("9g", 0), ("200m", 32 << 20)] {
+    for (disk_size, reserved_bytes) in [("9g", 0), ("200m", 32 << 20)] {
         let options = format!("remount,size={disk_size}");
         let mut mount = std::process::Command::new("mount");
         assert!(mount.args(["-o", &options]).arg(directory).status().unwrap().success());
         data_dir.allocate_reserve().unwrap();
-        assert_eq!(data_dir.reserve_bytes(), reserve_bytes, "on a disk of {disk_size}");
+        assert_eq!(data_dir.reserved_bytes(), reserved_bytes, "on a disk of {disk_size}");
     }
     append(&log, vec![large_entry(0)]).unwrap();
 
@@ -216,7 +216,7 @@ fn fill_disk(directory: &Path) {
     for index in 1..500 {
         append(&log, vec![large_entry(index)]).unwrap();
     }
-    assert_eq!(data_dir.reserve_bytes(), 0);
+    assert_eq!(data_dir.reserved_bytes(), 0);
 
     fill();
     let (confirmed, results) = mpsc::channel();

@@ -84,7 +84,7 @@ fn every_write_survives_restart_and_crash() {
 }
 
 #[test]
-fn unsynced_marker_survives_close() {
+fn unsynced_commit_index_survives_close() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     append(&log, test_entries(0..1, 1)).unwrap();

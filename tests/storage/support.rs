@@ -78,7 +78,7 @@ pub(crate) fn append(log: &LogStore, entries: Vec<RawEntry>) -> Result<(), Stora
     receiver.recv_timeout(TIMEOUT).unwrap()
 }
 
-/// Writes a marker and waits until it is synced.
+/// Writes a Raft metadata value, such as the vote, and waits until it is synced.
 pub(crate) fn set_marker(log: &LogStore, marker: Marker, bytes: &'static [u8]) -> Result<(), StorageError> {
     let (sender, receiver) = mpsc::channel();
     let done = Box::new(move |result| sender.send(result).unwrap());

@@ -1,5 +1,5 @@
 //! Checks `docs/reliability.md`. The tables under "Failures of other systems" must have all 72 rows. Each row must name
-//! a test, or a planned feature that the test depends on. Every referenced test, scenario and injected bug must exist.
+//! a test, or the planned feature needed to write one. Every referenced test, scenario and injected bug must exist.
 //!
 //! Uses only the standard library, like `tests/tidy/main.rs`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]

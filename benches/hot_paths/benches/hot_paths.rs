@@ -15,11 +15,11 @@ use roster::{
     registry::{ApplyResult, Registry},
     watch::{Hub, HubLimits, Start, Watch},
     wire::{
+        command::{Write, WriteRequest},
         decode_strict, deltas,
         instance::encoded,
         log::{Proposal, entry_from_proto},
-        raw,
-        request::{self, Write, WriteRequest},
+        raw, request,
         time::duration_to_proto,
         v1::{self, register_request::Hold},
     },
@@ -215,7 +215,7 @@ fn setup_deliver(watchers: usize) -> WatchFixture {
 // Publishes one change and delivers it to 1,000 watchers.
 #[library_benchmark]
 #[bench::of_one_service(args = (WATCHER_COUNT), setup = setup_deliver)]
-fn deliver_to_1000(mut fixture: WatchFixture) -> WatchFixture {
+fn deliver_to_1000_watchers(mut fixture: WatchFixture) -> WatchFixture {
     let changes = std::mem::take(&mut fixture.applied.changes);
     fixture
         .hub
@@ -229,6 +229,6 @@ fn deliver_to_1000(mut fixture: WatchFixture) -> WatchFixture {
 
 library_benchmark_group!(
     name = hot_paths,
-    benchmarks = [register, renew_100, list_100, deliver_to_1000]
+    benchmarks = [register, renew_100, list_100, deliver_to_1000_watchers]
 );
 main!(library_benchmark_groups = hot_paths);

@@ -300,8 +300,8 @@ pub struct Settings {
     /// The maximum number of instances per lease: 1 to 100,000. The default is 10,000.
     #[prost(int64, optional, tag = "3")]
     pub max_instances_per_lease: ::core::option::Option<i64>,
-    /// The maximum number of fences kept for removed instances (see Instance.incarnation): 1,000 to 1,000,000. The oldest
-    /// are evicted first. The default is 100,000.
+    /// The maximum number of fences: 1,000 to 1,000,000. A fence is a tombstone that rejects old incarnations of a removed
+    /// instance (see Instance.incarnation). The oldest are evicted first. The default is 100,000.
     #[prost(int64, optional, tag = "4")]
     pub max_fences: ::core::option::Option<i64>,
     /// The newest log and snapshot format that the cluster may use. The default, 0, means the newest format that all nodes
@@ -650,8 +650,8 @@ pub struct Lease {
     /// The time to live: the lease expires unless it is renewed within this time.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
-    /// The time until the lease expires, in lease time. 0 s means that the lease is about to expire but can still be
-    /// renewed.
+    /// The time until the lease expires. The countdown pauses while there is no quorum. 0 s means that the lease is about
+    /// to expire but can still be renewed.
     #[prost(message, optional, tag = "3")]
     pub remaining: ::core::option::Option<::prost_types::Duration>,
     /// The number of instances that the lease holds.
@@ -1495,7 +1495,7 @@ pub struct WatchResponse {
     /// The type of the message.
     #[prost(enumeration = "watch_response::Kind", tag = "3")]
     pub kind: i32,
-    /// The changes. A snapshot is ordered by key. Other steps are ordered by revision, then by key.
+    /// The changes. They are ordered by key in SNAPSHOT messages, and by revision and then by key in CHANGES messages.
     #[prost(message, repeated, tag = "4")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
     /// The position of the view after this message. Set only if `more` is false. The header contains the same revision.

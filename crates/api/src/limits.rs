@@ -46,28 +46,28 @@ pub const BATCH_SIZE_MAX: usize = 1_000;
 /// The maximum number of lease ids in a renewal request.
 pub const RENEWAL_IDS_MAX: usize = 10_000;
 /// The default limit on the number of instances in the cluster (a replicated setting).
-pub const INSTANCES_MAX: u64 = 2_000_000;
+pub const INSTANCES_MAX_DEFAULT: u64 = 2_000_000;
 /// The valid range of `max_instances`.
 pub const INSTANCES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
 /// The default limit on the number of leases in the cluster (a replicated setting).
-pub const LEASES_MAX: u64 = 1_000_000;
+pub const LEASES_MAX_DEFAULT: u64 = 1_000_000;
 /// The valid range of `max_leases`.
 pub const LEASES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
 /// The default limit on the number of instances per lease (a replicated setting).
-pub const INSTANCES_PER_LEASE_MAX: u64 = 10_000;
-/// The valid range of `max_instances_per_lease`. It is capped because expiry or revocation removes all instances of a
-/// lease in one revision.
+pub const INSTANCES_PER_LEASE_MAX_DEFAULT: u64 = 10_000;
+/// The valid range of `max_instances_per_lease`. The upper bound limits the size of a revision: when a lease expires or
+/// is revoked, all of its instances are removed in one revision.
 pub const INSTANCES_PER_LEASE_MAX_RANGE: RangeInclusive<i64> = 1..=100_000;
 /// The default limit on the number of fences (a replicated setting). A fence is a tombstone that rejects old
 /// incarnations of a removed instance.
-pub const FENCES_MAX: u64 = 100_000;
+pub const FENCES_MAX_DEFAULT: u64 = 100_000;
 /// The valid range of `max_fences`. The lower bound exists because evicting a fence too early would let an old process
 /// re-register a removed instance.
 pub const FENCES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 /// The maximum length of a client's `request_id`.
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
 /// The default limit on request ids kept for deduplication (a replicated setting).
-pub const REMEMBERED_REQUESTS_MAX: u64 = 250_000;
+pub const REMEMBERED_REQUESTS_MAX_DEFAULT: u64 = 250_000;
 /// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s, and the lower
 /// bound is enough to cover 10 s at 1,000 writes per second.
 pub const REMEMBERED_REQUESTS_MAX_RANGE: RangeInclusive<i64> = 10_000..=1_000_000;

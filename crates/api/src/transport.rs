@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn connector_opens_every_connection() {
+    async fn custom_connector_is_used_for_every_connection() {
         let connections = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&connections);
         let connector = Connector::new(move |uri: Uri| {

@@ -2,7 +2,7 @@
 
 use std::{env, error::Error, fs};
 
-const COMMITTED: &str = "generated/roster.v1.rs";
+const GENERATED_CODE_PATH: &str = "generated/roster.v1.rs";
 
 #[test]
 fn generated_code_matches_proto_files() -> Result<(), Box<dyn Error>> {
@@ -16,12 +16,12 @@ fn generated_code_matches_proto_files() -> Result<(), Box<dyn Error>> {
         .out_dir(out.path())
         .compile_fds_with_config(protox::compile(["roster/v1/roster.proto"], ["../../proto"])?, config)?;
     let generated = fs::read_to_string(out.path().join("roster.v1.rs"))?;
-    if generated != fs::read_to_string(COMMITTED)? {
+    if generated != fs::read_to_string(GENERATED_CODE_PATH)? {
         assert!(
             env::var_os("UPDATE_GOLDEN").is_some(),
-            "{COMMITTED} is out of date: run scripts/fix"
+            "{GENERATED_CODE_PATH} is out of date: run scripts/fix"
         );
-        fs::write(COMMITTED, generated)?;
+        fs::write(GENERATED_CODE_PATH, generated)?;
     }
     Ok(())
 }

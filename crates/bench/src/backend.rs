@@ -108,7 +108,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<ResponseStream<WatchMessage<Self::Changes>>, CallError>> + Send;
 
     /// Parses the [`WriteTag`] in each changed record's `version` field. Yields `None` if a change has no valid tag.
-    fn write_tags(changes: &Self::Changes) -> impl Iterator<Item = Option<WriteTag>>;
+    fn parse_write_tags(changes: &Self::Changes) -> impl Iterator<Item = Option<WriteTag>>;
 
     /// Opens a watch for the expiry of a service's instances, and waits until it has started.
     fn watch_expiry(

@@ -21,7 +21,7 @@ pub enum Failure {
 
 impl CallError {
     /// Converts the error into a [`Failure`] whose message starts with `cannot {action}`.
-    pub fn failure(self, action: &str) -> Failure {
+    pub fn into_failure(self, action: &str) -> Failure {
         Failure::Failed(format!("cannot {action}: {}: {}", self.reason, self.message))
     }
 }

@@ -52,7 +52,8 @@ pub use self::{
 
 /// A benchmark workload.
 #[derive(Subcommand, Debug)]
-// The variants have no doc comments, because clap would show them instead of the help text on the options structs.
+// The variants have no doc comments, because clap would use those as help text instead of the doc comments on each
+// variant's options struct.
 pub enum Workload {
     Register(RegisterBench),
     RegisterShared(RegisterSharedBench),

@@ -89,11 +89,11 @@ impl ListBench {
         let work = async move {
             for index in 0..target.connection_count() {
                 let result = target.connection(index).list(&query).await;
-                result.map_err(|error| error.failure("list"))?;
+                result.map_err(|error| error.into_failure("list"))?;
             }
             Ok(())
         };
-        bench.run_phase("waiting for the nodes", work).await
+        bench.run_phase("waiting for the nodes to catch up", work).await
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use roster_api::{limits::INSTANCES_MAX, time::duration_to_json};
+use roster_api::{limits::INSTANCES_MAX_DEFAULT, time::duration_to_json};
 use serde_json::Map;
 use tokio::task::JoinSet;
 
@@ -40,14 +40,16 @@ enum LeaseKind {
 #[command(after_help = "\
 Examples:
   roster bench memory --server-pids $(pgrep -d, -f 'roster server')
-  roster bench memory --instances 1000000 --hold shared --keep --server-pids 4711,4712,4713")]
+
+  # Attach the instances to shared leases, and leave them registered after the run.
+  roster bench memory --instances 1000000 --lease-mode shared --keep --server-pids 4711,4712,4713")]
 pub struct MemoryBench {
     /// Number of instances
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = parse_instance_count)]
     instances: usize,
-    /// Kind of lease to attach the instances to
-    #[arg(long, value_enum, value_name = "KIND", default_value = "own")]
-    hold: LeaseKind,
+    /// Whether each instance has its own lease or shares one with other instances
+    #[arg(long, value_enum, value_name = "MODE", default_value = "own")]
+    lease_mode: LeaseKind,
     /// Number of clients that register the instances
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_task_count)]
     clients: usize,
@@ -65,7 +67,7 @@ pub struct MemoryBench {
 }
 
 fn parse_instance_count(text: &str) -> Result<usize, String> {
-    parse_in_range(text, 1, usize::try_from(INSTANCES_MAX).unwrap_or(usize::MAX))
+    parse_in_range(text, 1, usize::try_from(INSTANCES_MAX_DEFAULT).unwrap_or(usize::MAX))
 }
 
 impl MemoryBench {
@@ -99,10 +101,10 @@ impl MemoryBench {
         let counters = ProgressCounters::for_tasks(self.clients);
         let mut tasks = JoinSet::new();
         for (client_id, counters) in counters.iter().enumerate() {
-            let client = PopulateClient {
+            let client = RegisteringClient {
                 connection: bench.target.connection(client_id),
                 lease: SharedLease::new(self.ttl, bench.owned_leases.clone()),
-                hold: self.hold,
+                lease_mode: self.lease_mode,
                 services: (0..SERVICE_COUNT).map(|service| bench.service(service)).collect(),
                 client_id,
                 // Distribute the remainder over the first clients.
@@ -129,16 +131,16 @@ impl MemoryBench {
                 tokio::time::sleep(self.settle).await;
                 Ok(())
             };
-            bench.run_phase("waiting for the servers to settle", pause).await?;
+            bench.run_phase("waiting for memory usage to stabilize", pause).await?;
             run_info.server = bench.processes.usage_since(Some(Ok(start)));
         }
         let mut parameters = Map::new();
         parameters.insert("instances".into(), self.instances.into());
-        let hold = match self.hold {
+        let lease_mode = match self.lease_mode {
             LeaseKind::Own => "own",
             LeaseKind::Shared => "shared",
         };
-        parameters.insert("hold".into(), hold.into());
+        parameters.insert("lease_mode".into(), lease_mode.into());
         parameters.insert("clients".into(), self.clients.into());
         parameters.insert("ttl".into(), duration_to_json(self.ttl).into());
         parameters.insert("settle".into(), duration_to_json(self.settle).into());
@@ -183,10 +185,10 @@ fn growth_per_instance(start: &ResourceUsage, end: &ResourceUsage, instances: u6
 }
 
 /// A client that registers its share of the instances.
-struct PopulateClient<C> {
+struct RegisteringClient<C> {
     connection: C,
     lease: SharedLease,
-    hold: LeaseKind,
+    lease_mode: LeaseKind,
     services: Vec<String>,
     client_id: usize,
     /// The number of instances to register.
@@ -197,13 +199,13 @@ struct PopulateClient<C> {
     ttl: Duration,
 }
 
-impl<C: Connection> ClosedLoopClient for PopulateClient<C> {
+impl<C: Connection> ClosedLoopClient for RegisteringClient<C> {
     fn is_done(&self) -> bool {
         self.registrations >= self.count || self.consecutive_errors >= CONSECUTIVE_ERRORS_MAX
     }
 
     async fn prepare(&mut self, _: &Schedule) -> Result<(), CallError> {
-        match self.hold {
+        match self.lease_mode {
             LeaseKind::Own => {}
             LeaseKind::Shared => {
                 self.consecutive_errors += 1;
@@ -219,7 +221,7 @@ impl<C: Connection> ClosedLoopClient for PopulateClient<C> {
     async fn call(&mut self) -> Result<u64, CallError> {
         let service = &self.services[(self.client_id + self.registrations) % self.services.len()];
         let id = format!("{}-{}", self.client_id, self.registrations);
-        let lease = match self.hold {
+        let lease = match self.lease_mode {
             LeaseKind::Own => Lease::Dedicated(self.ttl),
             LeaseKind::Shared => Lease::Shared(self.lease.lease_id()),
         };
@@ -228,9 +230,9 @@ impl<C: Connection> ClosedLoopClient for PopulateClient<C> {
         let response = self.connection.register(registration).await?;
         self.consecutive_errors = 0;
         self.registrations += 1;
-        match self.hold {
+        match self.lease_mode {
             LeaseKind::Own => self.instance_lease_ids.push(C::lease_id(response)?),
-            LeaseKind::Shared => self.lease.use_capacity(1),
+            LeaseKind::Shared => self.lease.deduct_capacity(1),
         }
         Ok(1)
     }
@@ -243,7 +245,7 @@ mod tests {
     fn args_with(instances: usize, server_pids: &[u32]) -> MemoryBench {
         MemoryBench {
             instances,
-            hold: LeaseKind::Own,
+            lease_mode: LeaseKind::Own,
             clients: 64,
             ttl: Duration::from_secs(60),
             settle: Duration::ZERO,

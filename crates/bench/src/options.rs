@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use roster_api::limits::{LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS};
+use roster_api::limits::{LEASES_MAX_DEFAULT, TTL_MAX_MS, TTL_MIN_MS};
 use serde_json::{Map, Value};
 
 use crate::Failure;
@@ -70,7 +70,7 @@ impl CommonArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionCount {
     Exactly(usize),
-    /// At least this many, and at least one per node.
+    /// At least this many connections, and at least one per node.
     AtLeast(usize),
 }
 
@@ -155,11 +155,12 @@ pub(crate) fn parse_in_range(text: &str, min: usize, max: usize) -> Result<usize
 }
 
 pub(crate) fn parse_lease_count(text: &str) -> Result<usize, String> {
-    parse_in_range(text, 1, usize::try_from(LEASES_MAX).unwrap_or(usize::MAX))
+    parse_in_range(text, 1, usize::try_from(LEASES_MAX_DEFAULT).unwrap_or(usize::MAX))
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|_| format!("invalid duration {text:?}: expected 15s, 1m30s or 250ms"))
+    humantime::parse_duration(text)
+        .map_err(|_| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
 }
 
 /// Parses a TTL: 1 s to 24 h, in whole milliseconds.

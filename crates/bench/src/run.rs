@@ -246,7 +246,7 @@ impl<'a, B: Backend> Bench<'a, B> {
 /// Returns a metric for the number of instances that stay registered after the run, until their leases expire.
 pub(crate) fn remaining_instances_metric(count: u64, ttl: Duration) -> Metric {
     let line = format!(
-        "{count} instances remain and will expire within {} of their registration",
+        "{count} instances were left registered and will expire on their own (TTL: {})",
         format_duration(ttl)
     );
     Metric::new("let_go", count, line)

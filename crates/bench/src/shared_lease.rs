@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use roster_api::limits::INSTANCES_PER_LEASE_MAX;
+use roster_api::limits::INSTANCES_PER_LEASE_MAX_DEFAULT;
 
 use crate::{
     backend::{Backend, Connection, Lease},
@@ -45,14 +45,14 @@ impl SharedLease {
     ) -> Result<(), CallError> {
         if self.capacity < count {
             self.lease_id = connection.grant(self.ttl).await?;
-            self.capacity = INSTANCES_PER_LEASE_MAX;
+            self.capacity = INSTANCES_PER_LEASE_MAX_DEFAULT;
             self.owned_leases.add(self.lease_id);
         }
         Ok(())
     }
 
     /// Deducts `count` instances from the lease's remaining capacity.
-    pub(crate) fn use_capacity(&mut self, count: u64) {
+    pub(crate) fn deduct_capacity(&mut self, count: u64) {
         self.capacity = self.capacity.saturating_sub(count);
     }
 
@@ -100,7 +100,7 @@ impl<C: Connection> ClosedLoopClient for SharedLeaseClient<C> {
     async fn call(&mut self) -> Result<u64, CallError> {
         let (id, count, lease_id) = (self.next_id, self.batch_size.unwrap_or(1), self.lease.lease_id());
         self.next_id += count;
-        self.lease.use_capacity(count);
+        self.lease.deduct_capacity(count);
         let connection = &mut self.connection;
         let result = if self.batch_size.is_some() {
             connection.register_batch(&self.service, id..id + count, lease_id).await

@@ -12,7 +12,8 @@ use crate::{
     retry::{Backoff, CallKind, RetryState, WRITE_RETRY_TIMEOUT},
 };
 
-/// Extra time to wait past an attempt's deadline. This is only a backstop, because tonic enforces the deadline.
+/// The client's own timer fires this long after an attempt's deadline. The timer is only a fallback, because tonic
+/// normally enforces the deadline.
 const DEADLINE_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 /// Client configuration.
@@ -126,8 +127,8 @@ impl Client {
         message: Q,
         send: impl Fn(Channel, Request<Q>) -> F,
     ) -> Result<TimedResponse<R>, Error> {
-        // Use `Options::clock`, which by default keeps running while this machine is suspended. The cluster's
-        // deduplication window keeps running too, and a retry after it has ended could be applied twice.
+        // A write that is retried after the cluster's deduplication window could be applied twice. That window can
+        // elapse while this machine is suspended, so use `Options::clock`, which by default includes suspended time.
         let retry_deadline = self.now().after(WRITE_RETRY_TIMEOUT);
         let mut attempts = RetryState::new(kind, &self.options, self.nodes.count(), Instant::now());
         loop {

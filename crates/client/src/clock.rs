@@ -22,18 +22,18 @@ impl Clock {
     #[must_use]
     pub fn now(self) -> ClockInstant {
         match self {
-            Self::Boot => ClockInstant(Reading::Boot(since_boot())),
-            Self::Runtime => ClockInstant(Reading::Runtime(Instant::now())),
+            Self::Boot => ClockInstant(ClockReading::Boot(since_boot())),
+            Self::Runtime => ClockInstant(ClockReading::Runtime(Instant::now())),
         }
     }
 }
 
 /// A point in time on a [`Clock`]. Instants from different clocks must not be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClockInstant(Reading);
+pub struct ClockInstant(ClockReading);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Reading {
+enum ClockReading {
     Boot(Duration),
     Runtime(Instant),
 }
@@ -43,8 +43,8 @@ impl ClockInstant {
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(match self.0 {
-            Reading::Boot(reading) => Reading::Boot(reading.saturating_add(duration)),
-            Reading::Runtime(instant) => Reading::Runtime(instant + duration),
+            ClockReading::Boot(reading) => ClockReading::Boot(reading.saturating_add(duration)),
+            ClockReading::Runtime(instant) => ClockReading::Runtime(instant + duration),
         })
     }
 
@@ -52,8 +52,8 @@ impl ClockInstant {
     #[must_use]
     pub fn remaining(self) -> Duration {
         match self.0 {
-            Reading::Boot(reading) => reading.saturating_sub(since_boot()),
-            Reading::Runtime(instant) => instant.saturating_duration_since(Instant::now()),
+            ClockReading::Boot(reading) => reading.saturating_sub(since_boot()),
+            ClockReading::Runtime(instant) => instant.saturating_duration_since(Instant::now()),
         }
     }
 

@@ -98,10 +98,10 @@ impl Endpoint {
 }
 
 /// A constructor that builds an [`EndpointError`] from the invalid input.
-type ErrorVariant = fn(String) -> EndpointError;
+type ErrorConstructor = fn(String) -> EndpointError;
 
 /// Splits `HOST[:PORT]` and validates the host.
-fn split_host_port(authority: &str) -> Result<(&str, &str), ErrorVariant> {
+fn split_host_port(authority: &str) -> Result<(&str, &str), ErrorConstructor> {
     if let Some(rest) = authority.strip_prefix('[') {
         return match rest.split_once(']') {
             None => Err(EndpointError::Brackets),

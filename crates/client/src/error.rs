@@ -166,7 +166,7 @@ impl Error {
             ErrorKind::Unreachable(_) => true,
             ErrorKind::Api(detail) => match detail.outcome {
                 Some(outcome) => outcome == WriteOutcome::NotApplied,
-                // A node reports no outcome if it rejects a request before proposing it.
+                // Nodes report an outcome for every failed write. If it is missing, infer it from the status code.
                 None => !matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded),
             },
             _ => self.is_method_denied() || self.code() == Code::InvalidArgument,

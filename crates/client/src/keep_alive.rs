@@ -33,8 +33,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const REQUEST_QUEUE_CAPACITY: usize = 2;
 /// The maximum number of unread events. Further events are dropped, because renewals must not wait for the application.
 const EVENT_QUEUE_CAPACITY: usize = 64;
-/// The client considers a lease lost this long before it can expire, to leave time to notify the application. A further
-/// 1% of the TTL is subtracted for clock drift.
+/// The client reports a lease as lost this long before its earliest possible expiry, so that the application is
+/// notified in time. An additional 1% of the TTL is reserved for clock drift.
 const EXPIRY_SAFETY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the time at which a lease is considered lost, given the send time of its last acknowledged renewal.
@@ -169,7 +169,7 @@ impl LeaseRenewer {
     /// Records the response to a renewal. Returns true if the lease and its instances still exist.
     fn on_response(&mut self, response: &v1::RenewResponse, sent_at: ClockInstant) -> Result<bool, ErrorKind> {
         let result = response.results.iter().find(|result| result.lease_id == self.lease_id);
-        let result = result.ok_or(ErrorKind::Incomplete("the result for the lease"))?;
+        let result = result.ok_or(ErrorKind::Incomplete("the renewal result"))?;
         match result.outcome() {
             Outcome::Renewed => {
                 self.sent_at = sent_at;

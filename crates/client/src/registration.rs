@@ -127,7 +127,7 @@ impl Registration {
                     let error = Error::clone(&error);
                     // The request may have been applied despite the error, so try to deregister the instance.
                     if let Err(error) = registration.close().await {
-                        tracing::debug!(error = %error, "cannot deregister after a failed registration");
+                        tracing::debug!(error = %error, "cannot clean up after a failed registration");
                     }
                     return Err(error);
                 }
@@ -205,7 +205,7 @@ struct RegistrationTask {
     /// True if any Register request sent so far may have been applied.
     maybe_registered: bool,
     /// A Register request whose outcome is unknown. It is retried with the same `request_id` until a node responds. If
-    /// a new request were sent instead, the old one could arrive late and overwrite it.
+    /// the client moved on to a new request, the old request could arrive late and overwrite the newer record.
     pending_request: Option<v1::RegisterRequest>,
 }
 
@@ -308,13 +308,13 @@ impl RegistrationTask {
             let response = Arc::clone(&response);
             self.state.send_if_modified(|state| {
                 *state = RegistrationState::Registered { response, valid_until };
-                // Only the first update wakes `changed()`. Later renewals extend `valid_until` silently.
+                // Notify `changed()` once per successful Register, not each time a renewal extends `valid_until`.
                 std::mem::take(&mut is_first)
             });
         };
         let renew_after = if registration.is_retry {
-            // A deduplicated retry returns the result of the original attempt, whose lease may have expired since.
-            // Renew immediately to confirm that it hasn't.
+            // A deduplicated retry returns the result of the original attempt, so the lease may already have expired.
+            // Renew immediately to check that the lease still exists.
             Duration::ZERO
         } else {
             publish_registered(valid_until(registration.sent_at, ttl));

@@ -32,7 +32,7 @@ pub(crate) enum CallKind {
     Write,
 }
 
-/// Exponential backoff with jitter between rounds of attempts. A round tries each node once, without delay.
+/// Exponential backoff with jitter, applied between rounds of attempts. A round tries each node once, without delay.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     node_count: usize,
@@ -127,8 +127,8 @@ impl<'a> RetryState<'a> {
         self.all_attempts_unreachable &= matches!(error.kind, ErrorKind::Unreachable(_));
         self.last_error_was_unavailable = error.is_unavailable();
         let delay = match (self.backoff.on_failure(), error.detail()) {
-            // Use the server's suggested delay only if it is overloaded. During an election, retrying quickly finds the
-            // new leader sooner.
+            // Only honor the suggested delay if the node is overloaded. During an election, a short delay lets the
+            // client find the new leader sooner.
             (Some(delay), Some(detail)) if detail.reason == Reason::Overloaded => {
                 delay.max(detail.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
             }
@@ -192,14 +192,14 @@ mod tests {
         Error::new("n1:7400", ErrorKind::ConnectionLost("reset".into()))
     }
 
-    fn attempts(kind: CallKind) -> (RetryState<'static>, Instant) {
+    fn new_retry_state(kind: CallKind) -> (RetryState<'static>, Instant) {
         let now = Instant::now();
         (RetryState::new(kind, &OPTIONS, 3, now), now)
     }
 
     #[test]
     fn backoff_applies_only_between_rounds() {
-        let (mut attempts, now) = attempts(CallKind::Read);
+        let (mut attempts, now) = new_retry_state(CallKind::Read);
         for failure in 1..=6 {
             let Ok(delay) = attempts.on_failure(api_error(Reason::NoLeader, None), now) else {
                 panic!("gave up after failure {failure}");
@@ -227,14 +227,14 @@ mod tests {
 
     #[test]
     fn rejection_proves_no_attempt_was_applied() {
-        let (mut attempts, now) = attempts(CallKind::Write);
+        let (mut attempts, now) = new_retry_state(CallKind::Write);
         assert!(attempts.on_failure(connection_lost(), now).is_ok());
         let error = attempts
             .on_failure(api_error(Reason::RevisionMismatch, None), now)
             .unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::NotApplied));
 
-        let (mut attempts, now) = self::attempts(CallKind::Write);
+        let (mut attempts, now) = new_retry_state(CallKind::Write);
         assert!(attempts.on_failure(connection_lost(), now).is_ok());
         let error = attempts.on_failure(api_error(Reason::DiskFull, None), now).unwrap_err();
         assert_eq!(
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn one_ambiguous_attempt_makes_outcome_unknown() {
-        let (mut attempts, now) = attempts(CallKind::Write);
+        let (mut attempts, now) = new_retry_state(CallKind::Write);
         assert!(attempts.on_failure(connection_lost(), now).is_ok());
         let late = now + OPTIONS.unavailable_timeout;
         let error = attempts
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn invalid_request_is_not_retried() {
-        let (mut attempts, now) = attempts(CallKind::Write);
+        let (mut attempts, now) = new_retry_state(CallKind::Write);
         let error = attempts
             .on_failure(api_error(Reason::InvalidField, None), now)
             .unwrap_err();
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn time_limit_depends_on_kind_of_failure() {
-        let (mut attempts, now) = self::attempts(CallKind::Read);
+        let (mut attempts, now) = new_retry_state(CallKind::Read);
         let no_connection = || Error::new("n1:7400", ErrorKind::Unreachable("refused".into()));
         let soon = now + Duration::from_secs(1);
         assert!(attempts.on_failure(no_connection(), soon).is_ok());
@@ -277,7 +277,7 @@ mod tests {
                 .is_err()
         );
 
-        let (mut attempts, now) = self::attempts(CallKind::Read);
+        let (mut attempts, now) = new_retry_state(CallKind::Read);
         let no_quorum = || api_error(Reason::NoQuorum, None);
         let soon = now + Duration::from_secs(4);
         assert!(attempts.on_failure(no_quorum(), soon).is_ok());
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn node_error_takes_precedence_over_connection_error() {
-        let (mut attempts, now) = attempts(CallKind::Write);
+        let (mut attempts, now) = new_retry_state(CallKind::Write);
         let no_quorum = api_error(Reason::NoQuorum, Some(WriteOutcome::NotApplied));
         assert!(attempts.on_failure(no_quorum, now).is_ok());
         let no_connection = Error::new("n2:7400", ErrorKind::Unreachable("refused".into()));
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn one_attempt_cannot_use_whole_deadline() {
-        let (attempts, now) = attempts(CallKind::Write);
+        let (attempts, now) = new_retry_state(CallKind::Write);
         assert_eq!(attempts.next_timeout(now), ATTEMPT_TIMEOUT_MAX);
         assert_eq!(
             attempts.next_timeout(now + Duration::from_secs(9)),

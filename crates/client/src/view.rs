@@ -49,7 +49,7 @@ impl View {
         self.position.as_ref()
     }
 
-    /// Applies the messages of one watch step.
+    /// Applies a group of watch messages that together form one atomic update.
     pub(crate) fn apply_step(&mut self, snapshot: bool, messages: &[v1::WatchResponse]) {
         if snapshot {
             self.instances.clear();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_one_step_apply_together() {
+    fn multi_message_update_is_applied_atomically() {
         let mut first = message(vec![put("1")], 0);
         first.position = None;
         first.more = true;

@@ -22,14 +22,14 @@ use crate::{
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(2);
 /// The number of missed progress intervals after which the watcher fails over.
 const MISSED_INTERVALS_MAX: u32 = 4;
-/// The minimum timeout for the first message. It allows a lagging node to reach the requested position.
+/// The minimum timeout for a stream's first message. A lagging node needs time to reach the requested position.
 const FIRST_MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// A stream must stay up this long before the backoff is reset. Resetting it on the first message would cause a busy
 /// loop if nodes accept the watch and close it right away.
 const STABLE_STREAM_DURATION: Duration = Duration::from_secs(1);
 /// The maximum backoff after all nodes have failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// A safety limit on the number of messages (up to 2 MiB each) buffered for one watch step.
+/// A safety limit on the number of messages (up to 2 MiB each) that are buffered for one atomic update of the view.
 const STEP_MESSAGES_MAX: usize = 100_000;
 
 /// Changes that must be applied atomically. A partly applied step may show a state that never existed.
@@ -39,7 +39,7 @@ pub struct Step {
     pub snapshot: bool,
     /// Set if the server couldn't continue from the watch's position and sent a snapshot instead.
     pub reset: Option<v1::reset::Reason>,
-    /// The step's messages in order. Only the last one has a position.
+    /// The messages that carried these changes, in order. Only the last one has a position.
     pub messages: Vec<v1::WatchResponse>,
 }
 
@@ -70,14 +70,15 @@ pub struct Watcher {
     request: v1::WatchRequest,
     keep_view: bool,
     view: View,
-    /// The messages of an incomplete step.
+    /// The messages received so far for an update that spans several messages. They are applied together.
     buffer: Vec<v1::WatchResponse>,
     /// A message that was received but not yet processed.
     pending_message: Option<v1::WatchResponse>,
     /// The node of the current or most recent stream.
     node: Arc<Node>,
     stream: Option<Streaming<v1::WatchResponse>>,
-    /// The time at which the stream is considered stable, or `None` before its first message.
+    /// The time at which the stream will have been up long enough to reset the backoff. `None` before its first
+    /// message.
     stable_at: Option<ClockInstant>,
     is_interrupted: bool,
     backoff: Backoff,
@@ -104,15 +105,15 @@ impl Watcher {
         }
     }
 
-    /// Disables the local view, which saves memory if the caller only processes the steps. [`Watcher::view`] then has a
-    /// position but no instances.
+    /// Disables the local copy of the instances, which saves memory if the caller only processes the events.
+    /// [`Watcher::view`] then has a position but no instances.
     #[must_use]
     pub fn without_view(mut self) -> Self {
         self.keep_view = false;
         self
     }
 
-    /// Returns the selected instances as of the last step.
+    /// Returns the selected instances as of the last complete update.
     #[must_use]
     pub fn view(&self) -> &View {
         &self.view

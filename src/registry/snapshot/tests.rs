@@ -122,9 +122,12 @@ fn format_item_comes_first_in_snapshot() {
     assert_eq!(items[0], SnapshotItem::Format(format.clone()));
     assert_eq!(restore(items.clone()).unwrap().format(), &format);
     let (first, state) = (items[0].clone(), items[1].clone());
-    assert_restore_result(vec![state.clone(), first.clone()], "out of order");
-    assert_restore_result(vec![first.clone(), first, state.clone()], "missing state item");
-    assert_restore_result(vec![SnapshotItem::Format(Format::default()), state], "initial format");
+    assert_restore_result(vec![state.clone(), first.clone()], "must come before");
+    assert_restore_result(
+        vec![first.clone(), first, state.clone()],
+        "expected the snapshot header",
+    );
+    assert_restore_result(vec![SnapshotItem::Format(Format::default()), state], "expected 2");
 }
 
 #[test]
@@ -166,31 +169,31 @@ fn inconsistent_snapshot_items_are_rejected() {
     };
     let day = 24 * 60 * 60 * 1_000_000_000_u64;
     let cases: Vec<(Vec<SnapshotItem>, &str)> = vec![
-        (Vec::new(), "no items"),
-        (replace_item(0, |_| Vec::new()), "missing state item"),
+        (Vec::new(), "is empty"),
+        (replace_item(0, |_| Vec::new()), "expected the snapshot header"),
         (
             replace_item(1, |item| vec![valid_items().remove(0), item]),
-            "duplicate state item",
+            "duplicate snapshot header",
         ),
         (items_with_counters(99, 0), "invalid next lease id"),
         (items_with_counters(99, (1 << 62) + 1), "invalid next lease id"),
-        (items_with_counters(99, 2), "never assigned"),
+        (items_with_counters(99, 2), "never allocated"),
         (items_with_counters(u64::MAX, 99), "is too large"),
-        (items_with_counters(3, 99), "at revision 3"),
+        (items_with_counters(3, 99), "invalid revisions"),
         (replace_item(1, |_| Vec::new()), "which doesn't exist"),
         (replace_item(2, |item| vec![item.clone(), item]), "out of order"),
         (
             replace_item(2, |_| vec![lease(2, true, u64::MAX)]),
-            "more than one TTL ahead",
+            "more than one TTL in the future",
         ),
         (replace_item(2, |_| vec![lease(2, false, 0)]), ""),
         (replace_item(1, |_| vec![lease(1, true, 0)]), "different TTLs"),
-        (replace_item(1, |_| vec![lease(0, false, 0)]), "never assigned"),
-        (replace_item(3, |_| vec![lease(1 << 62, true, 0)]), "never assigned"),
-        (replace_item(3, |_| vec![lease(1 << 63, false, 0)]), "never assigned"),
+        (replace_item(1, |_| vec![lease(0, false, 0)]), "never allocated"),
+        (replace_item(3, |_| vec![lease(1 << 62, true, 0)]), "never allocated"),
+        (replace_item(3, |_| vec![lease(1 << 63, false, 0)]), "never allocated"),
         (
             replace_item(3, |item| vec![item, lease(u64::MAX, false, 0)]),
-            "never assigned",
+            "never allocated",
         ),
         (replace_item(5, |_| Vec::new()), "has no instance"),
         (replace_item(5, |item| vec![item.clone(), item]), "out of order"),
@@ -215,11 +218,11 @@ fn inconsistent_snapshot_items_are_rejected() {
         ),
         (
             replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(0))),
-            "at revision",
+            "invalid revisions",
         ),
         (
             replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(90))),
-            "at revision",
+            "invalid revisions",
         ),
         (replace_item(8, |item| vec![item.clone(), item]), "out of order"),
         (
@@ -228,7 +231,7 @@ fn inconsistent_snapshot_items_are_rejected() {
         ),
         (
             replace_item(8, |item| vec![item, fence("web/b", 0)]),
-            "both a record and a fence",
+            "both a record and a tombstone",
         ),
         (
             replace_item(9, |_| vec![fence("old/b", 2 * day)]),
@@ -237,7 +240,7 @@ fn inconsistent_snapshot_items_are_rejected() {
         (replace_item(10, |item| vec![item.clone(), item]), "duplicate request"),
         (
             replace_item(10, |item| vec![item, fence("old/c", 0)]),
-            "after the request items",
+            "request ids must come last",
         ),
     ];
     for (items, expected_error) in cases {
@@ -279,5 +282,5 @@ fn too_many_fences_are_rejected() {
         }],
         other => vec![other],
     });
-    assert!(restore(items).is_err_and(|InvalidSnapshot(message)| message.contains("more than 1 fences")));
+    assert!(restore(items).is_err_and(|InvalidSnapshot(message)| message.contains("more than 1 tombstones")));
 }

@@ -1,7 +1,8 @@
-//! Validates client requests. Each function converts a request to validated values, or returns all violations.
+//! Validates read, watch and renewal requests. Each function converts a request to validated values, or returns all
+//! violations. Writes are validated by [`Write::new`](super::command::Write::new) instead.
 //!
-//! These functions enforce all per-request [limits](crate::model::limits), and no later code checks them again. The
-//! registry validates anything that depends on the state, such as whether a lease exists.
+//! These functions enforce the [limits](crate::model::limits) on their requests, and no later code checks them again.
+//! The registry validates anything that depends on the state, such as whether a lease exists.
 
 mod reads;
 mod watches;
@@ -9,7 +10,6 @@ mod watches;
 pub use reads::*;
 pub use watches::*;
 
-pub use super::command::{Write, WriteRequest};
 use super::{
     FieldErrors,
     field::{Path, Validator},

@@ -6,7 +6,11 @@ use super::*;
 use crate::{
     model::{InstanceId, LeaseId, LeaseMode, RequestId, Revision, Status, Ttl, limits::RECORD_MAX_BYTES},
     registry::{Command, Request},
-    wire::{FieldErrors, Path, v1},
+    wire::{
+        FieldErrors, Path,
+        command::{Write, WriteRequest},
+        v1,
+    },
 };
 
 fn generated_id() -> InstanceId {
@@ -110,7 +114,7 @@ fn register_fills_in_defaults() {
     let Command::Register(register) = register.command else {
         panic!("{register:?}");
     };
-    assert_eq!(register.hold, LeaseMode::Dedicated { ttl: Ttl::DEFAULT });
+    assert_eq!(register.lease_mode, LeaseMode::Dedicated { ttl: Ttl::DEFAULT });
     assert_eq!(register.expected_mod_revision, None);
     let spec = register.instance;
     assert_eq!(spec.key.to_string(), "default/web/generated");

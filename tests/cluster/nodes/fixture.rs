@@ -20,10 +20,10 @@ use roster::{
     service::Api,
     watch::HubLimits,
     wire::{
+        command::{Write, WriteRequest},
         internal::{
             ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, forward_request::Request,
         },
-        request::{Write, WriteRequest},
         v1::{self, registry_client::RegistryClient},
     },
 };
@@ -251,11 +251,11 @@ impl ForwardHandler for Interceptor {
         handler.handle_request(from, request)
     }
 
-    fn forward_page(
+    fn handle_page_request(
         &self,
         request: ForwardPageRequest,
     ) -> BoxFuture<'static, Result<ForwardPageResponse, tonic::Status>> {
         let handler = self.0.handler.get().expect("the interceptor is attached to a node");
-        handler.forward_page(request)
+        handler.handle_page_request(request)
     }
 }

@@ -27,8 +27,8 @@ fn leader_without_disk_space_forwards_writes_to_successor() {
     });
 }
 
-/// Retrying a completed write doesn't change the state, but it still appends a log entry. On a full disk, the remaining
-/// space is reserved for removals.
+/// A retry of a completed write doesn't change the state, but it still appends a log entry. It must be rejected,
+/// because the space left on a full disk is reserved for removals.
 #[test]
 fn retried_write_is_rejected_while_disks_are_full() {
     run_test(3, HubLimits::default(), 2, async |cluster| {

@@ -56,8 +56,9 @@ fn message_age_accounts_for_unsent_changes() {
         let node = &cluster.nodes[0];
         let mut view = View::default();
         let mut watch = watch_without_progress(node, &mut view).await;
-        // Changes to the same instance can't be merged, so each is sent in its own message. To find that out, the node
-        // has to dequeue the next change, so it always holds one change that is neither queued nor sent.
+        // Changes to the same instance can't be merged, so each is sent in its own message. Before sending a message,
+        // the node dequeues the next change to see whether it can be merged. The node therefore always holds one change
+        // that is neither queued nor sent.
         let steps = 2 * SEND_BUFFER_LEN + 2;
         let mut last = 0;
         for number in 1..=steps {
@@ -177,7 +178,7 @@ fn delayed_progress_does_not_overtake_changes() {
         let (mut view, mut expected) = (View::default(), ExpectedVersions::default());
         let first = put(node, 0, "first").await;
         expected
-            .versions_at(first.as_i64())
+            .versions_mut(first.as_i64())
             .insert(instance_id(0), "first".to_owned());
         let mut watch = open_watch(&mut in_process_client(node), interval).await;
         expected.apply(&mut view, next_message(&mut watch).await.unwrap());
@@ -185,7 +186,7 @@ fn delayed_progress_does_not_overtake_changes() {
         tokio::time::sleep(interval * u32::try_from(SEND_BUFFER_LEN + 3).unwrap()).await;
         let second = put(node, 0, "second").await;
         expected
-            .versions_at(second.as_i64())
+            .versions_mut(second.as_i64())
             .insert(instance_id(0), "second".to_owned());
         let mut progress_count = 0;
         while view.position.as_ref().unwrap().revision < second.as_i64() {
@@ -215,12 +216,12 @@ fn view_always_matches_its_position() {
                     let number = rng.random_range(0..8);
                     if rng.random_ratio(1, 5) {
                         let revision = deregister(node, number).await;
-                        expected.versions_at(revision.as_i64()).remove(&instance_id(number));
+                        expected.versions_mut(revision.as_i64()).remove(&instance_id(number));
                     } else {
                         let text = format!("round {round}, {}", rng.random::<u32>());
                         let revision = put(node, number, &text).await;
                         expected
-                            .versions_at(revision.as_i64())
+                            .versions_mut(revision.as_i64())
                             .insert(instance_id(number), text);
                     }
                 }
@@ -257,7 +258,7 @@ struct ExpectedVersions(BTreeMap<i64, BTreeMap<String, String>>);
 
 impl ExpectedVersions {
     /// Returns the expected versions at `revision`. A new revision starts as a copy of the previous one.
-    fn versions_at(&mut self, revision: i64) -> &mut BTreeMap<String, String> {
+    fn versions_mut(&mut self, revision: i64) -> &mut BTreeMap<String, String> {
         let before = self
             .0
             .last_key_value()

@@ -38,11 +38,12 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
             continue;
         }
         let attempts = group.attempts.iter();
-        let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal(input, it.call)).collect();
+        let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal_time(input, it.call)).collect();
         let unchecked = latest.iter().filter(|latest| **latest == RunNanos::MAX).count();
         findings.count_checked("I7", group.commands.len().saturating_sub(unchecked));
-        // Each command comes from a different attempt. So when the n-th command from the end was proposed, at least n
-        // attempts must still have been within their deadline.
+        // Each command comes from a different attempt. So when the nth command from the end was proposed, at least n
+        // attempts must still have been within their deadline: one for that command, and one for each later command.
+        // Check this for every n (`needed`).
         let late = (1..).zip(group.commands.iter().rev()).find(|(needed, position)| {
             let in_time = latest.iter().filter(|latest| **latest >= earliest[**position].at);
             in_time.count() < *needed
@@ -57,8 +58,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 #[derive(Clone, Copy, Default)]
 struct EarliestProposal {
     at: RunNanos,
-    /// The index of the call that establishes the bound. That call was sent at `at`, and its command is the bounded
-    /// command itself or an earlier one.
+    /// The index of the call whose send time is `at`. That call produced either this command or an earlier one in the
+    /// log.
     call: Option<usize>,
 }
 
@@ -96,7 +97,7 @@ fn source_attempt<'g, 'h>(group: &'g WriteGroup<'h>, position: Position) -> Opti
 
 /// Returns the latest time an attempt could legitimately have been proposed, or `None` if it definitely wasn't
 /// proposed.
-fn latest_proposal(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos> {
+fn latest_proposal_time(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos> {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
@@ -117,8 +118,8 @@ fn latest_proposal(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos> {
     }
 }
 
-/// Returns true if a fault may have delayed a request on its way to the first node, or affected a clock that measures
-/// its deadline.
+/// Returns true if a fault may have delayed a request between the client and the node that it called, or affected a
+/// clock that measures the request's deadline.
 fn may_be_delayed(input: &CheckInput<'_>, call: &Call, until: RunNanos) -> bool {
     let hits_node = |fault: &Fault| {
         let is_target = fault.nodes.is_empty() || fault.nodes.iter().any(|node| call.node.as_ref() == Some(node));

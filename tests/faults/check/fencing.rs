@@ -3,9 +3,9 @@
 //! - N1: a deregistered incarnation never reappears.
 //! - N3: the incarnations of an instance never decrease.
 //!
-//! A fence (the record of a deregistered incarnation) is evicted after a day of lease time, or once there are 100,000
-//! newer fences. The old incarnation may then register again. If a run is long enough to evict fences, this checker
-//! skips the run and adds a note to the report.
+//! A fence (the tombstone of a deregistered incarnation) is evicted after a day on the replicated clock, or once there
+//! are 100,000 newer fences. The old incarnation may then register again. If a run is long enough to evict fences, this
+//! checker skips the run and adds a note to the report.
 
 use roster::registry::RemoveReason;
 

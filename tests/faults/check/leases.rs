@@ -4,9 +4,9 @@
 //! - L2: a lease expires at most TTL + 1 s after its last renewal, not counting time without a working leader.
 //! - L6: the client library reports that a lease may be lost before any client can see it expire.
 //!
-//! L2 uses every linearizable call as evidence, not just lists: if a response has a revision before the expiry, the
-//! lease still existed when the call was sent. The checker assumes that there was no leader during any period in which
-//! no write or renewal completed, so L2 detects less under light traffic.
+//! L2 uses every linearizable call as evidence, not just lists: if a response's revision precedes the expiry, the lease
+//! still existed when the call was sent. Any period in which no write or renewal completed is treated as leaderless and
+//! isn't counted, so L2 misses more late expiries under light traffic.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +67,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 }
 
 /// Checks that the client library stops reporting a lease as held within one TTL of the last committed renewal. The
-/// renewal's send time is unknown, so the check uses the time when a client first observed it, which is later.
+/// renewal's send time is unknown, so the check uses an upper bound: the time when a client first observed the renewal.
 ///
 /// This catches a library that keeps reporting the lease as held during a long loss of quorum. A comparison with the
 /// lease's actual expiry would miss that bug, because leases don't expire without a quorum.
@@ -142,9 +142,9 @@ fn check_early_expiry(
     let ttls = suffix_min_ttls(lease);
     for (call_index, position) in renewals.iter().filter(|(_, position)| *position < end) {
         let call = &input.history.calls[*call_index];
-        // A retry renews the lease, so the TTL normally counts from the retry. But if the call's last command comes
-        // after the expiry in the log, the retry may have been too late to renew the lease. In that case, count from
-        // the first attempt.
+        // A retried call renews the lease again, so the TTL normally starts when the retry was sent. But if the call's
+        // last command comes after the expiry in the log, the retry may have been too late. In that case, the TTL
+        // starts when the first attempt was sent.
         let renewing_call = if input.matches.last_commands[*call_index] < end {
             *call_index
         } else {
@@ -171,7 +171,7 @@ fn check_early_expiry(
 }
 
 /// Returns how early a lease may appear to expire. Each clock fault in the period adds to the tolerance, because it may
-/// have pushed the lease clock forward.
+/// have advanced the replicated clock that expires leases.
 fn early_expiry_tolerance(input: &CheckInput<'_>, from: RunNanos, until: RunNanos) -> u64 {
     let faults = input.timeline.faults_within(from, until);
     let jumps = faults
@@ -202,7 +202,8 @@ fn scale_duration(duration_ns: u64, factor: f64) -> u64 {
     (duration_ns as f64 * factor) as u64
 }
 
-/// Checks that the lease didn't outlive its TTL (L2) between any renewal and the next renewal or the end of the lease.
+/// Checks that the lease didn't expire late (L2). After each renewal, the lease must be renewed again or end within its
+/// TTL, plus a tolerance.
 fn check_late_expiry(
     input: &CheckInput<'_>,
     id: i64,
@@ -217,7 +218,7 @@ fn check_late_expiry(
             input.replay.event(next).revision
         });
         // Find the latest call that shows the lease was still alive.
-        let Some((alive_at, call)) = input.order.last_sent_below(before) else {
+        let Some((alive_at, call)) = input.order.last_call_served_before_revision(before) else {
             continue;
         };
         let lifetime = scale_duration(ttl_ms * 1_000_000, 1.0 + input.options.drift);
@@ -294,7 +295,7 @@ fn late_expiry_tolerance(
         .map(|(begin, end, _)| end.min(&until) - begin.max(&from))
         .sum();
     ns(options.max_expiry_delay)
-        + input.timeline.silence_within(from, until)
+        + input.timeline.time_without_progress(from, until)
         + changes * ns(options.leader_change_slack)
         + clocks
         + count_expiries_between(input, position, next) * 1_000_000_000 / options.expiries_per_s.max(1)

@@ -80,8 +80,8 @@ fn last_persisted_sample<'a>(input: &CheckInput<'_>, previous: &[&'a Sample], sa
     if faults_since(last.saturating_sub(ns(input.options.fault_margin))).any(is_disk_fault) {
         return None;
     }
-    // Ignore faults that began before the first sample in `previous`, because they affected the node before its
-    // previous restart.
+    // Ignore faults that began before the first sample in `previous`: they hit an earlier process of this node, not the
+    // one that was sampled.
     let recent_faults: Vec<&Fault> = faults_since(first).filter(|fault| fault.from >= first).collect();
     if recent_faults.iter().any(|fault| fault.kind == "power_cut") {
         return None;

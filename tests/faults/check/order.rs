@@ -17,7 +17,7 @@ use crate::{
     replay::{Attempt, EventKind, LogReplay, Matches, Position, WriteGroup},
 };
 
-/// The call or watch step that observed a log position, identified by its indexes in the history.
+/// The call or watch update through which a client observed a log position, identified by its indexes in the history.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Observer {
     Write(usize),
@@ -27,19 +27,20 @@ pub(super) enum Observer {
     Watch(usize, usize),
 }
 
-/// The result of the sweep.
+/// The log position of each response, and the times at which clients observed each position.
 #[derive(Debug, Default)]
 pub(super) struct Order {
     /// For each call, the log position assigned to its response.
     pub(super) position: Vec<Option<Position>>,
-    /// For each call, the number of `observations` made before it was sent. The last of them is the call's floor.
+    /// For each call, the number of `observations` made before it was sent. The last of them holds the lowest log
+    /// position that the response may reflect.
     floor: Vec<usize>,
     /// One entry for each time a client saw a new highest log position. Sorted by both time and position.
     observations: Vec<(RunNanos, Position, Observer)>,
     /// For each log position, the first time a client saw the log reach or pass it.
     first_seen: Vec<RunNanos>,
-    /// For each revision, the most recently sent linearizable call that was served at or below that revision, as (send
-    /// time, index in `history.calls`).
+    /// Indexed by revision. Of the linearizable calls served at or below that revision, holds the one that was sent
+    /// last: its send time and its index in `history.calls`.
     last_sent: Vec<(RunNanos, Option<usize>)>,
 }
 
@@ -63,19 +64,19 @@ impl Order {
 
     /// Finds the linearizable calls served below `revision`, and returns the one that was sent last, as (send time,
     /// index in `history.calls`).
-    pub(super) fn last_sent_below(&self, revision: i64) -> Option<(RunNanos, usize)> {
+    pub(super) fn last_call_served_before_revision(&self, revision: i64) -> Option<(RunNanos, usize)> {
         let below = usize::try_from(revision).ok()?.checked_sub(1)?;
         let (at, call) = self.last_sent[below.min(self.last_sent.len() - 1)];
         call.map(|call| (at, call))
     }
 
-    fn floor_of(&self, call: usize) -> Option<(Position, Observer)> {
+    fn observed_before_call(&self, call: usize) -> Option<(Position, Observer)> {
         let at = self.floor[call].checked_sub(1)?;
         Some((self.observations[at].1, self.observations[at].2))
     }
 }
 
-struct Sweep<'a, 'f, 'h> {
+struct OrderChecker<'a, 'f, 'h> {
     history: &'a History,
     replay: &'a LogReplay,
     /// For each call, the commands that may have produced its response.
@@ -94,7 +95,7 @@ pub(super) fn check(
     findings: &mut Findings<'_>,
 ) -> Order {
     let calls = history.calls.len();
-    let mut sweep = Sweep {
+    let mut sweep = OrderChecker {
         history,
         replay,
         matching_commands: commands_by_call(matches),
@@ -127,7 +128,7 @@ enum SweepEvent {
     Step(usize, usize),
 }
 
-impl Sweep<'_, '_, '_> {
+impl OrderChecker<'_, '_, '_> {
     fn run(&mut self) {
         let mut events: Vec<(RunNanos, SweepEvent)> = Vec::new();
         for (at, call) in self.history.calls.iter().enumerate() {
@@ -182,7 +183,7 @@ impl Sweep<'_, '_, '_> {
     fn check_write(&mut self, at: RunNanos, index: usize) {
         // A deduplicated retry returns the outcome of an earlier attempt, so it only has to follow what clients had
         // observed when the first attempt was sent.
-        let floor = self.order.floor_of(self.first_attempts[index]);
+        let floor = self.order.observed_before_call(self.first_attempts[index]);
         let candidates = self.matching_commands.get(&index).copied().unwrap_or_default();
         // If no command matches the response, the `writes` module reports it.
         let Some(last) = candidates.last() else { return };
@@ -198,8 +199,8 @@ impl Sweep<'_, '_, '_> {
         self.observe(at, position, Observer::Write(index));
     }
 
-    /// Reports a write that clients appear to have observed before it was sent. The violated invariant depends on how
-    /// it was observed.
+    /// Reports a write that clients appear to have observed before it was sent. The kind of observation determines
+    /// which invariant is reported.
     fn report_out_of_order(&mut self, index: usize, position: Position, floor: Option<(Position, Observer)>) {
         let Some((floor, observer)) = floor else { return };
         let checker = match observer {
@@ -280,7 +281,7 @@ impl Sweep<'_, '_, '_> {
         let Some(first) = self.locate_revision(revision, |description| description.call(call)) else {
             return;
         };
-        let floor = self.order.floor_of(index);
+        let floor = self.order.observed_before_call(index);
         let position = floor.map_or(first, |(floor, _)| floor.max(first));
         if let Some((floor, observer)) = floor
             && floor > self.replay.last_position_at(revision)
@@ -304,7 +305,7 @@ impl Sweep<'_, '_, '_> {
             return;
         };
         self.findings.count_checked("I4a", 1);
-        let floor = self.order.floor_of(index).map_or(0, |(floor, _)| floor);
+        let floor = self.order.observed_before_call(index).map_or(0, |(floor, _)| floor);
         let revision = self.replay.revision_at(floor);
         if self.replay.records.at(key, revision).is_none() {
             return;
@@ -340,7 +341,7 @@ impl Sweep<'_, '_, '_> {
         }
         self.findings.count_checked("L3", confirmed.len());
         self.findings.count_checked("R1", 1);
-        let floor = self.order.floor_of(index);
+        let floor = self.order.observed_before_call(index);
         let positions = self.matching_renewals(revision, &confirmed);
         let Some(last) = positions.last().copied() else {
             let description = Description::new(format!(
@@ -377,8 +378,8 @@ impl Sweep<'_, '_, '_> {
         self.observe(at, through, Observer::Renewal(index));
     }
 
-    /// Returns the positions of the log entries whose final revision is `revision` and whose renewals match all of
-    /// `results`.
+    /// Returns the positions of the log entries that could have produced a Renew response: the registry is at
+    /// `revision` after the entry, and the entry's renewals match all of `results`.
     fn matching_renewals(&self, revision: i64, results: &[&RenewResult]) -> Vec<Position> {
         let leases = &self.replay.leases;
         let id = results[0].lease;
@@ -452,7 +453,7 @@ impl Sweep<'_, '_, '_> {
             for position in rest {
                 let Some(attempt) = sender else { break };
                 self.findings.count_checked("I3", 1);
-                let floor = self.order.floor_of(attempt.call_index);
+                let floor = self.order.observed_before_call(attempt.call_index);
                 if floor.is_some_and(|(floor, _)| floor >= *position) {
                     self.report_out_of_order(attempt.call_index, *position, floor);
                 }

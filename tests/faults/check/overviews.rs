@@ -1,7 +1,8 @@
-//! Checks the contents and order of overviews, i.e. reads of leases, services and namespaces (I4a, I6).
+//! Checks the contents and order of the responses to reads of leases, services and namespaces (I4a, I6).
 //!
-//! Lease time keeps advancing while the revision stays the same, so the revision alone doesn't determine a lease's
-//! remaining time. The checker accepts any value that the lease could have had at the response's revision.
+//! The clock that expires leases keeps advancing while the revision stays the same, so the revision alone doesn't
+//! determine a lease's remaining time. The checker accepts any value that the lease could have had at the response's
+//! revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +57,8 @@ impl ExpectedRow {
     }
 }
 
-/// Returns the first difference between an overview and the state at its revision.
+/// Compares a GetLease, ListLeases, ListServices or ListNamespaces response with the expected state at `revision`.
+/// Returns the first difference, if any.
 pub(super) fn find_mismatch(
     replay: &LogReplay,
     revision: i64,
@@ -178,9 +180,11 @@ fn expected_lease(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, ins
         replay.first_position_at(revision).unwrap_or(0),
         replay.last_position_at(revision),
     );
-    // Tick entries advance lease time without producing an event, so the upper bound is the next event's lease time.
+    // Empty log entries advance the replicated clock without producing an event. While the registry was at this
+    // revision, the clock may therefore have reached any value up to the timestamp of the next event.
     let until = if last < replay.end() { clock(last + 1) } else { u64::MAX };
-    // Consider the renewal in effect when the revision was created, and all later renewals up to the next revision.
+    // The response may reflect the last renewal applied by the time this revision was created, or any later renewal
+    // applied before the next revision.
     let first_renewal = lease
         .renewals
         .partition_point(|(position, _)| *position <= first)

@@ -29,7 +29,8 @@ static EMPTY_REPLY: Reply = Reply::Read {
     partial: false,
 };
 
-/// A list, overview or watch snapshot to compare with the state at its revision.
+/// A response to compare with the state at its revision: a list of instances, leases, services or namespaces, or a
+/// watch snapshot.
 #[derive(Clone, Copy)]
 enum ReadCheck<'a> {
     List(&'a Call, &'a Selector, &'a [Record]),
@@ -64,7 +65,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
                 _ => {}
             },
             Request::Renew { .. } => {
-                check_unconfirmed_is_stale(call, findings);
+                check_unconfirmed_renewals(call, findings);
                 continue;
             }
             _ => continue,
@@ -108,10 +109,10 @@ fn check_read(
 ) {
     match check {
         ReadCheck::List(call, selector, records) => {
-            findings.count_checked(read_invariant(call), 1);
+            findings.count_checked(invariant_for_read(call), 1);
             let mismatch = find_record_mismatch(selector, records.iter(), live_records);
             if let Some(mismatch) = mismatch.or_else(|| find_out_of_order(records)) {
-                let checker = mismatch.record.map_or(read_invariant(call), |record| {
+                let checker = mismatch.record.map_or(invariant_for_read(call), |record| {
                     violated_invariant(input.replay, record, revision, call)
                 });
                 let description =
@@ -120,7 +121,7 @@ fn check_read(
             }
         }
         ReadCheck::Overview(call, kind, response) => {
-            findings.count_checked(read_invariant(call), 1);
+            findings.count_checked(invariant_for_read(call), 1);
             if let Some(mismatch) = overviews::find_mismatch(input.replay, revision, kind, response, live_records) {
                 let description =
                     Description::new(format!("wrong overview at revision {revision}: {mismatch}")).call(call);
@@ -128,7 +129,7 @@ fn check_read(
                 let description = position.into_iter().fold(description, |description, position| {
                     description.event(input.replay, position)
                 });
-                findings.add_violation(read_invariant(call), description);
+                findings.add_violation(invariant_for_read(call), description);
             }
         }
         ReadCheck::Snapshot(stream, step) => {
@@ -241,7 +242,7 @@ fn check_get(input: &CheckInput<'_>, call: &Call, key: &Key, findings: &mut Find
     if revision > input.replay.last_revision() {
         return;
     }
-    findings.count_checked(read_invariant(call), 1);
+    findings.count_checked(invariant_for_read(call), 1);
     let (checker, message) = match (seen, input.replay.records.at(key, revision)) {
         (None, None) => return,
         (Some(record), Some(stored)) if is_same_record(record, stored) => return,
@@ -253,13 +254,13 @@ fn check_get(input: &CheckInput<'_>, call: &Call, key: &Key, findings: &mut Find
             violated_invariant(input.replay, record, revision, call),
             "the record did not exist".to_owned(),
         ),
-        (None, Some(stored)) => (read_invariant(call), format!("expected {:?}", stored.record)),
+        (None, Some(stored)) => (invariant_for_read(call), format!("expected {:?}", stored.record)),
     };
     let description = Description::new(format!("wrong read of {key} at revision {revision}: {message}")).call(call);
     findings.add_violation(checker, add_last_change(input, key, revision, description));
 }
 
-fn read_invariant(call: &Call) -> &'static str {
+fn invariant_for_read(call: &Call) -> &'static str {
     if call.request.is_stale_read() { "I6" } else { "I4a" }
 }
 
@@ -294,12 +295,12 @@ fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: 
     } else if record.lease != 0 && replay.leases.get(record.lease).is_none() {
         "L5"
     } else {
-        read_invariant(call)
+        invariant_for_read(call)
     }
 }
 
 /// Reports a response that claims to be linearizable although no quorum confirmed some of its renewals.
-fn check_unconfirmed_is_stale(call: &Call, findings: &mut Findings<'_>) {
+fn check_unconfirmed_renewals(call: &Call, findings: &mut Findings<'_>) {
     let Answer::Done {
         reply: Reply::Renewed(results),
         ..

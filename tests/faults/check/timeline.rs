@@ -14,7 +14,7 @@ pub(super) struct Timeline {
     /// The faults as (start, end, fault), sorted by start time.
     pub(super) faults: Vec<(RunNanos, RunNanos, Fault)>,
     /// The periods in which no write or renewal completed, as (start, end, total length of all earlier periods).
-    silences: Vec<(RunNanos, RunNanos, u64)>,
+    outages: Vec<(RunNanos, RunNanos, u64)>,
 }
 
 impl Timeline {
@@ -50,7 +50,7 @@ impl Timeline {
         Self {
             end,
             faults,
-            silences: find_silences(&completion_times, ns(options.min_leaderless_gap)),
+            outages: find_outages(&completion_times, ns(options.min_leaderless_gap)),
         }
     }
 
@@ -70,30 +70,31 @@ impl Timeline {
         self.faults.iter().map(|(_, end, _)| *end).max()
     }
 
-    /// Returns how much of the time between `from` and `until` lies in periods in which no write or renewal completed.
-    pub(super) fn silence_within(&self, from: RunNanos, until: RunNanos) -> u64 {
-        let first = self.silences.partition_point(|(_, end, _)| *end <= from);
-        let after = self.silences.partition_point(|(begin, _, _)| *begin < until);
+    /// Returns the total duration of the outages between `from` and `until`. An outage is a period in which no write or
+    /// renewal completed.
+    pub(super) fn time_without_progress(&self, from: RunNanos, until: RunNanos) -> u64 {
+        let first = self.outages.partition_point(|(_, end, _)| *end <= from);
+        let after = self.outages.partition_point(|(begin, _, _)| *begin < until);
         if first >= after {
             return 0;
         }
-        let (begin, end, before) = self.silences[after - 1];
-        let total = before + (end - begin) - self.silences[first].2;
-        total - from.saturating_sub(self.silences[first].0) - end.saturating_sub(until)
+        let (begin, end, before) = self.outages[after - 1];
+        let total = before + (end - begin) - self.outages[first].2;
+        total - from.saturating_sub(self.outages[first].0) - end.saturating_sub(until)
     }
 }
 
-fn find_silences(completion_times: &[RunNanos], min_length: u64) -> Vec<(RunNanos, RunNanos, u64)> {
+fn find_outages(completion_times: &[RunNanos], min_length: u64) -> Vec<(RunNanos, RunNanos, u64)> {
     let mut sum = 0;
-    let mut silences = Vec::new();
+    let mut outages = Vec::new();
     for pair in completion_times.windows(2) {
         let length = pair[1] - pair[0];
         if length >= min_length {
-            silences.push((pair[0], pair[1], sum));
+            outages.push((pair[0], pair[1], sum));
             sum += length;
         }
     }
-    silences
+    outages
 }
 
 #[cfg(test)]
@@ -101,16 +102,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_within_sums_overlap_with_silent_periods() {
+    fn outage_time_sums_overlap_with_each_outage() {
         let timeline = Timeline {
-            silences: find_silences(&[0, 10, 11, 12, 30, 31, 50], 5),
+            outages: find_outages(&[0, 10, 11, 12, 30, 31, 50], 5),
             ..Timeline::default()
         };
-        assert_eq!(timeline.silence_within(0, 50), 10 + 18 + 19);
-        assert_eq!(timeline.silence_within(11, 20), 8);
-        assert_eq!(timeline.silence_within(11, 12), 0);
-        assert_eq!(timeline.silence_within(30, 31), 0);
-        assert_eq!(timeline.silence_within(40, 45), 5);
-        assert_eq!(timeline.silence_within(5, 40), 5 + 18 + 9);
+        assert_eq!(timeline.time_without_progress(0, 50), 10 + 18 + 19);
+        assert_eq!(timeline.time_without_progress(11, 20), 8);
+        assert_eq!(timeline.time_without_progress(11, 12), 0);
+        assert_eq!(timeline.time_without_progress(30, 31), 0);
+        assert_eq!(timeline.time_without_progress(40, 45), 5);
+        assert_eq!(timeline.time_without_progress(5, 40), 5 + 18 + 9);
     }
 }

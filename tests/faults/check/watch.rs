@@ -33,10 +33,13 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Returns the invariant that a record delivered by a watch violates. If the record itself is valid, returns `W8`, the
-/// general invariant for incorrect snapshots.
+/// Checks a record that a watch delivered, and returns the id of the violated invariant. If the record itself is valid,
+/// returns `W8`, which covers any other error in a snapshot.
 pub(super) fn violated_invariant(input: &CheckInput<'_>, selector: &Selector, record: &Record) -> &'static str {
-    let version = input.replay.records.changed_at(&record.key, record.mod_revision);
+    let version = input
+        .replay
+        .records
+        .version_created_at(&record.key, record.mod_revision);
     match version.and_then(|version| version.stored.as_ref()) {
         None => "W10",
         Some(stored) if !is_same_record(record, stored) => "W13",
@@ -51,13 +54,13 @@ struct OverdueChange {
     step: usize,
     /// The invariant to report if the change never arrives.
     invariant_if_missing: &'static str,
-    /// The invariant to report if the change arrives in a later step.
+    /// The invariant to report if the change arrives in a later watch update.
     invariant_if_late: &'static str,
 }
 
 /// The result of checking a single change.
 enum ChangeStatus {
-    /// The change belongs to this step.
+    /// The change belongs to the watch update that is being checked.
     New,
     /// The change is at or before the watch's previous position, so it is late or a duplicate.
     Outdated,
@@ -65,7 +68,7 @@ enum ChangeStatus {
     Invalid,
 }
 
-/// The change that a watch step delivered for one record.
+/// The change to one record that a watcher received in a batch of changes.
 enum DeliveredChange {
     /// A put with the given `mod_revision`, or a removal if `None`.
     Valid(Option<i64>),
@@ -194,7 +197,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         let first = step.changes.iter().map(|change| change.revision).min();
         let position = match (self.position, self.stream.start) {
             (Some(position), _) => position,
-            // The watch started at an unknown position before its first change.
+            // The start position is unknown, so assume that the watch started just before its first change.
             (None, Start::Now) => first.unwrap_or(step.revision).saturating_sub(1),
             (None, _) => {
                 return self.add_violation("W6", step, "changes arrived before the first snapshot".into(), findings);
@@ -230,7 +233,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         self.position = Some(step.revision.max(position));
     }
 
-    /// Checks that the changes in a step are sorted by revision, then by key.
+    /// Checks that the changes in one watch update are sorted by revision, then by key.
     fn check_order(&self, step: &Step, findings: &mut Findings<'_>) {
         let violation = step.changes.windows(2).find(|pair| {
             let (previous, next) = (&pair[0], &pair[1]);
@@ -259,7 +262,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             .as_ref()
             .map_or(change.revision, |record| record.mod_revision);
         let violation = match &change.put {
-            Some(record) => self.put_violation(step, change, record),
+            Some(record) => self.find_put_violation(step, change, record),
             None => self.removal_violation(step, change),
         };
         if let Some((checker, message)) = violation {
@@ -287,7 +290,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         ChangeStatus::Outdated
     }
 
-    fn put_violation(&self, step: &Step, change: &Change, record: &Record) -> Option<(&'static str, String)> {
+    fn find_put_violation(&self, step: &Step, change: &Change, record: &Record) -> Option<(&'static str, String)> {
         let key = &change.key;
         match violated_invariant(self.input, &self.stream.selector, record) {
             "W10" => {
@@ -316,7 +319,8 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             );
             return Some(("W2", message));
         }
-        // After installing a snapshot, a node sends a diff in which every change carries the step's revision.
+        // After installing a snapshot, a node sends a diff in which every change carries the revision of the whole
+        // batch.
         let is_snapshot_diff = change.revision == step.revision && record.mod_revision < step.revision;
         if change.revision != record.mod_revision && !is_snapshot_diff {
             let message = format!(
@@ -335,7 +339,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             let stored = version.stored.as_ref();
             stored.is_some_and(|stored| matches(&self.stream.selector, stored))
         };
-        let Some(version) = records.changed_at(key, revision) else {
+        let Some(version) = records.version_created_at(key, revision) else {
             let is_snapshot_diff =
                 revision == step.revision && change.reason.as_deref().is_none_or(|it| it == LEFT_SELECTOR);
             let is_gone = records
@@ -360,7 +364,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         })
     }
 
-    /// Records as overdue every change in `(after, through]` that the step should have delivered but didn't.
+    /// Finds the changes in `(after, through]` that are missing from a watch update, and records them as overdue.
     fn record_overdue_changes(
         &mut self,
         after: i64,
@@ -384,11 +388,11 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
                 None if before.is_none() && now.is_none() => continue,
                 Some(DeliveredChange::Valid(_)) | None => {}
             }
-            // If this step delivered other changes of the same revision, a late delivery means that the revision was
-            // split across steps (W5).
+            // The changes of one revision must arrive together. If others from this revision have just arrived, report
+            // a late delivery of this one as a split revision (W5).
             let split = delivered
                 .keys()
-                .any(|other| records.changed_at(other, revision).is_some());
+                .any(|other| records.version_created_at(other, revision).is_some());
             let late = if split { "W5" } else { late };
             let pending = OverdueChange {
                 revision,

@@ -15,12 +15,13 @@ const TIMEOUT_REASON: &str = "DEADLINE";
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     for stream in &input.history.watches {
         check_lag(input, stream, findings);
-        check_silence(input, stream, findings);
+        check_not_stalled(input, stream, findings);
         check_partitioned(input, stream, findings);
     }
 }
 
-/// Checks that the watch delivers each change within `max_watch_delay` of any client observing it.
+/// Checks that the watch doesn't fall behind. Once any client has seen a revision, the watch must reach that revision
+/// within `max_watch_delay`. Slow readers and periods with faults are exempt.
 fn check_lag(input: &CheckInput<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     if stream.slow {
         return;
@@ -64,7 +65,7 @@ fn check_lag(input: &CheckInput<'_>, stream: &WatchStream, findings: &mut Findin
 }
 
 /// Checks that a watch keeps receiving messages while there are no faults.
-fn check_silence(input: &CheckInput<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
+fn check_not_stalled(input: &CheckInput<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     let Some(ended) = stream.ended.as_ref().filter(|ended| ended.reason == TIMEOUT_REASON) else {
         return;
     };
@@ -76,7 +77,7 @@ fn check_silence(input: &CheckInput<'_>, stream: &WatchStream, findings: &mut Fi
             format_time(last),
             format_time(ended.at)
         ));
-        findings.add_violation("W11", add_last_step(stream, description));
+        findings.add_violation("W11", describe_last_update(stream, description));
     }
 }
 
@@ -117,12 +118,13 @@ fn check_partitioned(input: &CheckInput<'_>, stream: &WatchStream, findings: &mu
             format_time(max_age),
             format_time(from + time_limit)
         ));
-        findings.add_violation("W11", add_last_step(stream, description.fault(fault)));
+        findings.add_violation("W11", describe_last_update(stream, description.fault(fault)));
     }
 }
 
-/// Checks that a stream ends soon after its view becomes older than `max_age`. One step that exceeds `max_age` is
-/// tolerated, because a clock jump or a process pause can increase the age abruptly.
+/// Checks that a stream ends soon after its view becomes older than `max_age`. The age is reported in the stream's
+/// steps, which are the updates that the watcher received. A single report above `max_age` is tolerated, because a
+/// clock jump or a process pause can increase the age abruptly.
 fn check_max_age(input: &CheckInput<'_>, stream: &WatchStream, max_age: u64, findings: &mut Findings<'_>) {
     let mut first: Option<&Step> = None;
     for step in &stream.steps {
@@ -147,7 +149,7 @@ fn check_max_age(input: &CheckInput<'_>, stream: &WatchStream, max_age: u64, fin
     }
 }
 
-fn add_last_step(stream: &WatchStream, description: Description) -> Description {
+fn describe_last_update(stream: &WatchStream, description: Description) -> Description {
     match stream.steps.last() {
         Some(step) => description.step(stream, step),
         None => description.line(format!("watch {} received nothing", stream.id)),

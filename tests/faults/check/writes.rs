@@ -61,7 +61,7 @@ fn check_responses(
             ("I2", "the response to a write does not match the log")
         };
         let description = Description::new(headline).call(attempt.call);
-        findings.add_violation(checker, add_commands(input, group, description));
+        findings.add_violation(checker, describe_commands(input, group, description));
     }
     for ((_, commands), responses) in response_counts {
         if responses > commands && !share_outcome && !group.may_have_unrecorded_retries() {
@@ -73,7 +73,7 @@ fn check_responses(
                 .iter()
                 .take(4)
                 .fold(description, |description, it| description.call(it.call));
-            findings.add_violation("I2", add_commands(input, group, description));
+            findings.add_violation("I2", describe_commands(input, group, description));
         }
     }
 }
@@ -85,7 +85,7 @@ fn is_fenced(input: &CheckInput<'_>, position: Position) -> bool {
     matches!(reply.result, Err(Rejection::Fenced { .. }))
 }
 
-fn add_commands(input: &CheckInput<'_>, group: &WriteGroup<'_>, description: Description) -> Description {
+fn describe_commands(input: &CheckInput<'_>, group: &WriteGroup<'_>, description: Description) -> Description {
     let commands = group.commands.iter().take(4);
     commands.fold(description, |description, position| {
         description.event(input.replay, *position)
@@ -120,7 +120,7 @@ fn check_command_count(
         .iter()
         .take(4)
         .fold(description, |description, it| description.call(it.call));
-    findings.add_violation("I2", add_commands(input, group, description));
+    findings.add_violation("I2", describe_commands(input, group, description));
 }
 
 /// Checks that each command contains what one of the attempts requested.

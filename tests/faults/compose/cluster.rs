@@ -27,8 +27,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The nodes' state hashes are compared at the highest applied index plus this margin. It is small so that all nodes
-/// reach that index quickly.
+/// The nodes' state hashes are compared at the highest applied index plus this margin. The margin is small, so that all
+/// nodes reach that index quickly.
 const HASH_INDEX_MARGIN: i64 = 5;
 const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 const HASH_ATTEMPTS: u32 = 10;
@@ -148,7 +148,7 @@ impl Cluster {
     pub(super) async fn state_hashes(&self) -> Result<Vec<v1::GetStateHashResponse>, String> {
         let mut last_error = "no node returned its status".to_owned();
         for _ in 0..HASH_ATTEMPTS {
-            let max_applied = self.max_applied().await;
+            let max_applied = self.max_applied_index().await;
             let Some(at_index) = max_applied.map(|max_applied| max_applied + HASH_INDEX_MARGIN) else {
                 sleep(POLL_INTERVAL).await;
                 continue;
@@ -173,9 +173,9 @@ impl Cluster {
     }
 
     /// Waits for all nodes to catch up to the highest applied index, and returns that index.
-    pub(super) async fn wait_all_applied(&self, time_limit: Duration) -> Option<u64> {
+    pub(super) async fn wait_for_all_to_catch_up(&self, time_limit: Duration) -> Option<u64> {
         let deadline = Instant::now() + time_limit;
-        let max_applied = self.max_applied().await?;
+        let max_applied = self.max_applied_index().await?;
         loop {
             let statuses = self.statuses().await;
             let caught_up = |status: &Option<v1::GetNodeStatusResponse>| {
@@ -193,7 +193,7 @@ impl Cluster {
         }
     }
 
-    async fn max_applied(&self) -> Option<i64> {
+    async fn max_applied_index(&self) -> Option<i64> {
         let statuses = self.statuses().await;
         statuses.iter().flatten().map(|status| status.applied_index).max()
     }

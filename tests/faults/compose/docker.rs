@@ -13,7 +13,7 @@ use crate::processes::shell;
 const DATA_DIR: &str = "/var/lib/roster";
 /// The grace period for stopping a container, in seconds. It exceeds the node's own shutdown timeout.
 const STOP_TIMEOUT_S: &str = "15";
-/// The name of the volume that holds a backup of a node's data while its own volume is wiped.
+/// The name of the volume that holds a backup of a node's data while the node's volume is wiped.
 const BACKUP_VOLUME: &str = "saved";
 
 /// A compose project with its own name and ports. Cheap to clone. All methods block.

@@ -30,7 +30,7 @@ use crate::{
     history::{HISTORY_FILE, History, Run},
     processes::{
         gaps::AvailabilityGaps,
-        ledger::{LedgerRow, count_other_campaigns},
+        ledger::{LedgerRow, count_other_test_runs},
         load_monitor::LoadMonitor,
         print_line,
         results::{HARNESS_FAILURE, RunResults},
@@ -115,20 +115,20 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     };
     print_line(format!("compose cluster (seed {seed}), faults by start time:"));
     let mut terminate = signal(SignalKind::terminate())?;
-    let (load_monitor, others) = (LoadMonitor::start(), count_other_campaigns());
+    let (load_monitor, others) = (LoadMonitor::start(), count_other_test_runs());
     let outcome = tokio::select! {
         outcome = execute(arguments, project.clone(), run, &dir) => outcome,
         _interrupted = tokio::signal::ctrl_c() => Err(io::ErrorKind::Interrupted.into()),
         _terminated = terminate.recv() => Err(io::ErrorKind::Interrupted.into()),
     };
-    let busy = load_monitor.was_busy();
+    let busy = load_monitor.busy_reason();
     drop(load_monitor);
     let cleanup = tokio::task::spawn_blocking(move || project.down(true)).await;
     let (history, mut results) = outcome?;
     cleanup.map_err(io::Error::other)??;
     let options = check_history(arguments, &history, busy, &mut results);
     options.save(&dir.join(HISTORY_FILE))?;
-    results.other_campaigns = others.max(count_other_campaigns());
+    results.other_campaigns = others.max(count_other_test_runs());
     results.elapsed = started_at.elapsed();
     print_line(format!("\n{results}"));
     if arguments.ledger {

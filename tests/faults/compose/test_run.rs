@@ -1,4 +1,4 @@
-//! Runs one test against a compose project: starts it and its clients, records the faults, and collects the history.
+//! Runs one test against a compose project: starts the nodes and clients, records the faults, and collects the history.
 
 use std::{
     io,
@@ -115,8 +115,8 @@ impl TestRun {
     }
 
     /// Starts a separate fault record for the period in which all nodes are down. Call this once the `outer` fault has
-    /// hit every node. `outer` also covers injection and recovery, when some nodes can still respond, so it is no
-    /// longer marked as an outage.
+    /// hit every node. Only the new record is marked as a loss of the majority, because `outer` also covers injection
+    /// and recovery, when some nodes can still respond.
     pub(super) fn begin_total_outage(&self, outer: &mut Fault) -> Fault {
         let outage = Fault {
             from: self.recorder.now(),
@@ -176,7 +176,7 @@ impl TestRun {
 
     /// Stops the nodes, copies their data directories out of the volumes, and reads their committed logs.
     async fn collect_logs(&mut self) -> io::Result<()> {
-        let Some(through) = self.cluster.wait_all_applied(TIMEOUT).await else {
+        let Some(through) = self.cluster.wait_for_all_to_catch_up(TIMEOUT).await else {
             let description = "the nodes did not reach the same applied index";
             self.results.add_violation("applied-everywhere", description);
             return Ok(());

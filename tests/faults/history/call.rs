@@ -63,7 +63,7 @@ pub enum Request {
         incarnation: i64,
         /// The shared lease to attach the instances to, or [`Hold::Permanent`].
         hold: Hold,
-        /// A unique tag that identifies this write in the log. It is stored in every instance of the batch.
+        /// A unique value that identifies this write in the log. It is stored in every instance of the batch.
         mark: Mark,
     },
     /// A partial update of a record. Of the updated fields, only `mark` is recorded, because the checkers need no
@@ -279,7 +279,7 @@ pub enum Reply {
     },
     /// The results of a Renew, in the order of the requested leases.
     Renewed(Vec<RenewResult>),
-    /// The result of a Get, a List or one of the RPCs in [`Overview`].
+    /// The result of a Get, a List, or a read of leases, services or namespaces.
     Read {
         /// True if the header marks the response as stale.
         #[serde(default)]
@@ -289,7 +289,7 @@ pub enum Reply {
         age_ns: Option<u64>,
         /// The records, in the order received.
         records: Vec<Record>,
-        /// The leases, services or namespaces returned by an [`Overview`] read, in the order received.
+        /// The leases, services or namespaces that the read returned, in the order received.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         rows: Vec<Row>,
         /// True if the client stopped before the last page.
@@ -298,7 +298,7 @@ pub enum Reply {
     },
 }
 
-/// A row in the response to an [`Overview`] read.
+/// A row in the response to a read of leases, services or namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Row {
@@ -310,7 +310,7 @@ pub enum Row {
         own: bool,
         /// The TTL in milliseconds.
         ttl_ms: u64,
-        /// The remaining lifetime, in nanoseconds of lease time.
+        /// The remaining lifetime in nanoseconds, measured on the cluster's replicated clock.
         remaining_ns: u64,
         /// The number of attached instances.
         instances: u32,
@@ -375,7 +375,7 @@ pub struct Record {
     /// The lease id; 0 = permanent.
     #[serde(default)]
     pub lease: i64,
-    /// The unique tag of the write that last changed the record.
+    /// Identifies the write that last changed the record. Each write stores a unique value in the metadata.
     pub mark: Mark,
     /// The revision at which the record was created.
     pub create_revision: i64,

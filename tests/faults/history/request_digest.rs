@@ -14,8 +14,8 @@ use super::digest::{hash_text, truncated_hash};
 /// A field of a request: its name and its value.
 pub type RequestField = (&'static str, String);
 
-/// Returns the first eight bytes (big-endian) of the SHA-256 of each instance's fields, sorted by name. Never returns
-/// 0, which is reserved for "not recorded".
+/// Computes a single SHA-256 over the fields of all instances and returns its first eight bytes as a big-endian number.
+/// Each instance's fields are sorted by name before hashing. Never returns 0, which is reserved for "not recorded".
 #[must_use]
 pub fn request_digest(instances: impl IntoIterator<Item = Vec<RequestField>>) -> u64 {
     let mut hash = Sha256::new();

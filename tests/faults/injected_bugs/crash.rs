@@ -23,7 +23,7 @@ const MAX_SNAPSHOTS: u64 = 3;
 /// The timeout for a child process. It is generous to allow for a busy machine.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A step at which the process may crash.
+/// A place in the code at which a test can make the process crash.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CrashPoint {
     /// The name of the failpoint in `injected-bugs.patch`.
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crashed_at_requires_abort_with_failpoint_message() {
+    fn crash_is_recognized_by_abort_and_failpoint_message() {
         let point = &CRASH_POINTS[0];
         let child_output = |status: i32, errors: &str| ProgramOutput {
             stdout: String::new(),

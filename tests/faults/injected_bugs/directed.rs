@@ -1,5 +1,5 @@
-//! Directed tests for bugs that random faults rarely or never expose. Each test exercises the code that enforces one
-//! guarantee, so it doesn't depend on luck.
+//! Directed tests: each is written for one specific injected bug that random faults rarely or never expose. It
+//! exercises the code that enforces the affected guarantee, so it doesn't depend on luck.
 //!
 //! A test returns a summary on success, or a description of the violation. `cargo test` also verifies that the tests
 //! pass without injected bugs.
@@ -28,13 +28,13 @@ use roster::{
 use super::single_node::{SetupError, SingleNode, identity};
 use crate::harness::{copy_dir, writes};
 
-/// The result of a directed test: a summary, or a description of the violation.
+/// The result of a test: a summary on success, or a description of the violation.
 pub(super) type TestResult = Result<Result<String, String>, SetupError>;
 
-/// A directed test. It gets an empty directory for its files.
+/// A test written for one specific injected bug. It gets an empty directory for its files.
 pub(super) type Test = fn(&Path) -> TestResult;
 
-/// All directed tests, keyed by the names used in the injected bug table.
+/// All tests in this module, keyed by the names used in the injected bug table.
 pub(super) const TESTS: &[(&str, Test)] = &[
     ("granted_vote_survives_power_cut", granted_vote_survives_power_cut),
     ("acknowledged_write_is_synced", acknowledged_write_is_synced),
@@ -209,7 +209,7 @@ fn confirmed_append_is_synced(dir: &Path) -> TestResult {
 /// Otherwise revisions could regress after `kill -9` of all nodes (invariant R1). The test uses no leases, because
 /// their periodic tick entries would flush the marker and hide the bug.
 fn commit_marker_survives_kill(dir: &Path) -> TestResult {
-    const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
+    const PERSIST_TIMEOUT: Duration = Duration::from_secs(5);
     let directory = dir.join("node");
     block_on(async {
         let single_node = SingleNode::start(&directory).await?;
@@ -228,9 +228,9 @@ fn commit_marker_survives_kill(dir: &Path) -> TestResult {
             if marker.is_some() && on_disk == marker {
                 break Ok("the commit marker was persisted without a subsequent write".to_owned());
             }
-            if started_at.elapsed() > MARKER_TIMEOUT {
+            if started_at.elapsed() > PERSIST_TIMEOUT {
                 break Err(format!(
-                    "{MARKER_TIMEOUT:?} after log index {index} was committed, the commit marker is still not on disk"
+                    "{PERSIST_TIMEOUT:?} after log index {index} was committed, the commit marker is still not on disk"
                 ));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -326,7 +326,7 @@ fn forwarded_write_is_rejected_after_deadline(dir: &Path) -> TestResult {
     block_on(async {
         let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
-        let node = single_node.node();
+        let node = single_node.spawn_node();
         let late = node.serve_forwarded(NodeId(2), forwarded_grant(term, 1)).await.response;
         let leases_after_late = single_node.hub.view().state.lease_count();
         let in_time = node
@@ -359,7 +359,7 @@ fn forward_for_another_term_is_rejected(dir: &Path) -> TestResult {
     block_on(async {
         let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
-        let node = single_node.node();
+        let node = single_node.spawn_node();
         let mut accepted = None;
         for other in [Term(term.0 - 1), Term(term.0 + 1), Term(0)] {
             let response = node
@@ -395,7 +395,7 @@ fn node_confirms_only_the_leader_it_voted_for(dir: &Path) -> TestResult {
     block_on(async {
         let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
-        let node = single_node.node();
+        let node = single_node.spawn_node();
         let own_id = node.node_id();
         let cases = [
             (own_id, term, true),
@@ -440,7 +440,7 @@ fn list_pages_have_one_revision(dir: &Path) -> TestResult {
     block_on(async {
         let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
-        let node = single_node.node();
+        let node = single_node.spawn_node();
         for number in 0..INITIAL_WRITES {
             single_node.register(term, number).await?;
         }
@@ -483,7 +483,7 @@ mod tests {
 
     /// Runs the tests without injected bugs. `faults injected-bugs` runs them with the bugs, too.
     #[test]
-    fn directed_tests_pass_without_injected_bugs() {
+    fn all_tests_pass_without_injected_bugs() {
         // Skip the test that needs the `faults` binary. `tests/storage/failure.rs` has an equivalent test.
         for (name, test) in TESTS.iter().filter(|(name, _)| *name != SUBPROCESS_TEST_NAME) {
             let dir = tempfile::tempdir().unwrap();

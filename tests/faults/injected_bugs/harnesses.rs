@@ -51,7 +51,7 @@ pub(super) fn simulate(
         FAULT_PHASE_SECONDS,
         delay_rounds,
         dirs,
-        bug.map(failpoints_value).as_deref(),
+        bug.map(failpoints_env_value).as_deref(),
     )
     .map_err(|error| format!("seed {seed}: {error}"))?;
     let violations = seed_run.report.violations.iter();
@@ -129,13 +129,13 @@ fn sibling_program(name: &str) -> Result<PathBuf, SetupError> {
 }
 
 /// Returns the `FAILPOINTS` value that enables the bug.
-fn failpoints_value(bug: &InjectedBug) -> String {
+fn failpoints_env_value(bug: &InjectedBug) -> String {
     format!("{}={}", bug.name, bug.actions)
 }
 
 fn with_bug<'c>(command: &'c mut Command, bug: Option<&InjectedBug>) -> &'c mut Command {
     match bug {
-        Some(bug) => command.env(FAILPOINTS_VAR, failpoints_value(bug)),
+        Some(bug) => command.env(FAILPOINTS_VAR, failpoints_env_value(bug)),
         None => command.env_remove(FAILPOINTS_VAR),
     }
 }

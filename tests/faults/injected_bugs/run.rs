@@ -118,7 +118,8 @@ impl Runner {
             .collect()
     }
 
-    /// Runs the directed tests in this process. They run sequentially because failpoints are process-wide.
+    /// Runs the tests in `directed.rs`, which each target one specific injected bug. They run in this process, one at a
+    /// time, because failpoints are process-wide.
     fn run_directed_tests(&self) -> Vec<Verdict> {
         let bugs = self.selected_bugs("directed");
         let tests: BTreeSet<&str> = bugs
@@ -191,8 +192,8 @@ impl Runner {
         verdicts.collect()
     }
 
-    /// Tests the bugs in parallel, with one process per bug and seed. Then repeats the seeds that caught a bug, and all
-    /// lower ones, with no bug enabled, to rule out false positives.
+    /// Tests the bugs in parallel, with one process per bug and seed. Then rules out false positives by rerunning the
+    /// seeds with no bug enabled, up to the highest seed that caught a bug.
     fn run_simulations(&self) -> Vec<Verdict> {
         let bugs = self.selected_bugs("simulation");
         if bugs.is_empty() {
@@ -229,7 +230,7 @@ impl Runner {
                 .max()
                 .unwrap_or(0);
             verdicts.extend(delay_rounds.into_iter().map(|delay_rounds| {
-                let control = self.simulate_control(last, delay_rounds);
+                let control = self.simulate_without_bug(last, delay_rounds);
                 control
                     .unwrap_or_else(|error| Verdict::not_run("no injected bug", &error))
                     .print()
@@ -261,7 +262,7 @@ impl Runner {
         Ok(not_caught_verdict(bug, &format!("{seeds} seeds"), &other_checkers))
     }
 
-    fn simulate_control(&self, last: u64, delay_rounds: u32) -> Result<Verdict, SetupError> {
+    fn simulate_without_bug(&self, last: u64, delay_rounds: u32) -> Result<Verdict, SetupError> {
         let first = self.arguments.seed;
         let last = last.max(first + MIN_CONTROL_SEEDS - 1);
         let started_at = Instant::now();

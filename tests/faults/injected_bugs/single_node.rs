@@ -1,4 +1,5 @@
-//! A single-node cluster without the gRPC API, used by the directed tests and crash point tests.
+//! A single-node cluster without the gRPC API. Used by the crash point tests, and by the tests in `directed.rs`, which
+//! each target one specific injected bug.
 
 use std::{error::Error, ops::Deref, path::Path, sync::Arc, time::Duration};
 
@@ -15,7 +16,7 @@ use tokio::runtime::Handle;
 use crate::harness::{
     in_process::{self, RaftNode, Settings},
     poll,
-    writes::register_entry,
+    writes::registration_entry,
 };
 
 /// The timeout for each operation. It is generous to allow for a busy machine.
@@ -85,13 +86,13 @@ impl SingleNode {
     }
 
     /// Starts a [`Node`] on top of the Raft instance. The caller must shut it down before calling [`SingleNode::stop`].
-    pub(super) fn node(&self) -> Node {
+    pub(super) fn spawn_node(&self) -> Node {
         self.start_node(Arc::new(SystemClock), FORMAT_UPGRADE_DELAY)
     }
 
     /// Registers a permanent instance.
     pub(super) async fn register(&self, term: Term, number: u64) -> Result<CommittedEntry, SetupError> {
-        self.commit(term, register_entry(number)).await
+        self.commit(term, registration_entry(number)).await
     }
 
     async fn commit(&self, term: Term, entry: Proposal) -> Result<CommittedEntry, SetupError> {
@@ -103,7 +104,7 @@ impl SingleNode {
 
     /// Makes the node take a snapshot, and waits until it has purged its log.
     pub(super) async fn snapshot(&self, term: Term) -> Result<(), SetupError> {
-        let index = self.commit(term, self.snapshot_entry()).await?.index;
+        let index = self.commit(term, self.snapshot_trigger_entry()).await?.index;
         // The log is purged in batches, so slightly more than `RETAINED_ENTRIES` may remain.
         let min_purged = LogIndex(index.0.saturating_sub(2 * RETAINED_ENTRIES));
         let result = poll(TIMEOUT, Duration::from_millis(2), async || {

@@ -16,7 +16,7 @@ use super::{
     disk::DiskBackend,
     gaps::AvailabilityGaps,
     injections::InjectionCheck,
-    ledger::{LedgerRow, count_other_campaigns},
+    ledger::{LedgerRow, count_other_test_runs},
     load_monitor::LoadMonitor,
     random,
     results::{HARNESS_FAILURE, RunResults},
@@ -141,7 +141,7 @@ struct Campaign<'a> {
     binary: PathBuf,
 }
 
-/// Runs the campaign and prints the summary. Returns true if there were no violations.
+/// Runs the requested fault tests and prints the summary. Returns true if there were no violations.
 async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     let started_at = Instant::now();
     let seed = arguments
@@ -193,7 +193,7 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     if arguments.ledger {
         LedgerRow::from_results("processes", &total, seed).append()?;
     }
-    // Remove the campaign directory only if it is empty, that is, if no run's files were kept.
+    // Remove the parent directory of the runs. This succeeds only if it is empty, that is, if no run's files were kept.
     let _removed = fs::remove_dir(&campaign.dir);
     Ok(total.violations.is_empty())
 }
@@ -263,7 +263,7 @@ impl Campaign<'_> {
             kind.name(),
             config.nodes
         ));
-        let (load_monitor, others) = (LoadMonitor::start(), count_other_campaigns());
+        let (load_monitor, others) = (LoadMonitor::start(), count_other_test_runs());
         let (history, mut results) = match self.execute(kind, &config, run.clone(), &dir).await {
             Ok(result) => result,
             Err(error) => {
@@ -273,11 +273,11 @@ impl Campaign<'_> {
                 (History::new(run), results)
             }
         };
-        let busy = load_monitor.was_busy();
+        let busy = load_monitor.busy_reason();
         drop(load_monitor);
-        results.other_campaigns = others.max(count_other_campaigns());
+        results.other_campaigns = others.max(count_other_test_runs());
         if let Some(busy) = &busy {
-            // The machine's load may explain the violations, so mention it. They still fail the run.
+            // Violations fail the run even on a busy machine, but mention the load as a possible cause.
             for violation in &mut results.violations {
                 violation.description = format!("{} (the machine was busy: {busy})", violation.description);
             }
@@ -363,7 +363,7 @@ fn check_history(kind: RunKind, history: &History, busy: bool, dir: &Path, resul
         InjectionCheck::All => {}
         InjectionCheck::Unsupported(reason) => {
             results.skipped_scenarios.push((kind.name().to_owned(), reason.clone()));
-            // The history can't contain the effects of faults that weren't injected.
+            // Some faults weren't injected, so don't require their effects to appear in the history.
             required_coverage = RequiredCoverage {
                 completed_calls: required_coverage.completed_calls,
                 ..RequiredCoverage::default()

@@ -141,7 +141,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Starts a node on its own disk.
+    /// Starts a node with its usual data directory.
     pub(crate) fn start(&mut self, node: usize) -> io::Result<()> {
         let server = &mut self.servers[node];
         let pid = server.start(&self.launch_options)?;
@@ -232,7 +232,7 @@ impl Cluster {
         Some(page.lines().find_map(value).unwrap_or(0))
     }
 
-    /// Returns a connection to a node that bypasses the proxies.
+    /// Returns a direct connection to a node, bypassing the proxies.
     pub(crate) fn channel(&self, node: usize) -> Channel {
         self.channels[node].clone()
     }
@@ -300,7 +300,7 @@ impl Cluster {
     }
 
     /// Returns the number of clients that have proxies.
-    pub(crate) fn clients(&self) -> u32 {
+    pub(crate) fn client_count(&self) -> u32 {
         self.clients
     }
 
@@ -366,10 +366,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the state hashes of all nodes at one applied index, or the last error if every attempt failed.
+    /// Asks every node for the hash of its state at the same log index. Retries on failure, and returns the last error
+    /// if no attempt succeeds.
     ///
-    /// The hashes are requested at a future index, so the log must keep growing. It does as long as any lease exists,
-    /// because the leader then proposes periodic entries to advance lease time.
+    /// The chosen index is ahead of every node, so this only succeeds if the log keeps growing. One lease is enough to
+    /// ensure that, because the leader periodically appends an entry to advance lease time while any lease exists.
     pub(crate) async fn state_hashes(&self) -> Result<Vec<GetStateHashResponse>, String> {
         let mut last_error = "no node returned its status".to_owned();
         for _ in 0..HASH_ATTEMPTS {

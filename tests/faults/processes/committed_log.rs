@@ -23,8 +23,8 @@ pub(crate) struct CommittedLog {
 }
 
 impl CommittedLog {
-    /// Returns an error message if the log ends before index `through`. The node applied that index before it stopped,
-    /// so the entry must be on disk.
+    /// Returns an error message if the entry at index `through` is missing from the log. The node applied that entry
+    /// before it stopped, so it must be on disk.
     pub(crate) fn lost_entry_error(&self, node: &str, through: u64) -> Option<String> {
         (self.until <= through).then(|| {
             let last = self

@@ -245,7 +245,7 @@ impl Drop for Disk {
     }
 }
 
-/// A handle to a file whose only purpose is to use up disk space. Holds the disk's mount point.
+/// A handle to a file whose only purpose is to use up disk space. The path is the disk's mount point.
 #[derive(Clone, Debug)]
 pub(crate) struct Ballast(PathBuf);
 

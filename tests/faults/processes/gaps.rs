@@ -13,7 +13,7 @@ use crate::{
 const ATTRIBUTION_WINDOW_NS: RunNanos = 12_000_000_000;
 /// The longest allowed gap after a node is killed. Roster guarantees 1.5 s; the limit is doubled because the nodes,
 /// proxies and clients may all share two cores.
-const KILL_GAP_MAX: Duration = Duration::from_secs(3);
+const DOWNTIME_AFTER_KILL_MAX: Duration = Duration::from_secs(3);
 /// The longest allowed gap after a node is paused or partitioned: twice the guaranteed 2.5 s. Failover is slower than
 /// after a kill, because the other nodes detect the failure only through a timeout.
 const UNREACHABLE_GAP_MAX: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ impl GapCause {
     /// Returns the longest acceptable gap between acknowledged writes. Not enforced on a busy machine.
     fn limit(self) -> Duration {
         match self {
-            Self::LeaderKilled | Self::FollowerKilled => KILL_GAP_MAX,
+            Self::LeaderKilled | Self::FollowerKilled => DOWNTIME_AFTER_KILL_MAX,
             Self::LeaderOutputBlocked => BLOCKED_OUTPUT_GAP_MAX,
             Self::LeaderPaused | Self::LeaderIsolated | Self::Partition | Self::PartitionHealed => UNREACHABLE_GAP_MAX,
             Self::LeaderDiskFrozen => FROZEN_DISK_GAP_MAX,
@@ -74,7 +74,7 @@ impl AvailabilityGaps {
     pub(crate) fn from_history(history: &History) -> Self {
         let (writes, renewals) = (
             ack_times(history, is_write, is_done),
-            ack_times(history, is_renewal, has_renewed),
+            ack_times(history, is_renewal, renewed_any_lease),
         );
         let mut gaps = Self::default();
         for (index, fault) in history.faults.iter().enumerate() {
@@ -172,15 +172,15 @@ impl fmt::Display for AvailabilityGaps {
             writeln!(
                 f,
                 "  {name:<24} {times:>6} {:>17} {:>17}",
-                median_and_max(writes),
-                median_and_max(renewals)
+                format_median_and_max(writes),
+                format_median_and_max(renewals)
             )?;
         }
         Ok(())
     }
 }
 
-fn median_and_max(durations: &[Duration]) -> String {
+fn format_median_and_max(durations: &[Duration]) -> String {
     let mut durations = durations.to_vec();
     durations.sort_unstable();
     match (durations.get(durations.len() / 2), durations.last()) {
@@ -242,7 +242,7 @@ fn is_renewal(request: &Request) -> bool {
 }
 
 /// Returns true if at least one lease was renewed. A successful response may contain only unconfirmed renewals.
-pub(crate) fn has_renewed(answer: &Answer) -> bool {
+pub(crate) fn renewed_any_lease(answer: &Answer) -> bool {
     let Answer::Done {
         reply: Reply::Renewed(renewed),
         ..

@@ -91,14 +91,14 @@ mod tests {
             InjectionCheck::FaultsMissing("1 of 2 kill faults were injected".to_owned())
         );
         // The machine can't cut the power.
-        results.count_unsupported("power_cut", 3, "not root");
+        results.record_unsupported("power_cut", 3, "not root");
         let skips = check_injections(&expected, &history(&["kill", "kill"]), &results);
         assert_eq!(
             skips,
             InjectionCheck::Unsupported("0 of 3 power_cut faults were injected: not root".to_owned())
         );
         // Unsupported power cuts must not mask a missing `kill`.
-        results.count_skipped("kill", "no leader");
+        results.record_skipped("kill", "no leader");
         let result = check_injections(&expected, &history(&["kill"]), &results);
         assert_eq!(
             result,

@@ -1,4 +1,4 @@
-//! Appends a summary row to the table in `docs/faults-ledger.md` after each fault test campaign.
+//! Appends a summary row to the table in `docs/faults-ledger.md` after each series of fault tests.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ pub(crate) struct LedgerRow<'a> {
     pub(crate) calls: u64,
     pub(crate) faults: u64,
     pub(crate) skipped: String,
-    /// The number of other campaigns that ran on this machine at the same time.
+    /// The number of other fault test processes that ran on this machine at the same time.
     pub(crate) other_campaigns: usize,
     pub(crate) violations: usize,
 }
@@ -74,8 +74,8 @@ impl<'a> LedgerRow<'a> {
     }
 }
 
-/// Counts the other fault campaigns running on this machine. Concurrent campaigns slow each other down.
-pub(crate) fn count_other_campaigns() -> usize {
+/// Counts the other fault test processes on this machine. Concurrent tests slow each other down.
+pub(crate) fn count_other_test_runs() -> usize {
     // Compare `/proc/PID/comm`, the program name without its path, so that builds in other directories match too.
     let comm = |pid: &str| fs::read_to_string(format!("/proc/{pid}/comm")).ok();
     let Some(own_name) = comm("self") else { return 0 };
@@ -108,8 +108,8 @@ mod tests {
             other_campaigns: 1,
             ..RunResults::default()
         };
-        total.count_unsupported("power_cut", 5, "not root");
-        total.count_skipped("kill", "no leader");
+        total.record_unsupported("power_cut", 5, "not root");
+        total.record_skipped("kill", "no leader");
         total
             .skipped_scenarios
             .push(("power-cut-all".to_owned(), "not root".to_owned()));

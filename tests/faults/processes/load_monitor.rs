@@ -19,7 +19,7 @@ const SLEEP_DURATION: Duration = Duration::from_millis(10);
 /// A sleep is late if it overshoots by more than this.
 const LATE_THRESHOLD: Duration = Duration::from_millis(40);
 /// The machine is considered busy if more than this many sleeps per thousand are late.
-const LATE_MAX_PER_MILLE: u64 = 10;
+const LATE_SLEEPS_PER_THOUSAND_MAX: u64 = 10;
 
 /// Measures scheduling latency by timing short sleeps.
 pub(crate) struct LoadMonitor {
@@ -59,12 +59,12 @@ impl LoadMonitor {
     }
 
     /// Returns a description of the delays if the machine was too busy to check time limits.
-    pub(crate) fn was_busy(&self) -> Option<String> {
+    pub(crate) fn busy_reason(&self) -> Option<String> {
         let (sleeps, late) = (
             self.stats.sleeps.load(Ordering::Relaxed),
             self.stats.late.load(Ordering::Relaxed),
         );
-        let busy = late * 1_000 > sleeps * LATE_MAX_PER_MILLE;
+        let busy = late * 1_000 > sleeps * LATE_SLEEPS_PER_THOUSAND_MAX;
         let max_delay_ms = self.stats.max_delay_ms.load(Ordering::Relaxed);
         busy.then(|| format!("{late} of {sleeps} timers fired more than 40 ms late (max {max_delay_ms} ms)"))
     }
@@ -78,8 +78,8 @@ mod tests {
     async fn idle_machine_is_not_busy() {
         let load_monitor = LoadMonitor::start();
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(load_monitor.was_busy(), None);
+        assert_eq!(load_monitor.busy_reason(), None);
         load_monitor.stats.late.fetch_add(5, Ordering::Relaxed);
-        assert!(load_monitor.was_busy().is_some());
+        assert!(load_monitor.busy_reason().is_some());
     }
 }

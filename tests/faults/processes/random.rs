@@ -77,7 +77,7 @@ async fn try_inject(test: &mut TestRun, fault: FaultKind) -> io::Result<Option<A
         InjectionResult::Injected(active) => Ok(Some(active)),
         InjectionResult::NoTarget => Ok(None),
         InjectionResult::Unsupported(reason) => {
-            test.results.count_unsupported(fault.name(), 1, &reason);
+            test.results.record_unsupported(fault.name(), 1, &reason);
             Ok(None)
         }
     }
@@ -93,11 +93,11 @@ async fn inject_long_fault(test: &mut TestRun, rng: &mut StdRng) -> io::Result<(
             active.revert(test).await
         }
         InjectionResult::NoTarget => {
-            test.results.count_skipped(fault.name(), "no suitable target node");
+            test.results.record_skipped(fault.name(), "no suitable target node");
             Ok(())
         }
         InjectionResult::Unsupported(reason) => {
-            test.results.count_unsupported(fault.name(), 1, &reason);
+            test.results.record_unsupported(fault.name(), 1, &reason);
             Ok(())
         }
     }
@@ -168,7 +168,7 @@ fn choose_long_fault(rng: &mut StdRng, nodes: usize) -> FaultKind {
         0..3 => FaultKind::Kill(targets),
         3..6 => FaultKind::Pause(targets),
         _ => FaultKind::Isolate {
-            // A partition always leaves one side without a majority, so isolating a minority is enough.
+            // Isolating a quorum creates the same partition as isolating the remaining minority.
             targets: if targets == Targets::Quorum {
                 Targets::Any(minority)
             } else {

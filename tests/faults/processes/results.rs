@@ -78,18 +78,18 @@ impl RunResults {
         });
     }
 
-    /// Counts faults that this machine can't inject.
-    pub(crate) fn count_unsupported(&mut self, kind: &str, times: u64, reason: &str) {
-        let skipped = self.record_skip(kind, times, reason);
+    /// Records faults that this machine can't inject.
+    pub(crate) fn record_unsupported(&mut self, kind: &str, times: u64, reason: &str) {
+        let skipped = self.add_to_skipped(kind, times, reason);
         skipped.unsupported += times;
     }
 
-    /// Counts a fault that this machine supports, but that wasn't injected or had no effect.
-    pub(crate) fn count_skipped(&mut self, kind: &str, reason: &str) {
-        self.record_skip(kind, 1, reason);
+    /// Records a supported fault that wasn't injected or had no effect.
+    pub(crate) fn record_skipped(&mut self, kind: &str, reason: &str) {
+        self.add_to_skipped(kind, 1, reason);
     }
 
-    fn record_skip(&mut self, kind: &str, times: u64, reason: &str) -> &mut SkippedFaults {
+    fn add_to_skipped(&mut self, kind: &str, times: u64, reason: &str) -> &mut SkippedFaults {
         let skipped = self.skipped.entry(kind.to_owned()).or_default();
         skipped.count += times;
         reason.clone_into(&mut skipped.reason);

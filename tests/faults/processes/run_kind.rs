@@ -13,7 +13,7 @@ use crate::{check::RequiredCoverage, history::History};
 /// before the harness reads them.
 pub(crate) const ROUND_DURATION: Duration = Duration::from_secs(120);
 
-/// The faults that are injected into one cluster.
+/// The kind of run, which determines the faults to inject into the cluster.
 #[derive(Clone, Copy)]
 pub(crate) enum RunKind {
     Scenario(&'static Scenario),
@@ -58,7 +58,7 @@ impl RunKind {
     pub(crate) fn required_coverage(self) -> RequiredCoverage {
         match self {
             Self::Scenario(scenario) => scenario.required_coverage(),
-            // The last round of a campaign may be too short to require any coverage.
+            // The last random run only gets the time that is left, which may be too short to reach any minimum.
             Self::Random(duration) if duration < ROUND_DURATION => RequiredCoverage::default(),
             Self::Random(_) => RequiredCoverage {
                 completed_calls: 1_000,

@@ -40,7 +40,7 @@ pub(crate) struct Scenario {
     pub(crate) nodes: Option<usize>,
     /// True if a member is unreachable while the cluster forms.
     pub(crate) late_member: bool,
-    /// True if followers must install snapshots. The harness then pauses nodes to copy their logs before a purge.
+    /// True if followers must install snapshots. If so, the harness pauses nodes to copy their logs before a purge.
     pub(crate) installs_snapshots: bool,
     /// True if the clients keep running during the faults. If false, the history isn't required to contain a resumed
     /// watch.
@@ -145,8 +145,8 @@ impl Scenario {
         counts
     }
 
-    /// Returns how long traffic continues after the last fault. Step-based scenarios need a long cooldown so that the
-    /// checkers can verify recovery. Custom scenarios verify recovery themselves.
+    /// Returns how long traffic continues after the last fault. Scenarios that are just a list of faults need a long
+    /// cooldown so that the checkers can verify recovery. Custom scenarios verify recovery themselves.
     pub(crate) fn cooldown(&self) -> Duration {
         match self.script {
             Script::Steps(_) => COOLDOWN,
@@ -212,11 +212,11 @@ impl Scenario {
                         test.wait(Duration::from_millis(hold_ms)).await;
                         active.revert(test).await?;
                     }
-                    InjectionResult::NoTarget => test.results.count_skipped(fault.name(), "no suitable target node"),
+                    InjectionResult::NoTarget => test.results.record_skipped(fault.name(), "no suitable target node"),
                     InjectionResult::Unsupported(reason) => {
                         // The remaining repetitions are unsupported too, so skip them.
                         test.results
-                            .count_unsupported(fault.name(), u64::from(times - done), &reason);
+                            .record_unsupported(fault.name(), u64::from(times - done), &reason);
                         break;
                     }
                 }

@@ -41,7 +41,7 @@ pub(crate) struct LaunchOptions {
     pub(crate) pipe_output: bool,
 }
 
-/// Copies the output of a node from a pipe to its log file. The harness can suspend it, so that the pipe fills up.
+/// Copies the output of a node from a pipe to its log file. The harness can suspend copying to fill the pipe.
 #[derive(Clone, Debug, Default)]
 struct OutputReader(Arc<(Mutex<bool>, Condvar)>);
 

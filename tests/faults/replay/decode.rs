@@ -67,7 +67,7 @@ fn request_to_command(request: &Request) -> Result<Command, String> {
             expected,
         } => Command::Register(Register {
             instance: instance_spec(key, *incarnation, mark)?,
-            hold: hold_to_model(*hold)?,
+            lease_mode: hold_to_model(*hold)?,
             expected_mod_revision: expected.map(to_revision),
         }),
         Request::BatchRegister {
@@ -80,7 +80,7 @@ fn request_to_command(request: &Request) -> Result<Command, String> {
                 .iter()
                 .map(|key| instance_spec(key, *incarnation, mark))
                 .collect::<Result<_, _>>()?,
-            hold: hold_to_model(*hold)?,
+            lease_mode: hold_to_model(*hold)?,
         }),
         Request::Update {
             key,
@@ -185,14 +185,14 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         Command::Register(register) => Request::Register {
             key: register.instance.key.to_string(),
             incarnation: register.instance.incarnation.as_i64(),
-            hold: hold_from_model(register.hold),
+            hold: hold_from_model(register.lease_mode),
             mark: mark(&register.instance),
             expected: expected(register.expected_mod_revision),
         },
         Command::BatchRegister(batch) => Request::BatchRegister {
             keys: batch.instances.iter().map(|spec| spec.key.to_string()).collect(),
             incarnation: batch.instances.first().map_or(0, |spec| spec.incarnation.as_i64()),
-            hold: hold_from_model(batch.hold),
+            hold: hold_from_model(batch.lease_mode),
             mark: batch.instances.first().map(mark).unwrap_or_default(),
         },
         Command::Update(update) => Request::Update {

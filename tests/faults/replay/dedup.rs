@@ -9,14 +9,14 @@ use roster::{model::RequestId, registry::Settings};
 
 use super::Position;
 
-/// The retention period for request ids, in lease time. The API guarantees 60 s. The extra 5 s cover retries that
-/// arrive in time, but are queued before they are proposed.
+/// The retention period for request ids, measured on the replicated clock in the log rather than in real time. The API
+/// guarantees 60 s. The extra 5 s cover retries that arrive in time, but are queued before they are proposed.
 const RETENTION: Duration = Duration::from_secs(65);
 
 /// Maps recent request ids to the log position of their first attempt.
 #[derive(Debug, Default)]
 pub(super) struct DedupTable {
-    /// The request ids with the lease time at which they were applied, oldest first.
+    /// The request ids, oldest first, each with the replicated clock's reading when the request was applied.
     recent: VecDeque<(u64, RequestId)>,
     first_attempts: HashMap<RequestId, Position>,
 }
@@ -35,7 +35,7 @@ impl DedupTable {
     }
 
     /// Returns the log position of the request's first attempt. If the id is new, inserts it and returns `None`.
-    pub(super) fn first_attempt(&mut self, id: RequestId, clock_ns: u64, position: Position) -> Option<Position> {
+    pub(super) fn lookup_or_insert(&mut self, id: RequestId, clock_ns: u64, position: Position) -> Option<Position> {
         if let Some(first) = self.first_attempts.get(&id) {
             return Some(*first);
         }
@@ -54,10 +54,10 @@ mod tests {
         let mut dedup = DedupTable::default();
         let retention_ns = 65_000_000_000;
         let id = RequestId::from_text("a");
-        assert_eq!(dedup.first_attempt(id, 7, 1), None);
+        assert_eq!(dedup.lookup_or_insert(id, 7, 1), None);
         dedup.evict(7 + retention_ns);
-        assert_eq!(dedup.first_attempt(id, 7 + retention_ns, 2), Some(1));
+        assert_eq!(dedup.lookup_or_insert(id, 7 + retention_ns, 2), Some(1));
         dedup.evict(8 + retention_ns);
-        assert_eq!(dedup.first_attempt(id, 8 + retention_ns, 3), None);
+        assert_eq!(dedup.lookup_or_insert(id, 8 + retention_ns, 3), None);
     }
 }

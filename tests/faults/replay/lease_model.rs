@@ -24,7 +24,7 @@ pub(super) struct LeaseModel {
 }
 
 impl LeaseModel {
-    /// Advances lease time to `stamp_ns`, but never moves it backwards. Returns the resulting lease time.
+    /// Advances the clock that expires leases to `stamp_ns`, but never moves it backwards. Returns the resulting time.
     pub(super) fn advance(&mut self, stamp_ns: u64) -> u64 {
         self.clock_ns = self.clock_ns.max(stamp_ns);
         self.clock_ns

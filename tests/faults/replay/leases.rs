@@ -30,7 +30,7 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub struct Leases {
     latest: BTreeMap<i64, Lease>,
-    /// Leases that ended, and whose id was then granted again by a retried Grant.
+    /// Ended leases whose id was later reused by a retried Grant.
     superseded: Vec<(i64, Lease)>,
     /// The log positions of renewals that failed with "not found", by lease id.
     failed_renewals: BTreeMap<i64, Vec<Position>>,

@@ -15,7 +15,7 @@ use crate::history::{self, Answer, Call, History, Request};
 pub enum WriteIdentity {
     /// The request id of a recorded call.
     Request(RequestId),
-    /// The unique tag of a Register, BatchRegister or Update.
+    /// The unique string that a test client attaches to a Register, BatchRegister or Update to find it in the log.
     Mark(String),
     /// The key and incarnation of a Deregister.
     Deregister(String, i64),
@@ -51,7 +51,7 @@ pub struct WriteGroup<'h> {
 pub struct Matches<'h> {
     /// The attempts and commands of each write.
     pub groups: BTreeMap<WriteIdentity, WriteGroup<'h>>,
-    /// For each call, the index of the first attempt with the same request id, or its own index if it has no id.
+    /// For each call, the index of the first attempt with the same request id. A call without an id maps to itself.
     /// Because of deduplication, a write may have taken effect as early as its first attempt.
     pub first_attempts: Vec<usize>,
     /// For each call, the log position of the last command with the same request id or contents, or 0 if there is none.

@@ -12,7 +12,7 @@ use roster::{
 
 use crate::history::{Key, MARK, Record, Selector, digest};
 
-/// A record, as the registry stores it and as clients should receive it.
+/// An instance in the registry, paired with the record that clients should receive for it.
 #[derive(Debug)]
 pub struct ExpectedRecord {
     /// The record as clients should receive it.
@@ -103,7 +103,7 @@ impl Records {
 
     /// Returns the version created by `revision`, or `None` if that revision didn't change the record.
     #[must_use]
-    pub fn changed_at(&self, key: &str, revision: i64) -> Option<&Version> {
+    pub fn version_created_at(&self, key: &str, revision: i64) -> Option<&Version> {
         self.version_at(key, revision)
             .filter(|version| version.revision == revision)
     }
@@ -180,7 +180,8 @@ pub fn matches(selector: &Selector, stored: &ExpectedRecord) -> bool {
         && selector.tag.as_ref().is_none_or(|tag| spec.tags.contains(&tag.into()))
 }
 
-/// Returns true if the record that a client received equals the expected record. A digest of 0 is ignored.
+/// Returns true if the record that a client received equals the expected record. The digests aren't compared if the
+/// received record has none (its digest is 0).
 #[must_use]
 pub fn is_same_record(received: &Record, stored: &ExpectedRecord) -> bool {
     let record = &stored.record;

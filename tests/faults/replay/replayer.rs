@@ -223,7 +223,7 @@ impl Replayer<'_> {
             progress.revision = revision;
             return;
         };
-        let first_attempt = |id| self.dedup.first_attempt(id, progress.clock_ns, position);
+        let first_attempt = |id| self.dedup.lookup_or_insert(id, progress.clock_ns, position);
         let duplicate_of = requested.id.and_then(first_attempt);
         let kind = |request: Request| EventKind::Command {
             request_digest: command_digest(&requested.command),
@@ -364,7 +364,7 @@ impl Replayer<'_> {
         let changes = progress.changes.remove(&revision).unwrap_or_default();
         let changes = changes
             .into_iter()
-            .map(|change| self.record_change(revision, &change))
+            .map(|change| self.apply_record_change(revision, &change))
             .collect();
         progress.revision = revision;
         self.replay.push(Event {
@@ -378,7 +378,7 @@ impl Replayer<'_> {
         });
     }
 
-    fn record_change(&mut self, revision: i64, change: &Change) -> RecordChange {
+    fn apply_record_change(&mut self, revision: i64, change: &Change) -> RecordChange {
         let key = change.key().to_string();
         let after = change.after.as_ref().map(ExpectedRecord::from_instance);
         let before = match &after {

@@ -37,17 +37,17 @@ impl SkewedClock {
         })))
     }
 
-    /// Changes the rate of the monotonic clock. Returns an id for [`SkewedClock::end_rate`].
-    pub(super) fn set_rate(&self, now: Duration, rate: f64) -> u64 {
-        self.change(now, |rates| rates.begin(rate))
+    /// Changes the rate of the monotonic clock. Returns an id for [`SkewedClock::restore_rate`].
+    pub(super) fn override_rate(&self, now: Duration, rate: f64) -> u64 {
+        self.update_rates(now, |rates| rates.begin(rate))
     }
 
-    /// Undoes one call to [`SkewedClock::set_rate`].
-    pub(super) fn end_rate(&self, now: Duration, id: u64) {
-        self.change(now, |rates| rates.end(id));
+    /// Undoes one call to [`SkewedClock::override_rate`].
+    pub(super) fn restore_rate(&self, now: Duration, id: u64) {
+        self.update_rates(now, |rates| rates.end(id));
     }
 
-    fn change<T>(&self, now: Duration, change: impl FnOnce(&mut OverlappingFaults<f64>) -> T) -> T {
+    fn update_rates<T>(&self, now: Duration, change: impl FnOnce(&mut OverlappingFaults<f64>) -> T) -> T {
         let mut state = self.lock();
         state.reading = state.read(now);
         state.since = now;
@@ -60,7 +60,7 @@ impl SkewedClock {
     }
 
     /// Moves the wall clock in either direction.
-    pub(super) fn jump_wall(&self, by_ms: i64) {
+    pub(super) fn shift_wall_clock(&self, by_ms: i64) {
         self.lock().wall_offset_ms += by_ms;
     }
 
@@ -98,18 +98,18 @@ mod tests {
     #[test]
     fn rate_change_affects_only_later_time() {
         let clock = SkewedClock::new(Duration::from_secs(100));
-        let slow = clock.set_rate(Duration::from_secs(10), 0.5);
-        let stopped = clock.set_rate(Duration::from_secs(20), 0.0);
+        let slow = clock.override_rate(Duration::from_secs(10), 0.5);
+        let stopped = clock.override_rate(Duration::from_secs(20), 0.0);
         let read = |at| clock.lock().read(Duration::from_secs(at));
         assert_eq!(read(30), Duration::from_secs(115));
         clock.jump(Duration::from_secs(7));
-        clock.end_rate(Duration::from_secs(40), slow);
+        clock.restore_rate(Duration::from_secs(40), slow);
         assert_eq!(
             read(41),
             Duration::from_secs(122),
             "the clock must stay stopped while the second fault is active"
         );
-        clock.end_rate(Duration::from_secs(50), stopped);
+        clock.restore_rate(Duration::from_secs(50), stopped);
         assert_eq!(read(51), Duration::from_secs(123));
     }
 }

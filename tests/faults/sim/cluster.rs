@@ -26,18 +26,18 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The simulated time of one step.
+/// The amount of simulated time that passes in each iteration of the simulation.
 const TICK: Duration = Duration::from_millis(2);
 /// An upper bound on simulated time, far above the length of any run.
 const DURATION_MAX: Duration = Duration::from_secs(600);
 /// The minimum latency of a message.
 const LATENCY_MIN: Duration = Duration::from_millis(2);
 pub(super) const LATENCY_MAX: Duration = Duration::from_millis(8);
-/// The maximum number of in-flight segments per stream.
+/// The maximum number of in-flight segments per simulated TCP stream.
 const STREAM_CAPACITY: usize = 65_536;
 /// The number of steps between two checks of the invariants.
 const CHECK_INTERVAL_STEPS: u32 = 5;
-/// The number of steps between two samples of the nodes' state.
+/// The number of simulation steps between two samples of the nodes' state.
 const SAMPLE_INTERVAL_STEPS: u32 = 200;
 /// A node exits if a disk write hangs for this long, as it does in the real server.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -229,7 +229,7 @@ impl SimCluster {
     }
 
     /// Picks the leader half of the time, and a random node otherwise.
-    pub(super) fn random_node(&mut self) -> usize {
+    pub(super) fn leader_or_random_node(&mut self) -> usize {
         let chosen = self.rng.random_range(0..self.machines.len());
         if self.rng.random() {
             self.leader().unwrap_or(chosen)
@@ -240,7 +240,7 @@ impl SimCluster {
 
     /// Picks `count` random nodes, biased towards including the leader.
     pub(super) fn random_nodes(&mut self, count: usize) -> Vec<usize> {
-        let first = self.random_node();
+        let first = self.leader_or_random_node();
         let others: Vec<usize> = (0..self.machines.len()).filter(|node| *node != first).collect();
         let mut chosen: Vec<usize> = others
             .choose_multiple(&mut self.rng, count.saturating_sub(1))

@@ -171,13 +171,13 @@ impl Disk {
         old_writes_survive
     }
 
-    /// Adds latency to every sync. Returns an id for [`Disk::end_slow_down`].
-    pub(super) fn slow_down(&self, by: Duration) -> u64 {
+    /// Adds latency to every sync. Returns an id for [`Disk::remove_latency`].
+    pub(super) fn add_latency(&self, by: Duration) -> u64 {
         self.lock().extra_latency.begin(by)
     }
 
-    /// Undoes one call to [`Disk::slow_down`].
-    pub(super) fn end_slow_down(&self, id: u64) {
+    /// Undoes one call to [`Disk::add_latency`].
+    pub(super) fn remove_latency(&self, id: u64) {
         self.lock().extra_latency.end(id);
     }
 
@@ -203,12 +203,12 @@ impl Disk {
     }
 
     /// Undoes [`Disk::fail_next_sync`], unless a sync has already failed.
-    pub(super) fn cancel_failure(&self) {
+    pub(super) fn cancel_sync_failure(&self) {
         self.lock().fail_next_sync = false;
     }
 
     /// Waits until the disk has failed.
-    pub(super) async fn wait_failed(&self) {
+    pub(super) async fn wait_for_failure(&self) {
         loop {
             let failed = self.failed.notified();
             if self.lock().failure.is_some() {
@@ -289,7 +289,7 @@ impl Disk {
     }
 
     /// Returns the number of syncs so far.
-    pub(super) fn syncs(&self) -> u64 {
+    pub(super) fn sync_count(&self) -> u64 {
         self.lock().syncs
     }
 
@@ -396,7 +396,8 @@ impl Disk {
 pub(super) struct SimulatedLog(Disk);
 
 impl SimulatedLog {
-    /// Applies a change to the visible image and queues it, unless the disk has failed.
+    /// Makes a change visible to readers immediately, and queues it to be written to disk. Returns an error if the disk
+    /// has failed.
     fn apply_and_queue(&self, change: LogMutation, done: Option<WriteCallback>) -> Result<(), StorageError> {
         let error = {
             let mut inner = self.0.lock();

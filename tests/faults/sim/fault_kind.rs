@@ -136,8 +136,8 @@ impl FaultKind {
                 isolate(cluster, vec![leader])
             }
             Self::Bridge => bridge(cluster),
-            Self::Ring => ring(cluster),
-            Self::OneWay => one_way(cluster),
+            Self::Ring => partition_into_ring(cluster),
+            Self::OneWay => cut_one_way(cluster),
             Self::Hold => hold_random_link(cluster),
             Self::Delay => delay(cluster),
             Self::DelayStreams => {
@@ -148,12 +148,12 @@ impl FaultKind {
                 let clients = cluster.clients.clone();
                 delay_streams(cluster, clients)?
             }
-            Self::Stragglers => stragglers(cluster)?,
+            Self::Stragglers => inject_late_messages(cluster)?,
             Self::ResetStreams => reset_streams(cluster),
             Self::ClientPartition => partition_client(cluster),
             Self::SlowDisk => slow_disk(cluster),
             Self::FrozenDisk => on_random_node(cluster, |cluster, node| (freeze(cluster, node), String::new())),
-            Self::FailedDisk => on_running_node(cluster, fail_disk)?,
+            Self::FailedDisk => inject_if_node_is_running(cluster, fail_disk)?,
             Self::FullDisks => {
                 let count = cluster.rng.random_range(1..=cluster.machines.len());
                 let nodes = cluster.random_nodes(count);
@@ -170,9 +170,9 @@ impl FaultKind {
             }
             Self::ClockRate => {
                 let rate = cluster.rng.random_range(0.9..1.1);
-                set_rate(cluster, rate)
+                set_clock_rate(cluster, rate)
             }
-            Self::StoppedClock => set_rate(cluster, 0.0),
+            Self::StoppedClock => set_clock_rate(cluster, 0.0),
             Self::ClockJump => {
                 let by = Duration::from_millis(cluster.rng.random_range(100..600_000));
                 on_random_node(cluster, |cluster, node| {
@@ -183,7 +183,7 @@ impl FaultKind {
             Self::WallClockJump => {
                 let by = cluster.rng.random_range(-90_000_000..90_000_000);
                 on_random_node(cluster, |cluster, node| {
-                    cluster.machines[node].clock.jump_wall(by);
+                    cluster.machines[node].clock.shift_wall_clock(by);
                     (UndoAction::Nothing, format!("{by} ms"))
                 })
             }
@@ -209,7 +209,7 @@ pub(super) enum UndoAction {
     ReleaseLinks(Vec<(String, String)>),
     EndDelays(Vec<DelayId>),
     ReleaseStreams(Vec<FlowOverride<String>>),
-    /// The fault's start time and state.
+    /// Stops delaying the messages to and from an isolated leader. Holds the fault's start time and state.
     EndStragglers(Duration, StragglerFault<String>),
     EndSlowDisk(usize, u64),
     Thaw(usize, u64),
@@ -230,7 +230,7 @@ impl UndoAction {
     /// Ends the fault.
     pub(super) fn apply(self, cluster: &mut SimCluster) {
         match self {
-            // The straggler fault ends when its state is dropped.
+            // Dropping the `StragglerFault` ends it, so there is nothing else to do.
             Self::Nothing | Self::EndStragglers(..) => {}
             Self::ReleaseStreams(overrides) => drop(overrides),
             Self::RestartNodes(nodes) => nodes.into_iter().for_each(|node| cluster.start(node)),
@@ -243,13 +243,13 @@ impl UndoAction {
             Self::EndDelays(delayed) => delayed
                 .iter()
                 .for_each(|id| cluster.link_faults.end_delay(&cluster.sim, id)),
-            Self::EndSlowDisk(node, id) => cluster.machines[node].disk.end_slow_down(id),
+            Self::EndSlowDisk(node, id) => cluster.machines[node].disk.remove_latency(id),
             Self::Thaw(node, id) => cluster.machines[node].disk.thaw(id),
-            Self::CancelDiskFailure(node) => cluster.machines[node].disk.cancel_failure(),
+            Self::CancelDiskFailure(node) => cluster.machines[node].disk.cancel_sync_failure(),
             Self::FreeDisks(full) => full
                 .iter()
-                .for_each(|(node, id)| cluster.machines[*node].free_disk(*id)),
-            Self::RestoreClockRate(node, id) => cluster.machines[node].clock.end_rate(cluster.now(), id),
+                .for_each(|(node, id)| cluster.machines[*node].remove_disk_limit(*id)),
+            Self::RestoreClockRate(node, id) => cluster.machines[node].clock.restore_rate(cluster.now(), id),
             Self::EndDuplication(id) => cluster.duplication.stop(id),
         }
     }
@@ -290,17 +290,17 @@ fn on_random_node(
     cluster: &mut SimCluster,
     inject: impl FnOnce(&mut SimCluster, usize) -> (UndoAction, String),
 ) -> InjectedFault {
-    let node = cluster.random_node();
+    let node = cluster.leader_or_random_node();
     let (undo, details) = inject(cluster, node);
     (vec![node], undo, details)
 }
 
-/// Injects a fault into a running node. Returns `None` if the chosen node is down.
-fn on_running_node(
+/// Picks a random node and injects a fault into it. Returns `None` if that node is down.
+fn inject_if_node_is_running(
     cluster: &mut SimCluster,
     inject: impl FnOnce(&SimCluster, usize) -> UndoAction,
 ) -> Option<InjectedFault> {
-    let node = cluster.random_node();
+    let node = cluster.leader_or_random_node();
     cluster.machines[node].running()?;
     let undo = inject(cluster, node);
     Some((vec![node], undo, String::new()))
@@ -327,9 +327,9 @@ fn isolate(cluster: &mut SimCluster, side: Vec<usize>) -> InjectedFault {
     (side, cut(cluster, links), "in both directions".to_owned())
 }
 
-/// Splits all nodes except one into two groups that can't reach each other.
+/// Partitions the cluster into two groups, leaving one bridge node that can reach both.
 fn bridge(cluster: &mut SimCluster) -> InjectedFault {
-    let bridge = cluster.random_node();
+    let bridge = cluster.leader_or_random_node();
     let rest: Vec<usize> = (0..cluster.machines.len()).filter(|node| *node != bridge).collect();
     let (left, right) = rest.split_at(rest.len() / 2);
     let links = links_between(cluster, left, right);
@@ -338,7 +338,7 @@ fn bridge(cluster: &mut SimCluster) -> InjectedFault {
 }
 
 /// Lets each node reach only its neighbours. A ring of three is fully connected, so in that case one link is cut.
-fn ring(cluster: &mut SimCluster) -> InjectedFault {
+fn partition_into_ring(cluster: &mut SimCluster) -> InjectedFault {
     let nodes = cluster.machines.len();
     let first = cluster.rng.random_range(0..nodes);
     let adjacent = |a: usize, b: usize| (a + 1) % nodes == b || (b + 1) % nodes == a;
@@ -359,9 +359,9 @@ fn ring(cluster: &mut SimCluster) -> InjectedFault {
     ((0..nodes).collect(), cut(cluster, links), String::new())
 }
 
-fn one_way(cluster: &mut SimCluster) -> InjectedFault {
+fn cut_one_way(cluster: &mut SimCluster) -> InjectedFault {
     let (node, count) = (
-        cluster.random_node(),
+        cluster.leader_or_random_node(),
         cluster.rng.random_range(1..=cluster.machines.len()),
     );
     let others: Vec<usize> = cluster
@@ -385,14 +385,14 @@ fn one_way(cluster: &mut SimCluster) -> InjectedFault {
 
 fn hold_random_link(cluster: &mut SimCluster) -> InjectedFault {
     let nodes = cluster.machines.len();
-    let (node, step) = (cluster.random_node(), cluster.rng.random_range(1..nodes));
+    let (node, step) = (cluster.leader_or_random_node(), cluster.rng.random_range(1..nodes));
     let other = (node + step) % nodes;
     let pair = (cluster.name(node), cluster.name(other));
     (vec![node, other], hold(cluster, vec![pair]), String::new())
 }
 
 fn delay(cluster: &mut SimCluster) -> InjectedFault {
-    let node = cluster.random_node();
+    let node = cluster.leader_or_random_node();
     let latency = Duration::from_millis(cluster.rng.random_range(10..250));
     let others = (0..cluster.machines.len()).filter(|other| *other != node);
     let pairs: Vec<_> = others.map(|other| (cluster.name(node), cluster.name(other))).collect();
@@ -404,7 +404,7 @@ fn delay(cluster: &mut SimCluster) -> InjectedFault {
 /// Delays one direction of some streams between a random node and one of `hosts`. Other streams are unaffected.
 fn delay_streams(cluster: &mut SimCluster, mut hosts: Vec<String>) -> Option<InjectedFault> {
     let delays = cluster.streams.delays()?;
-    let node = cluster.random_node();
+    let node = cluster.leader_or_random_node();
     let name = cluster.name(node);
     hosts.retain(|host| *host != name);
     let other = hosts.choose(&mut cluster.rng)?.clone();
@@ -429,7 +429,7 @@ fn delay_streams(cluster: &mut SimCluster, mut hosts: Vec<String>) -> Option<Inj
     (!halves.is_empty()).then(|| (vec![node], UndoAction::ReleaseStreams(overrides), details))
 }
 
-fn stragglers(cluster: &mut SimCluster) -> Option<InjectedFault> {
+fn inject_late_messages(cluster: &mut SimCluster) -> Option<InjectedFault> {
     let delays = cluster.streams.delays()?;
     let node = cluster.leader()?;
     let name = cluster.name(node);
@@ -444,7 +444,7 @@ fn stragglers(cluster: &mut SimCluster) -> Option<InjectedFault> {
 }
 
 fn reset_streams(cluster: &mut SimCluster) -> InjectedFault {
-    let node = cluster.random_node();
+    let node = cluster.leader_or_random_node();
     let name = cluster.name(node);
     let machines = cluster.machines.iter().map(|machine| machine.name.clone());
     let hosts: Vec<String> = machines.chain(cluster.clients.iter().cloned()).collect();
@@ -458,7 +458,7 @@ fn reset_streams(cluster: &mut SimCluster) -> InjectedFault {
 }
 
 fn partition_client(cluster: &mut SimCluster) -> InjectedFault {
-    let node = cluster.random_node();
+    let node = cluster.leader_or_random_node();
     let name = cluster.name(node);
     let client = cluster.clients.choose(&mut cluster.rng).cloned().unwrap_or_default();
     let mut links = vec![(name.clone(), client.clone())];
@@ -471,7 +471,7 @@ fn partition_client(cluster: &mut SimCluster) -> InjectedFault {
 fn slow_disk(cluster: &mut SimCluster) -> InjectedFault {
     let slow = Duration::from_millis(cluster.rng.random_range(20..600));
     on_random_node(cluster, |cluster, node| {
-        let id = cluster.machines[node].disk.slow_down(slow);
+        let id = cluster.machines[node].disk.add_latency(slow);
         (
             UndoAction::EndSlowDisk(node, id),
             format!("{slow:?} extra latency per sync"),
@@ -479,9 +479,9 @@ fn slow_disk(cluster: &mut SimCluster) -> InjectedFault {
     })
 }
 
-fn set_rate(cluster: &mut SimCluster, rate: f64) -> InjectedFault {
+fn set_clock_rate(cluster: &mut SimCluster, rate: f64) -> InjectedFault {
     on_random_node(cluster, |cluster, node| {
-        let id = cluster.machines[node].clock.set_rate(cluster.now(), rate);
+        let id = cluster.machines[node].clock.override_rate(cluster.now(), rate);
         (UndoAction::RestoreClockRate(node, id), format!("rate {rate:.3}"))
     })
 }

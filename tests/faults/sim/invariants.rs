@@ -23,8 +23,8 @@ pub(super) struct InvariantChecker {
     /// The digest of the committed entry at each log index.
     committed: BTreeMap<u64, u64>,
     nodes: Vec<NodeObservation>,
-    /// Each node's recent applied indexes, with timestamps. They cover the last [`WRITE_DELAY_MAX`], which is the
-    /// period whose writes a `kill -9` may lose.
+    /// Each node's recent applied indexes, with timestamps. A `kill -9` may lose the writes made within
+    /// [`WRITE_DELAY_MAX`] of the crash, so the samples go back at least that far.
     applied: Vec<VecDeque<(Duration, LogIndex)>>,
     /// The highest index that a node committed.
     pub(super) max_committed_index: u64,

@@ -127,7 +127,7 @@ impl Machine {
         }))
     }
 
-    /// Limits the disk space. Returns an id for [`Machine::free_disk`].
+    /// Limits the disk space. Returns an id for [`Machine::remove_disk_limit`].
     pub(super) fn limit_disk(&self, space: DiskSpace) -> u64 {
         let id = self.space().begin(space);
         self.update_disk_space();
@@ -135,7 +135,7 @@ impl Machine {
     }
 
     /// Undoes one call to [`Machine::limit_disk`].
-    pub(super) fn free_disk(&self, id: u64) {
+    pub(super) fn remove_disk_limit(&self, id: u64) {
         self.space().end(id);
         self.update_disk_space();
     }
@@ -178,7 +178,7 @@ impl Machine {
                 let mut fatal = raft.fatal();
                 drop(raft);
                 tokio::select! {
-                    () = self.disk.wait_failed() => "its disk failed".to_owned(),
+                    () = self.disk.wait_for_failure() => "its disk failed".to_owned(),
                     exit_reason = fatal.wait_for(Option::is_some) => match exit_reason {
                         Ok(reason) => reason.clone().unwrap_or_default(),
                         Err(_gone) => "Raft has stopped".to_owned(),

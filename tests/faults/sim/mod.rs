@@ -17,7 +17,7 @@
 //! 4. In some runs, a *long phase* follows with a single fault. It lasts long enough to check the guarantees for
 //!    sustained faults.
 //! 5. In the *liveness phase*, at least a majority is healthy and must commit.
-//! 6. Finally everything is healed, the clients stop, and every node must answer a list of all instances.
+//! 6. Finally everything is healed, the clients stop, and every node must be able to list all instances.
 //!
 //! A violation found during the run aborts it and is the only one reported, because the checkers can't run on an
 //! incomplete history.
@@ -71,7 +71,7 @@ const PAUSE_AFTER_DELAY: Duration = Duration::from_millis(500);
 const QUORUM_LOSS_DURATION: Duration = Duration::from_secs(9);
 const ISOLATED_MINORITY_DURATION: Duration = Duration::from_secs(14);
 /// The pause before the long fault, which lets the cluster recover from earlier faults.
-const PAUSE_BEFORE_LONG_PHASE: Duration = Duration::from_millis(500);
+const PAUSE_BEFORE_LONG_FAULT: Duration = Duration::from_millis(500);
 /// The timeout for a healthy majority to commit a command. A stricter limit applies to the 99th percentile over all
 /// seeds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -197,8 +197,8 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
         },
         || u64::try_from(turmoil::sim_elapsed()?.as_nanos()).ok(),
     );
-    // Trace a hash that depends on the random `HashMap` keys. If the keys differ between two runs of the same seed, so
-    // will the traces.
+    // Record a hash that depends on the random seed of `HashMap`. If that seed isn't deterministic, two runs of the
+    // same simulation then produce different traces.
     trace.record(format_args!("keys {:016x}", RandomState::new().hash_one(config.seed)));
     let mut cluster = SimCluster::new(config, &config.dir, trace.clone(), &recorder)?;
     let mut nemesis = Nemesis::new(&mut cluster, recorder.clone());
@@ -214,7 +214,7 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
         cluster.invariants.max_committed_index,
         cluster.invariants.leaders,
     );
-    let syncs = cluster.machines.iter().map(|machine| machine.disk.syncs()).sum();
+    let syncs = cluster.machines.iter().map(|machine| machine.disk.sync_count()).sum();
     let snapshots_sent = cluster.duplication.snapshots_sent();
     if violation.is_none() {
         (0..cluster.machines.len()).for_each(|at| cluster.crash(at, CrashKind::Process));
@@ -265,7 +265,7 @@ fn run(
         }
     }
     // The checkers evaluate the long fault in isolation, so let the cluster recover from earlier faults first.
-    run_for(cluster, PAUSE_BEFORE_LONG_PHASE)?;
+    run_for(cluster, PAUSE_BEFORE_LONG_FAULT)?;
     let long_phase = if cluster.random_ratio(1, 5) {
         nemesis.break_quorum(cluster);
         QUORUM_LOSS_DURATION
@@ -275,7 +275,7 @@ fn run(
     } else {
         Duration::ZERO
     };
-    run_for_with_faults(cluster, nemesis, long_phase)?;
+    run_under_faults(cluster, nemesis, long_phase)?;
 
     nemesis.heal(cluster);
     let faulty = if cluster.random_ratio(1, 2) {
@@ -325,7 +325,7 @@ fn run_for(cluster: &mut SimCluster, duration: Duration) -> Result<(), String> {
 
 /// Runs the simulation for `duration` with the current faults active, and records when a restarted node restores
 /// quorum.
-fn run_for_with_faults(cluster: &mut SimCluster, nemesis: &mut Nemesis, duration: Duration) -> Result<(), String> {
+fn run_under_faults(cluster: &mut SimCluster, nemesis: &mut Nemesis, duration: Duration) -> Result<(), String> {
     let until = cluster.now() + duration;
     while cluster.now() < until {
         nemesis.record_majority_restored(cluster);
@@ -423,7 +423,7 @@ fn wait_for_convergence(cluster: &mut SimCluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Requests a list of all instances and the hash of the state from every node.
+/// Asks every node for its state hash and a list of all instances.
 fn final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &Recorder) -> Result<(), String> {
     let (target, options, recorder) = (target(config, cluster, "last"), options(config), recorder.clone());
     cluster.sim.client("last", async move {

@@ -319,8 +319,8 @@ impl Nemesis {
         self.record_majority_restored(cluster);
     }
 
-    /// Ends the recorded outages if a majority is available again. Each active fault that caused an outage is split
-    /// into two records: one that ends now, and one with `majority_left` set that starts now.
+    /// If a majority is available again, records that the outage has ended. Each active fault that caused the outage is
+    /// split into two records: one that ends now, and one that starts now and has `majority_left` set to true.
     pub(super) fn record_majority_restored(&mut self, cluster: &SimCluster) {
         if !cluster.has_majority() {
             return;

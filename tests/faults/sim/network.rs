@@ -40,11 +40,11 @@ struct StreamsState {
     /// Links that drop all messages.
     cut: BTreeSet<Link>,
     /// Per-stream delay state, or `None` if per-stream delays are disabled to speed up the simulation.
-    delays: Option<Delays>,
+    delays: Option<DelayController>,
 }
 
 /// Controls the delays of individual streams.
-pub(super) type Delays = links::Links<String>;
+pub(super) type DelayController = links::Links<String>;
 
 impl Streams {
     /// Returns a connector that opens streams from one host.
@@ -64,7 +64,7 @@ impl Streams {
                 if streams.lock().cut.contains(&link(&to, &from)) {
                     return std::future::pending().await;
                 }
-                let reset = streams.reset_token(&from, &to);
+                let reset = streams.link_reset_token(&from, &to);
                 let started_at = turmoil::sim_elapsed();
                 match TcpStream::connect((to.as_str(), port)).await {
                     Ok(stream) => Ok(ResettableStream {
@@ -89,7 +89,7 @@ impl Streams {
     }
 
     /// Returns the per-stream delay state, if enabled.
-    pub(super) fn delays(&self) -> Option<Delays> {
+    pub(super) fn delays(&self) -> Option<DelayController> {
         self.lock().delays.clone()
     }
 
@@ -113,7 +113,7 @@ impl Streams {
         }
     }
 
-    fn set_cut(&self, from: &str, to: &str, cut: bool) {
+    fn set_link_cut(&self, from: &str, to: &str, cut: bool) {
         let mut links = self.lock();
         if cut {
             links.cut.insert(link(from, to));
@@ -122,7 +122,7 @@ impl Streams {
         }
     }
 
-    fn reset_token(&self, from: &str, to: &str) -> CancellationToken {
+    fn link_reset_token(&self, from: &str, to: &str) -> CancellationToken {
         self.lock()
             .open
             .entry((from.to_owned(), to.to_owned()))
@@ -137,7 +137,7 @@ impl Streams {
 
 /// Routes a stream through a [`Flow`](crate::flow::Flow) that can delay it. As on a real network, bytes in flight are
 /// delivered even if the sender has given up.
-fn with_delays(delays: &Delays, from: &String, to: &String, stream: TcpStream) -> DuplexStream {
+fn with_delays(delays: &DelayController, from: &String, to: &String, stream: TcpStream) -> DuplexStream {
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
     let (forward, back) = delays.open(from, to);
     tokio::spawn(async move {
@@ -265,22 +265,23 @@ impl LinkFaults {
         let count = self.cuts.entry(link(from, to)).or_default();
         *count += 1;
         if *count == 1 {
-            // turmoil can't hold a link in one direction and cut it in the other, so a cut replaces a hold.
+            // turmoil can't buffer a link's traffic in one direction and drop it in the other, so stop buffering before
+            // partitioning the link.
             if self.is_held(from, to) {
                 sim.release(from, to);
             }
             sim.partition_oneway(from, to);
-            self.streams.set_cut(from, to, true);
+            self.streams.set_link_cut(from, to, true);
         }
     }
 
-    /// Undoes one cut.
+    /// Ends one of the faults that cut a link. The link is restored when the last of them ends.
     pub(super) fn repair(&mut self, sim: &turmoil::Sim<'_>, from: &str, to: &str) {
         let count = self.cuts.entry(link(from, to)).or_default();
         *count = count.saturating_sub(1);
         if *count == 0 {
             sim.repair_oneway(from, to);
-            self.streams.set_cut(from, to, false);
+            self.streams.set_link_cut(from, to, false);
             if self.is_held(from, to) && !self.is_cut(to, from) {
                 sim.hold(from, to);
             }
@@ -296,7 +297,8 @@ impl LinkFaults {
         }
     }
 
-    /// Undoes one hold. Held messages are delivered once no hold remains.
+    /// Ends one of the faults that hold back messages on a link. The messages are delivered once no fault holds or cuts
+    /// the link.
     pub(super) fn release(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str) {
         let count = self.holds.entry(unordered_link(a, b)).or_default();
         *count = count.saturating_sub(1);
@@ -312,7 +314,7 @@ impl LinkFaults {
         (a.to_owned(), b.to_owned(), id)
     }
 
-    /// Undoes one delay.
+    /// Ends one of the faults that add latency to a link.
     pub(super) fn end_delay(&mut self, sim: &turmoil::Sim<'_>, (a, b, id): &DelayId) {
         let delays = self.delays.entry(unordered_link(a, b)).or_default();
         delays.end(*id);

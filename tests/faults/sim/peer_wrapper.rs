@@ -50,15 +50,15 @@ struct DuplicationState {
 impl MessageDuplication {
     /// Starts duplicating messages at the given rate. Returns an id for [`Self::stop`].
     pub(super) fn start(&self, per_million: u64) -> u64 {
-        self.rates().begin(per_million)
+        self.lock_rates().begin(per_million)
     }
 
     /// Undoes one call to [`Self::start`].
     pub(super) fn stop(&self, id: u64) {
-        self.rates().end(id);
+        self.lock_rates().end(id);
     }
 
-    fn rates(&self) -> MutexGuard<'_, OverlappingFaults<u64>> {
+    fn lock_rates(&self) -> MutexGuard<'_, OverlappingFaults<u64>> {
         self.0.rates_per_million.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -130,8 +130,8 @@ impl PeerWrapper {
         let elected = durable.is_some_and(|vote| vote.committed);
         let (granted, durable) = (key(granted), key(durable));
         let terms = (durable.map(|(term, _)| term), granted.map(|(term, _)| term));
-        // The node may have stored a newer vote since then: either one from a later term, or one for the elected leader
-        // of this term.
+        // After granting the vote, the node may have stored a newer one: either in a later term, or for the elected
+        // leader of this term.
         let superseded = terms.0 > terms.1 || (terms.0 == terms.1 && elected);
         if granted != durable && !superseded {
             self.report_violation(format!(
@@ -201,14 +201,14 @@ impl PeerWrapper {
 
     /// Decides whether to duplicate a message, and if so returns the delay for the duplicate.
     fn duplicate_delay(&self) -> Option<Duration> {
-        let per_million = self.duplication.rates().current().copied().unwrap_or(0);
+        let per_million = self.duplication.lock_rates().current().copied().unwrap_or(0);
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
         let duplicate = per_million > 0 && rng.random_range(0..1_000_000) < per_million;
         duplicate.then(|| Duration::from_millis(rng.random_range(0..DUPLICATE_DELAY_MAX_MS)))
     }
 
     /// Traces an append request, and may deliver a duplicate on a separate stream.
-    fn trace_append(&self, from: NodeId, request: &AppendRequest) {
+    fn trace_and_maybe_duplicate_append(&self, from: NodeId, request: &AppendRequest) {
         self.trace_message("append", from, request);
         if let Some(delay) = self.duplicate_delay() {
             let (wrapper, request) = (self.clone(), request.clone());
@@ -252,7 +252,7 @@ impl Consensus for PeerWrapper {
         let requests = requests.inspect(move |request| {
             if let Ok(request) = request {
                 term.get_or_init(|| request.vote.map_or(0, |vote| vote.term));
-                wrapper.trace_append(from, request);
+                wrapper.trace_and_maybe_duplicate_append(from, request);
             }
         });
         let wrapper = self.clone();

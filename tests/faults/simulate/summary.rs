@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{MAX_DESCRIPTION_LINES, Report, Seed};
 
-/// Coverage is checked only in campaigns with at least this many seeds.
+/// Coverage is checked only if at least this many seeds were simulated.
 const COVERAGE_SEEDS_MIN: usize = 100;
 /// The events that must occur in at least one seed. Each pair holds a key in [`Report::coverage`] and the error to
 /// report if the event never occurred.
@@ -23,7 +23,7 @@ const REQUIRED_EVENTS: [(&str, &str); 9] = [
     ("repeated attempts", "no retry was deduplicated"),
 ];
 /// The limit on the 99th percentile of the time it takes a healthy majority to commit.
-const P99_COMMIT_MAX: Duration = Duration::from_secs(5);
+const P99_RECOVERY_MAX: Duration = Duration::from_secs(5);
 
 /// The combined results of all seeds.
 #[derive(Clone, Debug, Default)]
@@ -73,7 +73,7 @@ impl Summary {
     /// Returns the violations that concern all seeds together (missing coverage or slow recovery), as pairs of checker
     /// name and description. Returns none if fewer than `COVERAGE_SEEDS_MIN` seeds have run.
     #[must_use]
-    pub fn campaign_violations(&self) -> Vec<(&'static str, String)> {
+    pub fn aggregate_violations(&self) -> Vec<(&'static str, String)> {
         if self.seeds < COVERAGE_SEEDS_MIN {
             return Vec::new();
         }
@@ -88,9 +88,9 @@ impl Summary {
             violations.push(("coverage", "no faults were injected".to_owned()));
         }
         let [_, p99, _] = self.recovery_percentiles();
-        if u128::from(p99) > P99_COMMIT_MAX.as_millis() {
+        if u128::from(p99) > P99_RECOVERY_MAX.as_millis() {
             let description =
-                format!("p99 time for a healthy majority to commit is {p99} ms; the limit is {P99_COMMIT_MAX:?}");
+                format!("p99 time for a healthy majority to commit is {p99} ms; the limit is {P99_RECOVERY_MAX:?}");
             violations.push(("A3", description));
         }
         violations
@@ -156,7 +156,7 @@ impl Summary {
                 text += &format!("  {checker}: {}\n", description.join("\n    "));
             }
         }
-        for (name, message) in self.campaign_violations() {
+        for (name, message) in self.aggregate_violations() {
             text += &format!("\n{name}: campaign check failed: {message}\n");
         }
         text
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     /// Returns the report of a seed with all required events.
-    fn complete_report(recovered_ms: u64) -> Report {
+    fn passing_report(recovered_ms: u64) -> Report {
         Report {
             faults: [("kill".to_owned(), 1), ("hold".to_owned(), 1)].into(),
             coverage: REQUIRED_EVENTS
@@ -188,33 +188,35 @@ mod tests {
     }
 
     #[test]
-    fn missing_events_fail_large_campaigns() {
-        assert_eq!(summary((0..100).map(|_| complete_report(7))).campaign_violations(), []);
+    fn coverage_is_required_from_100_seeds() {
+        assert_eq!(summary((0..100).map(|_| passing_report(7))).aggregate_violations(), []);
         assert_eq!(
-            summary((0..99).map(|_| Report::default())).campaign_violations(),
+            summary((0..99).map(|_| Report::default())).aggregate_violations(),
             [],
             "coverage must not be checked for fewer than 100 seeds"
         );
         assert_eq!(
-            summary((0..100).map(|_| Report::default())).campaign_violations().len(),
+            summary((0..100).map(|_| Report::default()))
+                .aggregate_violations()
+                .len(),
             REQUIRED_EVENTS.len() + 1
         );
         for (name, message) in REQUIRED_EVENTS {
-            let mut reports: Vec<_> = (0..100).map(|_| complete_report(7)).collect();
+            let mut reports: Vec<_> = (0..100).map(|_| passing_report(7)).collect();
             for report in &mut reports {
                 report.coverage.remove(name);
             }
             assert_eq!(
-                summary(reports.into_iter()).campaign_violations(),
+                summary(reports.into_iter()).aggregate_violations(),
                 [("coverage", message.to_owned())]
             );
         }
         let without = |kind: &str| {
-            let mut report = complete_report(7);
+            let mut report = passing_report(7);
             report.faults.insert(kind.to_owned(), 0);
             report
         };
-        let violations = summary((0..100).map(|_| without("hold"))).campaign_violations();
+        let violations = summary((0..100).map(|_| without("hold"))).aggregate_violations();
         assert_eq!(violations, [("coverage", "no fault of kind hold occurred".to_owned())]);
     }
 
@@ -229,10 +231,10 @@ mod tests {
 
     #[test]
     fn p99_limit_tolerates_one_slow_seed() {
-        let slow = |count: u64| summary((0..100).map(|at| complete_report(if at < count { 9_000 } else { 100 + at })));
+        let slow = |count: u64| summary((0..100).map(|at| passing_report(if at < count { 9_000 } else { 100 + at })));
         assert_eq!(slow(1).recovery_percentiles(), [150, 199, 9_000]);
-        assert_eq!(slow(1).campaign_violations(), []);
-        let names: Vec<_> = slow(2).campaign_violations().iter().map(|(name, _)| *name).collect();
+        assert_eq!(slow(1).aggregate_violations(), []);
+        let names: Vec<_> = slow(2).aggregate_violations().iter().map(|(name, _)| *name).collect();
         assert_eq!(names, ["A3"]);
         assert_eq!(Summary::default().recovery_percentiles(), [0; 3]);
     }

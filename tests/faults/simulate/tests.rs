@@ -13,7 +13,7 @@ fn simulation_binary() -> PathBuf {
     path
 }
 
-fn campaign(seeds: Vec<Seed>, seconds: u64, scratch: &ScratchSpace) -> Campaign {
+fn simulation_config(seeds: Vec<Seed>, seconds: u64, scratch: &ScratchSpace) -> Campaign {
     Campaign {
         program: simulation_binary(),
         seeds,
@@ -45,7 +45,7 @@ fn regression_seeds() -> Vec<Seed> {
 fn regression_seeds_pass() {
     let seeds = regression_seeds();
     let scratch = ScratchSpace::new().unwrap();
-    let summary = run(&campaign(seeds.clone(), 12, &scratch), |_| {});
+    let summary = run(&simulation_config(seeds.clone(), 12, &scratch), |_| {});
     assert_eq!(summary.seeds, seeds.len());
     assert!(summary.failed.is_empty(), "{}", summary.full_report());
     assert!(
@@ -55,13 +55,19 @@ fn regression_seeds_pass() {
     );
 }
 
-/// Also verifies that `HashMap` iteration order is deterministic: each run is a separate process, and the trace depends
-/// on that process's random hash keys.
+/// Each run is a separate process, so this test also fails if random hash keys make `HashMap` iteration order differ
+/// between runs and affect the trace.
 #[test]
 fn same_seed_gives_identical_runs() {
     let scratch = ScratchSpace::new().unwrap();
     let reports: Vec<Report> = (0..2)
-        .map(|_| run(&campaign(vec![Seed { number: 3, nodes: 3 }], 6, &scratch), |_| {}).total)
+        .map(|_| {
+            run(
+                &simulation_config(vec![Seed { number: 3, nodes: 3 }], 6, &scratch),
+                |_| {},
+            )
+            .total
+        })
         .collect();
     let fingerprint = |report: &Report| {
         (
@@ -72,7 +78,11 @@ fn same_seed_gives_identical_runs() {
         )
     };
     assert!(reports[0].events > 0 && !reports[0].trace.is_empty());
-    let other = run(&campaign(vec![Seed { number: 4, nodes: 3 }], 6, &scratch), |_| {}).total;
+    let other = run(
+        &simulation_config(vec![Seed { number: 4, nodes: 3 }], 6, &scratch),
+        |_| {},
+    )
+    .total;
     assert_ne!(
         reports[0].trace, other.trace,
         "different seeds must have different traces"

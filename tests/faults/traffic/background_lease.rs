@@ -17,7 +17,7 @@ const TTL_MS: u64 = 24 * 3_600 * 1_000;
 /// The maximum number of attempts.
 const ATTEMPTS_MAX: u32 = 20;
 
-/// Grants the background lease. Returns true if the grant was acknowledged.
+/// Grants a lease that lasts for the whole run. Returns true if the grant was acknowledged.
 pub async fn grant_background_lease(target: Target, options: Options, recorder: Recorder) -> bool {
     let mut session = Session::new(CLIENT_ID, target, options, recorder, CancellationToken::new());
     let lease = session.next_lease_id();

@@ -17,8 +17,8 @@ pub(super) const DEADLINE: &str = "DEADLINE";
 /// The failure reason if the client stopped waiting for the response.
 pub(super) const GIVEN_UP: &str = "GIVEN_UP";
 
-/// The reason for an unknown outcome if the call went through the client library, which hides its individual attempts.
-pub(super) const VIA_LIBRARY: &str = "LIBRARY";
+/// The reason recorded when an outcome is unknown because the client library hides its individual attempts.
+pub(super) const HIDDEN_BY_LIBRARY: &str = "LIBRARY";
 
 /// The rejections that depend on the state of the registry.
 const REJECTION_REASONS: [Reason; 8] = [

@@ -24,7 +24,7 @@ use crate::history::{Answer, RenewOutcome, Reply, Request};
 const IN_FLIGHT_MAX: usize = 48;
 /// A stream is abandoned after waiting this long for any response. Nodes respond to each message within 5 s.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
-/// The interval for checking [`RESPONSE_TIMEOUT`].
+/// The interval for checking whether [`RESPONSE_TIMEOUT`] has elapsed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of leases in a message.
 const LEASES_PER_MESSAGE_MAX: usize = 40;

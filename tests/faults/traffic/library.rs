@@ -1,4 +1,4 @@
-//! An application that uses the client library: it registers an instance, runs watches and looks up other instances.
+//! An application that uses the client library: it registers an instance, and watches and looks up other instances.
 //!
 //! The library retries internally, so the test can't see individual attempts. Instead, each Register is recorded as one
 //! attempt with an unknown outcome, which lasts for as long as the library might send it. Each response that the
@@ -13,7 +13,7 @@ use roster_client::{Client, Endpoint, Options, Registration, RegistrationState, 
 use tokio::time::Instant;
 
 use super::{
-    classify::{VIA_LIBRARY, classify_library_call},
+    classify::{HIDDEN_BY_LIBRARY, classify_library_call},
     reads::{age_ns, read_options},
     send::INVALID_REVISION,
     session::{LogicalCall, PendingAttempt, Session},
@@ -83,7 +83,7 @@ struct LibraryRegistration {
     /// One Register call for each version of the instance. The library may send any of them until the registration
     /// ends.
     registers: Vec<(LogicalCall, PendingAttempt)>,
-    /// The most recent response exposed by the library.
+    /// The most recent Register response that the client library reported.
     last_response: Option<Arc<v1::RegisterResponse>>,
     held_period: Option<LeaseHeldPeriod>,
 }
@@ -131,7 +131,7 @@ impl LibraryRegistration {
                     self.last_response = Some(Arc::clone(response));
                     self.record_response(session, response);
                 }
-                self.extend_held_period(session, polled_at, response);
+                self.extend_lease_held_period(session, polled_at, response);
             }
             RegistrationState::Registering { .. } | RegistrationState::Lost | RegistrationState::Failed(_) => {
                 self.end_held_period(session);
@@ -140,7 +140,7 @@ impl LibraryRegistration {
         matches!(state, RegistrationState::Failed(_))
     }
 
-    /// Records a Register response exposed by the library.
+    /// Records a Register response that the client library has reported.
     fn record_response(&mut self, session: &Session, response: &v1::RegisterResponse) {
         let instance = response.instance.clone().unwrap_or_default();
         let mark = instance.metadata.get(MARK).cloned().unwrap_or_default();
@@ -149,8 +149,8 @@ impl LibraryRegistration {
             .registers
             .iter_mut()
             .find(|(call, _)| mark_of(&call.request) == mark);
-        // Each Register tags the instance with a unique mark. If none matches, another client has updated the record
-        // since, and the response can't be attributed to a call.
+        // Each Register stores a unique value (`mark`) in the instance's metadata. If the value in the response isn't
+        // one of ours, another client has updated the record, and the response can't be attributed to a call.
         let Some((call, open)) = matching else { return };
         session.begin_attempt_at(call, None, open.sent()).end(Answer::Done {
             revision: header.revision,
@@ -160,7 +160,7 @@ impl LibraryRegistration {
     }
 
     /// Starts or extends the current [`LeaseHeldPeriod`]. `polled_at` must be taken before the state is read.
-    fn extend_held_period(&mut self, session: &Session, polled_at: RunNanos, response: &v1::RegisterResponse) {
+    fn extend_lease_held_period(&mut self, session: &Session, polled_at: RunNanos, response: &v1::RegisterResponse) {
         let period = self.held_period.get_or_insert_with(|| LeaseHeldPeriod {
             client: session.client_id,
             key: self.key.clone(),
@@ -196,7 +196,7 @@ impl LibraryRegistration {
         }
         for (_, open) in self.registers {
             open.end(Answer::Unknown {
-                reason: VIA_LIBRARY.to_owned(),
+                reason: HIDDEN_BY_LIBRARY.to_owned(),
             });
         }
     }
@@ -215,7 +215,7 @@ async fn close_registration(registration: Registration) -> Answer {
         // Either a newer incarnation has replaced the instance, or it was never registered. The library doesn't say
         // which.
         Ok(_) => Answer::Unknown {
-            reason: VIA_LIBRARY.to_owned(),
+            reason: HIDDEN_BY_LIBRARY.to_owned(),
         },
         Err(error) => classify_library_call(&error, false),
     }
@@ -288,7 +288,7 @@ fn node_name(session: &Session, endpoint: &Endpoint) -> Option<String> {
     node.map(|(name, _)| name.clone())
 }
 
-/// Reads instances and lists through the library.
+/// Sends Get and List requests through the library.
 async fn read_repeatedly(mut session: Session, client: Client) {
     while session.is_running() {
         let (request, is_get) = if session.rng.random_bool(0.5) {
@@ -317,7 +317,7 @@ async fn read_repeatedly(mut session: Session, client: Client) {
             answer.map(|answer| (answer.header, answer.instances))
         };
         open.end(match answer {
-            Ok((header, instances)) => read_answer(header, instances),
+            Ok((header, instances)) => answer_from_read(header, instances),
             Err(error) => classify_library_call(&error, true),
         });
         let pause = session.rng.random_range(Duration::ZERO..session.options.think.end * 4);
@@ -325,7 +325,7 @@ async fn read_repeatedly(mut session: Session, client: Client) {
     }
 }
 
-fn read_answer(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> Answer {
+fn answer_from_read(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> Answer {
     let reply = Reply::Read {
         stale: header.as_ref().is_some_and(|header| header.stale),
         age_ns: header.as_ref().and_then(age_ns),

@@ -8,9 +8,9 @@ use super::{session::Session, test_data};
 use crate::history::{Answer, Overview, Reply, Request, Row};
 
 /// The fraction of reads that request leases, services or namespaces rather than instances.
-const OVERVIEW_FRACTION: f64 = 0.2;
-/// The number of recently seen lease ids to remember for GetLease calls. Some of the leases will have ended by then,
-/// which tests lookups of missing leases.
+const NON_INSTANCE_READ_FRACTION: f64 = 0.2;
+/// The number of recently seen lease ids to remember for GetLease calls. Some of these leases end before they are
+/// looked up, which exercises lookups of missing leases.
 const RECENT_LEASES_MAX: usize = 200;
 
 /// Runs the client until it is stopped.
@@ -61,7 +61,7 @@ async fn random_read(session: &mut Session, leases: &mut Vec<i64>) {
         max_age_ns,
         min_revision,
     } = ReadOptions::random(session);
-    let request = if session.rng.random_bool(OVERVIEW_FRACTION) {
+    let request = if session.rng.random_bool(NON_INSTANCE_READ_FRACTION) {
         Request::Overview {
             kind: random_overview(session, leases),
             stale,

@@ -19,7 +19,7 @@ use crate::history::{Overview, Record, Reply, Request, Row};
 const LIST_PAGES_MAX: usize = 10_000;
 /// The maximum number of pages to fetch for a list of leases, services or namespaces. A run can have 100,000 leases,
 /// and checking the first pages is enough.
-const OVERVIEW_PAGES_MAX: usize = 20;
+const SUMMARY_LIST_PAGES_MAX: usize = 20;
 
 /// A page of a response.
 struct Page {
@@ -122,7 +122,7 @@ pub(super) async fn read(
                 let read = Some(read_options(*stale, *max_age_ns, *min_revision));
                 overview_page(registry, leases, *kind, read, page_size, page_token, timeout)
             };
-            read_all_pages(page, OVERVIEW_PAGES_MAX).await
+            read_all_pages(page, SUMMARY_LIST_PAGES_MAX).await
         }
         _ => Err(Status::internal("expected a read request")),
     }
@@ -274,7 +274,7 @@ pub(super) fn read_options(stale: bool, max_age_ns: Option<u64>, min_revision: i
     }
 }
 
-/// Returns the age in the header of a stale response.
+/// Returns the age of a stale read (an upper bound on its staleness) from the response header.
 pub(super) fn age_ns(header: &v1::Header) -> Option<u64> {
     header.age.and_then(duration_from_proto).map(to_nanos)
 }

@@ -14,7 +14,7 @@ const INSTANCES_MAX: usize = 5;
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// After abandoning an instance, the client may try to renew it up to this long before or after it expires.
+/// The maximum time between an abandoned instance's expiry and the renewal that races with it.
 const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
 /// One incarnation of an instance, from its first Register to its end.
@@ -142,8 +142,8 @@ async fn send_register(session: &mut Session, instance: &mut OwnedInstance, max_
             if let Request::Register { expected, .. } = &mut instance.register.request
                 && expected.is_some()
             {
-                // The Register will be resent to renew the lease, and the expected revision would no longer match.
-                // Replace it with an unconditional one.
+                // The client renews the lease by resending this request. By then the expected revision would be out of
+                // date, so replace the request with one that has no expected revision.
                 let (key, incarnation, ttl_ms) = (instance.key.clone(), instance.incarnation, millis(instance.ttl));
                 let fields = instance.register.fields.clone();
                 instance.register = session.new_register(&key, incarnation, Hold::Own { ttl_ms }, None);

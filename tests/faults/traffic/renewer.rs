@@ -20,13 +20,16 @@ use crate::history::{Answer, Hold, Request};
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 2;
 
-/// A late renewal is scheduled up to this long before or after the abandoned lease expires.
+/// The client sometimes renews an abandoned lease close to its expiry, to provoke a race. This is the maximum time
+/// between the expiry and that renewal.
 const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
-/// The TTL of each lease that may still exist, and the times at which abandoned leases are renewed again.
+/// The timing of this client's leases, by lease id.
 #[derive(Default)]
 struct LeaseSchedule {
+    /// The TTL of each lease that the client is renewing or plans to renew again.
     ttl: BTreeMap<i64, Duration>,
+    /// The time at which the client resumes renewing an abandoned lease, so that the renewal races with the expiry.
     renew_again_at: BTreeMap<i64, Instant>,
 }
 
@@ -39,7 +42,7 @@ pub(super) async fn run(mut session: Session) {
     let renew_loop = renew(session.fork(), active_leases.clone(), period, stop_renewals.clone());
     let grant_loop = async {
         while session.is_running() {
-            change_leases(&mut session, &active_leases, &mut leases).await;
+            grant_revoke_or_abandon_leases(&mut session, &active_leases, &mut leases).await;
             session.think().await;
         }
         stop_renewals.cancel();
@@ -47,10 +50,15 @@ pub(super) async fn run(mut session: Session) {
     tokio::join!(renew_loop, grant_loop);
 }
 
-/// Grants, revokes or abandons leases, and renews abandoned ones again when they are due.
-async fn change_leases(session: &mut Session, active_leases: &ActiveLeases, leases: &mut LeaseSchedule) {
+/// Randomly grants a lease, revokes one, or stops renewing some. Also resumes the renewals that were stopped earlier,
+/// once their scheduled time has come.
+async fn grant_revoke_or_abandon_leases(
+    session: &mut Session,
+    active_leases: &ActiveLeases,
+    leases: &mut LeaseSchedule,
+) {
     let now = Instant::now();
-    while let Some(lease) = first_due(&leases.renew_again_at, now) {
+    while let Some(lease) = first_due_lease(&leases.renew_again_at, now) {
         leases.renew_again_at.remove(&lease);
         active_leases.add(lease);
     }
@@ -73,7 +81,7 @@ async fn change_leases(session: &mut Session, active_leases: &ActiveLeases, leas
     }
 }
 
-fn first_due(schedule: &BTreeMap<i64, Instant>, now: Instant) -> Option<i64> {
+fn first_due_lease(schedule: &BTreeMap<i64, Instant>, now: Instant) -> Option<i64> {
     let mut due = schedule.iter().filter(|(_, at)| **at <= now);
     due.next().map(|(&lease, _)| lease)
 }

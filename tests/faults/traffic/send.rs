@@ -81,7 +81,7 @@ async fn call_rpc(channel: Channel, call: &LogicalCall, timeout: Duration) -> Re
         Request::Register { .. } => {
             let request = with_timeout(register_to_wire(call), timeout);
             let response = into_message(registry.register(request)).await?;
-            Ok(record_response(response.header, response.instance))
+            Ok(response_with_record(response.header, response.instance))
         }
         Request::BatchRegister { .. } => {
             let request = with_timeout(batch_to_wire(call), timeout);
@@ -101,7 +101,7 @@ async fn call_rpc(channel: Channel, call: &LogicalCall, timeout: Duration) -> Re
                 ..call.fields.update(key, *incarnation, mark)
             };
             let response = into_message(registry.update(with_timeout(update, timeout))).await?;
-            Ok(record_response(response.header, response.instance))
+            Ok(response_with_record(response.header, response.instance))
         }
         Request::Deregister {
             key,
@@ -222,7 +222,7 @@ pub(super) fn renew_results_from_wire(header: Option<&v1::Header>, results: &[v1
     results.iter().map(convert).collect()
 }
 
-fn record_response(header: Option<v1::Header>, instance: Option<v1::Instance>) -> ApiResponse {
+fn response_with_record(header: Option<v1::Header>, instance: Option<v1::Instance>) -> ApiResponse {
     api_response(header, Reply::Record(record_from_wire(instance.unwrap_or_default())))
 }
 

@@ -37,10 +37,10 @@ const RETRYABLE_REASONS: [&str; 7] = [
 ];
 /// The backoff after a failed attempt.
 const RETRY_BACKOFF: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(80);
-/// The percentage of calls that use a [`LONG_DEADLINE`].
-const LONG_DEADLINE_PERCENT: u32 = 12;
-/// The range of long deadlines. They exceed the server's own 5 s timeout, so that it fires first.
-const LONG_DEADLINE: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::from_secs(8);
+/// The percentage of calls that use a [`LONG_TIMEOUT`].
+const LONG_TIMEOUT_PERCENT: u32 = 12;
+/// The range of long call timeouts. They exceed 5 s, so that the server's own timeout fires first.
+const LONG_TIMEOUT: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::from_secs(8);
 /// A multiplier that maps consecutive client ids to well-separated RNG seeds.
 const SEED_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
@@ -160,7 +160,7 @@ impl Session {
         !self.stop.is_cancelled()
     }
 
-    /// Sleeps for a random think time, or until the client is stopped.
+    /// Sleeps for a random time between calls, or until the client is stopped.
     pub(super) async fn think(&mut self) {
         let pause = self.rng.random_range(self.options.think.clone());
         self.sleep(pause).await;
@@ -200,8 +200,8 @@ impl Session {
 
     /// Returns a random timeout for a call.
     pub(super) fn random_timeout(&mut self) -> Duration {
-        if self.rng.random_ratio(LONG_DEADLINE_PERCENT, 100) {
-            return self.rng.random_range(LONG_DEADLINE);
+        if self.rng.random_ratio(LONG_TIMEOUT_PERCENT, 100) {
+            return self.rng.random_range(LONG_TIMEOUT);
         }
         self.rng.random_range(self.options.deadline.clone())
     }
@@ -276,7 +276,7 @@ impl Session {
         })
     }
 
-    /// Creates an Update call, tagged with a unique [`Mark`], without sending it.
+    /// Creates an Update call without sending it. The call carries a unique [`Mark`] that identifies it in the log.
     pub(super) fn new_update(&mut self, key: &str, incarnation: i64, expected: Option<i64>) -> LogicalCall {
         let mark = self.next_mark();
         self.new_call(Request::Update {
@@ -356,7 +356,7 @@ impl Session {
         }
     }
 
-    /// Starts recording an attempt. The returned guard writes it to the history when dropped.
+    /// Starts recording an attempt. Dropping the returned guard writes the attempt to the history.
     pub(super) fn begin_attempt(&self, call: &mut LogicalCall, node: Option<String>) -> PendingAttempt {
         self.begin_attempt_at(call, node, self.recorder.now())
     }

@@ -21,15 +21,15 @@ const CANCELED: &str = "CANCELED";
 
 /// The result of adding a message to a [`StepAssembler`].
 pub(super) enum AssemblyResult {
-    /// The step is incomplete.
+    /// More messages must arrive before the changes can be applied.
     Incomplete,
-    /// The step is complete.
+    /// A complete set of changes, to be applied together.
     Step(Step),
     /// The watch ended with the given reason.
     Canceled(String),
 }
 
-/// Accumulates messages until they form a complete watch step.
+/// Accumulates watch messages until they form a complete snapshot, batch of changes or progress notification.
 #[derive(Debug, Default)]
 pub(super) struct StepAssembler {
     step: Option<Step>,
@@ -65,7 +65,7 @@ impl StepAssembler {
             self.step = Some(step);
             return AssemblyResult::Incomplete;
         }
-        // A step without a position gets an invalid revision, which the checkers reject.
+        // If the last message has no resume position, record an invalid revision, which the checkers reject.
         step.revision = position.unwrap_or(INVALID_REVISION);
         AssemblyResult::Step(step)
     }
@@ -167,14 +167,14 @@ impl WatchRecording {
         }
     }
 
-    /// Adds a step.
+    /// Records a snapshot, a batch of changes or a progress notification that the stream has delivered.
     pub(super) fn add_step(&mut self, step: Step) {
         if let Some(stream) = &mut self.stream {
             stream.steps.push(step);
         }
     }
 
-    /// Returns the resume position, i.e. the revision of the last step.
+    /// Returns the resume position: the revision of the last snapshot, batch of changes or progress notification.
     pub(super) fn position(&self) -> Option<i64> {
         let steps = &self.stream.as_ref()?.steps;
         steps.last().map(|step| step.revision)
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn new_step_discards_an_incomplete_one() {
+    fn snapshot_discards_incomplete_batch_of_changes() {
         let mut assembler = StepAssembler::default();
         assembler.add(message(Kind::Changes, &[5], true, None), 1);
         let mut reset = message(Kind::Snapshot, &[6], false, Some(8));

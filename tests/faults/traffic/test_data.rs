@@ -99,7 +99,7 @@ impl InstanceFields {
         }
     }
 
-    /// Returns an update that sets these fields.
+    /// Returns an Update request that sets an instance's status, weight and tags to the values in `self`.
     pub(super) fn update(&self, key: &str, incarnation: i64, mark: &str) -> v1::UpdateRequest {
         let others = TAGS.iter().filter(|tag| !self.tags.iter().any(|own| own == *tag));
         v1::UpdateRequest {

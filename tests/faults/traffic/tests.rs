@@ -53,7 +53,8 @@ const EXPECTED_CALLS: [&str; 27] = [
     "services: done records",
     "namespaces: done records",
 ];
-/// The watch events that must occur. Unlike calls, they can't be polled for: a watch is only recorded once it ends.
+/// The watch events that must occur. The test can't wait for them as it does for calls, because a watch is only
+/// recorded once it ends.
 const EXPECTED_WATCH_EVENTS: [&str; 11] = [
     "watch from snapshot",
     "watch from after",

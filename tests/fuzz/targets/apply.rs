@@ -237,7 +237,7 @@ fn generate_command(input: &mut FuzzInput<'_>) -> Command {
     match input.next_below(16) {
         0..6 => Command::Register(Register {
             instance: generate_spec(input),
-            hold: match input.next_below(8) {
+            lease_mode: match input.next_below(8) {
                 0..4 => LeaseMode::Dedicated { ttl: ttl(input) },
                 4..7 => LeaseMode::Shared {
                     lease_id: lease_id(input),
@@ -248,7 +248,7 @@ fn generate_command(input: &mut FuzzInput<'_>) -> Command {
         }),
         6..8 => Command::BatchRegister(BatchRegister {
             instances: (0..input.next_below(5)).map(|_| generate_spec(input)).collect(),
-            hold: match input.next_below(4) {
+            lease_mode: match input.next_below(4) {
                 0 => LeaseMode::Permanent,
                 1 => LeaseMode::Dedicated { ttl: ttl(input) },
                 _ => LeaseMode::Shared {

@@ -6,10 +6,10 @@ use roster::{
     model::{LeaseId, LeaseMode, LeaseTime},
     registry::{Command, Entry, Format},
     wire::{
+        command::{Write, WriteRequest},
         decode_strict,
         internal::{self, log_record::Payload},
         log::{Proposal, entry_from_proto},
-        request::{Write, WriteRequest},
         v1,
     },
 };
@@ -30,7 +30,7 @@ pub(crate) fn check_entry(entry: &Entry) {
     assert!(entry.renewals.iter().all(|id| id.0 > 0 && i64::try_from(id.0).is_ok()));
     for request in &entry.requests {
         if let Command::BatchRegister(batch) = &request.command {
-            assert!(!matches!(batch.hold, LeaseMode::Dedicated { .. }));
+            assert!(!matches!(batch.lease_mode, LeaseMode::Dedicated { .. }));
         }
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use prost::Message;
 use roster::{
     model::NodeId,
-    wire::{deltas, internal, request::Write},
+    wire::{command::Write, deltas, internal},
 };
 
 use super::{Verdict, log_record};
@@ -171,11 +171,11 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         (0, heartbeat().encode_to_vec()),
         (1, vote_message().encode_to_vec()),
         (2, snapshot_head_message().encode_to_vec()),
-        (3, transfer_message().encode_to_vec()),
+        (3, transfer_leader_message().encode_to_vec()),
         (4, append_response_message().encode_to_vec()),
         (5, forward_message(forwarded_command()).encode_to_vec()),
         (5, forward_message(forwarded_renewals()).encode_to_vec()),
-        (6, record_message(6).encode_to_vec()),
+        (6, sample_log_record(6).encode_to_vec()),
         (7, bootstrap_message().encode_to_vec()),
     ];
     messages
@@ -196,7 +196,7 @@ fn leader_vote() -> Option<internal::Vote> {
     })
 }
 
-fn record_message(index: u64) -> internal::LogRecord {
+fn sample_log_record(index: u64) -> internal::LogRecord {
     use internal::log_record::Payload;
     internal::LogRecord {
         term: 3,
@@ -231,7 +231,7 @@ fn append_message() -> internal::AppendRequest {
         prev_log_id: log_id(2, 3),
         leader_commit: log_id(2, 3),
         records: (4..8)
-            .map(|index| record_message(index).encode_to_vec().into())
+            .map(|index| sample_log_record(index).encode_to_vec().into())
             .collect(),
     }
 }
@@ -268,7 +268,7 @@ fn snapshot_head_message() -> internal::SnapshotHead {
     }
 }
 
-fn transfer_message() -> internal::TransferLeaderRequest {
+fn transfer_leader_message() -> internal::TransferLeaderRequest {
     internal::TransferLeaderRequest {
         from: leader_vote(),
         to: NodeId(2).0,

@@ -10,9 +10,9 @@ use roster::{
     registry::Command,
     wire::{
         ApiError, FieldErrors, Path,
+        command::{Write, WriteRequest},
         field::{VIOLATIONS_MAX, VIOLATIONS_MAX_BYTES},
-        request::{self, Write, WriteRequest},
-        v1,
+        request, v1,
     },
 };
 
@@ -169,7 +169,12 @@ pub(crate) fn check_errors(errors: &FieldErrors) {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let messages = [write_seeds(), read_seeds(), watch_seeds(), lease_seeds()];
+    let messages = [
+        write_request_seeds(),
+        read_request_seeds(),
+        watch_seeds(),
+        lease_seeds(),
+    ];
     messages
         .into_iter()
         .flatten()
@@ -181,7 +186,7 @@ fn instance() -> Option<v1::Instance> {
     Some(sample::instance("web", "10.0.0.7:80"))
 }
 
-fn write_seeds() -> Vec<(u8, Vec<u8>)> {
+fn write_request_seeds() -> Vec<(u8, Vec<u8>)> {
     let register = |hold| v1::RegisterRequest {
         instance: instance(),
         hold,
@@ -232,7 +237,7 @@ fn write_seeds() -> Vec<(u8, Vec<u8>)> {
     ]
 }
 
-fn read_seeds() -> Vec<(u8, Vec<u8>)> {
+fn read_request_seeds() -> Vec<(u8, Vec<u8>)> {
     let read = Some(v1::ReadOptions {
         consistency: v1::read_options::Consistency::Stale.into(),
         max_age: sample::duration(2),

@@ -124,8 +124,8 @@ fn check_error(error: Option<ApiError>) -> Verdict {
     let Some(error) = error else {
         return Verdict::Rejected;
     };
-    // An error from another server may exceed our size limits, so encoding it may truncate it. The truncated error must
-    // then round-trip unchanged.
+    // An error from another server may exceed our size limits, so the first encoding may truncate it. After that, the
+    // error must round-trip unchanged.
     let truncated = ApiError::from_status(&error.into_status()).expect("an encoded error is valid");
     assert_eq!(ApiError::from_status(&truncated.clone().into_status()), Some(truncated));
     Verdict::Accepted

@@ -27,7 +27,8 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     Verdict::from_result(&state)
 }
 
-/// Applies an entry with one command of each type, and then a tick entry far enough in the future to expire all leases.
+/// Applies an entry with one command of each type, and then an empty entry whose timestamp is far enough in the future
+/// to expire all leases.
 fn apply_more_entries(state: State) {
     let mut registry = Registry::from_state(state);
     let clock = registry.state().clock();
@@ -57,7 +58,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut entry = entry();
     for step in 0..3 {
         entry.stamp = LeaseTime(LogIndex(step + 1).0 * 4_000_000_000);
-        // Apply the entry once without revoking the shared lease, and once in full.
+        // Apply the entry in two versions, so that there are snapshots both with and without the shared lease: first
+        // only the requests before the RevokeLease, then all of them.
         let is_revoke = |request: &Request| matches!(request.command, Command::RevokeLease { .. });
         let revoke = entry.requests.iter().position(is_revoke);
         let last = entry.requests.split_off(revoke.expect("the entry revokes a lease"));

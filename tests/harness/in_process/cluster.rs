@@ -36,7 +36,7 @@ use super::{
     full_disk::{self, SimulatedDisk},
     identity, member, peer_service,
 };
-use crate::harness::{loopback::free_address, poll, writes::register_entry};
+use crate::harness::{loopback::free_address, poll, writes::registration_entry};
 
 /// Upper bound on any wait, generous enough for a heavily loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -319,10 +319,10 @@ impl Cluster {
         .await
     }
 
-    /// Commits an entry that triggers a snapshot on node `at` (and usually on all running nodes), and returns its
-    /// index. Requires [`Settings::short_log`].
+    /// Commits an entry that triggers a snapshot on the given node (and usually on all running nodes), and returns the
+    /// entry's index. Requires [`Settings::short_log`].
     pub(crate) async fn trigger_snapshot(&self, node_index: usize) -> LogIndex {
-        let committed = self.commit(self.node(node_index).snapshot_entry()).await;
+        let committed = self.commit(self.node(node_index).snapshot_trigger_entry()).await;
         assert!(committed.applied.replies.iter().all(|reply| reply.result.is_err()));
         committed.index
     }
@@ -332,13 +332,13 @@ impl Cluster {
         let (node_index, term) = self.leader().await;
         let raft = &self.node(node_index).raft;
         let proposals: Vec<_> = numbers
-            .map(|number| (number, raft.propose(term, register_entry(number))))
+            .map(|number| (number, raft.propose(term, registration_entry(number))))
             .collect();
         let mut last = LogIndex(0);
         for (number, proposal) in proposals {
             let committed = match proposal.await {
                 Ok(committed) => committed,
-                Err(ProposeError::NotLeader | ProposeError::NoQuorum) => self.commit(register_entry(number)).await,
+                Err(ProposeError::NotLeader | ProposeError::NoQuorum) => self.commit(registration_entry(number)).await,
                 Err(error) => panic!("{number}: {error}"),
             };
             assert!(committed.applied.replies[0].result.is_ok());
@@ -410,7 +410,7 @@ impl ForwardHandler for ConfirmLeaderHandler {
         std::future::ready(response).boxed()
     }
 
-    fn forward_page(
+    fn handle_page_request(
         &self,
         _request: ForwardPageRequest,
     ) -> BoxFuture<'static, Result<ForwardPageResponse, tonic::Status>> {

@@ -60,7 +60,7 @@ impl Default for Settings {
 
 impl Settings {
     /// Returns settings for snapshot tests. `snapshot_after_bytes` is set so that normal writes don't trigger a
-    /// snapshot, but one [`RaftNode::snapshot_entry`] does.
+    /// snapshot, but one [`RaftNode::snapshot_trigger_entry`] does.
     pub(crate) fn short_log(log_kept_entries: u64) -> Self {
         Self {
             log_kept_entries,
@@ -134,7 +134,7 @@ impl RaftNode {
     }
 
     /// Returns a no-op entry that is large enough to trigger a snapshot on this node.
-    pub(crate) fn snapshot_entry(&self) -> Proposal {
+    pub(crate) fn snapshot_trigger_entry(&self) -> Proposal {
         padding_entry(self.settings.snapshot_after_bytes.max(self.raft.next_snapshot_bytes()))
     }
 }

@@ -147,7 +147,7 @@ impl Node {
     }
 
     /// Returns the number of open file descriptors.
-    pub(crate) fn open_files(&self) -> u64 {
+    pub(crate) fn open_fd_count(&self) -> u64 {
         let fd_dir = self.try_pid().map(|pid| format!("/proc/{}/fd", pid.as_raw_nonzero()));
         fd_dir
             .and_then(|fd_dir| fs::read_dir(fd_dir).ok())

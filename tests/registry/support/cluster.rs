@@ -81,7 +81,7 @@ pub struct Cluster {
     in_flight: VecDeque<InFlightEntry>,
     pub last_renewals: BTreeMap<LeaseId, LastRenewal>,
     pub expiries: BTreeMap<InstanceKey, Expiry>,
-    /// Timestamped descriptions of what has happened, for the output of the lease scripts.
+    /// A timestamped event log, which the scripted lease tests print.
     pub events: Vec<String>,
     replies: Vec<Result<Outcome, Rejection>>,
     pub applied_entry_count: usize,

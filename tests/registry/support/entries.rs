@@ -34,7 +34,7 @@ fn any_lease() -> impl Strategy<Value = LeaseId> {
     ]
 }
 
-fn any_hold() -> impl Strategy<Value = LeaseMode> {
+fn any_lease_mode() -> impl Strategy<Value = LeaseMode> {
     prop_oneof![
         4 => any_ttl().prop_map(|ttl| LeaseMode::Dedicated { ttl }),
         3 => any_lease().prop_map(|lease_id| LeaseMode::Shared { lease_id }),
@@ -69,7 +69,7 @@ fn any_spec() -> impl Strategy<Value = InstanceSpec> {
     })
 }
 
-fn any_strings_with_prefix(prefix: char) -> impl Strategy<Value = BTreeSet<String>> {
+fn any_prefixed_string_set(prefix: char) -> impl Strategy<Value = BTreeSet<String>> {
     prop_oneof![
         6 => prop::collection::btree_set((0..4_u32).prop_map(move |n| format!("{prefix}{n}")), 0..3),
         1 => Just((0..60).map(|n| format!("{prefix}{n}")).collect()),
@@ -77,10 +77,10 @@ fn any_strings_with_prefix(prefix: char) -> impl Strategy<Value = BTreeSet<Strin
 }
 
 fn any_update() -> impl Strategy<Value = Command> {
-    let tags = (any_strings_with_prefix('t'), any_strings_with_prefix('t'));
+    let tags = (any_prefixed_string_set('t'), any_prefixed_string_set('t'));
     let metadata = (
-        any_strings_with_prefix('m'),
-        any_strings_with_prefix('m'),
+        any_prefixed_string_set('m'),
+        any_prefixed_string_set('m'),
         prop_oneof![9 => Just(1_usize), 1 => Just(4_000)],
     );
     let fields = (prop::option::of(any_status()), prop::option::of(0_u32..3));
@@ -113,15 +113,16 @@ fn any_update() -> impl Strategy<Value = Command> {
 
 /// Generates any command.
 pub fn any_command() -> impl Strategy<Value = Command> {
-    let register = (any_spec(), any_hold(), any_expected_revision()).prop_map(|(instance, hold, expected)| {
-        Command::Register(Register {
-            instance,
-            hold,
-            expected_mod_revision: expected,
-        })
-    });
-    let batch = (prop::collection::vec(any_spec(), 0..4), any_hold())
-        .prop_map(|(instances, hold)| Command::BatchRegister(BatchRegister { instances, hold }));
+    let register =
+        (any_spec(), any_lease_mode(), any_expected_revision()).prop_map(|(instance, lease_mode, expected)| {
+            Command::Register(Register {
+                instance,
+                lease_mode,
+                expected_mod_revision: expected,
+            })
+        });
+    let batch = (prop::collection::vec(any_spec(), 0..4), any_lease_mode())
+        .prop_map(|(instances, lease_mode)| Command::BatchRegister(BatchRegister { instances, lease_mode }));
     let deregister = (
         any_key(),
         any_expected_revision(),
@@ -144,12 +145,13 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         Command::SetFormat(Format { number, version })
     });
     prop_oneof![
-        16 => register, 6 => batch, 6 => any_update(), 4 => deregister, 6 => grant, 2 => revoke, 1 => any_settings(),
+        16 => register, 6 => batch, 6 => any_update(), 4 => deregister, 6 => grant, 2 => revoke,
+        1 => any_settings_command(),
         1 => format,
     ]
 }
 
-fn any_settings() -> impl Strategy<Value = Command> {
+fn any_settings_command() -> impl Strategy<Value = Command> {
     let limit = || prop::option::of(1..8_u64);
     let limits = (limit(), limit(), limit(), limit(), limit());
     (limits, prop::option::of(0..4_u32)).prop_map(|(limits, format_max)| {
@@ -171,8 +173,8 @@ fn any_request() -> impl Strategy<Value = Request> {
     (id, 0_u32..3, any_command()).prop_map(|(id, checksum, command)| Request { id, checksum, command })
 }
 
-/// Generates fewer than `max_len` entries. Their lease timestamps usually advance, sometimes go backwards, and
-/// occasionally jump ahead by a day.
+/// Generates fewer than `max_len` entries. Their timestamps, which drive lease expiry, usually advance, sometimes go
+/// backwards, and occasionally jump ahead by a day.
 pub fn any_entries(max_len: usize) -> impl Strategy<Value = Vec<Entry>> {
     let advance = prop_oneof![
         10 => (0_i64..1_500).boxed(),

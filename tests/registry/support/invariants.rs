@@ -4,8 +4,8 @@ use super::{InvalidSnapshot, State};
 
 /// Panics unless the state is valid, and its indexes and counts match its records.
 ///
-/// Compares the state with a copy restored from its snapshot. Restoring validates the leases, records, fences and
-/// requests, and rebuilds all derived data from scratch.
+/// Compares the state with a copy restored from its snapshot. Restoring validates every item in the snapshot, and
+/// rebuilds all derived data from scratch.
 pub(crate) fn assert_invariants(state: &State) {
     fn assert_same<T: PartialEq + std::fmt::Debug>(actual: impl Iterator<Item = T>, expected: impl Iterator<Item = T>) {
         assert_eq!(actual.collect::<Vec<_>>(), expected.collect::<Vec<_>>());

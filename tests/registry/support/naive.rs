@@ -19,7 +19,7 @@ use roster::{
 };
 
 const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
-/// The time for which a request stays in the deduplication table, in lease time.
+/// The time for which a request stays in the deduplication table, measured on the replicated clock that expires leases.
 const DEDUP_RETENTION_NS: u64 = 65 * 1_000_000_000;
 
 struct Lease {
@@ -36,7 +36,7 @@ pub struct NaiveModel {
     settings: Settings,
     records: BTreeMap<InstanceKey, Arc<Instance>>,
     leases: BTreeMap<LeaseId, Lease>,
-    /// The highest fenced incarnation of each key, and the fence's deadline.
+    /// For each key, the highest incarnation that is rejected as outdated, and the time at which that restriction ends.
     fences: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
     /// The deduplication table, oldest first. Each request is stored with its apply time and reply.
     dedup_table: Vec<(LeaseTime, Request, CommandReply)>,
@@ -118,7 +118,7 @@ impl NaiveModel {
         let excess = self.dedup_table.len().saturating_sub(limit);
         self.dedup_table.drain(..excess);
         let (mut ended, mut removals) = (0, 0);
-        while let Some(id) = self.next_due_lease() {
+        while let Some(id) = self.next_expired_lease() {
             let more = self.attached_keys(id).len().max(1);
             if ended > 0 && removals + more > REMOVALS_PER_ENTRY as usize {
                 break;
@@ -154,7 +154,7 @@ impl NaiveModel {
         RenewalOutcome::Renewed { ttl, instances }
     }
 
-    fn next_due_lease(&self) -> Option<LeaseId> {
+    fn next_expired_lease(&self) -> Option<LeaseId> {
         let due = self.leases.iter().filter(|(_, lease)| lease.deadline < self.clock);
         due.min_by_key(|(id, lease)| (lease.deadline, **id)).map(|(id, _)| *id)
     }
@@ -206,7 +206,7 @@ impl NaiveModel {
                 let lease = match (&reply.result, &request.command) {
                     (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
                     (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
-                    (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.hold {
+                    (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.lease_mode {
                         LeaseMode::Shared { lease_id } => Some(lease_id),
                         _ => None,
                     },
@@ -316,8 +316,8 @@ impl NaiveModel {
         Ok(())
     }
 
-    fn resolve_hold(&self, spec: &InstanceSpec, hold: LeaseMode) -> Result<TargetLease, Rejection> {
-        match hold {
+    fn resolve_target_lease(&self, spec: &InstanceSpec, lease_mode: LeaseMode) -> Result<TargetLease, Rejection> {
+        match lease_mode {
             LeaseMode::Permanent => Ok(TargetLease::Permanent),
             LeaseMode::Shared { lease_id } => match self.leases.get(&lease_id) {
                 None => Err(Rejection::LeaseNotFound(lease_id)),
@@ -430,7 +430,7 @@ impl NaiveModel {
         let spec = &command.instance;
         self.check_incarnation(&spec.key, spec.incarnation)?;
         self.check_expected_revision(&spec.key, command.expected_mod_revision)?;
-        let target = self.resolve_hold(spec, command.hold)?;
+        let target = self.resolve_target_lease(spec, command.lease_mode)?;
         self.check_capacity(std::slice::from_ref(spec), &target)?;
         let (instance, effect) = self.upsert(spec, &target);
         if effect != RegisterEffect::Unchanged {
@@ -440,7 +440,7 @@ impl NaiveModel {
     }
 
     fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
-        let target = match command.hold {
+        let target = match command.lease_mode {
             LeaseMode::Dedicated { .. } => return Err(invalid_field("hold")),
             LeaseMode::Shared { lease_id } => match self.leases.get(&lease_id) {
                 None => return Err(Rejection::LeaseNotFound(lease_id)),

@@ -144,7 +144,7 @@ async fn fast_watchers_miss_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn overflowing_watchers_miss_nothing() {
+async fn watchers_miss_nothing_when_queues_overflow() {
     let low_limits = HubLimits {
         history_changes: 60,
         queue_changes: 5,

@@ -150,7 +150,7 @@ pub(crate) struct CheckedWatcher {
 pub(crate) enum PollResult {
     Pending,
     Snapshot(Option<ResetReason>),
-    /// A watch step that advanced the view to this revision.
+    /// A batch of changes that advanced the view to this revision.
     Step(Revision),
 }
 
@@ -352,10 +352,10 @@ pub(crate) fn put(service: &str, id: &str, zone: &str) -> Command {
     register(spec(key("default", service, id), zone), LeaseMode::Permanent)
 }
 
-pub(crate) fn register(instance: InstanceSpec, hold: LeaseMode) -> Command {
+pub(crate) fn register(instance: InstanceSpec, lease_mode: LeaseMode) -> Command {
     Command::Register(Register {
         instance,
-        hold,
+        lease_mode,
         expected_mod_revision: None,
     })
 }
@@ -363,7 +363,7 @@ pub(crate) fn register(instance: InstanceSpec, hold: LeaseMode) -> Command {
 pub(crate) fn batch(instances: Vec<InstanceSpec>) -> Command {
     Command::BatchRegister(BatchRegister {
         instances,
-        hold: LeaseMode::Permanent,
+        lease_mode: LeaseMode::Permanent,
     })
 }
 
@@ -419,7 +419,7 @@ pub(crate) fn in_zone(selector: Selector, zone: &str) -> Selector {
     }
 }
 
-/// Returns the default limits, but with one revision per step.
+/// Returns the default limits, changed so that watchers receive one revision at a time.
 pub(crate) fn one_revision_per_step() -> HubLimits {
     HubLimits {
         step_changes: 1,

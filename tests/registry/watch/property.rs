@@ -64,14 +64,14 @@ fn to_command(write: &Write) -> Command {
         Write::Put(n, zone, lease_number) => {
             let mut instance = spec(nth_key(n), ZONES[zone % ZONES.len()]);
             instance.weight = u32::try_from(zone % 3).unwrap();
-            let hold = match lease_number {
+            let lease_mode = match lease_number {
                 None => LeaseMode::Permanent,
                 Some(0) => LeaseMode::Dedicated { ttl: ttl(1_500) },
                 Some(number) => LeaseMode::Shared {
                     lease_id: lease(number),
                 },
             };
-            register(instance, hold)
+            register(instance, lease_mode)
         }
         Write::PutMany(zone) => batch(
             (0..KEY_COUNT)

@@ -111,7 +111,7 @@ fn compacted_position_causes_reset() {
 }
 
 #[test]
-fn other_cluster_causes_reset() {
+fn position_from_other_cluster_resets_watch() {
     let fixture = fixture_with_instances(one_revision_per_step(), 2);
     let mut watcher = fixture.open(select_all(), Start::OtherCluster).unwrap();
     assert_eq!(watcher.drain(), [PollResult::Snapshot(Some(ResetReason::OtherCluster))]);
@@ -150,11 +150,11 @@ fn watch_over_limit_is_rejected_until_another_closes() {
 }
 
 #[test]
-fn lease_expiry_is_one_step_across_services() {
+fn lease_expiry_is_delivered_atomically_across_services() {
     let mut fixture = WatchFixture::new(one_revision_per_step());
     let on_lease = |service, id| {
-        let hold = LeaseMode::Shared { lease_id: lease(1) };
-        register(spec(key("default", service, id), "z1"), hold)
+        let lease_mode = LeaseMode::Shared { lease_id: lease(1) };
+        register(spec(key("default", service, id), "z1"), lease_mode)
     };
     fixture.apply(
         0,
@@ -269,7 +269,7 @@ fn watcher_behind_compacted_history_is_reset() {
 }
 
 #[test]
-fn watcher_compacted_after_snapshot_receives_diff() {
+fn compaction_after_snapshot_causes_diff_not_reset() {
     let mut fixture = fixture_with_instances(limits_with(3, 2), 5);
     let mut watcher = fixture.open(select_all(), Start::Snapshot).unwrap();
     assert_eq!(watcher.poll(), PollResult::Snapshot(None));
@@ -297,7 +297,7 @@ fn outdated_initial_snapshot_is_followed_by_diff() {
 }
 
 #[test]
-fn installed_snapshot_is_delivered_as_one_step() {
+fn installed_snapshot_is_delivered_atomically() {
     let mut fixture = fixture_with_instances(limits_with(100, 4), 6);
     let mut zone_watcher = fixture.open(in_zone(select_all(), "z2"), Start::Snapshot).unwrap();
     let mut all_watcher = fixture.open(select_all(), Start::Snapshot).unwrap();
@@ -522,7 +522,7 @@ async fn waiting_watcher_is_woken() {
 }
 
 #[tokio::test]
-async fn cancelling_next_loses_no_changes() {
+async fn cancelled_read_loses_no_changes() {
     let mut fixture = WatchFixture::new(one_revision_per_step());
     let mut watcher = fixture.open(select_all(), Start::Now).unwrap();
     for i in 0..10 {

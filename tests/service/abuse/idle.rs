@@ -42,8 +42,8 @@ async fn open_silent_connections(target: Target) {
         let Some(byte_interval) = byte_interval else {
             let state = connection.wait_for_close(false, SILENT_CONNECTION_TIMEOUT).await;
             if state == ConnectionState::Open {
-                // When the accept queue overflows, the node may not see a connection until it sends data. Send a byte
-                // to start the node's timeout, and wait again.
+                // When the accept queue overflows, the node may not see a connection until the client sends data. Send
+                // a byte to start the node's timeout, and wait again.
                 let _result = connection.send(b"P").await;
                 return connection.wait_for_close(false, SILENT_CONNECTION_TIMEOUT).await;
             }

@@ -88,7 +88,7 @@ impl ResourceUsage {
         assert!(resident_kib > 0, "{} is not running", node.name);
         Self {
             resident_kib,
-            descriptors: node.open_files(),
+            descriptors: node.open_fd_count(),
             log_lines: node.log().lines().count(),
         }
     }

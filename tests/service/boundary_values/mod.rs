@@ -370,8 +370,8 @@ fn is_write(method: &str) -> bool {
     .contains(&method)
 }
 
-/// The number of accepted and rejected requests for one method. Both must be non-zero, or the test has not reached the
-/// limits.
+/// The number of accepted and rejected requests for one method. Both must be non-zero, which shows that the test tried
+/// values on both sides of the limits.
 #[derive(Debug, Default)]
 struct MethodStats {
     accepted: usize,
@@ -468,8 +468,8 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"
     );
-    // Few requests may fail with FENCED. Such a request was rejected because of an earlier one, so its own mutated
-    // field went untested.
+    // FENCED errors must be rare. Such an error means that an earlier request raised the incarnation, so it says
+    // nothing about the field under test.
     let fenced = |count: &MethodStats| count.reasons.get("FENCED").copied().unwrap_or_default();
     assert!(counts.values().map(fenced).sum::<usize>() < 5, "{counts:?}");
     cluster.assert_equal_states().await;

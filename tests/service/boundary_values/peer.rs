@@ -119,7 +119,7 @@ fn valid_request(method: &MethodDescriptor, call_metadata: &CallMetadata) -> Dyn
 }
 
 /// Returns true if the variant has a valid non-zero term, which Raft could legitimately act on.
-fn would_take_effect(variant: &Variant) -> bool {
+fn has_valid_term(variant: &Variant) -> bool {
     variant.path.ends_with("term")
         && variant.is_well_formed
         && !["U64(0)", "U64(18446744073709551615)"].contains(&variant.description.as_str())
@@ -172,7 +172,7 @@ async fn invalid_peer_messages_change_nothing() {
         let path = format!("/{}/{}", peer.full_name(), method.name());
         for variant in variants(&valid_request(&method, &call_metadata))
             .iter()
-            .filter(|variant| !would_take_effect(variant))
+            .filter(|variant| !has_valid_term(variant))
         {
             sent += 1;
             send_variant(&channel, &path, variant, &call_metadata).await;
@@ -239,7 +239,8 @@ async fn send_variant(channel: &Channel, path: &str, variant: &Variant, call_met
         Ok(response) if variant.is_well_formed && path.ends_with("/Forward") => {
             use internal::forward_response::Response;
             let response: internal::ForwardResponse = prost::Message::decode(response).expect("a valid response");
-            // Followers also answer ConfirmLeader requests.
+            // `ConfirmedThrough` is allowed, because it is the response to ConfirmLeader, a request that followers also
+            // handle.
             let rejected = matches!(
                 response.response,
                 Some(Response::Failure(_) | Response::ConfirmedThrough(_)) | None

@@ -104,7 +104,7 @@ impl Cluster {
         endpoints.join(",")
     }
 
-    /// Returns the process ids of the nodes, in the order of the endpoints.
+    /// Returns the nodes' process ids as a comma-separated list, in the order of the endpoints.
     pub(crate) fn pids(&self) -> String {
         let pids: Vec<String> = self.nodes.iter().map(|node| node.pid.to_string()).collect();
         pids.join(",")
@@ -362,8 +362,8 @@ fn kill(pid: u32, signal: Signal) -> Result<(), Error> {
     }
     let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
-        // `waitpid` only works for our own children. For a node that another process spawned, check whether it is gone
-        // or has become a zombie.
+        // `waitpid` only works for our own children. If another process spawned the node, check instead whether the
+        // node's process is gone or has become a zombie.
         let status = waitpid(Some(process), WaitOptions::NOHANG);
         if matches!(status, Ok(Some(_))) || test_kill_process(process).is_err() || is_zombie(pid) {
             return Ok(());

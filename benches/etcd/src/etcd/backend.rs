@@ -53,7 +53,7 @@ impl Backend for Etcd {
 
     async fn member(&self, endpoint: &Endpoint) -> Result<Member, Failure> {
         let status = with_timeout(SETUP_TIMEOUT, connect(endpoint).await?.client.status()).await;
-        let status = status.map_err(|error| error.failure("read the node status"))?;
+        let status = status.map_err(|error| error.into_failure("read the node status"))?;
         Ok(Member {
             endpoint: endpoint.clone(),
             name: endpoint.to_string(),
@@ -67,7 +67,7 @@ impl Backend for Etcd {
 
     async fn grant(&self, ttl: Duration) -> Result<i64, Failure> {
         let result = self.setup_connection.clone().grant(ttl).await;
-        result.map_err(|error| error.failure("grant a lease"))
+        result.map_err(|error| error.into_failure("grant a lease"))
     }
 
     async fn renew(&self, lease_ids: &[i64]) -> Result<usize, Failure> {
@@ -77,7 +77,7 @@ impl Backend for Etcd {
                 .try_send(Renewal { seq: 0, id })
                 .expect("the queue has capacity for all leases");
         }
-        let to_failure = |error: CallError| error.failure("renew");
+        let to_failure = |error: CallError| error.into_failure("renew");
         let responses = self
             .setup_connection
             .clone()
@@ -108,7 +108,7 @@ impl Backend for Etcd {
             let put = client.put(key, value, Some(PutOptions::new().with_lease(lease_id)));
             let response = with_timeout(SETUP_TIMEOUT, put)
                 .await
-                .map_err(|error| error.failure("put"))?;
+                .map_err(|error| error.into_failure("put"))?;
             revision = response.header().map_or(0, ResponseHeader::revision);
         }
         Ok(revision)

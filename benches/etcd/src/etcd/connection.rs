@@ -27,8 +27,8 @@ pub(super) struct EtcdConnection {
     renewals: RenewalStream,
 }
 
-/// A keep-alive stream for single renewals. It is opened on first use and reused until it fails. Each clone opens its
-/// own stream. The mutex is never locked and only makes the type `Sync`.
+/// A keep-alive stream that renews one lease at a time. The stream is opened on first use and reused until it fails.
+/// Each clone opens its own stream. The mutex is never locked; it exists only to make the type `Sync`.
 #[derive(Default)]
 struct RenewalStream(Mutex<Option<(mpsc::Sender<Renewal>, ResponseStream<RenewalCounts>)>>);
 
@@ -42,7 +42,7 @@ impl EtcdConnection {
     pub(super) async fn new(channel: Channel, timeout: Duration) -> Result<Self, Failure> {
         let client = Client::from_channel(etcd_client::Channel::Tonic(channel.clone()), None).await;
         Ok(Self {
-            client: client.map_err(|error| client_error(error).failure("connect"))?,
+            client: client.map_err(|error| client_error(error).into_failure("connect"))?,
             channel,
             timeout,
             renewals: RenewalStream::default(),
@@ -102,8 +102,8 @@ impl Connection for EtcdConnection {
 
     async fn list(&mut self, query: &ListQuery) -> Result<usize, CallError> {
         let mut options = GetOptions::new().with_prefix();
-        // etcd has no equivalent of `min_revision`. If it is set, use a linearizable read, which sees all acknowledged
-        // writes.
+        // etcd has no equivalent of `min_revision`. If the query sets one, fall back to a linearizable read, which sees
+        // all acknowledged writes.
         if query.stale && query.min_revision == 0 {
             options = options.with_serializable();
         }
@@ -143,7 +143,7 @@ impl Connection for EtcdConnection {
         watch::open(&mut self.client, service, count, |response| response).await
     }
 
-    fn write_tags(changes: &WatchResponse) -> impl Iterator<Item = Option<WriteTag>> {
+    fn parse_write_tags(changes: &WatchResponse) -> impl Iterator<Item = Option<WriteTag>> {
         changes.events().iter().map(watch::parse_write_tag)
     }
 
@@ -151,6 +151,6 @@ impl Connection for EtcdConnection {
         let deleted_indexes =
             |response: WatchResponse| response.events().iter().map(watch::deleted_instance_index).collect();
         let result = watch::open(&mut self.client, service, 1, deleted_indexes).await;
-        result.map_err(|error| error.failure("watch"))
+        result.map_err(|error| error.into_failure("watch"))
     }
 }

@@ -8,13 +8,13 @@ use tonic::{Code, Status};
 /// Converts an `etcd-client` error into a [`CallError`].
 pub(super) fn client_error(error: etcd_client::Error) -> CallError {
     match error {
-        etcd_client::Error::GRpcStatus(status) => status_error(&status),
+        etcd_client::Error::GRpcStatus(status) => status_to_call_error(&status),
         other => CallError::new("CLIENT", other.to_string()),
     }
 }
 
 /// Converts a gRPC status into a [`CallError`].
-pub(super) fn status_error(status: &Status) -> CallError {
+pub(super) fn status_to_call_error(status: &Status) -> CallError {
     let reason = match status.code() {
         Code::Unavailable => "UNAVAILABLE",
         Code::DeadlineExceeded => "DEADLINE_EXCEEDED",

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 use tonic_prost::ProstCodec;
 
-use super::error::status_error;
+use super::error::status_to_call_error;
 
 /// A request to renew one lease. etcd's protocol has no sequence number, so `seq` is only tracked client-side.
 #[derive(Clone, Copy)]
@@ -58,9 +58,9 @@ pub(super) async fn open(
     let result = grpc
         .streaming(tonic::Request::new(requests), path, ProstCodec::default())
         .await;
-    let responses = result.map_err(|status| status_error(&status))?.into_inner();
+    let responses = result.map_err(|status| status_to_call_error(&status))?.into_inner();
     let responses = responses.map(move |response| {
-        let KeepAliveResponse { id, ttl } = response.map_err(|status| status_error(&status))?;
+        let KeepAliveResponse { id, ttl } = response.map_err(|status| status_to_call_error(&status))?;
         match in_flight_rx.try_recv() {
             Ok(renewal) if renewal.id == id => Ok(RenewalCounts {
                 seq: renewal.seq,

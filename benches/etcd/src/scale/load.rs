@@ -105,7 +105,7 @@ impl LoadGenerator {
         while self.is_running() {
             rounds.tick().await;
             let ids = leases.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            // Spread the renewals across the round to simulate many independent clients.
+            // Spread the batches over the renewal interval to simulate many independent clients.
             let batches = ids.chunks(RENEWAL_BATCH_SIZE);
             let mut ticker =
                 interval((LEASE_TTL / 3) * 9 / 10 / u32::try_from(batches.len().max(1)).unwrap_or(u32::MAX));
@@ -294,7 +294,7 @@ impl LoadGenerator {
                 continue;
             };
             if let WatchEvent::Step(step) = event.context("the watch of all services failed")? {
-                let count = step.changes().filter(|change| is_false_expiry(change)).count() as u64;
+                let count = step.changes().filter(|change| is_unexpected_expiry(change)).count() as u64;
                 self.expired.fetch_add(count, Ordering::Relaxed);
             }
         }
@@ -321,7 +321,7 @@ fn list_request(index: usize, stale: bool) -> v1::ListRequest {
 
 /// Returns true if the change is the expiry of an instance that is being kept alive. Instances left behind by
 /// `roster bench` are expected to expire and are ignored.
-fn is_false_expiry(change: &v1::Change) -> bool {
+fn is_unexpected_expiry(change: &v1::Change) -> bool {
     let is_kept_alive = |key: &v1::InstanceKey| key.service.starts_with(SERVICE_PREFIX);
     change.reason() == v1::change::Reason::Expired && change.removed.as_ref().is_some_and(is_kept_alive)
 }

@@ -57,8 +57,8 @@ const KILL_DELAY: Duration = Duration::from_secs(20);
 const LEFTOVER_EXPIRY_WAIT: Duration = Duration::from_secs(75);
 /// The interval for polling the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of entries to add to the current applied index when requesting state hashes. A node can't hash a past
-/// state, so the request must arrive before the node applies the requested index.
+/// State hashes are requested for a log index this far ahead of the current applied index. A node can't hash a past
+/// state, so the request must arrive before the node applies that entry.
 const HASH_INDEX_MARGIN: i64 = 30;
 /// The maximum time to wait for the nodes to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -169,7 +169,7 @@ impl ScaleArgs {
         .await?;
         let costs_small = self.measure_costs(&cluster).await?;
         self.print_progress(format_args!("registering {} instances", self.instances));
-        let (started_at, before) = (Instant::now(), disk_writes(&cluster)?);
+        let (started_at, before) = (Instant::now(), disk_bytes_written(&cluster)?);
         register_instances(
             &load.client,
             baseline_services..load.services,
@@ -180,14 +180,14 @@ impl ScaleArgs {
         .await?;
         let fill_stats = FillStats {
             elapsed: started_at.elapsed(),
-            bytes: bytes_written_between(&disk_writes(&cluster)?, &before),
+            bytes: bytes_written_between(&disk_bytes_written(&cluster)?, &before),
             instances: self.instances - BASELINE_INSTANCES,
         };
         let costs_large = self.measure_costs(&cluster).await?;
 
         self.print_progress(format_args!("running {} minutes of load", self.minutes));
         let not_found = load.not_found.load(Ordering::Relaxed);
-        let written_before = disk_writes(&cluster)?;
+        let written_before = disk_bytes_written(&cluster)?;
         let mut tasks = JoinSet::new();
         for index in 0..WRITER_COUNT {
             let load = load.clone();
@@ -208,7 +208,7 @@ impl ScaleArgs {
         }
         tasks.spawn(load.clone().watch_all());
         let events = self.run_load(&mut cluster).await?;
-        let written_after = disk_writes(&cluster)?;
+        let written_after = disk_bytes_written(&cluster)?;
         let final_rss = resident_bytes(&cluster)?;
         load.stop.store(true, Ordering::Relaxed);
         let mut failures = Vec::new();
@@ -221,7 +221,7 @@ impl ScaleArgs {
         renewers.shutdown().await;
         drop(cluster);
         if failures.is_empty() && state_check.is_ok() {
-            // The data directory holds gigabytes, so delete it. It is kept for debugging if the run failed.
+            // Delete the data directory, which can hold gigabytes. After a failed run, keep it for debugging.
             remove_dir_if_exists(&self.dir)?;
         }
         report::to_json(report::RunData {
@@ -302,7 +302,8 @@ impl ScaleArgs {
                     .iter()
                     .any(|(snapshot_node, range)| *snapshot_node != node && range.from > since);
                 let no_snapshot_running = snapshot_starts.iter().all(Option::is_none);
-                // Once another node has built a snapshot, it has purged the log entries that the follower needs.
+                // A node purges its log after building a snapshot. Restart the follower only after that has happened,
+                // so that it has to catch up from a snapshot.
                 if purged && no_snapshot_running {
                     self.print_progress(format_args!("restarting the follower"));
                     cluster.restart_node(node)?;
@@ -397,7 +398,7 @@ fn resident_bytes(cluster: &Cluster) -> Result<Vec<u64>, Error> {
 }
 
 /// Returns the number of bytes that each node's process has written to the disk.
-fn disk_writes(cluster: &Cluster) -> Result<WrittenBytes, Error> {
+fn disk_bytes_written(cluster: &Cluster) -> Result<WrittenBytes, Error> {
     let totals = cluster
         .nodes()
         .map(|(_, pid)| Ok((pid, read_proc_field(pid, "io", "write_bytes:")?)));

@@ -128,7 +128,7 @@ impl ExpiryBench {
                             .register(registration)
                             .await
                             .and_then(B::Connection::lease_id);
-                        Ok::<_, Failure>((index, lease_id.map_err(|error| error.failure("register"))?))
+                        Ok::<_, Failure>((index, lease_id.map_err(|error| error.into_failure("register"))?))
                     }
                 })
                 .buffer_unordered(CONCURRENT_REGISTRATIONS);
@@ -233,8 +233,8 @@ impl ExpiryBench {
         for result in results.tasks {
             match result {
                 TaskResult::Removals(result) => removals = *result,
-                TaskResult::Renewals(pair) => merge_pairs(&mut renewals, *pair),
-                TaskResult::Writes(pair) => merge_pairs(&mut writes, *pair),
+                TaskResult::Renewals(pair) => merge_measurements(&mut renewals, *pair),
+                TaskResult::Writes(pair) => merge_measurements(&mut writes, *pair),
             }
         }
         let mut parameters = Map::new();
@@ -295,7 +295,7 @@ impl ExpiryBench {
     }
 }
 
-fn merge_pairs(total: &mut (Measurements, Measurements), pair: (Measurements, Measurements)) {
+fn merge_measurements(total: &mut (Measurements, Measurements), pair: (Measurements, Measurements)) {
     total.0.merge(pair.0);
     total.1.merge(pair.1);
 }

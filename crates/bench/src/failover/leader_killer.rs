@@ -18,7 +18,7 @@ use crate::{
 /// The maximum time to wait for the cluster to become healthy, both before and after the leader is killed.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The cluster is considered available if its latest acknowledgement is at most this old.
+/// The cluster is considered available if it has acknowledged a request within this period.
 const ACK_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// The result of one failover.
@@ -139,7 +139,7 @@ impl<B: Backend> LeaderKiller<B> {
             .env("ROSTER_LEADER", &leader.name)
             .env("ROSTER_LEADER_ENDPOINT", leader.endpoint.to_string())
             .stdin(std::process::Stdio::null())
-            // Discard the command's stdout, because the report is printed there.
+            // Discard the command's output, so that it doesn't get mixed into the benchmark report on stdout.
             .stdout(std::process::Stdio::null())
             .kill_on_drop(true)
             .status()

@@ -231,7 +231,7 @@ fn downtime_metrics(rounds: &[RoundResult]) -> Vec<Metric> {
         let (median, longest) = (gaps.get(gaps.len() / 2).copied(), gaps.last().copied());
         let line = match (median, longest) {
             (Some(median), Some(longest)) => format!(
-                "longest gap between acknowledged {operation}s in a round: median {}, max {} ({} rounds)",
+                "{operation} downtime per failover: median {}, max {} ({} rounds)",
                 format_micros(median),
                 format_micros(longest),
                 gaps.len()
@@ -325,15 +325,15 @@ mod tests {
             value("rounds").and_then(|rounds| rounds.as_array().map(Vec::len)),
             Some(3)
         );
-        assert!(
-            metrics
-                .iter()
-                .any(|metric| metric.line.contains("a round: median 600 ms, max 700 ms (3 rounds)"))
-        );
+        assert!(metrics.iter().any(|metric| {
+            metric
+                .line
+                .contains("per failover: median 600 ms, max 700 ms (3 rounds)")
+        }));
     }
 
     #[test]
-    fn gap_metrics_are_null_without_rounds() {
+    fn downtime_metrics_are_null_without_rounds() {
         assert!(
             downtime_metrics(&[])
                 .iter()

@@ -91,7 +91,7 @@ pub struct DeliveryTracker {
     records_per_writer: u64,
     /// The next expected sequence number of each writer.
     next_seq: Vec<u64>,
-    /// The ranges of sequence numbers that were skipped since the last call to [`Self::finish_step`].
+    /// The ranges of sequence numbers that were skipped since the last call to [`Self::classify_gaps`].
     gaps: Vec<Gap>,
     /// The sequence numbers seen in the current snapshot, per writer. `None` if no snapshot is in progress.
     snapshot: Option<Vec<Vec<u64>>>,
@@ -144,7 +144,7 @@ impl DeliveryTracker {
     }
 
     /// Classifies skipped changes as coalesced or lost. Call this after a message whose `more` flag is false.
-    pub fn finish_step(&mut self) {
+    pub fn classify_gaps(&mut self) {
         for gap in self.gaps.drain(..) {
             // The writer's last `records_per_writer` writes are each the latest write to a record. They can't have been
             // coalesced, so any that are missing were lost.
@@ -177,7 +177,8 @@ impl DeliveryTracker {
         let oldest_live_seq = end.saturating_sub(self.records_per_writer);
         let live_count = seqs.iter().filter(|&&seq| seq >= oldest_live_seq).count() as u64;
         self.anomalies.lost += end - oldest_live_seq - live_count;
-        // The snapshot must not contain writes that were overwritten later. Count any such writes as duplicates.
+        // Writes before `oldest_live_seq` have been overwritten by newer ones. If the snapshot still contains any of
+        // them, count them as duplicates.
         self.anomalies.duplicated += seqs.len() as u64 - live_count;
         let new_changes = seqs.iter().filter(|&&seq| seq >= next_seq).count() as u64;
         self.anomalies.coalesced += (end - next_seq).saturating_sub(new_changes);
@@ -203,7 +204,7 @@ mod tests {
                 sent_us: 0,
             });
         }
-        tracker.finish_step();
+        tracker.classify_gaps();
     }
 
     fn anomalies(lost: u64, duplicated: u64, coalesced: u64, resets: u64) -> Anomalies {
@@ -261,10 +262,11 @@ mod tests {
     #[test]
     fn overwritten_changes_count_as_coalesced() {
         let mut tracker = DeliveryTracker::new(1, 10);
-        // One delivery covers writes 0 to 14. It omits 0 to 4, which were overwritten.
+        // Of writes 0 to 14, the watcher skips 0 to 4, which have been overwritten.
         deliver(&mut tracker, 5..15);
         assert_eq!(tracker.anomalies, anomalies(0, 0, 5, 0));
-        // One delivery covers writes 15 to 39. It omits 15 to 29, which were overwritten, and 35, which was not.
+        // Of writes 15 to 39, the watcher skips 15 to 29, which have been overwritten. It also misses write 35, which
+        // hasn't been overwritten and so counts as lost.
         deliver(&mut tracker, (30..40).filter(|&seq| seq != 35));
         assert_eq!(tracker.anomalies, anomalies(1, 0, 20, 0));
     }

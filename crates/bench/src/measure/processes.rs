@@ -69,12 +69,12 @@ impl Processes {
             let status = parse_resident_bytes(&read("status")?);
             usage
                 .resident_bytes
-                .push(status.ok_or_else(|| format!("process {id} has exited: it has no resident memory"))?);
+                .push(status.ok_or_else(|| format!("process {id} has exited"))?);
         }
         Ok(usage)
     }
 
-    /// Returns the usage between `start`, an earlier result of [`Self::usage`], and now.
+    /// Returns the resource usage since `start`, which is an earlier result of [`Self::usage`].
     pub fn usage_since(&self, start: Option<Result<ResourceUsage, String>>) -> ServerUsage {
         if self.is_empty() {
             return ServerUsage::NotRequested;

@@ -36,7 +36,7 @@ impl Report {
             for (reason, count, message) in stats.measurements.errors.iter() {
                 let name = stats.name;
                 lines.push(format!(
-                    "failed {name} operations: {count} with {reason}, first error: {message}"
+                    "{count} {name} operations failed with {reason}; first error: {message}"
                 ));
             }
         }
@@ -169,7 +169,7 @@ mod tests {
             [
                 "lost 0",
                 "server memory at the end: 981.4 KiB, 981.4 KiB",
-                "failed register operations: 1 with NO_LEADER, first error: no leader",
+                "1 register operations failed with NO_LEADER; first error: no leader",
             ]
         );
     }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn run_fails_on_violation_or_without_successes() {
+    fn run_fails_on_violation_or_if_all_operations_fail() {
         let mut with_violation = report(ServerUsage::NotRequested);
         with_violation.violation = Some("1 event was lost".into());
         assert!(

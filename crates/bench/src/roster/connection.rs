@@ -156,13 +156,13 @@ impl Connection for RosterConnection {
         super::watch::open(&mut self.registry, selector, count).await
     }
 
-    fn write_tags(changes: &Self::Changes) -> impl Iterator<Item = Option<WriteTag>> {
+    fn parse_write_tags(changes: &Self::Changes) -> impl Iterator<Item = Option<WriteTag>> {
         changes.iter().map(|change| super::watch::parse_write_tag(change))
     }
 
     async fn watch_expiry(&mut self, service: &str) -> Result<ResponseStream<ExpiryMessage>, Failure> {
         let selector = self.selector(service);
-        super::watch::open_expiry(&mut self.registry, selector).await
+        super::watch::open_expiry_watch(&mut self.registry, selector).await
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) async fn open(
             return Err(CallError::new("ENDED", "the node closed the stream"));
         };
         match message.kind() {
-            Kind::Canceled => return Err(cancel_error(&message)),
+            Kind::Canceled => return Err(cancellation_error(&message)),
             Kind::Snapshot if message.changes.is_empty() => open_count += 1,
             Kind::Snapshot | Kind::Changes | Kind::Unspecified => {
                 return Err(CallError::new(
@@ -79,7 +79,7 @@ pub(super) async fn open(
 }
 
 /// Opens a watch from the current revision, and waits for its first message.
-pub(super) async fn open_expiry(
+pub(super) async fn open_expiry_watch(
     client: &mut RegistryClient<Channel>,
     selector: v1::Selector,
 ) -> Result<ResponseStream<ExpiryMessage>, Failure> {
@@ -88,7 +88,7 @@ pub(super) async fn open_expiry(
         start: Some(Start::Now(true)),
         ..Default::default()
     };
-    let to_failure = |status| CallError::from(status).failure("watch");
+    let to_failure = |status| CallError::from(status).into_failure("watch");
     let mut messages = client.watch(request).await.map_err(to_failure)?.into_inner();
     let first = messages.message().await.map_err(to_failure)?;
     if first.is_none_or(|message| !message.changes.is_empty()) {
@@ -116,7 +116,7 @@ fn to_watch_message(message: raw::WatchResponse) -> WatchMessage<Vec<Bytes>> {
     let kind = match message.kind() {
         Kind::Changes => WatchKind::Changes,
         Kind::Snapshot => WatchKind::Snapshot,
-        Kind::Canceled => WatchKind::Canceled(cancel_error(&message)),
+        Kind::Canceled => WatchKind::Canceled(cancellation_error(&message)),
         Kind::Progress | Kind::Unspecified => WatchKind::Progress,
     };
     WatchMessage {
@@ -163,7 +163,7 @@ fn find_field(mut message: &[u8], field_number: u32) -> Option<&[u8]> {
 }
 
 /// Extracts the error from a watch cancellation message.
-fn cancel_error(message: &raw::WatchResponse) -> CallError {
+fn cancellation_error(message: &raw::WatchResponse) -> CallError {
     let status = message.status.clone().unwrap_or_default();
     match ApiError::from_proto(&status) {
         Some(detail) => CallError::new(detail.reason.name(), detail.message),

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use clap::Args;
 use futures_util::future::try_join_all;
-use roster_api::limits::{INSTANCES_PER_LEASE_MAX, WATCHES_PER_NODE_MAX, WATCHES_PER_STREAM_MAX};
+use roster_api::limits::{INSTANCES_PER_LEASE_MAX_DEFAULT, WATCHES_PER_NODE_MAX, WATCHES_PER_STREAM_MAX};
 use serde_json::Map;
 use tokio::task::JoinSet;
 
@@ -66,7 +66,7 @@ fn parse_watcher_count(text: &str) -> Result<usize, String> {
 
 /// Parses the number of records per writer. A writer uses one lease, so the per-lease instance limit applies.
 fn parse_record_count(text: &str) -> Result<u64, String> {
-    let max = usize::try_from(INSTANCES_PER_LEASE_MAX).unwrap_or(usize::MAX);
+    let max = usize::try_from(INSTANCES_PER_LEASE_MAX_DEFAULT).unwrap_or(usize::MAX);
     parse_in_range(text, 1, max).map(|records| records as u64)
 }
 
@@ -173,7 +173,7 @@ impl WatchBench {
             let count = watchers / streams + usize::from(index < watchers % streams);
             WatchStream::open(target.connection(index), count, &service, &tracker)
         }));
-        let work = async { open_all.await.map_err(|error| error.failure("watch")) };
+        let work = async { open_all.await.map_err(|error| error.into_failure("watch")) };
         bench.run_phase(&format!("opening watches ({watchers})"), work).await
     }
 

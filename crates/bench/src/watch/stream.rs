@@ -73,7 +73,7 @@ impl<C: Connection> WatchStream<C> {
         let mut drain = None;
         loop {
             if let Some(write_counts) = &drain
-                && self.missing_changes(write_counts) == 0
+                && self.missing_change_count(write_counts) == 0
             {
                 break;
             }
@@ -111,7 +111,7 @@ impl<C: Connection> WatchStream<C> {
         context: &StreamContext,
         measurements: &mut Measurements,
     ) {
-        // Progress messages for the whole stream have id 0, which no watch uses.
+        // A stream-wide progress message has watch id 0, which doesn't belong to any watcher.
         let index = usize::try_from(message.watch_id - 1).ok();
         let Some(watcher) = index.and_then(|index| self.watchers.get_mut(index)) else {
             return;
@@ -131,7 +131,7 @@ impl<C: Connection> WatchStream<C> {
         let now_us = micros(now - context.epoch);
         let measurement_start_us = micros(context.schedule.measurement_start() - context.epoch);
         let mut new_changes = 0;
-        for tag in C::write_tags(&message.changes) {
+        for tag in C::parse_write_tags(&message.changes) {
             let Some(tag) = tag else {
                 measurements.record_error(CallError::new("FOREIGN", "received a change from an unknown writer"));
                 continue;
@@ -145,7 +145,7 @@ impl<C: Connection> WatchStream<C> {
         }
         context.counters.record(new_changes);
         if !message.more {
-            watcher.tracker.finish_step();
+            watcher.tracker.classify_gaps();
         }
     }
 
@@ -158,7 +158,7 @@ impl<C: Connection> WatchStream<C> {
     }
 
     /// Returns the number of changes that the remaining watchers have yet to receive.
-    fn missing_changes(&self, (write_counts, _): &(Vec<u64>, tokio::time::Instant)) -> u64 {
+    fn missing_change_count(&self, (write_counts, _): &(Vec<u64>, tokio::time::Instant)) -> u64 {
         let active = self.watchers.iter().filter(|watcher| !watcher.is_canceled);
         active.map(|watcher| watcher.tracker.missing_count(write_counts)).sum()
     }

@@ -73,7 +73,7 @@ fn expiry_beyond_per_entry_limit_is_deferred() {
     let register = |n: u64| {
         Command::Register(Register {
             instance: spec(&format!("api/i{n:05}")),
-            hold: own_lease(2),
+            lease_mode: own_lease(2),
             expected_mod_revision: None,
         })
     };
@@ -102,7 +102,7 @@ fn large_lease_expires_in_one_revision() {
     let register = |n: usize| {
         Command::Register(Register {
             instance: spec(&format!("api/i{n:05}")),
-            hold: shared_lease(lease),
+            lease_mode: shared_lease(lease),
             expected_mod_revision: None,
         })
     };
@@ -137,10 +137,10 @@ fn empty_leases_count_towards_expiry_limit() {
 #[test]
 fn commands_in_an_entry_apply_in_order() {
     let mut harness = RegistryHarness::default();
-    let register = |hold| {
+    let register = |lease_mode| {
         Command::Register(Register {
             instance: spec("api/a"),
-            hold,
+            lease_mode,
             expected_mod_revision: None,
         })
     };

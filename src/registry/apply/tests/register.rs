@@ -12,13 +12,17 @@ use crate::{
 fn conditional_register(instance: InstanceSpec, revision: u64) -> Command {
     Command::Register(Register {
         instance,
-        hold: LeaseMode::Permanent,
+        lease_mode: LeaseMode::Permanent,
         expected_mod_revision: Some(Revision(revision)),
     })
 }
 
-fn batch(harness: &mut RegistryHarness, instances: Vec<InstanceSpec>, hold: LeaseMode) -> Result<bool, Rejection> {
-    match harness.run(Command::BatchRegister(BatchRegister { instances, hold }))? {
+fn batch(
+    harness: &mut RegistryHarness,
+    instances: Vec<InstanceSpec>,
+    lease_mode: LeaseMode,
+) -> Result<bool, Rejection> {
+    match harness.run(Command::BatchRegister(BatchRegister { instances, lease_mode }))? {
         Outcome::BatchRegistered { changed } => Ok(changed),
         other => panic!("unexpected result of BatchRegister: {other:?}"),
     }

@@ -29,7 +29,7 @@ const KEYS: [&str; 6] = [
 /// The maximum number of open watches.
 const MAX_WATCHES: usize = 8;
 const NANOS_PER_MS: u64 = 1_000_000;
-/// The interval between tick entries while the log is otherwise idle.
+/// The interval at which an idle log gets an empty entry, which advances the clock that expires leases.
 const TICK_INTERVAL_NS: u64 = 200 * NANOS_PER_MS;
 
 /// A change that the model reported.
@@ -532,7 +532,8 @@ impl Generator {
         });
     }
 
-    /// Takes the next watch in round-robin order, and either delivers a step to it or ends and resumes its stream.
+    /// Picks the next watch in round-robin order. Either delivers an update to it, or closes its stream and resumes on
+    /// a new one.
     fn advance_next_watch(&mut self) {
         let Some(mut watch) = self.watches.pop_front() else {
             return;
@@ -553,7 +554,7 @@ impl Generator {
         self.watches.push_back(watch);
     }
 
-    /// Picks a random end revision for the next watch step, up to the current revision.
+    /// Picks a random revision for a watch to advance to, between `position` and the current revision.
     fn random_end_revision(&mut self, position: i64) -> i64 {
         let lowest = position.min(self.revision);
         self.rng.random_range(lowest..=self.revision)

@@ -38,7 +38,7 @@ const MUTATIONS: &[Mutation] = &[
     Mutation {
         name: "two steps are swapped",
         caught_by: &["W2", "W7", "W6", "W12"],
-        apply: swap_steps,
+        apply: swap_adjacent_watch_steps,
         may_go_undetected: false,
     },
     Mutation {
@@ -57,7 +57,7 @@ const MUTATIONS: &[Mutation] = &[
         name: "an overview counts one instance too many",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
-            change_row(history, rng, |row| match row {
+            mutate_listing_row(history, rng, |row| match row {
                 Row::Lease { instances, .. }
                 | Row::Namespace { instances, .. }
                 | Row::Service {
@@ -76,7 +76,7 @@ const MUTATIONS: &[Mutation] = &[
         name: "a lease has more time left than its TTL",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
-            change_row(history, rng, |row| match row {
+            mutate_listing_row(history, rng, |row| match row {
                 Row::Lease {
                     ttl_ms, remaining_ns, ..
                 } => {
@@ -92,7 +92,7 @@ const MUTATIONS: &[Mutation] = &[
         name: "a lease has almost no time left",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
-            change_row(history, rng, |row| match row {
+            mutate_listing_row(history, rng, |row| match row {
                 // Pick a lease with most of its TTL left, so that 1 ns is unlikely to be a valid remaining time at this
                 // revision.
                 Row::Lease { remaining_ns, .. } if *remaining_ns > 900_000_000 => {
@@ -107,7 +107,7 @@ const MUTATIONS: &[Mutation] = &[
     Mutation {
         name: "an overview is missing its last row",
         caught_by: &["I4a", "I6"],
-        apply: |history, rng| change_overview(history, rng, |rows| rows.pop().is_some()),
+        apply: |history, rng| mutate_summary_rows(history, rng, |rows| rows.pop().is_some()),
         may_go_undetected: false,
     },
     Mutation {
@@ -143,7 +143,7 @@ const MUTATIONS: &[Mutation] = &[
     Mutation {
         name: "the response to a write has the wrong revision",
         caught_by: &["I2", "I3", "I4c", "I6", "R1", "W9"],
-        apply: change_revision,
+        apply: decrement_register_revision,
         may_go_undetected: false,
     },
     Mutation {
@@ -155,7 +155,7 @@ const MUTATIONS: &[Mutation] = &[
     Mutation {
         name: "two nodes committed different entries",
         caught_by: &["I1"],
-        apply: diverge_logs,
+        apply: make_logs_diverge,
         may_go_undetected: false,
     },
     Mutation {
@@ -343,7 +343,7 @@ fn is_ordinary_put(change: &crate::history::Change) -> bool {
         .is_some_and(|record| record.mod_revision == change.revision)
 }
 
-fn swap_steps(history: &mut History, _rng: &mut StdRng) -> bool {
+fn swap_adjacent_watch_steps(history: &mut History, _rng: &mut StdRng) -> bool {
     for stream in &mut history.watches {
         let steps = &mut stream.steps;
         let at = (1..steps.len()).find(|at| {
@@ -383,12 +383,14 @@ fn read_result_mut(call: &mut Call) -> Option<(&mut i64, &mut Vec<crate::history
     }
 }
 
-fn is_list(call: &Call) -> bool {
+fn is_successful_list(call: &Call) -> bool {
     matches!(call.request, Request::List { .. }) && matches!(call.answer, Answer::Done { .. })
 }
 
 fn drop_list_record(history: &mut History, rng: &mut StdRng) -> bool {
-    let full = |call: &Call| is_list(call) && read_result_mut(&mut call.clone()).is_some_and(|(_, it)| !it.is_empty());
+    let full = |call: &Call| {
+        is_successful_list(call) && read_result_mut(&mut call.clone()).is_some_and(|(_, it)| !it.is_empty())
+    };
     let Some(call) = pick_random(&mut history.calls, rng, full) else {
         return false;
     };
@@ -396,8 +398,9 @@ fn drop_list_record(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-/// Applies `change` to the rows of a random overview. Returns false if there is no suitable overview.
-fn change_overview(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
+/// Applies `change` to the rows of a random response that lists leases, services or namespaces. Returns false if there
+/// is no suitable response.
+fn mutate_summary_rows(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
     let rows = |call: &mut Call| match &mut call.answer {
         Answer::Done {
             reply: Reply::Read { rows, .. },
@@ -408,8 +411,8 @@ fn change_overview(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut
     pick_random(&mut history.calls, rng, |call| rows(&mut call.clone())).is_some_and(rows)
 }
 
-fn change_row(history: &mut History, rng: &mut StdRng, change: fn(&mut Row) -> bool) -> bool {
-    change_overview(history, rng, |rows| rows.iter_mut().any(change))
+fn mutate_listing_row(history: &mut History, rng: &mut StdRng, change: fn(&mut Row) -> bool) -> bool {
+    mutate_summary_rows(history, rng, |rows| rows.iter_mut().any(change))
 }
 
 /// Replaces the response to the last linearizable list with a much earlier response.
@@ -433,9 +436,9 @@ fn is_successful_register(call: &Call) -> bool {
     matches!(call.request, Request::Register { .. }) && matches!(call.answer, Answer::Done { .. })
 }
 
-/// Makes the Register with the unique tag `lost` appear to be missing from the log, by changing the tag of its commands
-/// and clearing their request ids.
-fn replace_mark(history: &mut History, lost: &str) {
+/// Simulates the loss of the Register call identified by `lost`. Changes that identifier in the logged commands and
+/// clears their request ids, so that they no longer match the call.
+fn simulate_lost_register(history: &mut History, lost: &str) {
     for record in &mut history.logs {
         if let Payload::Entry(Entry {
             commands, request_ids, ..
@@ -460,7 +463,7 @@ fn lose_write(history: &mut History, rng: &mut StdRng) -> bool {
     let Request::Register { mark, .. } = call.request.clone() else {
         return false;
     };
-    replace_mark(history, &mark);
+    simulate_lost_register(history, &mark);
     true
 }
 
@@ -513,7 +516,7 @@ fn append_late_attempt(history: &mut History, _rng: &mut StdRng) -> bool {
     true
 }
 
-fn change_revision(history: &mut History, rng: &mut StdRng) -> bool {
+fn decrement_register_revision(history: &mut History, rng: &mut StdRng) -> bool {
     let Some(call) = pick_random(&mut history.calls, rng, is_successful_register) else {
         return false;
     };
@@ -546,7 +549,7 @@ fn fake_renewal(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-fn diverge_logs(history: &mut History, rng: &mut StdRng) -> bool {
+fn make_logs_diverge(history: &mut History, rng: &mut StdRng) -> bool {
     let Some(record) = pick_random(&mut history.logs, rng, |it| it.node == "n2") else {
         return false;
     };
@@ -584,7 +587,8 @@ fn move_write_after_its_effect(history: &mut History, _rng: &mut StdRng) -> bool
     true
 }
 
-/// Advances lease time by 1.5 s in the second half of the log. Returns true if this changed when leases expire.
+/// Adds 1.5 s to the timestamps that drive lease expiry, in the second half of the log. Returns true if any lease
+/// expires at a different point as a result.
 fn jump_lease_time(history: &mut History, _rng: &mut StdRng) -> bool {
     let ends = |history: &History| -> Vec<(u64, i64)> {
         let events = LogReplay::new(history, ReplayOptions::default()).events;

@@ -88,7 +88,7 @@ fn dropped_request_field_is_reported() {
 }
 
 #[test]
-fn claiming_unrenewed_lease_is_a_violation() {
+fn lease_reported_as_held_after_ttl_is_a_violation() {
     let mut history = generate(5, ITERATIONS);
     let end = history.calls.iter().map(|call| call.ended).max().unwrap();
     let replay = LogReplay::new(&history, ReplayOptions::default());
@@ -181,8 +181,8 @@ fn view_older_than_max_age_is_reported() {
     assert_eq!(rejecting_checkers(&history), ["W11"]);
 }
 
-/// Returns a status sample of `n1`. Its applied index is beyond the end of the log, so only the monotonicity check (R1)
-/// can fail.
+/// Returns a status sample of `n1`. Its revision and applied index are far beyond the end of the log, so the node never
+/// appears to lag, and only the monotonicity check (R1) can fail.
 fn sample(sent: RunNanos, restart_count: u32, revision_offset: i64) -> Sample {
     Sample {
         node: "n1".into(),

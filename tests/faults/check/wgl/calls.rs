@@ -70,7 +70,7 @@ impl Interner {
         )
     }
 
-    /// Returns the ranges of key numbers that a selector covers.
+    /// Returns the keys that a selector covers, as ranges of indexes into `names`.
     fn ranges(&self, selector: &Selector) -> Vec<(u32, u32)> {
         let service = |key: &Key| service_of(key).to_owned();
         let range = |within: &dyn Fn(&str) -> bool| -> Range<usize> {
@@ -138,7 +138,7 @@ pub(super) fn operations(input: &CheckInput<'_>) -> (Interner, Vec<TimedOperatio
         }
         let operation = match &call.request {
             // The response doesn't list the removed instances, so take them from the log.
-            Request::Revoke { .. } => lease_removal(&mut keys, &input.replay.event(position_hint).changes),
+            Request::Revoke { .. } => end_lease_operation(&mut keys, &input.replay.event(position_hint).changes),
             _ => call_to_operation(&mut keys, call, &mut ranges),
         };
         operations.extend(operation.map(|operation| TimedOperation {
@@ -152,7 +152,7 @@ pub(super) fn operations(input: &CheckInput<'_>) -> (Interner, Vec<TimedOperatio
     add_ambiguous_writes(input, &mut keys, &mut operations);
     for (at, event) in input.replay.events.iter().enumerate() {
         if let EventKind::Expired(_) = event.kind
-            && let Some(operation) = lease_removal(&mut keys, &event.changes)
+            && let Some(operation) = end_lease_operation(&mut keys, &event.changes)
         {
             operations.push(TimedOperation {
                 sent: 0,
@@ -184,7 +184,7 @@ fn collect_keys<'a>(call: &'a Call, names: &mut BTreeSet<&'a str>) {
     }
 }
 
-fn lease_removal(keys: &mut Interner, changes: &[RecordChange]) -> Option<Operation> {
+fn end_lease_operation(keys: &mut Interner, changes: &[RecordChange]) -> Option<Operation> {
     let before = changes.iter().filter_map(|change| change.before.as_ref());
     let records: Vec<_> = before
         .map(|stored: &std::sync::Arc<ExpectedRecord>| keys.intern_record(&stored.record))
@@ -220,7 +220,7 @@ fn add_ambiguous_writes(input: &CheckInput<'_>, keys: &mut Interner, operations:
             };
             let operation = match &reply.result {
                 Err(_) => None,
-                Ok(Outcome::Revoked { .. }) => lease_removal(keys, &event.changes),
+                Ok(Outcome::Revoked { .. }) => end_lease_operation(keys, &event.changes),
                 Ok(Outcome::Deregistered { existed: false }) => None,
                 Ok(_) => write_operation(keys, request),
             };

@@ -73,7 +73,7 @@ fn check_linearizable(
                 "{subject} is not linearizable: ordered {linearized} of {} calls, but none of these can be next",
                 calls.len()
             ));
-            findings.add_violation("I5", add_stuck_calls(input, description, calls, &stuck));
+            findings.add_violation("I5", describe_unlinearizable_calls(input, description, calls, &stuck));
             true
         }
         Verdict::TimedOut { linearized } => {
@@ -90,7 +90,7 @@ fn check_linearizable(
     }
 }
 
-fn add_stuck_calls(
+fn describe_unlinearizable_calls(
     input: &CheckInput<'_>,
     description: Description,
     calls: &[TimedOperation],

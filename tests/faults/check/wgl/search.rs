@@ -63,16 +63,16 @@ impl LinkedList {
         list
     }
 
-    fn head(&self) -> usize {
+    fn sentinel(&self) -> usize {
         self.next.len() - 1
     }
 
     fn first(&self) -> Option<usize> {
-        Some(self.next[self.head()]).filter(|first| *first != self.head())
+        Some(self.next[self.sentinel()]).filter(|first| *first != self.sentinel())
     }
 
     fn after(&self, index: usize) -> Option<usize> {
-        Some(self.next[index]).filter(|next| *next != self.head())
+        Some(self.next[index]).filter(|next| *next != self.sentinel())
     }
 
     fn remove(&mut self, index: usize) {
@@ -98,7 +98,7 @@ impl RemainingCalls {
         Self { by_sent, by_ended }
     }
 
-    /// Returns the calls that may come next, in log order.
+    /// Returns the calls that could be linearized next, sorted by their position in the Raft log.
     fn candidates(&self, calls: &[TimedOperation]) -> Vec<usize> {
         let Some(first) = self.by_ended.first() else {
             return Vec::new();

@@ -1,10 +1,11 @@
-//! The search's simplified model of the registry, which tracks only each record's incarnation and last writer.
+//! A simplified model of the registry for the linearizability search. It tracks only each record's incarnation and last
+//! writer.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use imbl::OrdMap;
 
-/// A record's incarnation, and the interned tag of the write that last changed it.
+/// A record's incarnation, and a number that identifies the write that last changed the record.
 pub(super) type RecordVersion = (i64, u32);
 
 /// The records, by interned key. Cheap to clone, and identified by an incrementally updated hash.
@@ -19,7 +20,8 @@ pub(super) struct State {
 pub(super) enum Operation {
     /// Register: upserts the records. None of them may already exist with a newer incarnation.
     Put(Vec<(u32, RecordVersion)>),
-    /// Update: sets the write tag of an existing record, whose incarnation must not exceed `incarnation` (0 = any).
+    /// Update: stores `mark`, which identifies this write, in an existing record. The record's incarnation must not
+    /// exceed `incarnation` (0 = any).
     Update { key: u32, incarnation: i64, mark: u32 },
     /// Deregister: removes an existing record, whose incarnation must not exceed `incarnation` (0 = any).
     Remove { key: u32, incarnation: i64 },
@@ -70,7 +72,7 @@ impl State {
         }
     }
 
-    fn writable_version(&self, key: u32, incarnation: i64) -> Option<RecordVersion> {
+    fn version_unless_fenced(&self, key: u32, incarnation: i64) -> Option<RecordVersion> {
         let version = *self.records.get(&key)?;
         (incarnation == 0 || version.0 <= incarnation).then_some(version)
     }
@@ -88,11 +90,11 @@ impl State {
                 }
             }
             Operation::Update { key, incarnation, mark } => {
-                let version = self.writable_version(*key, *incarnation)?;
+                let version = self.version_unless_fenced(*key, *incarnation)?;
                 next.put(*key, (version.0, *mark));
             }
             Operation::Remove { key, incarnation } => {
-                self.writable_version(*key, *incarnation)?;
+                self.version_unless_fenced(*key, *incarnation)?;
                 next.remove(*key);
             }
             Operation::EndLease(records) => {

@@ -81,8 +81,8 @@ pub(crate) async fn corrupt_files(test: &mut TestRun) -> io::Result<()> {
         // Starting a node changes its files, so each file is damaged in a fresh copy.
         let backup = data.with_extension("kept");
         fs::rename(&data, &backup)?;
-        // Isolate the node, or it could acknowledge entries that are lost when the backup is restored.
-        let isolation = test.change_links(isolation_changes(test, node));
+        // Isolate the node so that it can't acknowledge new entries. Restoring the backup would discard them.
+        let isolation = test.change_links(link_changes_to_isolate(test, node));
         for CorruptionTarget { kind, file, expected } in corruption_targets(&backup)? {
             copy_dir(&backup, &data)?;
             let file = data.join(file);
@@ -117,7 +117,7 @@ async fn wait_for_snapshot(test: &mut TestRun, data: &Path) {
 }
 
 /// Returns the changes that cut all links between a node and the others.
-fn isolation_changes(test: &TestRun, node: usize) -> Vec<LinkChange> {
+fn link_changes_to_isolate(test: &TestRun, node: usize) -> Vec<LinkChange> {
     let cut = Flow {
         mode: Mode::Cut,
         ..Flow::default()

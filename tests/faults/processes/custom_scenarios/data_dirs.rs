@@ -9,7 +9,7 @@ use super::{
 use crate::processes::test_run::TestRun;
 
 /// The message a node logs when it detects that a peer has lost acknowledged entries.
-const LOST_ENTRIES_MESSAGE: &str = "node lost log entries that it had acknowledged";
+const LOST_ENTRIES_MESSAGE: &str = "peer lost acknowledged log entries";
 
 /// Checks that a wiped node exits without voting, even if the cluster needs its vote for a quorum. Also checks that two
 /// wiped nodes don't bootstrap a second cluster.

@@ -8,8 +8,8 @@ use crate::processes::{cluster::LATE_MEMBER, test_run::TestRun};
 /// The timeout for the cluster to recover once the late member is reachable.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks that a member that joined the cluster but never received a log entry can still vote. The test kills enough
-/// other nodes that an election needs this member's vote.
+/// Checks that a member can vote even if it hasn't received any log entries since joining the cluster. The test kills
+/// so many other nodes that no election can succeed without this member's vote.
 pub(crate) async fn late_member(test: &mut TestRun) -> io::Result<()> {
     let Some(fault) = test.late_member.take() else {
         return Err(io::Error::other("no member was unreachable while the cluster formed"));

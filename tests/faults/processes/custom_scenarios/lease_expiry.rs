@@ -49,7 +49,7 @@ enum LeaseState {
 pub(crate) async fn expiry_storm(test: &mut TestRun) -> io::Result<()> {
     let leader = test.cluster.wait_for_leader(Duration::from_secs(20)).await.unwrap_or(0);
     let client = LeasesClient::new(test.cluster.channel(leader));
-    let Some(ids) = grant_all(test, &client).await else {
+    let Some(ids) = grant_many_leases(test, &client).await else {
         return Ok(());
     };
     let from = test.recorder.now();
@@ -65,7 +65,7 @@ pub(crate) async fn expiry_storm(test: &mut TestRun) -> io::Result<()> {
     if renew_started_at.elapsed() >= TTL {
         // Renewing took longer than one TTL, so the leases won't expire at the same time. Skip the test.
         let reason = format!("renewing {} leases took longer than one TTL", ids.len());
-        test.results.count_unsupported("expiry_storm", 1, &reason);
+        test.results.record_unsupported("expiry_storm", 1, &reason);
         return Ok(());
     }
     if alive < ids.len() || missing > 0 {
@@ -107,7 +107,7 @@ pub(crate) async fn expiry_storm(test: &mut TestRun) -> io::Result<()> {
 
 /// Grants up to `LEASE_COUNT` leases within `GRANT_BUDGET`, and keeps them alive in the meantime. Returns their ids, or
 /// `None` after recording a skip or a violation if too few were granted.
-async fn grant_all(test: &mut TestRun, client: &LeasesClient<Channel>) -> Option<Vec<i64>> {
+async fn grant_many_leases(test: &mut TestRun, client: &LeasesClient<Channel>) -> Option<Vec<i64>> {
     let (started_at, mut renewed_at) = (Instant::now(), Instant::now());
     let (mut ids, mut attempted) = (Vec::new(), 0);
     for first in (FIRST_LEASE_ID..FIRST_LEASE_ID + LEASE_COUNT).step_by(GRANT_BATCH_SIZE) {
@@ -143,7 +143,7 @@ async fn grant_all(test: &mut TestRun, client: &LeasesClient<Channel>) -> Option
     }
     if ids.len() < LEASE_COUNT_MIN {
         let reason = format!("only {} leases could be granted within {GRANT_BUDGET:?}", ids.len());
-        test.results.count_unsupported("expiry_storm", 1, &reason);
+        test.results.record_unsupported("expiry_storm", 1, &reason);
         return None;
     }
     Some(ids)

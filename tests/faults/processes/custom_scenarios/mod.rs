@@ -24,7 +24,7 @@ use super::{
     test_run::{FaultHandle, TestRun},
 };
 
-/// The timeout for a node to refuse to start.
+/// The time to wait for a node to exit when its startup is expected to fail.
 const STARTUP_FAILURE_TIMEOUT: Duration = Duration::from_secs(25);
 /// The fault-free interval between faults.
 const FAULT_INTERVAL: Duration = Duration::from_secs(2);

@@ -21,8 +21,8 @@ const DEFAULT_FILE_LIMIT: u64 = 1_024;
 /// The average interval at which a flapping link changes its state.
 const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One in this many connections is delayed at a time. The two directions of a connection count separately.
-const DELAY_ONE_IN: usize = 8;
+/// At any time, one in `CONNECTIONS_PER_DELAY` connections is delayed. Each direction counts as a separate connection.
+const CONNECTIONS_PER_DELAY: usize = 8;
 /// The range of connection delays. Some exceed the 2.5 s after which a node abandons a silent connection, so the data
 /// arrives after its sender has given up.
 const CONNECTION_DELAY: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_millis(3_500);
@@ -65,7 +65,7 @@ pub(super) fn inject(
                 .into_iter()
                 .filter(|node| !nodes.contains(node));
             let others = others.map(LinkEnd::Node).collect();
-            return Ok(Some(spawn(deliver_stragglers(
+            return Ok(Some(spawn(delay_and_release_traffic(
                 links,
                 LinkEnd::Node(nodes[0]),
                 others,
@@ -144,7 +144,7 @@ fn inject_into_node(test: &mut TestRun, fault: FaultKind, node: usize) -> io::Re
             }
             server.set_clock_offset(&format!("{hours:+}h"))?;
         }
-        FaultKind::FileLimit(_) => server.set_file_limit(server.open_files())?,
+        FaultKind::FileLimit(_) => server.set_file_limit(server.open_fd_count())?,
         _ => {}
     }
     Ok(())
@@ -193,7 +193,7 @@ async fn delay_connections(links: Links, peers: bool, mut rng: StdRng) {
         let between_peers = |from: &LinkEnd, to: &LinkEnd| matches!((from, to), (LinkEnd::Node(_), LinkEnd::Node(_)));
         let mut halves = links.half_connections(|from, to| between_peers(from, to) == peers);
         halves.shuffle(&mut rng);
-        let count = halves.len().div_ceil(DELAY_ONE_IN);
+        let count = halves.len().div_ceil(CONNECTIONS_PER_DELAY);
         let delayed: Vec<_> = halves
             .drain(..count)
             .map(|half| links.override_flow(half, Flow::held_with_paced_release()))
@@ -221,7 +221,8 @@ async fn fill_disks_gradually(disks: Vec<Ballast>) {
     }
 }
 
-async fn deliver_stragglers(links: Links, node: LinkEnd, others: Vec<LinkEnd>, mut rng: StdRng) {
+/// Holds back the traffic between `node` and `others`, and later releases it in stages. See [`StragglerFault`].
+async fn delay_and_release_traffic(links: Links, node: LinkEnd, others: Vec<LinkEnd>, mut rng: StdRng) {
     let started_at = Instant::now();
     let mut stragglers = StragglerFault::begin(&links, &node, &others, &mut rng);
     while let Some(at) = stragglers.next_step_at() {

@@ -17,30 +17,30 @@ pub(crate) type LinkChange = ((LinkEnd, LinkEnd), Flow);
 pub(super) fn for_fault(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Vec<LinkChange> {
     let size = test.cluster.servers.len();
     let others: Vec<usize> = (0..size).filter(|node| !nodes.contains(node)).collect();
-    let clients = test.cluster.clients();
+    let clients = test.cluster.client_count();
     match fault {
         FaultKind::Isolate {
             mode,
             clients: isolate_clients,
             ..
         } => {
-            let peers = cross_pairs(nodes, &others)
-                .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &blocked(mode)));
+            let peers = cartesian_product(nodes, &others)
+                .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &flow_with_mode(mode)));
             let clients = client_links(nodes, if isolate_clients { clients } else { 0 });
             peers
-                .chain(clients.flat_map(|(node, client)| both_directions(node, client, &blocked(mode))))
+                .chain(clients.flat_map(|(node, client)| both_directions(node, client, &flow_with_mode(mode))))
                 .collect()
         }
-        FaultKind::OneWay { outgoing, mode, .. } => cross_pairs(nodes, &others)
+        FaultKind::OneWay { outgoing, mode, .. } => cartesian_product(nodes, &others)
             .map(|(a, b)| if outgoing { (a, b) } else { (b, a) })
-            .map(|(from, to)| ((LinkEnd::Node(from), LinkEnd::Node(to)), blocked(mode)))
+            .map(|(from, to)| ((LinkEnd::Node(from), LinkEnd::Node(to)), flow_with_mode(mode)))
             .collect(),
         FaultKind::Flap(_) | FaultKind::Stragglers(_) => {
             let flapping = Flow {
                 flapping: true,
                 ..Flow::default()
             };
-            cross_pairs(nodes, &others)
+            cartesian_product(nodes, &others)
                 .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &flapping))
                 .collect()
         }
@@ -49,7 +49,7 @@ pub(super) fn for_fault(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -
                 bytes_per_s: Some(bytes_per_s),
                 ..Flow::default()
             };
-            cross_pairs(nodes, &others)
+            cartesian_product(nodes, &others)
                 .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &throttled))
                 .collect()
         }
@@ -71,7 +71,7 @@ pub(super) fn for_fault(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -
             .collect(),
         FaultKind::ClientBlackhole { outgoing } => client_links(nodes, clients)
             .map(|(node, client)| if outgoing { (client, node) } else { (node, client) })
-            .map(|link| (link, blocked(Mode::Dropped)))
+            .map(|link| (link, flow_with_mode(Mode::Dropped)))
             .collect(),
         _ => Vec::new(),
     }
@@ -82,8 +82,8 @@ fn bridge(test: &mut TestRun, size: usize) -> Vec<LinkChange> {
     let mut order: Vec<usize> = (0..size).collect();
     order.shuffle(&mut test.rng);
     let half = (size - 1) / 2;
-    cross_pairs(&order[..half], &order[half..size - 1])
-        .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &blocked(Mode::Held)))
+    cartesian_product(&order[..half], &order[half..size - 1])
+        .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &flow_with_mode(Mode::Held)))
         .collect()
 }
 
@@ -96,11 +96,11 @@ fn ring(size: usize) -> Vec<LinkChange> {
     (0..size)
         .flat_map(|a| (a + 1..size).map(move |b| (a, b)))
         .filter(|&(a, b)| !neighbours(a, b))
-        .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &blocked(Mode::Held)))
+        .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &flow_with_mode(Mode::Held)))
         .collect()
 }
 
-fn blocked(mode: Mode) -> Flow {
+fn flow_with_mode(mode: Mode) -> Flow {
     Flow {
         mode,
         ..Flow::default()
@@ -111,7 +111,7 @@ fn both_directions(a: LinkEnd, b: LinkEnd, flow: &Flow) -> [LinkChange; 2] {
     [((a, b), flow.clone()), ((b, a), flow.clone())]
 }
 
-fn cross_pairs<'a>(nodes: &'a [usize], others: &'a [usize]) -> impl Iterator<Item = (usize, usize)> + 'a {
+fn cartesian_product<'a>(nodes: &'a [usize], others: &'a [usize]) -> impl Iterator<Item = (usize, usize)> + 'a {
     nodes.iter().flat_map(move |&a| others.iter().map(move |&b| (a, b)))
 }
 

@@ -291,7 +291,7 @@ impl ActiveFault {
             Err(error) => return Err(error),
         };
         let hit_leader = match fault_kind {
-            // A partition hits the leader if the leader is on the smaller side.
+            // The leader counts as affected if it is on the minority side of the partition.
             FaultKind::Isolate { .. } => {
                 let minority = nodes.len() < test.cluster.quorum();
                 leader.is_some_and(|leader| nodes.contains(&leader) == minority)

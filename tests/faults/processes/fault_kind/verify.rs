@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use super::{ActiveFault, FaultKind, apply::FILL_TIME_MAX};
 use crate::{
     history::{Answer, Call, Request, RunNanos},
-    processes::{gaps::has_renewed, test_run::TestRun},
+    processes::{gaps::renewed_any_lease, test_run::TestRun},
 };
 
 /// The timeout for a node to exit after a failed fsync.
 const SYNC_ERROR_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time allowed for a node to detect a full disk. Nodes check their free space once a second.
-const DETECTION_TIME: Duration = Duration::from_secs(2);
+const FULL_DISK_DETECTION_TIME: Duration = Duration::from_secs(2);
 /// The message a node logs when its disk fills up.
 const LOW_SPACE_MESSAGE: &str = "low disk space: free up space";
 /// The message a node logs when it has enough free space again.
@@ -23,10 +23,10 @@ const DISK_FULL_REASON: &str = "DISK_FULL";
 /// The metric that counts log lines dropped because the node's output was blocked.
 const LINES_DROPPED_METRIC: &str = "roster_log_lines_dropped_total";
 /// The timeout for the dropped lines counter to increase while a node's output isn't being read.
-const LINE_DROP_TIMEOUT: Duration = Duration::from_secs(2);
+const METRIC_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The checks run only if the disk stays full for this long after the node notices. In a shorter period, there are too
-/// few client calls to check.
+/// The minimum time that a disk must stay full after the node has detected the condition. Shorter faults aren't
+/// checked, because they span too few client calls.
 const OBSERVATION_TIME_MIN: Duration = Duration::from_millis(1_500);
 
 impl ActiveFault {
@@ -71,7 +71,7 @@ impl ActiveFault {
             return;
         }
         for &node in &self.nodes {
-            let deadline = Instant::now() + LINE_DROP_TIMEOUT;
+            let deadline = Instant::now() + METRIC_UPDATE_TIMEOUT;
             let dropped = test.cluster.counter(node, LINES_DROPPED_METRIC).await;
             // If the node doesn't respond, it may be blocked on logging. That is a bug for the checkers to report, so
             // don't discard the fault.
@@ -90,8 +90,8 @@ impl ActiveFault {
     /// renewals and removals must still succeed.
     pub(super) async fn check_full_disk(&self, test: &mut TestRun) {
         let full_after = match self.fault_kind {
-            FaultKind::DiskFull { .. } => DETECTION_TIME,
-            FaultKind::GradualDiskFill(_) => FILL_TIME_MAX + DETECTION_TIME,
+            FaultKind::DiskFull { .. } => FULL_DISK_DETECTION_TIME,
+            FaultKind::GradualDiskFill(_) => FILL_TIME_MAX + FULL_DISK_DETECTION_TIME,
             _ => return,
         };
         let elapsed = self.started_at.elapsed();
@@ -100,8 +100,8 @@ impl ActiveFault {
         }
         for &node in &self.nodes {
             let server = &test.cluster.servers[node];
-            // Search the whole log, because the warning may date from an earlier fault. A node doesn't repeat it unless
-            // it has seen free space in between.
+            // Search the whole log, because the warning may date from an earlier fault. A node warns again only after
+            // it has seen its free space recover.
             let output = server.log();
             if output.rfind(LOW_SPACE_MESSAGE) <= output.rfind(SPACE_RECOVERED_MESSAGE) {
                 let description = format!(
@@ -170,7 +170,7 @@ fn shows_progress(call: &Call, from: RunNanos, quorum_is_full: bool) -> bool {
     };
     // A Renew call can succeed without renewing any lease, so check its outcomes.
     let accepted = if renews {
-        has_renewed(&call.answer)
+        renewed_any_lease(&call.answer)
     } else {
         matches!(call.answer, Answer::Done { .. })
     };

@@ -107,7 +107,7 @@ impl TestRun {
     /// Stops all nodes and copies the rest of their committed logs into the history. All faults must have been
     /// reverted.
     async fn collect_logs(&mut self) -> io::Result<()> {
-        let Some(through) = self.wait_all_applied().await else {
+        let Some(through) = self.wait_for_all_to_catch_up().await else {
             self.results
                 .add_violation("applied-everywhere", "the nodes did not reach the same applied index");
             return Ok(());
@@ -162,7 +162,7 @@ impl TestRun {
     }
 
     /// Waits for all nodes to catch up to the highest applied index, and returns that index.
-    async fn wait_all_applied(&self) -> Option<u64> {
+    async fn wait_for_all_to_catch_up(&self) -> Option<u64> {
         let newest = self
             .cluster
             .statuses()

@@ -103,8 +103,8 @@ impl TestRun {
         }
     }
 
-    /// Records the time it took to inject a fault, from `from` until now, as a separate fault in the history. Returns
-    /// the current time.
+    /// Records the period during which a fault was being injected as a separate fault in the history. The period
+    /// starts at `from` and ends now. Returns the current time.
     pub(crate) fn record_injection_period(&mut self, kind: &str, nodes: &[usize], from: RunNanos) -> RunNanos {
         let now = self.recorder.now();
         self.recorder.record(Event::Fault(Fault {
@@ -157,7 +157,7 @@ impl TestRun {
             *count -= 1;
         }
         self.results.faults.retain(|_, count| *count > 0);
-        self.results.count_skipped(&kind, reason);
+        self.results.record_skipped(&kind, reason);
     }
 
     /// Returns true if a majority is still available. For [`FROZEN_QUORUM_KIND`], the majority must also be able to

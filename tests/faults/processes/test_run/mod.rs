@@ -50,7 +50,7 @@ pub(crate) struct TestRun {
     pub(crate) rng: StdRng,
     pub(crate) results: RunResults,
     pub(crate) dir: PathBuf,
-    /// The nodes currently affected by an exclusive fault.
+    /// The nodes that have an active fault, such as a kill or a pause, that can't be combined with another such fault.
     pub(crate) reserved_nodes: BTreeSet<usize>,
     pub(crate) options: traffic::Options,
     /// The link changes of each active fault, oldest first.

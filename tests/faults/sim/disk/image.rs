@@ -1,4 +1,4 @@
-//! An in-memory copy of a log. The simulated disk keeps one with the durable writes and one with all writes.
+//! An in-memory copy of a log. The simulated disk keeps two: one with only durable writes, one with all writes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,9 +37,10 @@ impl LogImage {
         self.records.get(at)
     }
 
-    /// Returns the highest index that is known to be committed when the log is purged through `index`. If the local
-    /// entry at `index` has the term given in `marker`, all entries up to `index` are committed. Otherwise a snapshot
-    /// is replacing a divergent log, and only entries up to the stored commit index are known to be committed.
+    /// Returns the highest index that is known to be committed when the log is purged through `index`. `marker` is the
+    /// encoded log id of the last purged entry. If the local entry at `index` has the same term, all entries up to
+    /// `index` are committed. Otherwise a snapshot is replacing a divergent log, and only entries up to the stored
+    /// commit index are known to be committed.
     fn highest_committed_index(&self, index: u64, marker: &Bytes) -> u64 {
         let id = |bytes: &Bytes| PeerLog::decode(bytes.as_ref()).ok().and_then(|marked| marked.log_id);
         let term = |bytes: &Bytes| LogRecord::decode(bytes.as_ref()).ok().map(|record| record.term);
@@ -87,7 +88,7 @@ impl LogImage {
     }
 }
 
-/// Returns the key under which a marker is stored.
+/// Returns the storage key for an item of Raft metadata, such as the vote.
 pub(super) fn marker_key(marker: Marker) -> u8 {
     match marker {
         Marker::Vote => 0,

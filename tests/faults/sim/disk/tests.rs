@@ -60,7 +60,7 @@ async fn commit_marker_is_written_without_further_operations() {
     let log = disk.open();
     log.set_marker(Marker::Committed, Bytes::from_static(b"committed"), None);
     tokio::time::sleep(2 * WRITE_DELAY_MAX).await;
-    assert_eq!(disk.syncs(), 1);
+    assert_eq!(disk.sync_count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,13 +69,13 @@ async fn writes_fail_after_a_failed_sync() {
     let log = disk.open();
     append(&log, 1).await.unwrap().unwrap();
     disk.fail_next_sync();
-    disk.cancel_failure();
+    disk.cancel_sync_failure();
     append(&log, 2).await.unwrap().unwrap();
     disk.fail_next_sync();
     append(&log, 3).await.unwrap().unwrap_err();
     append(&log, 4).await.unwrap().unwrap_err();
     log.truncate_from(1).unwrap_err();
-    disk.wait_failed().await;
+    disk.wait_for_failure().await;
     disk.crash(CrashKind::Power, Duration::ZERO);
     let log = disk.open();
     let next = log.bounds().1.unwrap() + 1;
