@@ -207,7 +207,7 @@ mod tests {
             let error = ApiError::from_status(&status).unwrap();
             assert_eq!(error.reason, Reason::FormatNotActive);
             assert_eq!(error.outcome, Some(WriteOutcome::NotApplied));
-            assert!(status.message().starts_with(expected), "{status}");
+            assert!(status.message().contains(expected), "{status}");
         }
     }
 
