@@ -384,15 +384,14 @@ impl OrderChecker<'_, '_, '_> {
         let leases = &self.replay.leases;
         let id = results[0].lease;
         let before = |position: Position| self.replay.event(position).entry_revision < revision;
-        let renewals = leases.get(id).map_or(&[][..], |lease| lease.renewals.as_slice());
-        let renewals = &renewals[renewals.partition_point(|(position, _)| before(*position))..];
         let failed_renewals = leases.failed_renewals(id);
         let failed_renewals = &failed_renewals[failed_renewals.partition_point(|position| before(*position))..];
         let is_at_revision = |position: &Position| self.replay.event(*position).entry_revision == revision;
-        let renewals = renewals
-            .iter()
-            .map(|(position, _)| *position)
-            .take_while(is_at_revision);
+        let renewals = leases.all_with_id(id).flat_map(|lease| {
+            let start = lease.renewals.partition_point(|(position, _)| before(*position));
+            let positions = lease.renewals[start..].iter().map(|(position, _)| *position);
+            positions.take_while(is_at_revision)
+        });
         let positions = renewals.chain(failed_renewals.iter().copied().take_while(is_at_revision));
         let mut positions: Vec<Position> = positions
             .filter(|position| self.contains_renewals(*position, revision, results))

@@ -75,6 +75,12 @@ impl Leases {
         self.latest.get(&id)
     }
 
+    /// Returns every lease that has had this id, oldest first.
+    pub fn all_with_id(&self, id: i64) -> impl Iterator<Item = &Lease> {
+        let former = self.superseded.iter().filter(move |(former_id, _)| *former_id == id);
+        former.map(|(_, lease)| lease).chain(self.get(id))
+    }
+
     /// Returns the leases that are live once a prefix of the log has been applied, by id. `is_applied` tells whether a
     /// position is in that prefix.
     #[must_use]
