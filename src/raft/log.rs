@@ -292,7 +292,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.stored_log_id(Marker::Committed)
     }
 
-    /// Queues entries for the [log writer](crate::storage::log_writer::LogWriter::run_writer), which calls `callback`
+    /// Queues entries for the [log writer](crate::storage::LogStore), which calls `callback`
     /// once they are durable.
     ///
     /// An entry is committed once it is durable on a majority, and followers learn that from the leader's next append.
