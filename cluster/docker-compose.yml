@@ -1,6 +1,6 @@
 # A cluster of three nodes on one machine. Works with docker-compose 1.27 and later, and with `docker compose`.
 #
-#   docker compose -f cluster/docker-compose.yml up --build     (the first build takes about 10 minutes on two cores)
+#   docker compose -f cluster/docker-compose.yml up --build     (the first run compiles Roster, which takes a while)
 #
 # Clients on this machine connect to 127.0.0.1:7400, 7401 and 7402 (change them with ROSTER_N1_PORT … ROSTER_N3_PORT).
 # Containers on the same network connect to n1:7400, n2:7400 and n3:7400. Nothing is encrypted or authenticated yet,
