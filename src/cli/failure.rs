@@ -119,8 +119,8 @@ fn advice(error: &Error) -> Option<&'static str> {
             Reason::LeaseExists => Some("use a different lease id, or set --ttl to match the existing lease"),
             Reason::RevisionMismatch => Some("read the instance again, and retry with its current revision"),
             Reason::Fenced => Some(
-                "a newer process has registered the instance, or it was deregistered; if this process should replace \
-                 it, register with a higher --incarnation, such as $(date +%s%N)",
+                "the instance was registered by a newer process or was deregistered; to take it over, \
+                 register with a higher --incarnation, such as $(date +%s%N)",
             ),
             Reason::RevisionInFuture => Some("check that the requested revision came from this cluster"),
             Reason::TooManyInstances | Reason::TooManyLeases => {

@@ -118,9 +118,7 @@ fn expiry_note(response: &v1::RegisterResponse, elapsed: Duration) -> Option<Str
     let instance = response.instance.as_ref().filter(|instance| instance.lease_id != 0)?;
     let (id, ttl) = (instance.lease_id, duration_from_proto(instance.ttl?)?);
     Some(if elapsed >= ttl {
-        format!(
-            "the call took longer than the TTL, so the lease may have expired; check with `roster lease renew {id}`"
-        )
+        format!("registration took longer than the TTL, so the lease may have expired; run `roster lease renew {id}`")
     } else {
         format!(
             "the instance expires in {} unless its lease is renewed; use `roster lease renew {id}` or \

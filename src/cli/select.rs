@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_are_alternatives_and_tags_are_all_required() {
+    fn selector_matches_any_zone_and_all_tags() {
         assert_eq!(
             matches(&["--zone", "a", "--zone", "b", "--tag", "x", "--tag", "y"]),
             [

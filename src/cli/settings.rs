@@ -19,8 +19,8 @@ Settings:
   instances             maximum number of instances in the cluster ({})
   leases                maximum number of leases in the cluster ({})
   instances-per-lease   maximum number of instances per lease ({})
-  fences                maximum number of fences ({}); the oldest are evicted first.
-                        A fence is a tombstone that stores the incarnation of a removed instance,
+  tombstones            maximum number of tombstones ({}); the oldest are evicted first.
+                        A tombstone stores the incarnation of a removed instance,
                         so that an outdated process cannot register the instance again
   remembered-requests   maximum number of recent request ids ({}); the oldest are evicted first.
                         The cluster stores these ids so that a retried write is applied only once
@@ -34,7 +34,7 @@ Examples:
     format_range(&limits::INSTANCES_MAX_RANGE),
     format_range(&limits::LEASES_MAX_RANGE),
     format_range(&limits::INSTANCES_PER_LEASE_MAX_RANGE),
-    format_range(&limits::FENCES_MAX_RANGE),
+    format_range(&limits::TOMBSTONES_MAX_RANGE),
     format_range(&limits::REMEMBERED_REQUESTS_MAX_RANGE),
 ))]
 pub(super) struct SettingsArgs {
@@ -48,7 +48,7 @@ impl SettingsArgs {
         if self.changes.is_empty() {
             let response = session.client.settings().await?;
             let mut rows = rows(response.settings.unwrap_or_default());
-            rows.push(["format in use".to_owned(), response.format.to_string()]);
+            rows.push(["active log format".to_owned(), response.format.to_string()]);
             return session
                 .output
                 .print_response(&response, || ColumnAligner::default().lines(&rows));
@@ -74,7 +74,7 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         max_instances,
         max_leases,
         max_instances_per_lease,
-        max_fences,
+        max_tombstones,
         format_max: _,
         max_remembered_requests,
     } = settings;
@@ -82,7 +82,7 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         ("instances", max_instances),
         ("leases", max_leases),
         ("instances-per-lease", max_instances_per_lease),
-        ("fences", max_fences),
+        ("tombstones", max_tombstones),
         ("remembered-requests", max_remembered_requests),
     ]
 }
@@ -167,7 +167,10 @@ mod tests {
             (&["leases=0"], "expected a number above 0"),
             (&["format-max=0"], "expected auto"),
             (&["format=2"], "expected instances, leases, "),
-            (&["fences=1", "fences=2"], "fences is specified more than once"),
+            (
+                &["tombstones=1", "tombstones=2"],
+                "tombstones is specified more than once",
+            ),
         ] {
             let error = parse(changes).expect_err("the change is invalid");
             assert!(error.contains(expected), "{error}");

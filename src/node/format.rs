@@ -50,7 +50,7 @@ async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandida
     let members = node.raft().members();
     let formats = join_all(members.iter().map(|member| newest_format_of(node, member))).await;
     for (member, _) in members.iter().zip(&formats).filter(|(_, format)| **format == 0) {
-        tracing::warn!(node = %member.name, "log format upgrade is waiting for an unreachable member");
+        tracing::warn!(node = %member.name, "Raft log format upgrade is waiting for an unreachable member");
     }
     let newest = formats.into_iter().min()?.min(format_max);
     if newest <= active_format(node) {
@@ -84,10 +84,10 @@ async fn propose(node: &Node, number: u32, term: Term) {
     let propose_by = node.now() + PROPOSE_TIMEOUT;
     let result = node.0.proposer.write(write, Some(term), propose_by).await;
     match result.map(|(_, reply)| reply.result) {
-        Ok(Ok(_)) => tracing::info!(format = number, "log format upgraded"),
+        Ok(Ok(_)) => tracing::info!(format = number, "Raft log format upgraded"),
         // The `format_max` setting was lowered concurrently.
-        Ok(Err(rejection)) => tracing::info!(%rejection, "log format upgrade rejected"),
+        Ok(Err(rejection)) => tracing::info!(%rejection, "Raft log format upgrade rejected"),
         // A later check retries, on this node or on the next leader.
-        Err(failure) => tracing::warn!(?failure, "log format upgrade failed"),
+        Err(failure) => tracing::warn!(?failure, "Raft log format upgrade failed"),
     }
 }

@@ -309,7 +309,7 @@ pub(super) fn append_request_from_proto(
 ) -> Result<AppendEntriesRequest<TypeConfig>, CodecError> {
     let vote = vote_from_proto(request.vote.as_ref())?;
     if !vote.committed {
-        return invalid("invalid append: the sender isn't a leader");
+        return invalid("invalid AppendEntries request: the sender's vote is not committed");
     }
     let prev_log_id = optional_log_id_from_proto(request.prev_log_id.as_ref())?;
     let entries = entries_from_bytes(request.records)?;

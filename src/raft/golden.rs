@@ -296,7 +296,7 @@ fn change_settings() -> WriteRequest {
         max_instances: Some(5),
         max_leases: Some(4),
         max_instances_per_lease: Some(2),
-        max_fences: Some(50),
+        max_tombstones: Some(50),
         format_max: Some(Format::FIRST),
         max_remembered_requests: Some(60),
     });
@@ -403,7 +403,7 @@ fn golden_logs_replay_to_same_states() {
     let expected = GoldenFiles::load(&current_dir);
     assert!(
         expected.log == actual.log && expected.snapshot == actual.snapshot && expected.hashes == actual.hashes,
-        "golden files differ: the encoding or the behaviour of apply has changed; increase wire::FORMAT from {FORMAT}"
+        "golden files differ: the encoding or the state machine has changed; bump wire::FORMAT (currently {FORMAT})"
     );
     let mut versions = 0;
     for dir in fs::read_dir(golden).unwrap() {

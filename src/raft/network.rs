@@ -297,7 +297,7 @@ impl NetBackoff<TypeConfig> for RaftConnection {
 async fn send_chunks(vote: Vote, snapshot: Snapshot, chunks: mpsc::Sender<SnapshotChunk>) -> io::Result<()> {
     let SnapshotData::Stored(file) = snapshot.snapshot else {
         return Err(io::Error::other(
-            "cannot send the snapshot: this node is still installing it",
+            "cannot send a snapshot that was received from a leader and is not installed yet",
         ));
     };
     let mut chunk = Chunk::Head(SnapshotHead {

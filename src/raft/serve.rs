@@ -222,7 +222,7 @@ impl SharedState {
         let has_conflict = committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
         if last.committed_leader_id().term > vote.leader_id.term || has_conflict {
             return Err(invalid_snapshot(&format!(
-                "last log id {last} conflicts with the leader's term or the committed log"
+                "last log id {last} has a higher term than the leader, or conflicts with a committed entry"
             )));
         }
         if head.size_bytes > SNAPSHOT_MAX_BYTES {

@@ -69,7 +69,7 @@ impl RaftStateMachine<TypeConfig> for GapFiller {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
         // The suite passes snapshots between stores without a network, so receive the file as `serve` would.
         let SnapshotData::Stored(source) = snapshot else {
-            panic!("the suite only installs stored snapshots");
+            panic!("expected an on-disk snapshot");
         };
         let mut file = Box::new(self.1.receive(source.index, source.size_bytes)?);
         io::copy(&mut source.bytes(), &mut file)?;
@@ -90,7 +90,7 @@ impl StoreBuilder<TypeConfig, Log, GapFiller, TempDir> for DiskStoreBuilder {
     async fn build(&self) -> Result<(TempDir, Log, GapFiller), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path()).unwrap();
-        let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}")).unwrap();
+        let log = LogStore::open(&data_dir, |error| panic!("log storage error: {error}")).unwrap();
         let snapshots = SnapshotStore::open(&data_dir).unwrap();
         let log = Log::new(Arc::new(log), FatalErrorSlot::default());
         let hub = Hub::new(HubLimits::default());

@@ -55,7 +55,7 @@ impl Registry {
         let state = &mut self.state;
         state.clock = state.clock.max(entry.stamp);
         let renewals = state.leases.renew(&entry.renewals, state.clock);
-        state.fences.drop_expired(state.clock);
+        state.tombstones.drop_expired(state.clock);
         let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
         state.requests.evict(&mut self.dedup_index, clock, limit);
         let mut applier = Applier {
@@ -66,7 +66,11 @@ impl Registry {
             changes: Vec::with_capacity(entry.requests.len()),
         };
         applier.expire_leases();
-        let replies = entry.requests.iter().map(|request| applier.run(request)).collect();
+        let replies = entry
+            .requests
+            .iter()
+            .map(|request| applier.apply_request(request))
+            .collect();
         let changes = applier.changes;
         self.expiry_heap.compact(&self.state.leases);
         ApplyResult {
@@ -129,7 +133,7 @@ impl Applier<'_> {
     }
 
     /// Applies a request's command. If the request is a retry, returns the cached reply instead.
-    fn run(&mut self, request: &Request) -> CommandReply {
+    fn apply_request(&mut self, request: &Request) -> CommandReply {
         if let Some(reply) = self.cached_reply(request) {
             return reply;
         }
@@ -157,7 +161,8 @@ impl Applier<'_> {
         let spec = &command.instance;
         let key = self.state.summaries.intern(&spec.key);
         let before = self.state.instance(&key).cloned();
-        self.state.check_fence(before.as_deref(), &key, spec.incarnation)?;
+        self.state
+            .check_incarnation(before.as_deref(), &key, spec.incarnation)?;
         check_revision(before.as_deref(), &key, command.expected_mod_revision)?;
         let target = match command.lease_mode {
             LeaseMode::Dedicated { ttl } => self.state.resolve_dedicated_lease(before.as_deref(), spec, ttl),
@@ -189,7 +194,9 @@ impl Applier<'_> {
         let before: Vec<_> = keys.iter().map(|key| self.state.instance(key).cloned()).collect();
         // If several instances have stale incarnations, report the one that comes first in the request.
         let rejections = sorted.iter().zip(&before).filter_map(|((spec, index), record)| {
-            let result = self.state.check_fence(record.as_deref(), &spec.key, spec.incarnation);
+            let result = self
+                .state
+                .check_incarnation(record.as_deref(), &spec.key, spec.incarnation);
             Some((index, result.err()?))
         });
         if let Some((_, rejection)) = rejections.min_by_key(|(index, _)| *index) {
@@ -274,7 +281,7 @@ impl Applier<'_> {
         let before = self.state.instance(key).cloned();
         let before = before.ok_or_else(|| Rejection::InstanceNotFound(key.clone()))?;
         if command.incarnation.0 > 0 {
-            self.state.check_fence(Some(&before), key, command.incarnation)?;
+            self.state.check_incarnation(Some(&before), key, command.incarnation)?;
         }
         check_revision(Some(&before), key, command.expected_mod_revision)?;
         let spec = command.applied_to(&before.spec);
@@ -294,11 +301,11 @@ impl Applier<'_> {
     fn deregister(&mut self, command: &Deregister) -> Result<Outcome, Rejection> {
         let key = &command.key;
         let Some(record) = self.state.instance(key).cloned() else {
-            self.fence_removed_instance(command);
+            self.raise_tombstone(command);
             return Ok(Outcome::Deregistered { existed: false });
         };
         if command.incarnation.0 > 0 {
-            self.state.check_fence(Some(&record), key, command.incarnation)?;
+            self.state.check_incarnation(Some(&record), key, command.incarnation)?;
         }
         if command.lease_id.is_some() && command.lease_id != record.lease_id() {
             return Ok(Outcome::Deregistered { existed: false });
@@ -313,16 +320,18 @@ impl Applier<'_> {
     }
 
     /// Handles a Deregister for an instance that was already removed because its lease expired or was revoked. Updates
-    /// the instance's tombstone (its fence) to also reject the command's incarnation, so that a delayed Register can't
+    /// the instance's tombstone to also reject the command's incarnation, so that a delayed Register can't
     /// recreate the instance.
     ///
-    /// Does nothing if there is no fence, so that deregistering unknown instances can't grow the state.
-    fn fence_removed_instance(&mut self, command: &Deregister) {
+    /// Does nothing if there is no tombstone, so that deregistering unknown instances can't grow the state.
+    fn raise_tombstone(&mut self, command: &Deregister) {
         let clock = self.state.clock;
-        let existing = self.state.fences.get(&command.key, clock);
-        if existing.is_some_and(|fence| fence < command.incarnation) && command.lease_id.is_none() {
-            let limit = self.state.settings.max_fences;
-            self.state.fences.raise(&command.key, command.incarnation, clock, limit);
+        let existing = self.state.tombstones.get(&command.key, clock);
+        if existing.is_some_and(|tombstone| tombstone < command.incarnation) && command.lease_id.is_none() {
+            let limit = self.state.settings.max_tombstones;
+            self.state
+                .tombstones
+                .raise(&command.key, command.incarnation, clock, limit);
         }
     }
 
@@ -383,8 +392,8 @@ impl Applier<'_> {
         self.state.revision.next()
     }
 
-    /// Writes a record at `revision`, replacing `before`. Removes the key's fence (the tombstone that rejects stale
-    /// incarnations), because writes are now checked against the record's incarnation.
+    /// Writes a record at `revision`, replacing `before`. Removes the key's tombstone, because writes are now checked
+    /// against the record's incarnation.
     fn put(
         &mut self,
         revision: Revision,
@@ -401,7 +410,7 @@ impl Applier<'_> {
             updated_at_ms: self.wall_ms,
             encoded: OnceLock::new(),
         });
-        self.state.fences.remove(instance.key());
+        self.state.tombstones.remove(instance.key());
         self.changes.push(Change {
             revision,
             before: self.state.put(&instance),
@@ -411,24 +420,24 @@ impl Applier<'_> {
         instance
     }
 
-    /// Removes a record at the current revision, and adds a fence (a tombstone that rejects stale incarnations). The
+    /// Removes a record at the current revision, and adds a tombstone that rejects stale incarnations. The
     /// record must already be detached from its lease.
     ///
-    /// For a Deregister command, `deregistered` is the command's incarnation (0 if unset). The fence rejects that
+    /// For a Deregister command, `deregistered` is the command's incarnation (0 if unset). The tombstone rejects that
     /// incarnation, the record's incarnation, and all older ones. For an expired or revoked lease, `deregistered` is
-    /// `None`. The fence then still allows the record's incarnation, because that process may be alive and register
+    /// `None`. The tombstone then still allows the record's incarnation, because that process may be alive and register
     /// again.
     fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
         let Some(before) = self.state.remove(key) else {
             return;
         };
-        let fence = match deregistered {
-            Some(incarnation) => Some(incarnation.max(before.spec.incarnation)).filter(|fence| fence.0 > 0),
+        let tombstone = match deregistered {
+            Some(incarnation) => Some(incarnation.max(before.spec.incarnation)).filter(|tombstone| tombstone.0 > 0),
             None => before.spec.incarnation.0.checked_sub(1).map(Incarnation),
         };
-        if let Some(incarnation) = fence {
-            let (clock, limit) = (self.state.clock, self.state.settings.max_fences);
-            self.state.fences.raise(key, incarnation, clock, limit);
+        if let Some(incarnation) = tombstone {
+            let (clock, limit) = (self.state.clock, self.state.settings.max_tombstones);
+            self.state.tombstones.raise(key, incarnation, clock, limit);
         }
         self.changes.push(Change {
             revision: self.state.revision,
@@ -452,18 +461,18 @@ impl Applier<'_> {
 
 impl State {
     /// Rejects `incarnation` if it is older than the incarnation of `record`. If there is no record, checks it against
-    /// the key's fence instead. Update and Deregister must skip this check if their incarnation is 0 (unset).
-    fn check_fence(
+    /// the key's tombstone instead. Update and Deregister must skip this check if their incarnation is 0 (unset).
+    fn check_incarnation(
         &self,
         record: Option<&Instance>,
         key: &InstanceKey,
         incarnation: Incarnation,
     ) -> Result<(), Rejection> {
-        let fence = match record {
+        let current = match record {
             Some(record) => Some(record.spec.incarnation).filter(|current| incarnation < *current),
-            None => self.fences.get(key, self.clock).filter(|fence| incarnation <= *fence),
+            None => self.tombstones.get(key, self.clock).filter(|last| incarnation <= *last),
         };
-        let Some(current) = fence else { return Ok(()) };
+        let Some(current) = current else { return Ok(()) };
         let key = key.clone();
         Err(Rejection::Fenced { key, current })
     }

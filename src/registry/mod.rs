@@ -1,7 +1,7 @@
 //! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
-//! The state is in memory: instances, leases, fences, outcomes of recent requests, counts by service and namespace, the
-//! revision and lease time. *Lease time* is the replicated clock that decides expiry. Each entry advances it to the
+//! The state is in memory: instances, leases, tombstones, outcomes of recent requests, counts by service and namespace,
+//! the revision and lease time. *Lease time* is the replicated clock that decides expiry. Each entry advances it to the
 //! entry's timestamp, which comes from the leader's lease clock.
 //!
 //! Invariants:
@@ -20,7 +20,6 @@
 mod apply;
 mod command;
 mod expiry_heap;
-mod fences;
 #[cfg(test)]
 pub(crate) mod fixture;
 #[cfg(test)]
@@ -36,6 +35,7 @@ mod snapshot;
 mod sort_key;
 mod state;
 mod summary;
+mod tombstones;
 
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;
@@ -54,7 +54,7 @@ mod tests {
     /// replicated state and requires a new format version.
     #[test]
     fn limits_of_format_1_are_unchanged() {
-        assert_eq!(fences::MAX_FENCE_REMOVALS_PER_ENTRY, 1_000);
+        assert_eq!(tombstones::MAX_TOMBSTONE_REMOVALS_PER_ENTRY, 1_000);
         assert_eq!(requests::CACHED_RECORDS_MAX_BYTES, 64 << 20);
     }
 }

@@ -12,7 +12,7 @@ pub struct Settings {
     pub max_instances: u64,
     pub max_leases: u64,
     pub max_instances_per_lease: u64,
-    pub max_fences: u64,
+    pub max_tombstones: u64,
     /// The highest format version that the cluster may upgrade to, or 0 for the highest one that all members support.
     pub format_max: u32,
     /// The capacity of the deduplication table.
@@ -25,7 +25,7 @@ impl Default for Settings {
             max_instances: limits::INSTANCES_MAX_DEFAULT,
             max_leases: limits::LEASES_MAX_DEFAULT,
             max_instances_per_lease: limits::INSTANCES_PER_LEASE_MAX_DEFAULT,
-            max_fences: limits::FENCES_MAX_DEFAULT,
+            max_tombstones: limits::TOMBSTONES_MAX_DEFAULT,
             format_max: 0,
             max_remembered_requests: limits::REMEMBERED_REQUESTS_MAX_DEFAULT,
         }
@@ -38,7 +38,7 @@ pub struct SettingsChange {
     pub max_instances: Option<u64>,
     pub max_leases: Option<u64>,
     pub max_instances_per_lease: Option<u64>,
-    pub max_fences: Option<u64>,
+    pub max_tombstones: Option<u64>,
     pub format_max: Option<u32>,
     pub max_remembered_requests: Option<u64>,
 }
@@ -50,7 +50,7 @@ impl SettingsChange {
             max_instances,
             max_leases,
             max_instances_per_lease,
-            max_fences,
+            max_tombstones,
             format_max,
             max_remembered_requests,
         } = *self;
@@ -58,7 +58,7 @@ impl SettingsChange {
             max_instances: max_instances.unwrap_or(before.max_instances),
             max_leases: max_leases.unwrap_or(before.max_leases),
             max_instances_per_lease: max_instances_per_lease.unwrap_or(before.max_instances_per_lease),
-            max_fences: max_fences.unwrap_or(before.max_fences),
+            max_tombstones: max_tombstones.unwrap_or(before.max_tombstones),
             format_max: format_max.unwrap_or(before.format_max),
             max_remembered_requests: max_remembered_requests.unwrap_or(before.max_remembered_requests),
         }
@@ -117,14 +117,14 @@ impl Applier<'_> {
             max_instances,
             max_leases,
             max_instances_per_lease,
-            max_fences,
+            max_tombstones,
             format_max,
             max_remembered_requests: _,
         } = *change;
         check_limit("max_instances", max_instances, || state.instance_count())?;
         check_limit("max_leases", max_leases, || state.lease_count())?;
         check_limit("max_instances_per_lease", max_instances_per_lease, largest_lease)?;
-        check_limit("max_fences", max_fences, || state.fences.len())?;
+        check_limit("max_tombstones", max_tombstones, || state.tombstones.len())?;
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
             let reason = InvalidFieldReason::BelowFormatInUse(format.into());
@@ -228,19 +228,24 @@ mod tests {
                 ..unset()
             },
             SettingsChange {
-                max_fences: Some(0),
+                max_tombstones: Some(0),
                 ..unset()
             },
         ];
         let fields = too_low.map(|too_low| rejected_field(change(&mut harness, too_low)));
-        let names = ["max_instances", "max_leases", "max_instances_per_lease", "max_fences"];
+        let names = [
+            "max_instances",
+            "max_leases",
+            "max_instances_per_lease",
+            "max_tombstones",
+        ];
         assert_eq!(fields, names.map(|name| format!("settings.{name}")));
         assert_eq!(harness.revision(), before);
         let exact = SettingsChange {
             max_instances: Some(3),
             max_leases: Some(2),
             max_instances_per_lease: Some(2),
-            max_fences: Some(1),
+            max_tombstones: Some(1),
             ..unset()
         };
         change(&mut harness, exact).unwrap();

@@ -1,7 +1,7 @@
 //! Converts a state to a sequence of snapshot items and back.
 //!
 //! The order is canonical: the format (omitted for format 1), the counters and settings, leases by id, instances by
-//! key, fences by key, deduplication entries oldest first. Equal states have equal sequences, so nodes can compare
+//! key, tombstones by key, deduplication entries oldest first. Equal states have equal sequences, so nodes can compare
 //! hashes of them. Everything that can be derived from the items is left out: summaries, the instances of each lease,
 //! and the heap of deadlines.
 //!
@@ -12,8 +12,8 @@ use std::{iter, sync::Arc};
 
 use super::{
     CachedOutcome, DedupEntry, Format, Settings, State,
-    fences::{self, Fence},
     leases::{Lease, LeaseKeys, Leases},
+    tombstones::{self, Tombstone},
 };
 use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, Ttl};
 
@@ -62,7 +62,7 @@ pub enum SnapshotItem {
         deadline: LeaseTime,
     },
     Instance(Arc<Instance>),
-    Fence {
+    Tombstone {
         key: InstanceKey,
         incarnation: Incarnation,
         expires_at: LeaseTime,
@@ -86,10 +86,10 @@ impl State {
             own: keys.is_dedicated(),
             deadline: lease.deadline,
         };
-        let fence = |(key, fence): (&InstanceKey, &Fence)| SnapshotItem::Fence {
+        let tombstone = |(key, tombstone): (&InstanceKey, &Tombstone)| SnapshotItem::Tombstone {
             key: key.clone(),
-            incarnation: fence.incarnation,
-            expires_at: fence.expires_at,
+            incarnation: tombstone.incarnation,
+            expires_at: tombstone.expires_at,
         };
         Box::new(
             format
@@ -97,7 +97,7 @@ impl State {
                 .chain(iter::once(state))
                 .chain(self.leases.iter_after(None).map(lease))
                 .chain(self.instances.values().cloned().map(SnapshotItem::Instance))
-                .chain(self.fences.iter().map(fence))
+                .chain(self.tombstones.iter().map(tombstone))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
         )
     }
@@ -111,7 +111,10 @@ impl State {
         let mut format = Format::default();
         if let Some(SnapshotItem::Format(current)) = first {
             let is_upgrade = current.number > Format::FIRST;
-            ensure!(is_upgrade, "invalid log format version: expected 2 or higher");
+            ensure!(
+                is_upgrade,
+                "unexpected format item: it is only written for log format 2 or higher"
+            );
             format = current;
             first = items.next().transpose()?;
         }
@@ -167,7 +170,7 @@ struct StateBuilder {
     lease_ids: Vec<LeaseId>,
     leases: Vec<PendingLease>,
     last_instance: Option<InstanceKey>,
-    last_fence: Option<InstanceKey>,
+    last_tombstone: Option<InstanceKey>,
     request_ids: Vec<u128>,
 }
 
@@ -185,18 +188,18 @@ impl StateBuilder {
                 deadline,
             } => self.add_lease(lease_id, ttl, own, deadline),
             SnapshotItem::Instance(instance) => self.add_instance(instance),
-            SnapshotItem::Fence {
+            SnapshotItem::Tombstone {
                 key,
                 incarnation,
                 expires_at,
-            } => self.add_fence(key, incarnation, expires_at),
+            } => self.add_tombstone(key, incarnation, expires_at),
             SnapshotItem::Request(request) => self.add_request(request),
         }
     }
 
     fn add_lease(&mut self, lease_id: LeaseId, ttl: Ttl, own: bool, deadline: LeaseTime) -> ValidationResult {
         let in_order = self.last_instance.is_none()
-            && self.last_fence.is_none()
+            && self.last_tombstone.is_none()
             && self.lease_ids.last().is_none_or(|last| *last < lease_id);
         ensure!(in_order, "lease {lease_id} is out of order");
         let assigned = lease_id >= LeaseId(1) && lease_id < self.state.leases.next_id();
@@ -212,7 +215,7 @@ impl StateBuilder {
 
     fn add_instance(&mut self, mut instance: Arc<Instance>) -> ValidationResult {
         let key = instance.key();
-        let in_order = self.last_fence.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
+        let in_order = self.last_tombstone.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
         ensure!(in_order, "instance {key} is out of order");
         let (create_revision, mod_revision) = (instance.create_revision, instance.mod_revision);
         let revisions_valid =
@@ -254,23 +257,26 @@ impl StateBuilder {
         self.leases.get_mut(index)
     }
 
-    fn add_fence(&mut self, key: InstanceKey, incarnation: Incarnation, expires_at: LeaseTime) -> ValidationResult {
-        let in_order = self.last_fence.as_ref().is_none_or(|last| *last < key);
+    fn add_tombstone(&mut self, key: InstanceKey, incarnation: Incarnation, expires_at: LeaseTime) -> ValidationResult {
+        let in_order = self.last_tombstone.as_ref().is_none_or(|last| *last < key);
         ensure!(in_order, "tombstone for {key} is out of order");
         let is_removed = self.state.instance(&key).is_none();
         ensure!(is_removed, "{key} has both a record and a tombstone");
-        let in_range = expires_at <= self.state.clock.after(fences::FENCE_TTL);
-        ensure!(in_range, "tombstone for {key} exceeds the maximum lifetime");
-        self.state.fences.insert(
+        let in_range = expires_at <= self.state.clock.after(tombstones::TOMBSTONE_TTL);
+        ensure!(in_range, "tombstone for {key} expires too far in the future");
+        self.state.tombstones.insert(
             key.clone(),
-            Fence {
+            Tombstone {
                 incarnation,
                 expires_at,
             },
         );
-        let limit = self.state.settings.max_fences;
-        ensure!(self.state.fences.len() as u64 <= limit, "more than {limit} tombstones");
-        self.last_fence = Some(key);
+        let limit = self.state.settings.max_tombstones;
+        ensure!(
+            self.state.tombstones.len() as u64 <= limit,
+            "more than {limit} tombstones"
+        );
+        self.last_tombstone = Some(key);
         Ok(())
     }
 
@@ -279,7 +285,7 @@ impl StateBuilder {
         let in_order = last.is_none_or(|last| last.applied_at <= request.applied_at);
         ensure!(
             in_order && request.applied_at <= self.state.clock,
-            "request {:?} is out of order",
+            "request id {:?} is out of order",
             request.id
         );
         self.request_ids.push(u128::from_ne_bytes(request.id.0));

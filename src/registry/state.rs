@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{Format, Settings, fences::Fences, leases::Leases, requests::DedupTable, summary::InstanceCounts};
+use super::{Format, Settings, leases::Leases, requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
@@ -19,7 +19,7 @@ pub struct State {
     pub(super) settings: Settings,
     pub(super) instances: OrdMap<InstanceKey, Arc<Instance>>,
     pub(super) leases: Leases,
-    pub(super) fences: Fences,
+    pub(super) tombstones: Tombstones,
     pub(super) requests: DedupTable,
     pub(super) summaries: InstanceCounts,
     /// The estimated memory usage of all records.
@@ -58,7 +58,7 @@ impl State {
     }
 
     /// Inserts or replaces a record, updates the counts, and returns the previous record. The caller must update the
-    /// record's lease and the key's fence (the tombstone that rejects stale incarnations).
+    /// record's lease and the key's tombstone.
     pub(super) fn put(&mut self, instance: &Arc<Instance>) -> Option<Arc<Instance>> {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
@@ -68,7 +68,7 @@ impl State {
     }
 
     /// Removes and returns a record, and updates the counts. The caller must update the record's lease, and the
-    /// tombstone (fence) that rejects stale incarnations.
+    /// tombstone that rejects stale incarnations.
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
@@ -94,11 +94,11 @@ impl State {
         replaced_bytes.min(self.record_bytes)
     }
 
-    /// Drops the fences and the deduplication table, which list requests don't need.
+    /// Drops the tombstones and the deduplication table, which list requests don't need.
     #[must_use]
     pub fn trim_for_listing(self) -> Self {
         Self {
-            fences: Fences::default(),
+            tombstones: Tombstones::default(),
             requests: DedupTable::default(),
             ..self
         }

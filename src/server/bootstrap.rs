@@ -167,8 +167,8 @@ impl Bootstrap {
         let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the random id is at least 1");
         let cluster_id = cluster_id.unwrap_or_else(random_id);
         let result = self.save_identity(cluster_id, FIRST_NODE_ID);
-        // If `--initial-cluster` differs between nodes, another node may also consider itself first, and may have
-        // assigned this node a different id since the probe.
+        // Check the id again. If `--initial-cluster` differs between nodes, another node may also be bootstrapping the
+        // cluster, and may have assigned this node a different id in the meantime.
         check_node_id(&self.hello(HelloRequest::default()), FIRST_NODE_ID.0)?;
         let identity =
             result.or_else(|error| bootstrap_error(format!("cannot store this node's identity: {error}")))?;

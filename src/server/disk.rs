@@ -133,7 +133,7 @@ fn log_space_transition(previous: DiskSpace, now: DiskSpace, free_bytes: u64, ne
             let missing_bytes = needed_bytes.saturating_sub(free_bytes);
             tracing::error!(
                 missing_bytes,
-                "low disk space: free up space or deregister instances, but keep the data directory intact"
+                "low disk space: free up space or deregister instances; do not delete files in the data directory"
             );
         }
         (true, false) => tracing::info!("disk space recovered"),

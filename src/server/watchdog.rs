@@ -63,7 +63,7 @@ pub(super) async fn monitor(node: Node, fatal: FatalErrorSlot) {
             transfer = None;
         } else if transfer.as_ref().is_none_or(JoinHandle::is_finished) {
             if transfer.is_none() {
-                tracing::error!("the threads that serve clients are unresponsive: transferring leadership");
+                tracing::error!("request handling has stalled: transferring leadership");
             }
             // Keep trying: a transfer can fail, and a stalled follower can still be elected.
             let raft = node.raft().clone();

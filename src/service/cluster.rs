@@ -86,7 +86,7 @@ impl Cluster for ClusterService {
                 hash: hash.to_vec(),
             })),
             Err(applied_index) => {
-                let description = format!("must be greater than this node's applied index ({applied_index})");
+                let description = format!("is in the past: this node has already applied index {applied_index}");
                 Err(read_error(FieldErrors::single(
                     &Path::Root.field("at_index"),
                     description,

@@ -87,7 +87,8 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
                 Ok(reply) => R::decode(Bytes::from(reply.response))
                     .map(Response::new)
                     .map_err(|_| page_expired()),
-                // Pass API errors on to the client. Any other error means that the other node is unavailable.
+                // Pass API errors on to the client. After any other error, the pinned state is unreachable, so the
+                // client has to restart the list.
                 Err(PeerError::Remote(status)) if ApiError::from_status(&status).is_some() => Err(status),
                 Err(_) => Err(page_expired()),
             };

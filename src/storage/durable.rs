@@ -75,7 +75,7 @@ pub(super) fn parse<'a>(
             supported,
         }),
         Some(found) if found == supported => Ok(lines),
-        _ => Err(OpenError::corrupt(path.display(), "the first line is invalid")),
+        _ => Err(OpenError::corrupt(path.display(), "invalid header line")),
     }
 }
 

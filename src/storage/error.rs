@@ -5,7 +5,7 @@ use std::{error::Error, fmt, io, path::Path, path::PathBuf, sync::Arc};
 /// An error that describes corrupt data on disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{location} is corrupt: {reason}. Nothing was changed. Keep this node stopped, and \
+    "{location} is corrupt: {reason}. No files were modified. Keep this node stopped, and \
      keep its data directory for analysis; this version cannot replace a member"
 )]
 pub struct Corruption {
@@ -110,7 +110,7 @@ pub enum StorageError {
     #[error("log entry {found} is out of order: expected {expected}")]
     OutOfOrder { expected: u64, found: u64 },
     /// The caller violated the contract of the store. This operation had no effect.
-    #[error("invalid use of storage: {0}")]
+    #[error("internal storage error (this is a bug): {0}")]
     InvalidOperation(&'static str),
     /// A snapshot from another node is incomplete or damaged. It was deleted and can be requested again.
     #[error("received snapshot is damaged: {0}")]

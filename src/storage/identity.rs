@@ -37,7 +37,7 @@ impl Identity {
     pub(super) fn from_text(path: &Path, text: &str) -> Result<Self, OpenError> {
         let mut lines = durable::parse(path, text, HEADER_PREFIX, FORMAT)?;
         let mut field = |prefix: &str| lines.next()?.strip_prefix(prefix);
-        let invalid = || OpenError::corrupt(path.display(), "a line is missing or invalid");
+        let invalid = || OpenError::corrupt(path.display(), "cannot parse the identity file");
         Ok(Self {
             cluster_id: field("cluster ").and_then(ClusterId::parse).ok_or_else(invalid)?,
             node_id: NodeId(field("node ").and_then(|id| id.parse().ok()).ok_or_else(invalid)?),

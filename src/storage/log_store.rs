@@ -70,7 +70,7 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
 pub struct LogLimits {
     /// The size limit of the in-memory tail. Entries that aren't durable yet are kept even if they exceed it.
     pub tail_max_bytes: usize,
-    /// The size of RocksDB's write buffer. There are at most three of them.
+    /// The size of each RocksDB write buffer (memtable). RocksDB keeps at most three.
     pub write_buffer_bytes: usize,
 }
 

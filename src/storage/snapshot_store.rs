@@ -150,7 +150,9 @@ impl SnapshotStore {
     /// Starts receiving a snapshot file from another node. `size_bytes` includes the footer.
     pub fn receive(&self, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
         let Some(body_bytes) = size_bytes.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(damage_error("file is too short to contain a footer".to_owned()));
+            return Err(corrupt_snapshot_error(
+                "file is too short to contain a footer".to_owned(),
+            ));
         };
         Ok(ReceivedSnapshot {
             writer: self.create(index)?,
@@ -298,11 +300,13 @@ impl ReceivedSnapshot {
         let size_bytes = self.body_bytes + FOOTER_BYTES as u64;
         let Ok(footer) = self.footer.as_slice().try_into() else {
             let received_bytes = self.writer.body_bytes + self.footer.len() as u64;
-            return Err(damage_error(format!("received {received_bytes} of {size_bytes} bytes")));
+            return Err(corrupt_snapshot_error(format!(
+                "received {received_bytes} of {size_bytes} bytes"
+            )));
         };
-        let footer = Footer::from_bytes(footer, size_bytes).map_err(damage_error)?;
+        let footer = Footer::from_bytes(footer, size_bytes).map_err(corrupt_snapshot_error)?;
         if !footer.matches(self.writer.checksum) {
-            return Err(damage_error("checksum mismatch".to_owned()));
+            return Err(corrupt_snapshot_error("checksum mismatch".to_owned()));
         }
         Ok(self.file.insert(self.writer.finish()?).clone())
     }
@@ -345,7 +349,7 @@ impl Write for ReceivedSnapshot {
     }
 }
 
-fn damage_error(reason: String) -> StorageError {
+fn corrupt_snapshot_error(reason: String) -> StorageError {
     StorageError::DamagedSnapshot(reason)
 }
 

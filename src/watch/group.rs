@@ -270,7 +270,7 @@ impl WatcherGroup {
                 .collect();
             assert!(
                 !slowest.is_empty(),
-                "the oldest queued change should be unread by at least one active watcher"
+                "the oldest queued change must still be pending for an active watcher"
             );
             for (id, point) in slowest {
                 self.set_state(id, WatcherState::Lagged(point), history);

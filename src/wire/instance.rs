@@ -144,7 +144,7 @@ impl Validator {
             (true, "") => Some(None),
             (true, _) => self.reject(
                 &path.field("all_namespaces"),
-                "must not be set together with a namespace",
+                "must not be set together with `namespace`",
             ),
         }
     }

@@ -54,7 +54,10 @@ pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<
             let path = path.item(index);
             let position = index as u64 + 1;
             if info.node_id != position {
-                validator.reject::<()>(&path.field("node_id"), format_args!("must be {position}"));
+                validator.reject::<()>(
+                    &path.field("node_id"),
+                    format_args!("must be {position}: ids follow the order of the list"),
+                );
             }
             if !names.insert(info.name.clone()) {
                 validator.reject::<()>(&path.field("name"), "duplicates another member's name");

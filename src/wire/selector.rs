@@ -129,7 +129,7 @@ impl Validator {
         };
         let values_path = path.field("values");
         let validate =
-            |validator: &mut Self, path: &Path<'_>, value| validator.match_value(path, field.as_ref(), value);
+            |validator: &mut Self, path: &Path<'_>, value| validator.parse_match_value(path, field.as_ref(), value);
         let values = self.list(&values_path, condition.values, MATCH_VALUES_MAX, validate);
         let (field, op, values) = (field?, op?, BTreeSet::from_iter(values?));
         let op = match op {
@@ -165,7 +165,7 @@ impl Validator {
         }
     }
 
-    fn match_value(&mut self, path: &Path<'_>, field: Option<&MatchField>, value: String) -> Option<String> {
+    fn parse_match_value(&mut self, path: &Path<'_>, field: Option<&MatchField>, value: String) -> Option<String> {
         if field != Some(&MatchField::Status) {
             return self.text(path, value, METADATA_VALUE_MAX_BYTES);
         }

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     model::limits::{
-        FENCES_MAX_RANGE, INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, LEASES_MAX_RANGE,
-        REMEMBERED_REQUESTS_MAX_RANGE,
+        INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, LEASES_MAX_RANGE, REMEMBERED_REQUESTS_MAX_RANGE,
+        TOMBSTONES_MAX_RANGE,
     },
     registry::{Format, Settings, SettingsChange},
 };
@@ -20,7 +20,7 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         max_instances,
         max_leases,
         max_instances_per_lease,
-        max_fences,
+        max_tombstones,
         format_max,
         max_remembered_requests,
     } = *settings;
@@ -29,7 +29,7 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         max_instances: signed(max_instances),
         max_leases: signed(max_leases),
         max_instances_per_lease: signed(max_instances_per_lease),
-        max_fences: signed(max_fences),
+        max_tombstones: signed(max_tombstones),
         format_max: Some(format_max),
         max_remembered_requests: signed(max_remembered_requests),
     }
@@ -57,7 +57,7 @@ impl Validator {
             max_instances,
             max_leases,
             max_instances_per_lease,
-            max_fences,
+            max_tombstones,
             format_max,
             max_remembered_requests,
         } = proto;
@@ -77,7 +77,7 @@ impl Validator {
                 max_instances_per_lease,
                 INSTANCES_PER_LEASE_MAX_RANGE,
             ),
-            max_fences: limit("max_fences", max_fences, FENCES_MAX_RANGE),
+            max_tombstones: limit("max_tombstones", max_tombstones, TOMBSTONES_MAX_RANGE),
             format_max,
             max_remembered_requests: limit(
                 "max_remembered_requests",

@@ -59,7 +59,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
                     max_instances,
                     max_leases,
                     max_instances_per_lease,
-                    max_fences,
+                    max_tombstones,
                     format_max,
                     max_remembered_requests,
                 },
@@ -70,7 +70,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             max_instances: *max_instances,
             max_leases: *max_leases,
             max_instances_per_lease: *max_instances_per_lease,
-            max_fences: *max_fences,
+            max_tombstones: *max_tombstones,
             format_max: *format_max,
             max_remembered_requests: *max_remembered_requests,
         }),
@@ -88,11 +88,11 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
         SnapshotItem::Instance(instance) => Item::Instance(internal::InstanceItem {
             instance: Some(Box::new(instance_to_proto(instance))),
         }),
-        SnapshotItem::Fence {
+        SnapshotItem::Tombstone {
             key,
             incarnation,
             expires_at,
-        } => Item::Fence(internal::FenceItem {
+        } => Item::Tombstone(internal::TombstoneItem {
             key: Some(key_to_proto(key)),
             incarnation: incarnation.0,
             until_ns: expires_at.0,
@@ -114,7 +114,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             max_instances,
             max_leases,
             max_instances_per_lease,
-            max_fences,
+            max_tombstones,
             format_max,
             max_remembered_requests,
         })) => SnapshotItem::State {
@@ -125,7 +125,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
                 max_instances,
                 max_leases,
                 max_instances_per_lease,
-                max_fences,
+                max_tombstones,
                 format_max,
                 max_remembered_requests,
             },
@@ -145,12 +145,12 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             let instance = instance.ok_or_else(|| missing_field("instance.instance"))?;
             SnapshotItem::Instance(Arc::new(instance_from_proto(*instance)?))
         }
-        Some(Item::Fence(internal::FenceItem {
+        Some(Item::Tombstone(internal::TombstoneItem {
             key,
             incarnation,
             until_ns,
-        })) => SnapshotItem::Fence {
-            key: decode_key("fence.key", key)?,
+        })) => SnapshotItem::Tombstone {
+            key: decode_key("tombstone.key", key)?,
             incarnation: Incarnation(incarnation),
             expires_at: LeaseTime(until_ns),
         },

@@ -31,7 +31,7 @@ pub(crate) struct State {
     pub(crate) history: Vec<v1::Change>,
     /// The revision through which the history is compacted.
     pub(crate) compacted_revision: i64,
-    fences: BTreeMap<Key, i64>,
+    tombstones: BTreeMap<Key, i64>,
     last_lease_id: i64,
 }
 
@@ -120,7 +120,7 @@ impl Registry {
             instance.incarnation = i64::MAX;
             instance.lease_id = 0;
         }
-        state.fences.insert(key, i64::MAX);
+        state.tombstones.insert(key, i64::MAX);
     }
 
     pub(crate) fn put(&self, service: &str, id: &str) -> i64 {
@@ -161,7 +161,7 @@ impl Registry {
             let map_key = to_map_key(&key);
             key.namespace.clone_from(&map_key.0);
             instance.key = Some(key);
-            if state.fences.get(&map_key).copied().unwrap_or_default() > instance.incarnation {
+            if state.tombstones.get(&map_key).copied().unwrap_or_default() > instance.incarnation {
                 return Err(rejection(Reason::Fenced, "the record has a greater incarnation"));
             }
             state.register(map_key, instance, request.hold)
@@ -178,8 +178,8 @@ impl Registry {
         let existed = {
             let mut state = self.state();
             let map_key = to_map_key(&key);
-            let fence = state.fences.get(&map_key).copied().unwrap_or_default();
-            if request.incarnation != 0 && fence > request.incarnation {
+            let tombstone = state.tombstones.get(&map_key).copied().unwrap_or_default();
+            if request.incarnation != 0 && tombstone > request.incarnation {
                 return Err(rejection(Reason::Fenced, "the record has a greater incarnation"));
             }
             let instance = state.instances.remove(&map_key);
@@ -321,7 +321,7 @@ impl State {
             },
         };
         instance.ttl = self.leases.get(&instance.lease_id).and_then(|lease| lease.ttl);
-        self.fences.insert(map_key.clone(), instance.incarnation);
+        self.tombstones.insert(map_key.clone(), instance.incarnation);
         let outcome = match &existing {
             None => Outcome::Created,
             Some(existing) => {

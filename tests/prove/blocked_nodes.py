@@ -96,7 +96,7 @@ class PipeReader:
     "leader-with-stuck-api-threads-is-replaced",
     timeout_s=150,
     expected_logs={
-        "the threads that serve clients are unresponsive": "the check blocks the API threads",
+        "request handling has stalled": "the check blocks the API threads",
         "stopping after a fatal error": "the check blocks the API threads, so the node exits",
     },
 )

@@ -295,9 +295,9 @@ def _test_get_settings(node):
 @rpc_test("Cluster/ChangeSettings")
 def _test_change_settings(node):
     for limit in (70_000, 100_000):
-        request = pb.ChangeSettingsRequest(settings=pb.Settings(max_fences=limit))
+        request = pb.ChangeSettingsRequest(settings=pb.Settings(max_tombstones=limit))
         settings = check_header(node.cluster.ChangeSettings(request)).settings
-        assert_equal((settings.max_fences, settings.max_instances), (limit, 2_000_000), "settings")
+        assert_equal((settings.max_tombstones, settings.max_instances), (limit, 2_000_000), "settings")
 
 
 @rpc_test("Cluster/GetStateHash")

@@ -137,12 +137,12 @@ fn settings_change() -> impl Strategy<Value = SettingsChange> {
     let limit = || option::of(number().prop_map(|limit| limit.max(1)));
     let limits = (limit(), limit(), limit(), limit(), limit());
     (limits, option::of(any::<u32>())).prop_map(|(limits, format_max)| {
-        let (max_instances, max_leases, max_instances_per_lease, max_fences, max_remembered_requests) = limits;
+        let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;
         SettingsChange {
             max_instances,
             max_leases,
             max_instances_per_lease,
-            max_fences,
+            max_tombstones,
             format_max,
             max_remembered_requests,
         }
@@ -188,7 +188,7 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
             }
         }),
         record().prop_map(SnapshotItem::Instance),
-        (key(), any::<u64>(), any::<u64>()).prop_map(|(key, incarnation, until)| SnapshotItem::Fence {
+        (key(), any::<u64>(), any::<u64>()).prop_map(|(key, incarnation, until)| SnapshotItem::Tombstone {
             key,
             incarnation: Incarnation(incarnation),
             expires_at: LeaseTime(until),

@@ -288,11 +288,11 @@ proptest! {
 
     #[test]
     fn removed_incarnations_and_leases_never_reappear(mut entries in any_entries(40)) {
-        // Leave `max_fences` at its default. With a low limit, the registry would forget removed incarnations and let
-        // them register again.
+        // Leave `max_tombstones` at its default. With a low limit, the registry would forget removed incarnations and
+        // let them register again.
         for request in entries.iter_mut().flat_map(|entry| &mut entry.requests) {
             if let Command::ChangeSettings(change) = &mut request.command {
-                change.max_fences = None;
+                change.max_tombstones = None;
             }
         }
         // When the registry's clock jumps by a day, the tombstones of removed instances expire, so old incarnations may

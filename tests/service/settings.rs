@@ -39,7 +39,7 @@ async fn settings_changes_reach_all_nodes() {
             assert_eq!(read_setting(other, "format-max "), "1");
         }
     }
-    assert_eq!(read_setting(&cluster.nodes[0], "format in use"), "1");
+    assert_eq!(read_setting(&cluster.nodes[0], "active log format"), "1");
 
     let too_low = run_settings_command(&cluster.nodes[0], &["instances=1"]);
     assert_eq!(too_low.status.code(), Some(1));

@@ -300,10 +300,10 @@ pub struct Settings {
     /// The maximum number of instances per lease: 1 to 100,000. The default is 10,000.
     #[prost(int64, optional, tag = "3")]
     pub max_instances_per_lease: ::core::option::Option<i64>,
-    /// The maximum number of fences: 1,000 to 1,000,000. A fence is a tombstone that rejects old incarnations of a removed
+    /// The maximum number of tombstones: 1,000 to 1,000,000. A tombstone rejects old incarnations of a removed
     /// instance (see Instance.incarnation). The oldest are evicted first. The default is 100,000.
     #[prost(int64, optional, tag = "4")]
-    pub max_fences: ::core::option::Option<i64>,
+    pub max_tombstones: ::core::option::Option<i64>,
     /// The newest log and snapshot format that the cluster may use. The default, 0, means the newest format that all nodes
     /// support. To keep rollback possible, set this to the current format before upgrading.
     #[prost(uint32, optional, tag = "5")]

@@ -58,12 +58,12 @@ pub const INSTANCES_PER_LEASE_MAX_DEFAULT: u64 = 10_000;
 /// The valid range of `max_instances_per_lease`. The upper bound limits the size of a revision: when a lease expires or
 /// is revoked, all of its instances are removed in one revision.
 pub const INSTANCES_PER_LEASE_MAX_RANGE: RangeInclusive<i64> = 1..=100_000;
-/// The default limit on the number of fences (a replicated setting). A fence is a tombstone that rejects old
+/// The default limit on the number of tombstones (a replicated setting). A tombstone rejects old
 /// incarnations of a removed instance.
-pub const FENCES_MAX_DEFAULT: u64 = 100_000;
-/// The valid range of `max_fences`. The lower bound exists because evicting a fence too early would let an old process
-/// re-register a removed instance.
-pub const FENCES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
+pub const TOMBSTONES_MAX_DEFAULT: u64 = 100_000;
+/// The valid range of `max_tombstones`. The lower bound exists because evicting a tombstone too early would let an old
+/// process re-register a removed instance.
+pub const TOMBSTONES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 /// The maximum length of a client's `request_id`.
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
 /// The default limit on request ids kept for deduplication (a replicated setting).

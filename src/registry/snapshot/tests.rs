@@ -89,13 +89,23 @@ fn state_round_trips_through_snapshot_items() {
             SnapshotItem::State { .. } => "state",
             SnapshotItem::Lease { .. } => "lease",
             SnapshotItem::Instance(_) => "instance",
-            SnapshotItem::Fence { .. } => "fence",
+            SnapshotItem::Tombstone { .. } => "tombstone",
             SnapshotItem::Request(_) => "request",
         })
         .collect();
     let order = [
-        "state", "lease", "lease", "lease", "instance", "instance", "instance", "instance", "fence", "fence",
-        "request", "request",
+        "state",
+        "lease",
+        "lease",
+        "lease",
+        "instance",
+        "instance",
+        "instance",
+        "instance",
+        "tombstone",
+        "tombstone",
+        "request",
+        "request",
     ];
     assert_eq!(kinds, order);
     let state = restore(items.clone()).unwrap();
@@ -162,7 +172,7 @@ fn inconsistent_snapshot_items_are_rejected() {
         own,
         deadline: LeaseTime(deadline),
     };
-    let fence = |name: &str, expires_at: u64| SnapshotItem::Fence {
+    let tombstone = |name: &str, expires_at: u64| SnapshotItem::Tombstone {
         key: key(name),
         incarnation: Incarnation(1),
         expires_at: LeaseTime(expires_at),
@@ -230,16 +240,16 @@ fn inconsistent_snapshot_items_are_rejected() {
             "out of order",
         ),
         (
-            replace_item(8, |item| vec![item, fence("web/b", 0)]),
+            replace_item(8, |item| vec![item, tombstone("web/b", 0)]),
             "both a record and a tombstone",
         ),
         (
-            replace_item(9, |_| vec![fence("old/b", 2 * day)]),
-            "exceeds the maximum lifetime",
+            replace_item(9, |_| vec![tombstone("old/b", 2 * day)]),
+            "expires too far in the future",
         ),
         (replace_item(10, |item| vec![item.clone(), item]), "duplicate request"),
         (
-            replace_item(10, |item| vec![item, fence("old/c", 0)]),
+            replace_item(10, |item| vec![item, tombstone("old/c", 0)]),
             "request ids must come last",
         ),
     ];
@@ -264,7 +274,7 @@ fn assert_restore_result(items: Vec<SnapshotItem>, expected_error: &str) {
 }
 
 #[test]
-fn too_many_fences_are_rejected() {
+fn too_many_tombstones_are_rejected() {
     let items = replace_item(0, |item| match item {
         SnapshotItem::State {
             revision,
@@ -276,7 +286,7 @@ fn too_many_fences_are_rejected() {
             clock,
             next_lease_id,
             settings: Settings {
-                max_fences: 1,
+                max_tombstones: 1,
                 ..Settings::default()
             },
         }],

@@ -1,12 +1,11 @@
 //! Checks I7: no write attempt is proposed after its deadline, even if it was delayed between nodes. In addition, an
 //! attempt without a request id is never proposed after the client has received `LEADER_CHANGED` for it.
 //!
-//! The log doesn't record when a command was proposed, but it gives a lower bound: the command was proposed after all
-//! earlier commands in the log had been sent. A late attempt is therefore only detected if another call's command
-//! precedes it in the log.
+//! The log doesn't record proposal times, but a command can't have been proposed before clients sent the commands that
+//! precede it. So a late proposal is only detected if a preceding command was sent after its deadline.
 //!
 //! A node starts the timeout when the request arrives, so an attempt isn't checked if a fault may have delayed it
-//! between the client and the first node.
+//! between the client and the node that received it.
 
 use std::time::Duration;
 

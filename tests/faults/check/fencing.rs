@@ -3,9 +3,9 @@
 //! - N1: a deregistered incarnation never reappears.
 //! - N3: the incarnations of an instance never decrease.
 //!
-//! A fence (the tombstone of a deregistered incarnation) is evicted after a day on the replicated clock, or once there
-//! are 100,000 newer fences. The old incarnation may then register again. If a run is long enough to evict fences, this
-//! checker skips the run and adds a note to the report.
+//! The tombstone of a deregistered incarnation is evicted after a day on the replicated clock, or once there
+//! are 100,000 newer tombstones. The old incarnation may then register again. If a run is long enough to evict
+//! tombstones, this checker skips the run and adds a note to the report.
 
 use roster::registry::RemoveReason;
 
@@ -15,8 +15,8 @@ use crate::{
     replay::{ExpectedRecord, Position},
 };
 
-const FENCE_RETENTION_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
-const MAX_FENCES: usize = 100_000;
+const TOMBSTONE_RETENTION_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
+const MAX_TOMBSTONES: usize = 100_000;
 
 /// The incarnations of one instance that have appeared in the log so far.
 #[derive(Default)]
@@ -35,8 +35,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         .iter()
         .flat_map(|event| &event.changes)
         .filter(|it| it.after.is_none());
-    if last_clock >= FENCE_RETENTION_NS || removed.count() >= MAX_FENCES {
-        findings.note("N1 and N3 were not checked in the log: fences may have expired".into());
+    if last_clock >= TOMBSTONE_RETENTION_NS || removed.count() >= MAX_TOMBSTONES {
+        findings.note("N1 and N3 were not checked in the log: tombstones may have expired".into());
         return;
     }
     for (index, event) in input.replay.events.iter().enumerate() {

@@ -184,7 +184,7 @@ fn acknowledged_write_is_synced(dir: &Path) -> TestResult {
 fn confirmed_append_is_synced(dir: &Path) -> TestResult {
     const APPENDS: u64 = 100;
     let data_dir = DataDir::open(dir)?;
-    let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}"))?;
+    let log = LogStore::open(&data_dir, |error| panic!("log storage error: {error}"))?;
     data_dir.save_identity(&identity())?;
     let mut result = Ok(format!("{APPENDS} appends, each synced before it was confirmed"));
     for index in 0..APPENDS {
@@ -221,7 +221,7 @@ fn commit_marker_survives_kill(dir: &Path) -> TestResult {
             let crash_copy = tempfile::tempdir_in(dir)?;
             copy_dir(&directory, crash_copy.path())?;
             let log = LogStore::open(&DataDir::open(crash_copy.path())?, |error| {
-                panic!("the log failed: {error}")
+                panic!("log storage error: {error}")
             })?;
             let on_disk = log.marker(Marker::Committed);
             log.flush_and_close()?;

@@ -67,7 +67,7 @@ impl SingleNode {
     async fn start_with(directory: &Path, settings: Settings) -> Result<Self, SetupError> {
         let identity = identity();
         let data_dir = DataDir::open(directory)?;
-        let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}"))?;
+        let log = LogStore::open(&data_dir, |error| panic!("log storage error: {error}"))?;
         data_dir.save_identity(&identity)?;
         let snapshots = SnapshotStore::open(&data_dir)?;
         roster::storage::verify_no_gap(&log, &snapshots)?;

@@ -1,5 +1,5 @@
-//! Gives each node a disk that supports fault injection: an ext4 file system in an image file. Falls back to a plain
-//! directory without root or a loop device.
+//! Gives each node a disk that supports fault injection: an ext4 file system in an image file. If root privileges or
+//! loop devices aren't available, uses a plain directory instead.
 //!
 //! The file system is mounted with a journal commit interval of 300 s, so unsynced data stays in memory. To simulate a
 //! power failure, the harness kills the node and copies the image file, which contains only the synced data. Mounting

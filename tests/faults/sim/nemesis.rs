@@ -140,8 +140,8 @@ impl Nemesis {
         node
     }
 
-    /// Kills enough members that a quorum needs the late member's vote, then reconnects the late member. Returns the
-    /// killed members.
+    /// Reconnects `member`, which has been partitioned since bootstrap. First kills enough other members that no
+    /// quorum can form without it. Returns the killed members.
     pub(super) fn force_late_member_vote(&mut self, cluster: &mut SimCluster, member: usize) -> Vec<usize> {
         let leader = cluster.leader();
         let mut killed: Vec<usize> = (0..cluster.machines.len()).filter(|node| *node != member).collect();

@@ -22,7 +22,7 @@ const REQUIRED_EVENTS: [(&str, &str); 9] = [
     ("faults without a majority", "the majority was never lost"),
     ("repeated attempts", "no retry was deduplicated"),
 ];
-/// The limit on the 99th percentile of the time it takes a healthy majority to commit.
+/// The limit on the p99 recovery time: from when a majority is healthy again until the next commit.
 const P99_RECOVERY_MAX: Duration = Duration::from_secs(5);
 
 /// The combined results of all seeds.

@@ -14,7 +14,7 @@ const INSTANCES_MAX: usize = 5;
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The maximum time between an abandoned instance's expiry and the renewal that races with it.
+/// To race with expiry, a client stops renewing a lease, and sends one last renewal within this time of its deadline.
 const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
 /// One incarnation of an instance, from its first Register to its end.

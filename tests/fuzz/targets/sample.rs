@@ -97,7 +97,7 @@ pub(crate) const LOW_LIMITS: Settings = Settings {
     max_leases: 5,
     max_instances_per_lease: 2,
     format_max: 0,
-    max_fences: 3,
+    max_tombstones: 3,
     max_remembered_requests: 2,
 };
 

@@ -155,12 +155,12 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
     let limit = || prop::option::of(1..8_u64);
     let limits = (limit(), limit(), limit(), limit(), limit());
     (limits, prop::option::of(0..4_u32)).prop_map(|(limits, format_max)| {
-        let (max_instances, max_leases, max_instances_per_lease, max_fences, max_remembered_requests) = limits;
+        let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;
         Command::ChangeSettings(SettingsChange {
             max_instances,
             max_leases,
             max_instances_per_lease,
-            max_fences,
+            max_tombstones,
             format_max,
             max_remembered_requests,
         })
@@ -206,7 +206,7 @@ pub fn low_limits() -> Settings {
         max_instances: 6,
         max_leases: 5,
         max_instances_per_lease: 2,
-        max_fences: 3,
+        max_tombstones: 3,
         format_max: 0,
         max_remembered_requests: 2,
     }

@@ -37,7 +37,7 @@ pub struct NaiveModel {
     records: BTreeMap<InstanceKey, Arc<Instance>>,
     leases: BTreeMap<LeaseId, Lease>,
     /// For each key, the highest incarnation that is rejected as outdated, and the time at which that restriction ends.
-    fences: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
+    tombstones: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
     /// The deduplication table, oldest first. Each request is stored with its apply time and reply.
     dedup_table: Vec<(LeaseTime, Request, CommandReply)>,
     wall_ms: u64,
@@ -80,7 +80,7 @@ impl NaiveModel {
             settings,
             records: BTreeMap::new(),
             leases: BTreeMap::new(),
-            fences: BTreeMap::new(),
+            tombstones: BTreeMap::new(),
             dedup_table: Vec::new(),
             wall_ms: 0,
             changes: Vec::new(),
@@ -167,7 +167,7 @@ impl NaiveModel {
             let record = self.records.remove(key).unwrap();
             let incarnation = record.spec.incarnation.0;
             if incarnation > 0 {
-                self.add_fence(key, Incarnation(incarnation - 1));
+                self.add_tombstone(key, Incarnation(incarnation - 1));
             }
             self.changes.push(Change {
                 revision: self.revision,
@@ -180,18 +180,18 @@ impl NaiveModel {
     }
 
     fn highest_fenced_incarnation(&self, key: &InstanceKey) -> Option<Incarnation> {
-        let (fenced, until) = self.fences.get(key)?;
+        let (fenced, until) = self.tombstones.get(key)?;
         (*until >= self.clock).then_some(*fenced)
     }
 
-    fn add_fence(&mut self, key: &InstanceKey, fenced: Incarnation) {
+    fn add_tombstone(&mut self, key: &InstanceKey, fenced: Incarnation) {
         let fenced = self.highest_fenced_incarnation(key).unwrap_or_default().max(fenced);
         let until = LeaseTime(self.clock.0 + DAY_NS);
-        self.fences.insert(key.clone(), (fenced, until));
-        while self.fences.len() as u64 > self.settings.max_fences {
-            let oldest = self.fences.iter().min_by_key(|(key, (_, until))| (*until, *key));
+        self.tombstones.insert(key.clone(), (fenced, until));
+        while self.tombstones.len() as u64 > self.settings.max_tombstones {
+            let oldest = self.tombstones.iter().min_by_key(|(key, (_, until))| (*until, *key));
             let oldest = oldest.map(|(key, _)| key.clone()).unwrap();
-            self.fences.remove(&oldest);
+            self.tombstones.remove(&oldest);
         }
     }
 
@@ -273,12 +273,16 @@ impl NaiveModel {
             .map(|id| self.attached_keys(*id).len())
             .max()
             .unwrap_or(0);
-        let fences = self.fences.values().filter(|(_, until)| *until >= self.clock).count();
+        let tombstones = self
+            .tombstones
+            .values()
+            .filter(|(_, until)| *until >= self.clock)
+            .count();
         for (field, limit, count) in [
             ("max_instances", change.max_instances, self.records.len()),
             ("max_leases", change.max_leases, self.leases.len()),
             ("max_instances_per_lease", change.max_instances_per_lease, largest),
-            ("max_fences", change.max_fences, fences),
+            ("max_tombstones", change.max_tombstones, tombstones),
         ] {
             if limit.is_some_and(|limit| limit < count as u64) {
                 return Err(invalid_field(&format!("settings.{field}")));
@@ -415,7 +419,7 @@ impl NaiveModel {
             encoded: OnceLock::new(),
             spec,
         });
-        self.fences.remove(instance.key());
+        self.tombstones.remove(instance.key());
         self.records.insert(instance.key().clone(), Arc::clone(&instance));
         self.changes.push(Change {
             revision,
@@ -527,11 +531,11 @@ impl NaiveModel {
         let key = &command.key;
         let not_found = Ok(Outcome::Deregistered { existed: false });
         let Some(record) = self.records.get(key).cloned() else {
-            let raises_fence = self
+            let raises_tombstone = self
                 .highest_fenced_incarnation(key)
                 .is_some_and(|fenced| fenced < command.incarnation);
-            if raises_fence && command.lease_id.is_none() {
-                self.add_fence(key, command.incarnation);
+            if raises_tombstone && command.lease_id.is_none() {
+                self.add_tombstone(key, command.incarnation);
             }
             return not_found;
         };
@@ -546,7 +550,7 @@ impl NaiveModel {
         self.records.remove(key);
         let incarnation = record.spec.incarnation.max(command.incarnation);
         if incarnation.0 > 0 {
-            self.add_fence(key, incarnation);
+            self.add_tombstone(key, incarnation);
         }
         self.changes.push(Change {
             revision: self.revision,

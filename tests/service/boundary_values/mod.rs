@@ -49,7 +49,7 @@ struct Fixture {
     leases: LeasesClient<Channel>,
     revision: i64,
     /// The numeric suffix of the existing instance's id. Each reset uses a new id, because a Deregister may leave a
-    /// tombstone (fence) that blocks the old one.
+    /// tombstone that blocks the old one.
     id: u32,
 }
 
@@ -285,7 +285,7 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
             &input,
             &v1::ChangeSettingsRequest {
                 settings: Some(v1::Settings {
-                    max_fences: Some(50_000),
+                    max_tombstones: Some(50_000),
                     ..default_settings()
                 }),
                 ..Default::default()

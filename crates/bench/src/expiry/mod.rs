@@ -271,7 +271,10 @@ impl ExpiryBench {
         .into();
         let last_delay_us = last_delay.map(micros);
         let line = last_delay_us.map_or_else(String::new, |us| {
-            format!("the last lease expired {} after the last deadline", format_micros(us))
+            format!(
+                "all leases had expired {} after the latest TTL ran out",
+                format_micros(us)
+            )
         });
         let counts = format!(
             "leases expired early: {}, leases not expired: {unexpired_count}, watch resets: {}",
@@ -306,7 +309,7 @@ async fn renew(backend: &impl Backend, ids: &[i64]) -> Result<(), Failure> {
         let failures = chunk.len() - backend.renew(chunk).await?;
         if failures > 0 {
             return Err(Failure::Failed(format!(
-                "cannot renew {failures} leases during setup: increase --ttl"
+                "{failures} leases could not be renewed during setup: increase --ttl"
             )));
         }
     }

@@ -95,7 +95,10 @@ impl WatchBench {
         }
         if self.watchers.div_ceil(streams) > WATCHES_PER_STREAM_MAX {
             let min_streams = self.watchers.div_ceil(WATCHES_PER_STREAM_MAX);
-            let message = format!("{} watchers need at least {min_streams} streams", self.watchers);
+            let message = format!(
+                "too many watchers per stream: {} watchers need {min_streams} streams",
+                self.watchers
+            );
             return usage_error("--streams", message);
         }
         Ok(())

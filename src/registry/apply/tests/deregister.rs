@@ -99,7 +99,7 @@ fn deregister_after_expiry_fences_the_incarnation() {
 }
 
 #[test]
-fn deregister_of_unknown_instance_leaves_no_fence() {
+fn deregister_of_unknown_instance_leaves_no_tombstone() {
     let mut harness = RegistryHarness::default();
     assert_eq!(run(&mut harness, deregister("api/a", 7)), Ok(false));
     assert_eq!(

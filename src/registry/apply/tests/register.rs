@@ -215,7 +215,7 @@ fn expired_incarnation_can_register_again() {
 }
 
 #[test]
-fn instance_without_incarnation_leaves_no_fence() {
+fn instance_without_incarnation_leaves_no_tombstone() {
     let mut harness = RegistryHarness::default();
     harness.register(spec("api/a"), own_lease(5)).unwrap();
     harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
@@ -223,11 +223,11 @@ fn instance_without_incarnation_leaves_no_fence() {
         harness.register(spec("api/a"), own_lease(5)),
         Ok(RegisterEffect::Created)
     );
-    assert_eq!(harness.registry.state().fences.len(), 0);
+    assert_eq!(harness.registry.state().tombstones.len(), 0);
 }
 
 #[test]
-fn fence_expires_after_a_day() {
+fn tombstone_expires_after_a_day() {
     let mut harness = RegistryHarness::default();
     harness
         .register(spec_with_incarnation("api/a", 7), LeaseMode::Permanent)

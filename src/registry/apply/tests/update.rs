@@ -101,7 +101,7 @@ fn update_is_rejected_if_a_precondition_fails() {
     assert_eq!(
         run(&mut harness, conditional_update(0, Some(1))),
         Ok(true),
-        "incarnation 0 skips the fence check"
+        "incarnation 0 skips the incarnation check"
     );
 }
 

@@ -227,8 +227,8 @@ impl ActiveFault {
         &self.nodes
     }
 
-    /// Returns true if `other` must not overlap with this fault. A fault that toggles links can't be combined with any
-    /// other fault that changes links.
+    /// Returns true if `other` must not overlap with this fault. `Flap` and `Stragglers` keep changing links while they
+    /// run, so they would undo any other fault of the links.
     pub(crate) fn conflicts_with(&self, other: FaultKind) -> bool {
         let toggles_links = |fault_kind| matches!(fault_kind, FaultKind::Flap(_) | FaultKind::Stragglers(_));
         let changes_links = |fault_kind| {
