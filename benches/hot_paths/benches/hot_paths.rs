@@ -35,6 +35,9 @@ const INSTANCES_PER_SERVICE: usize = 100;
 const WATCHER_COUNT: usize = 1_000;
 /// The number of renewals in one message.
 const RENEWALS_PER_MESSAGE: usize = 100;
+/// The number of entries that a write benchmark applies. The count for a single entry varies by a third, depending on
+/// whether the allocator happens to prepare a new page.
+const ENTRY_COUNT: usize = 100;
 
 fn instance(index: usize) -> v1::Instance {
     sample_instance(v1::InstanceKey {
@@ -45,13 +48,17 @@ fn instance(index: usize) -> v1::Instance {
 }
 
 /// Returns an encoded Register request for an instance with a dedicated lease.
-fn encoded_register_request(index: usize) -> Vec<u8> {
+fn encoded_register_request(index: usize, has_request_id: bool) -> Vec<u8> {
     v1::RegisterRequest {
         instance: Some(instance(index)),
         hold: Some(Hold::OwnLease(v1::OwnLease {
             ttl: Some(duration_to_proto(Duration::from_secs(60))),
         })),
-        request_id: format!("{index:032x}"),
+        request_id: if has_request_id {
+            format!("{index:032x}")
+        } else {
+            String::new()
+        },
         ..Default::default()
     }
     .encode_to_vec()
@@ -76,7 +83,7 @@ fn populated_registry(instances: usize) -> Registry {
     for chunk in indexes.chunks(1_000) {
         let commands = chunk
             .iter()
-            .map(|&index| decode_register(&encoded_register_request(index)))
+            .map(|&index| decode_register(&encoded_register_request(index, true)))
             .collect();
         registry.apply(&proposal(Vec::new(), commands).entry);
     }
@@ -93,41 +100,47 @@ fn replicate_and_apply(registry: &mut Registry, proposal: Proposal) -> ApplyResu
     )
 }
 
-fn setup_register(instances: usize) -> (Registry, Vec<u8>) {
-    (populated_registry(instances), encoded_register_request(instances))
+fn setup_register(instances: usize, has_request_id: bool) -> (Registry, Vec<Vec<u8>>) {
+    let requests = (instances..instances + ENTRY_COUNT).map(|index| encoded_register_request(index, has_request_id));
+    (populated_registry(instances), requests.collect())
 }
 
-// Registers one instance: decodes the request, encodes, decodes and applies the entry, and encodes the record for
-// readers.
+// Registers one instance per entry: decodes the request, encodes, decodes and applies the entry, and encodes the record
+// for readers.
 #[library_benchmark]
-#[bench::at_10_thousand(args = (10_000), setup = setup_register)]
-#[bench::at_100_thousand(args = (100_000), setup = setup_register)]
-fn register((mut registry, request): (Registry, Vec<u8>)) -> (Registry, Bytes) {
-    let applied = replicate_and_apply(&mut registry, proposal(Vec::new(), vec![decode_register(&request)]));
-    let after = applied.changes.iter().find_map(|change| change.after.as_ref());
-    let bytes = encoded(after.expect("the entry registers an instance"));
-    (registry, black_box(bytes))
+#[bench::at_10_thousand(args = (10_000, true), setup = setup_register)]
+#[bench::at_100_thousand(args = (100_000, true), setup = setup_register)]
+#[bench::at_10_thousand_without_request_id(args = (10_000, false), setup = setup_register)]
+#[bench::at_100_thousand_without_request_id(args = (100_000, false), setup = setup_register)]
+fn register((mut registry, requests): (Registry, Vec<Vec<u8>>)) -> (Registry, Vec<Vec<u8>>) {
+    for request in &requests {
+        let applied = replicate_and_apply(&mut registry, proposal(Vec::new(), vec![decode_register(request)]));
+        let after = applied.changes.iter().find_map(|change| change.after.as_ref());
+        black_box(encoded(after.expect("the entry registers an instance")));
+    }
+    (registry, requests)
 }
 
-fn setup_renew(instances: usize) -> (Registry, Vec<LeaseId>) {
+fn setup_renew(instances: usize) -> (Registry, Vec<Vec<LeaseId>>) {
     let registry = populated_registry(instances);
+    let ids: Vec<LeaseId> = registry.state().leases(None).map(|lease| lease.lease_id).collect();
     let stride = instances / RENEWALS_PER_MESSAGE;
-    let all_ids = registry.state().leases(None).map(|lease| lease.lease_id);
-    let ids: Vec<LeaseId> = all_ids.step_by(stride).take(RENEWALS_PER_MESSAGE).collect();
-    assert_eq!(ids.len(), RENEWALS_PER_MESSAGE);
-    (registry, ids)
+    let message = |first: usize| ids[first..].iter().copied().step_by(stride).collect();
+    let messages = (0..ENTRY_COUNT).map(message).collect();
+    (registry, messages)
 }
 
-// Renews 100 leases in one entry. Includes delta-encoding and decoding the lease ids, as when a follower forwards them
-// to the leader.
+// Renews 100 leases per entry. Includes delta-encoding and decoding the lease ids, as when a follower forwards them to
+// the leader.
 #[library_benchmark]
 #[bench::at_10_thousand(args = (10_000), setup = setup_renew)]
 #[bench::at_100_thousand(args = (100_000), setup = setup_renew)]
-fn renew_100((mut registry, ids): (Registry, Vec<LeaseId>)) -> (Registry, ApplyResult) {
-    let id_deltas = deltas::ids_to_deltas(&ids);
-    let ids = deltas::ids_from_deltas(&id_deltas).expect("the ids are in ascending order");
-    let applied = replicate_and_apply(&mut registry, proposal(ids, Vec::new()));
-    (registry, black_box(applied))
+fn renew_100((mut registry, messages): (Registry, Vec<Vec<LeaseId>>)) -> (Registry, Vec<Vec<LeaseId>>) {
+    for ids in &messages {
+        let ids = deltas::ids_from_deltas(&deltas::ids_to_deltas(ids)).expect("the ids are in ascending order");
+        black_box(replicate_and_apply(&mut registry, proposal(ids, Vec::new())));
+    }
+    (registry, messages)
 }
 
 fn selector(scope: v1::selector::Scope) -> Selector {
