@@ -2,6 +2,7 @@
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
+    sync::Semaphore,
     task::JoinError,
 };
 
@@ -21,6 +22,30 @@ pub(crate) fn run<T: Send + 'static>(
             Ok(task) => task.await,
             Err(work) => Ok(work()),
         }
+    }
+}
+
+/// A queue for CPU-heavy work that clients can trigger. It runs one job at a time, in order of arrival, so any number
+/// of clients can occupy only one thread.
+pub(crate) struct Lane(Semaphore);
+
+impl Lane {
+    pub(crate) const fn new() -> Self {
+        Self(Semaphore::const_new(1))
+    }
+
+    /// Waits for the earlier jobs, then runs `work` like [`run`].
+    pub(crate) async fn run<T: Send + 'static>(
+        &'static self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        let permit = self.0.acquire().await.expect("the semaphore is never closed");
+        // The job owns the permit, because it keeps running if the caller is cancelled.
+        run(move || {
+            let _permit = permit;
+            work()
+        })
+        .await
     }
 }
 

@@ -8,12 +8,12 @@ use roster_api::{time::duration_from_proto, v1};
 use roster_client::{Client, Endpoint, Error, ErrorKind, Options};
 
 use super::{
-    failure::{ErrorObject, Failure},
-    json::Json,
+    failure::{Failure, error_object},
     session::Session,
     settings::SettingsArgs,
     table::{Table, format_age, or_dash},
 };
+use crate::wire::json::Json;
 
 /// The default timeout of a status request.
 const NODE_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -204,7 +204,7 @@ fn to_json(node: &NodeStatusResult) -> Result<String, Failure> {
     }
     let mut json = serde_json::to_value(Json::new(&status))?;
     json["address"] = node.address.clone().into();
-    json["error"] = serde_json::to_value(node.result.as_ref().err().map(ErrorObject::from_rpc_error))?;
+    json["error"] = serde_json::to_value(node.result.as_ref().err().map(error_object))?;
     Ok(json.to_string())
 }
 

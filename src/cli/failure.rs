@@ -2,14 +2,11 @@
 
 use std::io;
 
-use roster_api::{
-    error::{Reason, WriteOutcome},
-    time::duration_to_json,
-};
-use roster_client::{Error, ErrorKind, code_name};
-use serde::Serialize;
-use serde_json::{Value, json};
+use roster_api::error::{Reason, WriteOutcome};
+use roster_client::{Error, ErrorKind};
 use tonic::Code;
+
+use crate::wire::json::ErrorObject;
 
 /// An error that terminates a command.
 #[derive(Debug, thiserror::Error)]
@@ -62,20 +59,15 @@ impl Failure {
 
     pub(super) fn to_error_object(&self) -> ErrorObject {
         let code = match self {
-            Self::Call(error) => return ErrorObject::from_rpc_error(error),
+            Self::Call(error) => return error_object(error),
             Self::Usage(_) => Code::InvalidArgument,
             Self::Unavailable(_) => Code::Unavailable,
             Self::OutcomeUnknown(_) => Code::DeadlineExceeded,
             Self::Other(_) | Self::CannotStart(..) => Code::FailedPrecondition,
             Self::Output(_) | Self::Json(_) | Self::ClosedPipe => Code::Internal,
         };
-        ErrorObject {
-            code: code_name(code),
-            reason: None,
-            message: self.message(),
-            outcome: matches!(self, Self::OutcomeUnknown(_)).then_some(WriteOutcome::Unknown.name()),
-            details: details_json(None),
-        }
+        let outcome = matches!(self, Self::OutcomeUnknown(_)).then_some(WriteOutcome::Unknown);
+        ErrorObject::new(code, self.message(), outcome, None, None)
     }
 }
 
@@ -143,45 +135,17 @@ fn advice(error: &Error) -> Option<&'static str> {
     }
 }
 
-/// The JSON representation of an error. Unset fields are serialized as `null` rather than omitted.
-#[derive(Debug, Serialize)]
-pub(super) struct ErrorObject {
-    code: &'static str,
-    reason: Option<&'static str>,
-    message: String,
-    outcome: Option<&'static str>,
-    details: Value,
-}
-
-impl ErrorObject {
-    pub(super) fn from_rpc_error(error: &Error) -> Self {
-        let message = error.detail().map(|detail| detail.message.clone());
-        Self {
-            code: code_name(error.code()),
-            reason: error.reason().map(Reason::name),
-            message: message.unwrap_or_else(|| error.to_string()),
-            outcome: error.outcome().map(WriteOutcome::name),
-            details: details_json(Some(error)),
-        }
-    }
-}
-
-fn details_json(error: Option<&Error>) -> Value {
-    let api = error.and_then(Error::detail);
-    let violation = |(field, description): &(String, String)| json!({ "field": field, "description": description });
-    let quota = |(subject, description)| json!({ "subject": subject, "description": description });
-    let resource = |(kind, name)| json!({ "type": kind, "name": name });
-    json!({
-        "endpoint": error.map(|error| &error.endpoint),
-        "leader": api.and_then(|api| api.leader.as_ref()),
-        // Proto3 JSON encodes 64-bit integers as strings, so do the same here.
-        "revision": api.and_then(|api| api.revision).map(|revision| revision.to_string()),
-        "metadata": api.map(|api| api.metadata.clone()).unwrap_or_default(),
-        "fieldViolations": api.iter().flat_map(|api| &api.violations).map(violation).collect::<Value>(),
-        "retryAfter": api.and_then(|api| api.retry_after).map(duration_to_json),
-        "quota": api.and_then(|api| api.quota.clone()).map(quota),
-        "resource": api.and_then(|api| api.resource.clone()).map(resource),
-    })
+pub(super) fn error_object(error: &Error) -> ErrorObject {
+    let message = error
+        .detail()
+        .map_or_else(|| error.to_string(), |detail| detail.message.clone());
+    ErrorObject::new(
+        error.code(),
+        message,
+        error.outcome(),
+        error.detail(),
+        Some(&error.endpoint),
+    )
 }
 
 #[cfg(test)]

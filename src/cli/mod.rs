@@ -11,7 +11,6 @@ mod edit;
 mod failure;
 mod health;
 mod instance;
-mod json;
 mod lease;
 mod list;
 mod output;

@@ -15,10 +15,10 @@ use roster_client::Error;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
-    failure::{ErrorObject, Failure},
-    json::Json,
+    failure::{Failure, error_object},
     table::duration_or_dash,
 };
+use crate::wire::json::{ErrorObject, Json};
 
 /// The interval at which [`wait_for_closed_pipe`] polls standard output.
 const PIPE_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -123,7 +123,7 @@ impl Output {
     /// Prints a non-fatal error. `consequence` tells the user what happens next, for example "trying again".
     pub(super) fn print_recoverable_error(&mut self, consequence: &str, error: &Error) {
         if self.is_json() {
-            self.write_error_object(&ErrorObject::from_rpc_error(error));
+            self.write_error_object(&error_object(error));
         } else {
             self.print_note(&format!("{error}; {consequence}"));
         }

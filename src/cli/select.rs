@@ -11,7 +11,7 @@ use roster_api::{
 use super::{
     failure::Failure,
     session::Session,
-    values::{PositionArg, match_any_of, parse_duration, parse_metadata_match, parse_status},
+    values::{PositionArg, filter_matches, parse_duration, parse_metadata_match, parse_status},
 };
 
 /// The consistency options shared by all read commands.
@@ -125,14 +125,7 @@ impl SelectArgs {
     }
 
     fn matches(&self) -> Vec<v1::Match> {
-        let statuses = self.statuses.iter().map(|status| status.as_str_name().into()).collect();
-        let mut matches = Vec::new();
-        for (field, values) in [("status", &statuses), ("zone", &self.zones), ("region", &self.regions)] {
-            if !values.is_empty() {
-                matches.push(match_any_of(field, values.clone()));
-            }
-        }
-        matches.extend(self.tags.iter().map(|tag| match_any_of("tag", vec![tag.clone()])));
+        let mut matches = filter_matches(&self.statuses, &self.zones, &self.regions, &self.tags);
         matches.extend(self.metadata.clone());
         matches
     }

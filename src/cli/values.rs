@@ -2,25 +2,19 @@
 
 use std::{str::FromStr, time::Duration};
 
-use roster_api::v1::{self, r#match::Op};
+use roster_api::v1;
 
 use super::failure::Failure;
-
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text)
-        .map_err(|_| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
-}
+use crate::wire::text::parse_digits;
+pub(super) use crate::wire::text::{
+    PositionArg, filter_matches, format_position, parse_duration, parse_lease_id, parse_metadata_match, parse_status,
+};
 
 pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
         Duration::ZERO => Err("must be greater than 0s".into()),
         duration => Ok(duration),
     }
-}
-
-/// Parses a number that consists only of digits (no sign).
-fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
-    text.parse().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()))
 }
 
 /// Parses `[NAME=]NUMBER[/PROTO]`.
@@ -51,28 +45,6 @@ pub(super) fn parse_metadata_entry(text: &str) -> Result<(String, String), Strin
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
         _ => Err(format!("invalid metadata {text:?}: expected KEY=VALUE")),
-    }
-}
-
-/// Parses a metadata filter: `KEY=VALUE`, or `KEY` for any value.
-pub(super) fn parse_metadata_match(text: &str) -> Result<v1::Match, String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok(match_any_of(&format!("metadata.{key}"), vec![value.into()])),
-        None if !text.is_empty() => Ok(v1::Match {
-            field: format!("metadata.{text}"),
-            op: Op::Exists.into(),
-            values: Vec::new(),
-        }),
-        _ => Err(format!("invalid metadata {text:?}: expected KEY=VALUE or KEY")),
-    }
-}
-
-/// Returns a filter that requires `field` to have one of the values.
-pub(super) fn match_any_of(field: &str, values: Vec<String>) -> v1::Match {
-    v1::Match {
-        field: field.into(),
-        op: Op::In.into(),
-        values,
     }
 }
 
@@ -119,51 +91,6 @@ impl FromStr for TagChange {
         }
         Ok(change(tag.into()))
     }
-}
-
-/// Parses a status, ignoring case.
-pub(super) fn parse_status(text: &str) -> Result<v1::instance::Status, String> {
-    let status = v1::instance::Status::from_str_name(&text.to_ascii_uppercase());
-    status
-        .filter(|&status| status != v1::instance::Status::Unspecified)
-        .ok_or_else(|| format!("invalid status {text:?}: expected STARTING, UP, DRAINING or DOWN"))
-}
-
-pub(super) fn parse_lease_id(text: &str) -> Result<i64, String> {
-    let id = text.parse::<i64>().ok().filter(|&id| id > 0);
-    id.ok_or_else(|| format!("invalid lease id {text:?}: expected a number greater than 0"))
-}
-
-/// A resume position: `CLUSTER:REVISION`, as `roster watch` prints it, or only a revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PositionArg {
-    /// The cluster id. If `None`, the position refers to the cluster that the client connects to.
-    pub(super) cluster_id: Option<String>,
-    pub(super) revision: i64,
-}
-
-impl FromStr for PositionArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid revision {text:?}: expected CLUSTER:REVISION, as printed by `roster watch`");
-        let (cluster_id, revision) = match text.split_once(':') {
-            Some((cluster, revision)) => (Some(cluster), revision),
-            None => (None, text),
-        };
-        if cluster_id.is_some_and(|id| id.len() != 16 || !id.bytes().all(|b| b.is_ascii_hexdigit())) {
-            return Err(invalid());
-        }
-        Ok(Self {
-            cluster_id: cluster_id.map(str::to_owned),
-            revision: parse_digits(revision).ok_or_else(invalid)?,
-        })
-    }
-}
-
-/// Formats a position as `CLUSTER:REVISION`, the syntax that [`PositionArg`] parses.
-pub(super) fn format_position(position: &v1::Position) -> String {
-    format!("{}:{}", position.cluster_id, position.revision)
 }
 
 /// Parses the key of an instance from `SERVICE ID`, `SERVICE/ID` or `NAMESPACE/SERVICE/ID`. A missing id is left

@@ -83,3 +83,10 @@ pub struct LeaseInfo {
     /// True if the lease belongs to a single instance and is removed with it.
     pub own: bool,
 }
+
+impl LeaseInfo {
+    /// Returns true if less than 60 % of the TTL is left, which means that a renewal is overdue.
+    pub fn is_late(&self) -> bool {
+        self.remaining < self.ttl.as_duration() * 3 / 5
+    }
+}

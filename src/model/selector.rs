@@ -59,6 +59,16 @@ pub struct Selector {
 }
 
 impl Selector {
+    /// Returns a selector for all instances in the namespace and scope.
+    pub fn new(namespace: Option<Namespace>, scope: Scope) -> Self {
+        Self {
+            namespace,
+            scope,
+            serving: false,
+            matches: Vec::new(),
+        }
+    }
+
     /// Returns true if the key is within the selector's namespace and scope. Unlike [`Self::selects`], this doesn't
     /// need the record.
     pub fn covers(&self, key: &InstanceKey) -> bool {

@@ -176,6 +176,15 @@ impl Node {
                 Start::After(revision)
             }
         };
+        self.open_watch(selector, start)
+    }
+
+    /// Opens a watch that starts with the next change.
+    pub(crate) fn watch_from_now(&self, selector: Selector) -> Result<Watch, NodeError> {
+        self.open_watch(selector, Start::Now)
+    }
+
+    fn open_watch(&self, selector: Selector, start: Start) -> Result<Watch, NodeError> {
         self.hub().watch(selector, start).map_err(|error| match error {
             WatchError::TooManyWatches { limit } => NodeError::TooManyWatches { limit },
             WatchError::RevisionInFuture { requested, current } => NodeError::RevisionInFuture { requested, current },

@@ -164,7 +164,8 @@ impl Peers {
         async move { response?.await }
     }
 
-    /// Requests a page of a paginated list from the node that holds the list's pinned state. Idempotent.
+    /// Requests a page of a paginated list from the node that holds the list's pinned state, or that node's
+    /// status. Idempotent.
     pub async fn forward_page(
         &self,
         to: NodeId,

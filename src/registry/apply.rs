@@ -416,6 +416,7 @@ impl Applier<'_> {
             before: self.state.put(&instance),
             after: Some(Arc::clone(&instance)),
             reason: None,
+            wall_ms: self.wall_ms,
         });
         instance
     }
@@ -444,6 +445,7 @@ impl Applier<'_> {
             before: Some(before),
             after: None,
             reason: Some(reason),
+            wall_ms: self.wall_ms,
         });
     }
 

@@ -208,6 +208,8 @@ pub struct Change {
     pub after: Option<Arc<Instance>>,
     /// The reason for a removal, or `None` if the record wasn't removed or the change is coalesced.
     pub reason: Option<RemoveReason>,
+    /// The leader's wall-clock time of the change in Unix milliseconds, or 0 if the change is coalesced.
+    pub wall_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

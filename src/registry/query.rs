@@ -13,7 +13,7 @@ use super::{
     Change, NamespaceSummary, ServiceSummary, State,
     leases::{Lease, LeaseKeys},
     sort_key::{SortKey, lower_bound},
-    summary::status_index,
+    summary::{ServiceCounts, status_index},
 };
 use crate::model::{
     Instance, InstanceKey, LeaseId, LeaseInfo, Namespace, Scope, Selector, ServiceKey, ServiceName, Status,
@@ -79,7 +79,21 @@ impl State {
         let services = self.summaries.services.range::<_, dyn SortKey + '_>(range);
         let services =
             services.take_while(move |((namespace, _), _)| namespace_filter.is_none_or(|filter| filter == namespace));
-        Box::new(services.map(|((namespace, service), counts)| ServiceSummary {
+        Box::new(services.map(|(key, counts)| self.summary(key, counts)))
+    }
+
+    /// Returns the services that have changed since `older`, in order. The counts of a removed service are 0.
+    pub fn services_changed_since(&self, older: &State) -> Vec<ServiceSummary> {
+        let differences = older.summaries.services.diff(&self.summaries.services);
+        let summaries = differences.map(|difference| match difference {
+            DiffItem::Add(key, counts) | DiffItem::Update { new: (key, counts), .. } => self.summary(key, counts),
+            DiffItem::Remove(key, _) => self.summary(key, &ServiceCounts::default()),
+        });
+        summaries.collect()
+    }
+
+    fn summary(&self, (namespace, service): &ServiceKey, counts: &ServiceCounts) -> ServiceSummary {
+        ServiceSummary {
             namespace: namespace.clone(),
             service: service.clone(),
             starting: counts.by_status[status_index(Status::Starting)],
@@ -87,10 +101,19 @@ impl State {
             draining: counts.by_status[status_index(Status::Draining)],
             down: counts.by_status[status_index(Status::Down)],
             mod_revision: counts.max_mod_revision.unwrap_or_else(|| {
-                let records = self.scan(namespace, service.as_str(), None, |name| name == service);
+                let records = self.service_instances(namespace, service);
                 records.map(|record| record.mod_revision).max().unwrap_or_default()
             }),
-        }))
+        }
+    }
+
+    /// Returns the records of one service, in key order.
+    pub fn service_instances<'a>(
+        &'a self,
+        namespace: &'a Namespace,
+        service: &'a ServiceName,
+    ) -> impl Iterator<Item = &'a Arc<Instance>> {
+        self.scan(namespace, service.as_str(), None, move |name| name == service)
     }
 
     /// Returns the namespaces in order, starting after `after`.
@@ -148,6 +171,7 @@ impl State {
             before: before.cloned(),
             after: after.cloned(),
             reason: None,
+            wall_ms: 0,
         };
         older
             .instances

@@ -28,7 +28,7 @@ pub struct NamespaceSummary {
     pub instances: u32,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct ServiceCounts {
     /// The number of instances, indexed by [`status_index`].
     pub(super) by_status: [u32; 4],

@@ -16,6 +16,7 @@ use tracing::Instrument as _;
 
 use super::status::{read_error, with_quota};
 use crate::{
+    blocking::Lane,
     model::Revision,
     node::{CALL_TIMEOUT, Freshness, Node, NodeError},
     registry::State,
@@ -93,6 +94,12 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
 pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
     let (state, freshness) = node.read(options, deadline).await.map_err(read_error)?;
     Ok((header(node, state.revision(), freshness), state))
+}
+
+/// Runs a scan of the state or the history, one at a time, so that it can't delay writes and renewals.
+pub(super) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    static SCANS: Lane = Lane::new();
+    SCANS.run(work).await.map_err(|_| read_error(NodeError::ShuttingDown))
 }
 
 /// Waits for space in a stream's buffer. Fails if the client disconnects or reads nothing for [`STALL_TIMEOUT`].

@@ -1,10 +1,16 @@
 //! Serves requests that other nodes forward to this one. The leader receives writes, renewals and read index requests.
-//! Any node may receive requests for later pages of a list that it started serving.
+//! Any node may receive requests for its status, and for later pages of a list that it started serving.
 
 use futures_util::future::BoxFuture;
+use prost::Message as _;
 use tonic::Status;
 
-use super::{leases::LeasesService, paging::page_expired, registry::RegistryService};
+use super::{
+    cluster::{ClusterService, NODE_STATUS_METHOD},
+    leases::LeasesService,
+    paging::page_expired,
+    registry::RegistryService,
+};
 use crate::{
     model::NodeId,
     node::Node,
@@ -24,6 +30,10 @@ impl ForwardHandler for Node {
     ) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
         let (node, ForwardPageRequest { method, request }) = (self.clone(), request);
         Box::pin(async move {
+            if method == NODE_STATUS_METHOD {
+                let response = ClusterService { node }.own_status().encode_to_vec();
+                return Ok(ForwardPageResponse { response });
+            }
             let (registry, leases) = (RegistryService { node: node.clone() }, LeasesService { node });
             let result = match registry.serve_forwarded_page(&method, &request).await {
                 None => leases.serve_forwarded_page(&method, &request).await,

@@ -3,7 +3,7 @@
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{ResponseStream, RpcResult, deadline},
+    call::{ResponseStream, RpcResult, deadline, scan},
     keep_alive,
     paging::{dispatch_page_request, serve_page},
     registry::{unexpected_outcome, write},
@@ -94,14 +94,22 @@ impl Leases for LeasesService {
 
     async fn list_leases(&self, request: Request<v1::ListLeasesRequest>) -> RpcResult<v1::ListLeasesResponse> {
         let page = request::list_leases(request.get_ref()).map_err(read_error)?;
+        let only_late = request.get_ref().late;
         serve_page(
             &self.node,
             LIST_LEASES_METHOD,
             &request,
             page,
             |header, page| async move {
-                let leases = page.state.leases(page.after().copied());
-                let (leases, next_page_token) = page.fill(leases.map(|lease| (lease.lease_id, lease_to_proto(&lease))));
+                // The extra lease reveals whether there is another page.
+                let (state, after, count) = (page.state.clone(), page.after().copied(), page.size() + 1);
+                let collect = move || -> Vec<_> {
+                    let leases = state.leases(after).filter(|lease| !only_late || lease.is_late());
+                    leases.take(count).collect()
+                };
+                let leases = if only_late { scan(collect).await? } else { collect() };
+                let (leases, next_page_token) =
+                    page.fill(leases.iter().map(|lease| (lease.lease_id, lease_to_proto(lease))));
                 Ok(v1::ListLeasesResponse {
                     header: Some(header),
                     leases,

@@ -16,7 +16,8 @@
 //! |---|---|
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
-//! | `watch`, `watch_many`, `keep_alive` | long-lived streams |
+//! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
+//! | `explain` | the recent changes of an instance |
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
@@ -26,6 +27,7 @@
 mod api;
 mod call;
 mod cluster;
+mod explain;
 mod forward_handler;
 mod keep_alive;
 mod leases;
@@ -35,5 +37,6 @@ mod registry;
 mod status;
 mod watch;
 mod watch_many;
+mod watch_services;
 
 pub use self::api::{Api, Readiness};

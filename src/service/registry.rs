@@ -8,10 +8,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     call::{ResponseStream, RpcResult, deadline, encode, header, read},
+    explain::explain_instance,
     paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page},
     status::{invalid_write_error, not_found, read_error, write_error},
     watch::serve_watch,
     watch_many::serve_watch_many,
+    watch_services::{serve_watch_services, summary_to_proto},
 };
 use crate::{
     model::InstanceId,
@@ -147,15 +149,7 @@ impl Registry for RegistryService {
             |header, page| async move {
                 let summaries = page.state.services(namespace.as_ref(), page.after());
                 let (services, next_page_token) = page.fill(summaries.map(|summary| {
-                    let message = v1::ServiceSummary {
-                        namespace: summary.namespace.to_string(),
-                        service: summary.service.to_string(),
-                        starting: count_to_proto(summary.starting),
-                        up: count_to_proto(summary.up),
-                        draining: count_to_proto(summary.draining),
-                        down: count_to_proto(summary.down),
-                        mod_revision: summary.mod_revision.as_i64(),
-                    };
+                    let message = summary_to_proto(&summary);
                     ((summary.namespace, summary.service), message)
                 }));
                 Ok(v1::ListServicesResponse {
@@ -207,6 +201,23 @@ impl Registry for RegistryService {
 
     async fn watch_many(&self, request: Request<Streaming<v1::WatchManyRequest>>) -> RpcResult<Self::WatchManyStream> {
         Ok(Response::new(serve_watch_many(self.node.clone(), request.into_inner())))
+    }
+
+    type WatchServicesStream = ResponseStream<v1::WatchServicesResponse>;
+
+    async fn watch_services(&self, request: Request<v1::WatchServicesRequest>) -> RpcResult<Self::WatchServicesStream> {
+        serve_watch_services(self.node.clone(), request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn explain_instance(
+        &self,
+        request: Request<v1::ExplainInstanceRequest>,
+    ) -> RpcResult<v1::ExplainInstanceResponse> {
+        explain_instance(&self.node, request.into_inner())
+            .await
+            .map(Response::new)
     }
 }
 

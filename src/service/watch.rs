@@ -102,10 +102,7 @@ pub(super) struct RunningWatch {
 impl RunningWatch {
     /// Opens a watch. Fails if the node's state is older than `max_age` and can't be refreshed.
     pub(super) async fn open(node: Node, watch_id: i64, request: request::Watch, deadline: Instant) -> Result<Self> {
-        if check_age(&node, request.max_age).is_err() {
-            node.refresh_age(deadline).await;
-            check_age(&node, request.max_age)?;
-        }
+        ensure_recent(&node, request.max_age, deadline).await?;
         // Read the age before opening the watch, so that the age is an upper bound for the initial state.
         let (synced_at, age_at_sync) = (Instant::now(), node.age());
         let watch = node.watch(request.selector, request.start, deadline).await;
@@ -318,8 +315,17 @@ fn reset_to_proto(reason: ResetReason) -> v1::Reset {
     v1::Reset { reason: reason.into() }
 }
 
+/// Fails with `NO_QUORUM` if the node's state is older than `max_age` and can't be refreshed.
+pub(super) async fn ensure_recent(node: &Node, max_age: Option<Duration>, deadline: Instant) -> Result<()> {
+    if check_age(node, max_age).is_err() {
+        node.refresh_age(deadline).await;
+        check_age(node, max_age)?;
+    }
+    Ok(())
+}
+
 /// Returns the time until the node's state is older than `max_age`. Fails with `NO_QUORUM` if it is already older.
-fn check_age(node: &Node, max_age: Option<Duration>) -> Result<Duration> {
+pub(super) fn check_age(node: &Node, max_age: Option<Duration>) -> Result<Duration> {
     let Some(max_age) = max_age else {
         return Ok(Duration::MAX);
     };
@@ -330,7 +336,7 @@ fn check_age(node: &Node, max_age: Option<Duration>) -> Result<Duration> {
 }
 
 /// Returns the delay before the next age check. The cap keeps a huge `max_age` from overflowing an `Instant`.
-fn age_check_delay(remaining: Duration) -> Duration {
+pub(super) fn age_check_delay(remaining: Duration) -> Duration {
     remaining.clamp(MIN_AGE_CHECK_INTERVAL, request::MAX_PROGRESS_INTERVAL)
 }
 

@@ -55,6 +55,7 @@ pub(super) fn put(revision: u64, service: &str, id: &str, zone: &str) -> Change 
         before: None,
         after: record(service, id, zone, revision),
         reason: None,
+        wall_ms: 0,
     }
 }
 
@@ -64,6 +65,7 @@ pub(super) fn replaced(revision: u64, service: &str, id: &str, from: &str, to: &
         before: record(service, id, from, revision - 1),
         after: record(service, id, to, revision),
         reason: None,
+        wall_ms: 0,
     }
 }
 
@@ -73,6 +75,7 @@ pub(super) fn removed(revision: u64, service: &str, id: &str, zone: &str, reason
         before: record(service, id, zone, revision - 1),
         after: None,
         reason: Some(reason),
+        wall_ms: 0,
     }
 }
 

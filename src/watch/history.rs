@@ -190,6 +190,12 @@ impl HistoryRange {
             .zip(entries.map(|entry| &entry.change))
             .skip_while(|(_, change)| change.revision <= self.after)
     }
+
+    pub(super) fn newest_first(&self) -> impl Iterator<Item = &Change> {
+        let entries = self.segments.iter().flat_map(|segment| segment.iter());
+        let changes = entries.rev().map(|entry| &entry.change);
+        changes.take_while(|change| change.revision > self.after)
+    }
 }
 
 #[cfg(test)]

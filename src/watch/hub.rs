@@ -20,7 +20,7 @@ use super::{
     index::{GroupId, GroupIndex},
 };
 use crate::{
-    model::{LogIndex, Revision, Selector, limits},
+    model::{InstanceKey, LogIndex, Revision, Selector, limits},
     registry::{Change, State},
 };
 
@@ -269,6 +269,18 @@ impl Hub {
             diff_base: None,
             is_drained: false,
         }
+    }
+
+    /// Returns the changes in the history whose keys satisfy `is_selected`, newest first and at most `limit`. Also
+    /// returns the revision after which the history starts.
+    pub fn recent_changes(&self, is_selected: impl Fn(&InstanceKey) -> bool, limit: usize) -> (Vec<Change>, Revision) {
+        let (range, since) = {
+            let history = &self.inner.lock().history;
+            (history.since(history.compacted_revision), history.compacted_revision)
+        };
+        let changes = range.iter().flat_map(HistoryRange::newest_first);
+        let changes = changes.filter(|change| is_selected(change.key())).take(limit);
+        (changes.cloned().collect(), since)
     }
 
     pub fn watch_count(&self) -> usize {

@@ -14,6 +14,7 @@
 //! | [`command`], `rejection` | validation and encoding of writes; encoding of their outcomes |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`] | replicated settings |
+//! | [`json`], [`text`] | JSON, and the values of options and URL parameters |
 //!
 //! [`v1`] (API messages), [`error`] (error details) and [`raw`] (pre-encoded responses) are re-exported from
 //! `roster_api`.
@@ -24,6 +25,7 @@ mod decode;
 pub mod deltas;
 pub mod field;
 pub mod instance;
+pub mod json;
 pub mod lease;
 pub mod log;
 pub mod member;
@@ -33,6 +35,7 @@ pub mod request;
 pub mod selector;
 pub mod settings;
 pub mod snapshot;
+pub mod text;
 pub mod time;
 
 use std::sync::LazyLock;
@@ -82,10 +85,15 @@ pub const FORMAT: u32 = 1;
 /// The descriptor set of the public API, for reflection and JSON.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));
 
-/// Returns the descriptor of a message of the public API.
-pub fn message_descriptor<M: prost::Name>() -> MessageDescriptor {
+/// Returns the descriptors of the public API.
+pub fn descriptor_pool() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR_SET).expect("the build generates a valid descriptor set"));
-    let descriptor = POOL.get_message_by_name(&M::full_name());
+    &POOL
+}
+
+/// Returns the descriptor of a message of the public API.
+pub fn message_descriptor<M: prost::Name>() -> MessageDescriptor {
+    let descriptor = descriptor_pool().get_message_by_name(&M::full_name());
     descriptor.expect("the API defines the message")
 }

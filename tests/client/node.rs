@@ -399,6 +399,22 @@ impl RegistryService for NodeService {
         Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
 
+    type WatchServicesStream = ResponseStream<v1::WatchServicesResponse>;
+
+    async fn watch_services(
+        &self,
+        _: Request<v1::WatchServicesRequest>,
+    ) -> Result<Response<Self::WatchServicesStream>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn explain_instance(
+        &self,
+        _: Request<v1::ExplainInstanceRequest>,
+    ) -> Result<Response<v1::ExplainInstanceResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
     type WatchManyStream = ResponseStream<raw::SharedWatchResponse>;
 
     async fn watch_many(
@@ -661,6 +677,13 @@ impl Cluster for NodeService {
             lease_clock_running: true,
             ..Default::default()
         }))
+    }
+
+    async fn get_cluster_status(
+        &self,
+        _: Request<v1::GetClusterStatusRequest>,
+    ) -> Result<Response<v1::GetClusterStatusResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
     }
 
     async fn list_members(

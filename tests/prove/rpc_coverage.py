@@ -201,6 +201,35 @@ def _test_deregister(node):
         )
 
 
+@rpc_test("Registry/WatchServices")
+def _test_watch_services(node):
+    stream = node.registry.WatchServices(pb.WatchServicesRequest(), timeout=CALL_TIMEOUT_S)
+
+    def next_count():
+        return next(s.up for message in stream for s in message.services if s.service == "rpc-counts")
+
+    assert_equal(check_header(next(stream)).kind, pb.WatchResponse.SNAPSHOT, "kind")
+    register(node, new_instance("rpc-counts", node.name))
+    assert_equal(next_count(), 1, "instances after a registration")
+    node.registry.Deregister(pb.DeregisterRequest(key=instance_key("rpc-counts", node.name)))
+    assert_equal(next_count(), 0, "instances after a deregistration")
+    stream.cancel()
+
+
+@rpc_test("Registry/ExplainInstance")
+def _test_explain_instance(node):
+    key = instance_key("rpc-history", node.name)
+    register(node, new_instance("rpc-history", node.name))
+    node.registry.Deregister(pb.DeregisterRequest(key=key))
+    node.registry.ListNamespaces(pb.ListNamespacesRequest())  # waits until this node has applied the writes
+    removal, creation = check_header(node.registry.ExplainInstance(pb.ExplainInstanceRequest(key=key))).events
+    assert_equal((removal.reason, removal.HasField("after")), (pb.Change.DEREGISTERED, False), "removal")
+    assert_equal((creation.HasField("before"), creation.time), (False, creation.after.registered_at), "creation")
+    require(removal.time.ToNanoseconds() >= creation.time.ToNanoseconds(), "the removal has no time")
+    response = node.registry.ExplainInstance(pb.ExplainInstanceRequest(key=key, limit=1))
+    assert_equal((list(response.events), response.more), ([removal], True), "limited response")
+
+
 @rpc_test("Leases/GrantLease")
 def _test_grant_lease(node):
     response = check_header(grant_lease(node, 30))
@@ -273,6 +302,13 @@ def _test_get_node_status(node):
         "applied_index is 0 or exceeds log_index",
     )
     require(response.HasField("uptime"), "uptime is not set")
+
+
+@rpc_test("Cluster/GetClusterStatus")
+def _test_get_cluster_status(node):
+    members = check_header(node.cluster.GetClusterStatus(pb.GetClusterStatusRequest())).members
+    assert_equal([m.status.header.node for m in members], [m.member.name for m in members], "responding nodes")
+    assert_equal(sorted(m.status.role for m in members), ["follower", "follower", "leader"], "roles")
 
 
 @rpc_test("Cluster/ListMembers")

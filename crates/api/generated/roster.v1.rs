@@ -288,6 +288,62 @@ impl ::prost::Name for GetNodeStatusResponse {
         "/roster.v1.GetNodeStatusResponse".into()
     }
 }
+/// A request for the status of all members.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetClusterStatusRequest {}
+impl ::prost::Name for GetClusterStatusRequest {
+    const NAME: &'static str = "GetClusterStatusRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetClusterStatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetClusterStatusRequest".into()
+    }
+}
+/// A member and its status.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberStatus {
+    /// The member.
+    #[prost(message, optional, tag = "1")]
+    pub member: ::core::option::Option<Member>,
+    /// The status that the member reported. Unset if it didn't respond.
+    #[prost(message, optional, tag = "2")]
+    pub status: ::core::option::Option<GetNodeStatusResponse>,
+    /// The reason why the status is missing. Empty if the member responded.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for MemberStatus {
+    const NAME: &'static str = "MemberStatus";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.MemberStatus".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.MemberStatus".into()
+    }
+}
+/// The response to a GetClusterStatusRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetClusterStatusResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The members, ordered by id.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<MemberStatus>,
+}
+impl ::prost::Name for GetClusterStatusResponse {
+    const NAME: &'static str = "GetClusterStatusResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetClusterStatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetClusterStatusResponse".into()
+    }
+}
 /// The replicated settings, which are the same on all nodes. Every field is set in responses.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settings {
@@ -825,6 +881,10 @@ pub struct ListLeasesRequest {
     /// The page token, as in ListRequest.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
+    /// If true, lists only leases with less than 60 % of their TTL left. Clients normally renew after a third of the TTL,
+    /// so these leases have missed a renewal.
+    #[prost(bool, tag = "4")]
+    pub late: bool,
 }
 impl ::prost::Name for ListLeasesRequest {
     const NAME: &'static str = "ListLeasesRequest";
@@ -1769,6 +1829,133 @@ impl ::prost::Name for Change {
         "/roster.v1.Change".into()
     }
 }
+/// A request to watch the instance counts of services.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchServicesRequest {
+    /// The namespace of the services. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// If true, watches services in all namespaces, and `namespace` must be empty.
+    #[prost(bool, tag = "2")]
+    pub all_namespaces: bool,
+    /// The interval between PROGRESS messages, as in WatchRequest.
+    #[prost(message, optional, tag = "3")]
+    pub progress_interval: ::core::option::Option<::prost_types::Duration>,
+    /// The maximum age of the node's state, as in WatchRequest.
+    #[prost(message, optional, tag = "4")]
+    pub max_age: ::core::option::Option<::prost_types::Duration>,
+}
+impl ::prost::Name for WatchServicesRequest {
+    const NAME: &'static str = "WatchServicesRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.WatchServicesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.WatchServicesRequest".into()
+    }
+}
+/// A message on a WatchServices stream.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchServicesResponse {
+    /// The response header. Its `age` is an upper bound on the age of the counts.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The type of the message: SNAPSHOT, CHANGES or PROGRESS.
+    #[prost(enumeration = "watch_response::Kind", tag = "2")]
+    pub kind: i32,
+    /// The services, ordered by namespace and name. A service whose counts are all 0 no longer exists.
+    #[prost(message, repeated, tag = "3")]
+    pub services: ::prost::alloc::vec::Vec<ServiceSummary>,
+    /// True if this step continues in the next message.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+}
+impl ::prost::Name for WatchServicesResponse {
+    const NAME: &'static str = "WatchServicesResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.WatchServicesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.WatchServicesResponse".into()
+    }
+}
+/// A request for the recent changes of an instance.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainInstanceRequest {
+    /// The key of the instance. Required. An empty `id` selects all instances of the service.
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<InstanceKey>,
+    /// The maximum number of events: up to 1,000. 0 means 100.
+    #[prost(int32, tag = "2")]
+    pub limit: i32,
+}
+impl ::prost::Name for ExplainInstanceRequest {
+    const NAME: &'static str = "ExplainInstanceRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ExplainInstanceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ExplainInstanceRequest".into()
+    }
+}
+/// A past change to an instance.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InstanceEvent {
+    /// The revision of the change.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The time of the change, according to the leader's wall clock. Informational only.
+    #[prost(message, optional, tag = "2")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The instance before the change. Unset if the change created it.
+    #[prost(message, optional, tag = "3")]
+    pub before: ::core::option::Option<Instance>,
+    /// The instance after the change. Unset if the change removed it.
+    #[prost(message, optional, tag = "4")]
+    pub after: ::core::option::Option<Instance>,
+    /// The reason for a removal.
+    #[prost(enumeration = "change::Reason", tag = "5")]
+    pub reason: i32,
+}
+impl ::prost::Name for InstanceEvent {
+    const NAME: &'static str = "InstanceEvent";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.InstanceEvent".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.InstanceEvent".into()
+    }
+}
+/// The response to an ExplainInstanceRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExplainInstanceResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The events, newest first.
+    #[prost(message, repeated, tag = "2")]
+    pub events: ::prost::alloc::vec::Vec<InstanceEvent>,
+    /// The node's history starts after this revision. Earlier changes are no longer available.
+    #[prost(int64, tag = "3")]
+    pub since_revision: i64,
+    /// True if older events were omitted because of `limit` or the message size.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+}
+impl ::prost::Name for ExplainInstanceResponse {
+    const NAME: &'static str = "ExplainInstanceResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ExplainInstanceResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ExplainInstanceResponse".into()
+    }
+}
 /// A request to register an instance.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterRequest {
@@ -2422,6 +2609,60 @@ pub mod registry_client {
                 .insert(GrpcMethod::new("roster.v1.Registry", "WatchMany"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Watches the instance counts of services. After a snapshot, it sends the new counts of the services that changed, at
+        /// most every 200 ms. This is much cheaper than watching the instances themselves.
+        ///
+        /// Ends with NO_QUORUM or SHUTTING_DOWN, like Watch. It can't be resumed; call it again for a new snapshot.
+        pub async fn watch_services(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchServicesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchServicesResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/WatchServices",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "WatchServices"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns the recent changes of an instance, or of all instances of a service. They come from the in-memory history
+        /// of the node that receives the call. Works without a quorum.
+        pub async fn explain_instance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainInstanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainInstanceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/ExplainInstance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "ExplainInstance"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated client implementations.
@@ -2785,6 +3026,31 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Cluster", "GetNodeStatus"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the status of each member that the node can reach within 500 ms. Works without a quorum.
+        pub async fn get_cluster_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetClusterStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetClusterStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Cluster/GetClusterStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Cluster", "GetClusterStatus"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the members of the cluster, as known to the node that receives the call. Works without a quorum.

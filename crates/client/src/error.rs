@@ -3,7 +3,7 @@
 use std::{error::Error as StdError, fmt, iter, time::Duration};
 
 use roster_api::{
-    error::{ApiError, Reason, WriteOutcome},
+    error::{ApiError, Reason, WriteOutcome, code_name},
     time::format_duration,
 };
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
@@ -176,30 +176,6 @@ impl Error {
     /// Returns true if the state machine rejected a write.
     pub(crate) fn is_rejection(&self) -> bool {
         self.reason().is_some_and(Reason::is_rejection)
-    }
-}
-
-/// Returns the name of a gRPC code as in the gRPC documentation, such as `NOT_FOUND`.
-#[must_use]
-pub fn code_name(code: Code) -> &'static str {
-    match code {
-        Code::Ok => "OK",
-        Code::Cancelled => "CANCELLED",
-        Code::Unknown => "UNKNOWN",
-        Code::InvalidArgument => "INVALID_ARGUMENT",
-        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
-        Code::NotFound => "NOT_FOUND",
-        Code::AlreadyExists => "ALREADY_EXISTS",
-        Code::PermissionDenied => "PERMISSION_DENIED",
-        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
-        Code::FailedPrecondition => "FAILED_PRECONDITION",
-        Code::Aborted => "ABORTED",
-        Code::OutOfRange => "OUT_OF_RANGE",
-        Code::Unimplemented => "UNIMPLEMENTED",
-        Code::Internal => "INTERNAL",
-        Code::Unavailable => "UNAVAILABLE",
-        Code::DataLoss => "DATA_LOSS",
-        Code::Unauthenticated => "UNAUTHENTICATED",
     }
 }
 

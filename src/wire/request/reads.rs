@@ -6,8 +6,8 @@ use prost::Message as _;
 
 use crate::{
     model::{
-        InstanceKey, LeaseId, LogIndex, Namespace, Revision, Selector, ServiceKey,
-        limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
+        InstanceId, InstanceKey, LeaseId, LogIndex, Namespace, Revision, Selector, ServiceKey, ServiceName,
+        limits::{EVENTS_DEFAULT, EVENTS_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
     },
     wire::{
         FieldErrors,
@@ -108,8 +108,32 @@ pub fn get_lease(request: &v1::GetLeaseRequest) -> Result<(LeaseId, PageRequest<
 }
 
 pub fn list_leases(request: &v1::ListLeasesRequest) -> Result<PageRequest<LeaseId>> {
-    let hash = request_hash("leases", &[]);
+    let hash = request_hash("leases", &[request.late.into()]);
     Validator::run(|validator| validator.page(request.read, request.page_size, &request.page_token, hash))
+}
+
+/// A request for the recent changes of a service, or of one of its instances.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExplainInstance {
+    pub service: ServiceKey,
+    pub id: Option<InstanceId>,
+    pub limit: usize,
+}
+
+pub fn explain_instance(request: v1::ExplainInstanceRequest) -> Result<ExplainInstance> {
+    Validator::run(|validator| {
+        let limit = validator.count("limit", request.limit, EVENTS_DEFAULT, EVENTS_MAX);
+        let path = Path::Root.field("key");
+        let key = validator.required(&path, request.key)?;
+        let namespace = validator.namespace(&path.field("namespace"), &key.namespace);
+        let service = validator.ok_or_reject(&path.field("service"), ServiceName::parse(&key.service));
+        let id = (!key.id.is_empty()).then(|| InstanceId::parse(&key.id)).transpose();
+        Some(ExplainInstance {
+            id: validator.ok_or_reject(&path.field("id"), id)?,
+            service: namespace.zip(service)?,
+            limit: limit?,
+        })
+    })
 }
 
 /// Validates a GetStateHash request. Returns the requested log index, or `None` for the last applied one.
@@ -141,6 +165,18 @@ impl Validator {
         })
     }
 
+    /// Validates a requested number of results, where 0 selects the default.
+    fn count(&mut self, field: &str, value: i32, default: usize, max: usize) -> Option<usize> {
+        match usize::try_from(value) {
+            Ok(0) => Some(default),
+            Ok(count) if count <= max => Some(count),
+            _ => self.reject(
+                &Path::Root.field(field),
+                format_args!("must be between 0 and {max}, got {value}"),
+            ),
+        }
+    }
+
     fn page<C: Cursor>(
         &mut self,
         read: Option<v1::ReadOptions>,
@@ -148,19 +184,11 @@ impl Validator {
         token: &str,
         request_hash: u32,
     ) -> Option<PageRequest<C>> {
-        let root = Path::Root;
         let read = self.read_options(read);
         // Later pages are only as fresh as the first one, so a token is valid only with the same read options.
         let request_hash = read.map_or(request_hash, |read| read.append_to_hash(request_hash));
-        let size = match usize::try_from(size) {
-            Ok(0) => Some(PAGE_SIZE_DEFAULT),
-            Ok(size) if size <= PAGE_SIZE_MAX => Some(size),
-            _ => self.reject(
-                &root.field("page_size"),
-                format_args!("must be between 0 and {PAGE_SIZE_MAX}, got {size}"),
-            ),
-        };
-        let path = root.field("page_token");
+        let size = self.count("page_size", size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX);
+        let path = Path::Root.field("page_token");
         let token = match token {
             "" => Some(None),
             text => match self.ok_or_reject(&path, PageToken::decode(text)) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    model::{Position, Selector},
+    model::{Position, Scope, Selector},
     wire::{
         FieldErrors,
         field::{Path, Validator},
@@ -44,6 +44,22 @@ pub struct Watch {
 /// Validates a Watch request. `path` prefixes field paths in errors: [`Path::Root`], or `create.watch` for WatchMany.
 pub fn watch(request: v1::WatchRequest, path: &Path<'_>) -> Result<Watch, FieldErrors> {
     Validator::run(|validator| validator.watch(path, request))
+}
+
+/// Validates a WatchServices request, and returns it as a watch of all instances of those services.
+pub fn watch_services(request: &v1::WatchServicesRequest) -> Result<Watch, FieldErrors> {
+    let root = Path::Root;
+    Validator::run(|validator| {
+        let namespace = validator.namespaces(&root, &request.namespace, request.all_namespaces);
+        let interval = validator.progress_interval(&root.field("progress_interval"), request.progress_interval);
+        let max_age = validator.watch_max_age(&root.field("max_age"), request.max_age);
+        Some(Watch {
+            selector: Selector::new(namespace?, Scope::All),
+            start: WatchStart::Now,
+            progress_interval: interval?,
+            max_age: max_age?,
+        })
+    })
 }
 
 /// A request on a WatchMany stream.

@@ -194,6 +194,7 @@ async fn overview_page(
                 read,
                 page_size,
                 page_token,
+                late: false,
             };
             let response = into_message(leases.list_leases(with_timeout(list, timeout))).await?;
             let rows = response.leases.iter().map(lease_row);

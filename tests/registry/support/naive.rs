@@ -174,6 +174,7 @@ impl NaiveModel {
                 before: Some(record),
                 after: None,
                 reason: Some(reason),
+                wall_ms: self.wall_ms,
             });
         }
         Some(u32::try_from(keys.len()).unwrap())
@@ -426,6 +427,7 @@ impl NaiveModel {
             before,
             after: Some(Arc::clone(&instance)),
             reason: None,
+            wall_ms: self.wall_ms,
         });
         instance
     }
@@ -557,6 +559,7 @@ impl NaiveModel {
             before: Some(record),
             after: None,
             reason: Some(RemoveReason::Deregistered),
+            wall_ms: self.wall_ms,
         });
         Ok(Outcome::Deregistered { existed: true })
     }

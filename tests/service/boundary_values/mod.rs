@@ -199,8 +199,15 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
                 lease_ids: vec![EXISTING_LEASE_ID, 5],
             },
         ),
-        "ListServices" | "ListNamespaces" | "ListLeases" | "GetNodeStatus" | "ListMembers" | "GetSettings"
-        | "GetStateHash" => DynamicMessage::new(input),
+        "ExplainInstance" => to_dynamic(
+            &input,
+            &v1::ExplainInstanceRequest {
+                key: Some(key("existing", ID_PLACEHOLDER)),
+                limit: 10,
+            },
+        ),
+        "ListServices" | "ListNamespaces" | "WatchServices" | "ListLeases" | "GetNodeStatus" | "GetClusterStatus"
+        | "ListMembers" | "GetSettings" | "GetStateHash" => DynamicMessage::new(input),
         _ => valid_write(method),
     }
 }
@@ -463,7 +470,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 21, "unexpected number of API methods");
+    assert_eq!(counts.len(), 24, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"

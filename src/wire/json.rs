@@ -1,27 +1,38 @@
-//! Converts API messages to proto3 JSON, including unset fields.
+//! Converts API messages and errors to JSON, for the command line and the HTTP API.
 //!
-//! Names are in lowerCamelCase, 64-bit numbers are strings, enum values are names, and durations and timestamps have
-//! their standard form. An optional field that isn't set is `null`, so that scripts can rely on every key existing.
+//! Messages use proto3 JSON: names are in lowerCamelCase, 64-bit numbers are strings, enum values are names, and
+//! durations and timestamps have their standard form. An optional field that isn't set is `null`, so that scripts can
+//! rely on every key existing.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use prost_reflect::{DynamicMessage, Kind, ReflectMessage as _, Value};
-use serde::{Serialize, Serializer, ser::Error as _};
+use roster_api::{error::code_name, time::duration_to_json};
+use serde::{Serialize, Serializer};
+use serde_json::json;
+use tonic::Code;
 
-use crate::wire::message_descriptor;
+use super::{ApiError, WriteOutcome, message_descriptor};
 
 /// A serializable Protobuf value with its type. Needed because prost-reflect's own serializer omits unset fields and
 /// doesn't sort maps.
-pub(super) struct Json<'a>(Cow<'a, Value>, Kind);
+pub struct Json<'a>(Cow<'a, Value>, Kind);
 
 impl Json<'_> {
-    pub(super) fn new<M: prost::Name>(message: &M) -> Self {
+    pub fn new<M: prost::Name>(message: &M) -> Self {
         let mut dynamic = DynamicMessage::new(message_descriptor::<M>());
         dynamic
             .transcode_from(message)
             .expect("a message matches its own descriptor");
-        let kind = Kind::Message(dynamic.descriptor());
-        Self(Cow::Owned(Value::Message(dynamic)), kind)
+        dynamic.into()
+    }
+}
+
+impl From<DynamicMessage> for Json<'_> {
+    fn from(message: DynamicMessage) -> Self {
+        let kind = Kind::Message(message.descriptor());
+        Self(Cow::Owned(Value::Message(message)), kind)
     }
 }
 
@@ -38,8 +49,7 @@ impl Serialize for Json<'_> {
             Value::String(value) => value.serialize(serializer),
             Value::I64(value) => serializer.collect_str(value),
             Value::U64(value) => serializer.collect_str(value),
-            // No command prints a message that contains bytes.
-            Value::Bytes(_) => Err(S::Error::custom("bytes fields are not supported")),
+            Value::Bytes(bytes) => BASE64_STANDARD.encode(bytes).serialize(serializer),
             Value::EnumNumber(number) => match kind.as_enum().and_then(|kind| kind.get_value(*number)) {
                 Some(variant) => variant.name().serialize(serializer),
                 None => number.serialize(serializer),
@@ -61,6 +71,49 @@ impl Serialize for Json<'_> {
                 let value = is_set.then(|| Json(message.get_field(&field), field.kind()));
                 (field.json_name().to_owned(), value)
             })),
+        }
+    }
+}
+
+/// The JSON representation of an error. Unset fields are serialized as `null` rather than omitted.
+#[derive(Debug, Serialize)]
+pub struct ErrorObject {
+    code: &'static str,
+    reason: Option<&'static str>,
+    message: String,
+    outcome: Option<&'static str>,
+    details: serde_json::Value,
+}
+
+impl ErrorObject {
+    /// Describes an error. `api` is the error that a node returned, and `endpoint` the address that was called.
+    pub fn new(
+        code: Code,
+        message: String,
+        outcome: Option<WriteOutcome>,
+        api: Option<&ApiError>,
+        endpoint: Option<&str>,
+    ) -> Self {
+        let violation = |(field, description): &(String, String)| json!({ "field": field, "description": description });
+        let violations = api.iter().flat_map(|api| &api.violations).map(violation);
+        let quota = |(subject, description)| json!({ "subject": subject, "description": description });
+        let resource = |(kind, name)| json!({ "type": kind, "name": name });
+        Self {
+            code: code_name(code),
+            reason: api.map(|api| api.reason.name()),
+            message,
+            outcome: outcome.map(WriteOutcome::name),
+            details: json!({
+                "endpoint": endpoint,
+                "leader": api.and_then(|api| api.leader.as_ref()),
+                // Proto3 JSON encodes 64-bit integers as strings, so do the same here.
+                "revision": api.and_then(|api| api.revision).map(|revision| revision.to_string()),
+                "metadata": api.map(|api| api.metadata.clone()).unwrap_or_default(),
+                "fieldViolations": violations.collect::<Vec<_>>(),
+                "retryAfter": api.and_then(|api| api.retry_after).map(duration_to_json),
+                "quota": api.and_then(|api| api.quota.clone()).map(quota),
+                "resource": api.and_then(|api| api.resource.clone()).map(resource),
+            }),
         }
     }
 }
