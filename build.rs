@@ -3,7 +3,8 @@
 //!
 //! The public API's message types are in the `roster-api` crate. This script generates:
 //! 1. the server stubs for the public API, whose most frequent responses carry pre-encoded records (`wire::raw`);
-//! 2. the internal message types for log entries, snapshots and peer communication.
+//! 2. the internal message types for log entries, snapshots and peer communication;
+//! 3. the messages and the server stub of xDS.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -27,6 +28,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::create_dir_all(&internal_dir)?;
 
     let public = protox::compile(["roster/v1/roster.proto"], ["proto"])?;
+    // The OpenAPI document also needs the comments.
+    fs::write(out.join("roster_v1_with_comments.bin"), public.encode_to_vec())?;
     let mut reflection_set = public.clone();
     for file in &mut reflection_set.file {
         file.source_code_info = None;
@@ -75,5 +78,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .extern_path(".roster.v1", "crate::wire::v1")
         .compile_fds(internal)?;
+
+    tonic_prost_build::configure()
+        .build_client(false)
+        .out_dir(out)
+        .btree_map(".")
+        .extern_path(".google.rpc.Status", "::tonic_types::Status")
+        .compile_fds(protox::compile(["envoy/xds.proto"], ["proto"])?)?;
     Ok(())
 }

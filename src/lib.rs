@@ -7,6 +7,8 @@ mod blocking;
 pub mod cli;
 #[cfg(feature = "server")]
 pub mod config;
+#[cfg(feature = "server")]
+pub mod http;
 pub mod lease_clock;
 pub mod model;
 #[cfg(feature = "server")]

@@ -34,6 +34,9 @@ fn print_endpoints(output: &mut Output, endpoints: &[String]) -> Result<(), Fail
         output.print_line(&json!({ "endpoints": endpoints }).to_string())?;
     } else {
         output.print_line(&format!("export ROSTER_ENDPOINTS={}", endpoints.join(",")))?;
+        if let Some(endpoint) = endpoints.first() {
+            output.print_note(&format!("the web UI is at http://{endpoint}/ui/"));
+        }
         output.print_note("the cluster is ready; press Ctrl-C to stop it");
     }
     output.flush()

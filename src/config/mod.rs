@@ -47,6 +47,9 @@ pub struct Settings {
     /// Allow non-loopback addresses; traffic is neither encrypted nor authenticated
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub insecure: Option<bool>,
+    /// Host names under which browsers and HTTP clients may reach this node, besides localhost and the client addresses
+    #[arg(long, env = "ROSTER_ALLOWED_HOST", value_name = "HOST,…", value_delimiter = ',')]
+    pub allowed_host: Option<Vec<String>>,
     /// Interval between the leader's heartbeats [default: 100ms]
     #[arg(long, env = "ROSTER_HEARTBEAT", value_name = "DURATION")]
     pub heartbeat: Option<String>,
@@ -112,6 +115,8 @@ pub struct Config {
     pub initial_cluster: Vec<(NodeName, String)>,
     /// True if the node may listen on addresses other than loopback.
     pub insecure: bool,
+    /// The additional host names that HTTP requests may use, in lower case.
+    pub allowed_hosts: Vec<String>,
     pub timings: Timings,
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     pub snapshot_after_bytes: u64,
@@ -140,6 +145,7 @@ impl Settings {
             peer_advertise_addr: self.peer_advertise_addr.or(fallback.peer_advertise_addr),
             initial_cluster: self.initial_cluster.or(fallback.initial_cluster),
             insecure: self.insecure.or(fallback.insecure),
+            allowed_host: self.allowed_host.or(fallback.allowed_host),
             heartbeat: self.heartbeat.or(fallback.heartbeat),
             election_min: self.election_min.or(fallback.election_min),
             election_max: self.election_max.or(fallback.election_max),
@@ -184,6 +190,12 @@ impl Settings {
             peer,
             initial_cluster: initial_cluster.transpose()?.unwrap_or_default(),
             insecure,
+            allowed_hosts: self
+                .allowed_host
+                .iter()
+                .flatten()
+                .map(|host| parse_allowed_host(host))
+                .collect::<Result<_, _>>()?,
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
             log_kept_entries: limit("log-kept-entries", self.log_kept_entries, LOG_KEPT_ENTRIES)?,
@@ -263,6 +275,15 @@ impl PortConfig {
 
 fn parse_name(setting: &'static str, text: &str) -> Result<NodeName, ConfigError> {
     NodeName::parse(text).or_else(|error| invalid(setting, format!("{text:?} {error}")))
+}
+
+fn parse_allowed_host(text: &str) -> Result<String, ConfigError> {
+    let host = text.trim_end_matches('.').to_ascii_lowercase();
+    if host.is_empty() || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
+        let reason = format!("invalid host {text:?}: expected a name without a port, such as roster.internal");
+        return invalid("allowed-host", reason);
+    }
+    Ok(host)
 }
 
 fn parse_initial_cluster(text: &str) -> Result<Vec<(NodeName, String)>, ConfigError> {

@@ -91,6 +91,15 @@ pub struct Instance {
 }
 
 impl InstanceSpec {
+    /// Returns the port's own address if it has one, or else the instance's address.
+    pub fn host_of<'a>(&'a self, port: &'a Port) -> &'a str {
+        if port.address.is_empty() {
+            &self.address
+        } else {
+            &port.address
+        }
+    }
+
     /// Returns the protobuf-encoded size of the spec. Empty strings are omitted, but the weight is always encoded.
     ///
     /// The calculation assumes that all field numbers are below 16, so that each field tag takes one byte. A field with
@@ -137,7 +146,7 @@ impl InstanceSpec {
 
 impl Instance {
     /// Returns true if the instance is up and has a weight above 0, so that a load balancer should use it.
-    pub(super) fn is_serving(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         self.spec.status == Status::Up && self.spec.weight > 0
     }
 

@@ -18,8 +18,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{ServerError, file_limit};
 use crate::{
     config::PortConfig,
+    http::ClientPort,
     peer::{AcceptOptions, Acceptor, Connection},
-    service::Api,
 };
 
 /// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
@@ -30,6 +30,8 @@ const CLIENT_CONNECTIONS_MAX: usize = 20_000;
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
+/// The size of an HTTP/1 connection's buffer, which limits the URL and the headers of a request.
+const HTTP1_BUFFER_MAX_BYTES: usize = 64 << 10;
 /// The maximum number of streams that a client may reset before they are accepted. Mitigates HTTP/2 rapid reset
 /// attacks.
 const PENDING_RESETS_MAX: usize = 20;
@@ -77,7 +79,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves the client port until `stop` is cancelled. Returns when all connections have closed.
-pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationToken) {
+pub(super) async fn serve(listener: TcpListener, service: ClientPort, stop: CancellationToken) {
     let options = AcceptOptions {
         max_connections: file_limit::max_clients(CLIENT_CONNECTIONS_MAX),
         preface_timeout: HEADER_TIMEOUT,
@@ -90,7 +92,7 @@ pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationTok
     while let Some(connection) = stop.run_until_cancelled(acceptor.accept()).await {
         if let Some(connection) = connection {
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
-            tasks.spawn(serve_connection(connection, api.clone(), stop.child_token()));
+            tasks.spawn(serve_connection(connection, service.clone(), stop.child_token()));
         } else if logged_at.is_none_or(|time| time.elapsed() > REJECTION_LOG_INTERVAL) {
             logged_at = Some(Instant::now());
             tracing::warn!(
@@ -104,11 +106,12 @@ pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationTok
     tasks.wait().await;
 }
 
-async fn serve_connection(connection: Connection, api: Api, stop: CancellationToken) {
+async fn serve_connection(connection: Connection, service: ClientPort, stop: CancellationToken) {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
         .timer(TokioTimer::new())
+        .max_buf_size(HTTP1_BUFFER_MAX_BYTES)
         .header_read_timeout(HEADER_TIMEOUT);
     builder
         .http2()
@@ -121,7 +124,7 @@ async fn serve_connection(connection: Connection, api: Api, stop: CancellationTo
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let connection = builder.serve_connection(TokioIo::new(connection), TowerToHyperService::new(api));
+    let connection = builder.serve_connection(TokioIo::new(connection), TowerToHyperService::new(service));
     tokio::pin!(connection);
     let result = tokio::select! {
         result = connection.as_mut() => result,

@@ -6,10 +6,10 @@ mod bootstrap;
 mod dev;
 mod disk;
 mod file_limit;
-mod http;
 mod listener;
 mod metrics;
 mod node_storage;
+mod probes;
 mod running_node;
 mod watchdog;
 

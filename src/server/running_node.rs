@@ -13,13 +13,14 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     ServerError,
     bootstrap::{self, Bootstrap},
-    disk, http,
+    disk,
     listener::{self, Listener},
     node_storage::NodeStorage,
-    watchdog,
+    probes, watchdog,
 };
 use crate::{
     config::Config,
+    http::ClientPort,
     node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, SystemClock},
     peer::{self, PeerHandlers, PeerService, Peers},
     raft::{Raft, RaftOptions},
@@ -70,10 +71,12 @@ impl RunningNode {
         // Serve both ports.
         let tasks = TaskTracker::new();
         let (stop_client_port, stop_peer_port) = (CancellationToken::new(), CancellationToken::new());
-        let http_node = Arc::new(OnceLock::new());
-        let api = Api::new(http::router(http_node.clone(), storage.clone()));
+        let probed_node = Arc::new(OnceLock::new());
+        let api = Api::default();
         api.set_readiness(Readiness::NotReady).await;
-        tasks.spawn(listener::serve(client.socket, api.clone(), stop_client_port.clone()));
+        let probes = probes::router(probed_node.clone(), storage.clone());
+        let client_port = ClientPort::new(api.clone(), probes, &config.allowed_hosts);
+        tasks.spawn(listener::serve(client.socket, client_port, stop_client_port.clone()));
         let bootstrap = Bootstrap::new(config.name.clone(), client.address.clone(), data_dir, has_log);
         let peer_service = PeerService::new(Arc::new(bootstrap.clone()));
         let shutdown = stop_peer_port.clone().cancelled_owned();
@@ -111,8 +114,8 @@ impl RunningNode {
         }
         let is_ready = watch::Sender::new(false);
         api.start(node.clone());
-        http_node.get_or_init(|| node.clone());
-        tasks.spawn(http::update_health(node.clone(), api, is_ready.clone()));
+        probed_node.get_or_init(|| node.clone());
+        tasks.spawn(probes::update_health(node.clone(), api, is_ready.clone()));
         tasks.spawn_on(watchdog::monitor(node.clone(), storage.fatal.clone()), raft_runtime);
         tasks.spawn(disk::monitor(node.clone(), storage.clone()));
         tasks.close();

@@ -1,7 +1,7 @@
-//! The entry point of the client port, which routes each call to a gRPC service by its path.
+//! The entry point for gRPC calls, which routes each call to a service by its path.
 //!
 //! API calls bypass axum's router, because the router boxes requests and responses once for each of its layers. For a
-//! short call, that costs as much as the call itself. The router serves only health, reflection and plain HTTP.
+//! short call, that costs as much as the call itself. The router serves only health and reflection.
 
 use std::{
     convert::Infallible,
@@ -24,6 +24,7 @@ use tracing::Instrument as _;
 
 use super::{
     cluster::ClusterService, leases::LeasesService, read_timeout::with_read_timeout, registry::RegistryService, status,
+    xds::XdsService,
 };
 use crate::{
     model::limits::MESSAGE_MAX_BYTES,
@@ -31,12 +32,14 @@ use crate::{
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
         server_stubs::{cluster_server::ClusterServer, leases_server::LeasesServer, registry_server::RegistryServer},
+        xds::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer as XdsServer,
     },
 };
 
 const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
 const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
+const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
 
 /// The node's readiness, as reported by the health service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +51,7 @@ pub enum Readiness {
     Stopping,
 }
 
-/// The services of the client port. Clones share their state.
+/// The gRPC services of the client port. Clones share their state.
 #[derive(Clone)]
 pub struct Api(Arc<Inner>);
 
@@ -62,12 +65,13 @@ struct Services {
     registry: RegistryServer<RegistryService>,
     leases: LeasesServer<LeasesService>,
     cluster: ClusterServer<ClusterService>,
+    xds: XdsServer<XdsService>,
 }
 
-impl Api {
-    /// Creates an `Api` that initially serves only health checks, reflection and `http_routes`. API calls fail with
-    /// `NOT_READY` until [`Api::start`] is called.
-    pub fn new(http_routes: Router) -> Self {
+impl Default for Api {
+    /// Creates an `Api` that initially serves only health checks and reflection. API calls fail with `NOT_READY` until
+    /// [`Api::start`] is called.
+    fn default() -> Self {
         let health = HealthReporter::new();
         let reflection = || {
             tonic_reflection::server::Builder::configure()
@@ -80,11 +84,13 @@ impl Api {
             .add_service(reflection().build_v1alpha().expect("generated descriptors are valid"));
         Self(Arc::new(Inner {
             services: OnceLock::new(),
-            router: routes.into_axum_router().merge(http_routes),
+            router: routes.into_axum_router(),
             health,
         }))
     }
+}
 
+impl Api {
     /// Starts serving API calls with `node`, including calls on connections that are already open.
     pub fn start(&self, node: Node) {
         self.0.services.get_or_init(|| Services {
@@ -94,6 +100,7 @@ impl Api {
             leases: LeasesServer::new(LeasesService { node: node.clone() })
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
+            xds: XdsServer::new(XdsService { node: node.clone() }).max_decoding_message_size(MESSAGE_MAX_BYTES),
             cluster: ClusterServer::new(ClusterService { node })
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
@@ -138,7 +145,10 @@ where
             (REGISTRY_SERVICE, Some(services)) => services.registry.clone().call(request),
             (LEASES_SERVICE, Some(services)) => services.leases.clone().call(request),
             (CLUSTER_SERVICE, Some(services)) => services.cluster.clone().call(request),
-            (REGISTRY_SERVICE | LEASES_SERVICE | CLUSTER_SERVICE, None) => Box::pin(future::ok(not_ready())),
+            (XDS_SERVICE, Some(services)) => services.xds.clone().call(request),
+            (REGISTRY_SERVICE | LEASES_SERVICE | CLUSTER_SERVICE | XDS_SERVICE, None) => {
+                Box::pin(future::ok(not_ready()))
+            }
             _ => {
                 let response = self.0.router.clone().oneshot(request.map(axum::body::Body::new));
                 Box::pin(response.map_ok(|response| response.map(Body::new)))
@@ -189,7 +199,7 @@ mod tests {
         let request = Request::post(path)
             .header("content-type", "application/grpc")
             .body(Body::empty());
-        let response = Api::new(Router::new()).oneshot(request.unwrap()).await.unwrap();
+        let response = Api::default().oneshot(request.unwrap()).await.unwrap();
         Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(""))
     }
 

@@ -18,6 +18,7 @@
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `explain` | the recent changes of an instance |
+//! | `xds` | the xDS control plane for gRPC clients and Envoy |
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
@@ -38,5 +39,7 @@ mod status;
 mod watch;
 mod watch_many;
 mod watch_services;
+mod xds;
 
 pub use self::api::{Api, Readiness};
+pub(crate) use self::read_timeout::READ_TIMEOUT;

@@ -19,12 +19,13 @@ use tokio::time::{Sleep, sleep};
 use super::status::malformed_request;
 
 /// The timeout for receiving a complete request message. It starts the first time that a read has to wait for data.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The methods with streaming requests, which have no timeout.
 const STREAMING_METHODS: &[&str] = &[
     "/roster.v1.Registry/WatchMany",
     "/roster.v1.Leases/KeepAlive",
+    "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
@@ -106,10 +107,7 @@ mod tests {
         let request = Request::post("/grpc.health.v1.Health/Check").header("content-type", "application/grpc");
         let body = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
         let started_at = Instant::now();
-        let response = Api::new(axum::Router::new())
-            .oneshot(request.body(body).unwrap())
-            .await
-            .unwrap();
+        let response = Api::default().oneshot(request.body(body).unwrap()).await.unwrap();
         assert_eq!(started_at.elapsed().as_secs(), READ_TIMEOUT.as_secs());
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(status.code(), Code::InvalidArgument);

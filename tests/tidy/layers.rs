@@ -60,6 +60,8 @@ pub(crate) const LAYERS: &[Layer] = &[
         imports: &["blocking", "model", "registry", "wire", "watch", "peer", "node"],
         banned: &["openraft", "rocksdb"],
     },
+    // The HTTP API only reaches the node through the gRPC services.
+    Layer { name: "http", imports: &["blocking", "model", "wire", "service"], banned: &["openraft", "rocksdb"] },
     // `config` imports `raft` to convert settings into Raft options.
     Layer { name: "config", imports: &["model", "raft"], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
@@ -67,7 +69,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
-            "service", "config", "telemetry",
+            "service", "http", "config", "telemetry",
         ],
         banned: &["openraft", "rocksdb"],
     },

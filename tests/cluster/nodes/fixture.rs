@@ -113,7 +113,7 @@ impl TestCluster {
 /// Returns a client that calls the node's API in-process. There are no network buffers, so backpressure reaches the
 /// node immediately.
 pub(crate) fn in_process_client(node: &Node) -> RegistryClient<Api> {
-    let api = Api::new(axum::Router::new());
+    let api = Api::default();
     api.start(node.clone());
     RegistryClient::new(api)
 }

@@ -276,7 +276,7 @@ fn error_text(error: impl ToString) -> String {
 
 /// Serves the client port like `server`, but without its limits on connections.
 async fn serve_clients(node: Node) -> io::Result<()> {
-    let api = Api::new(axum::Router::new());
+    let api = Api::default();
     api.start(node);
     let mut connections = Box::pin(network::listen(CLIENT_PORT).await?);
     while let Some(connection) = connections.next().await {

@@ -1,0 +1,58 @@
+//! Keeps foreign web pages from using the API through a visitor's browser, which can reach private addresses.
+//!
+//! A page can't read responses from another origin, because Roster sends no CORS headers. It can only write with a
+//! request that needs no preflight, which is a POST of a form or of plain text, so a POST must be JSON. That leaves DNS
+//! rebinding, where the page's own host name starts to resolve to a node. The `Host` header reveals that.
+
+use std::net::IpAddr;
+
+use http::{HeaderValue, StatusCode, header, request::Parts, uri::Authority};
+
+use super::{
+    error::{Error, Result},
+    grpc, media_type,
+};
+use crate::{
+    service::Api,
+    wire::{ApiError, Reason, v1},
+};
+
+/// Rejects a request unless its host is an IP address, `localhost`, one of `allowed_hosts`, or a member's client host.
+pub(super) async fn check_host(head: &Parts, allowed_hosts: &[String], api: &Api) -> Result<()> {
+    let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes());
+    // Browsers always send a host.
+    let Some(authority) = authority.or(head.headers.get(header::HOST).map(HeaderValue::as_bytes)) else {
+        return Ok(());
+    };
+    let host = host_name(authority).ok_or_else(|| Error::invalid("Host", "must be HOST or HOST:PORT"))?;
+    if host.parse::<IpAddr>().is_ok() || host == "localhost" || allowed_hosts.contains(&host) {
+        return Ok(());
+    }
+    let request = v1::ListMembersRequest {};
+    let response: v1::ListMembersResponse = grpc::call(api, "Cluster/ListMembers", &request).await?;
+    let mut member_hosts = response
+        .members
+        .iter()
+        .filter_map(|member| host_name(member.client_address.as_bytes()));
+    if member_hosts.any(|member_host| member_host == host) {
+        return Ok(());
+    }
+    let message =
+        format!("host {host:?} is not allowed: use an IP address, or start the node with --allowed-host {host}");
+    Err(Error::rejected(ApiError::new(Reason::NotAllowed, message)))
+}
+
+/// Returns the host of `HOST[:PORT]` in lower case, without brackets or a trailing dot.
+fn host_name(authority: &[u8]) -> Option<String> {
+    let authority = Authority::try_from(authority).ok()?;
+    let host = authority.host().trim_start_matches('[').trim_end_matches([']', '.']);
+    Some(host.to_ascii_lowercase())
+}
+
+pub(super) fn require_json(head: &Parts) -> Result<()> {
+    if media_type(&head.headers).eq_ignore_ascii_case("application/json") {
+        return Ok(());
+    }
+    let description = "must be application/json; with curl, use --json instead of -d (gRPC needs HTTP/2)";
+    Err(Error::invalid("Content-Type", description).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE))
+}

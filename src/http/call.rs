@@ -1,0 +1,124 @@
+//! A request to a short URL, and the parts of gRPC requests that several handlers build from it.
+
+use axum::response::Response;
+use bytes::Bytes;
+use http::HeaderMap;
+use prost::{Message, Name};
+
+use super::{
+    error::{Error, Result},
+    grpc,
+    params::{self, Query},
+};
+use crate::{
+    service::Api,
+    wire::{
+        message_descriptor,
+        text::{filter_matches, parse_lease_id, parse_metadata_match, parse_status},
+        v1::{self, read_options::Consistency, selector::Scope},
+    },
+};
+
+pub(super) const REQUEST_ID_HEADER: &str = "Idempotency-Key";
+
+pub(super) struct Call {
+    pub(super) api: Api,
+    /// The gRPC method behind the URL, such as `Registry/List`.
+    pub(super) rpc: &'static str,
+    /// The values of the placeholders in the URL's path, in order.
+    pub(super) path_values: Vec<String>,
+    pub(super) query: Query,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+}
+
+impl Call {
+    /// Calls the URL's gRPC method, and returns its response as JSON.
+    pub(super) async fn respond(&self, request: &impl Message) -> Result<Response> {
+        let response = grpc::call_encoded(&self.api, self.rpc, request.encode_to_vec().into(), None).await?;
+        let json = grpc::to_json(grpc::method(self.rpc).output(), response).await?;
+        Ok(grpc::json_response(json))
+    }
+
+    pub(super) async fn body<M: Name + Default>(&self) -> Result<M> {
+        let encoded = grpc::from_json(message_descriptor::<M>(), self.body.clone()).await?;
+        M::decode(encoded).map_err(|error| Error::invalid("body", error))
+    }
+
+    pub(super) fn header(&self, name: &str) -> Result<Option<&str>> {
+        let value = self.headers.get(name).map(|value| value.to_str()).transpose();
+        value.map_err(|_| Error::invalid(name, "must be ASCII"))
+    }
+
+    pub(super) fn request_id(&self) -> Result<String> {
+        Ok(self.header(REQUEST_ID_HEADER)?.unwrap_or_default().to_owned())
+    }
+
+    /// Returns the key in a path of the form `/v1/services/{service}[/{id}]`.
+    pub(super) fn key(&self) -> v1::InstanceKey {
+        let path_value = |index: usize| self.path_values.get(index).cloned().unwrap_or_default();
+        v1::InstanceKey {
+            namespace: self.query.text(params::NAMESPACE),
+            service: path_value(0),
+            id: path_value(1),
+        }
+    }
+
+    /// Returns the id in a path of the form `/v1/leases/{lease}`.
+    pub(super) fn lease_id(&self) -> Result<i64> {
+        let text = self.path_values.first().map_or("", String::as_str);
+        parse_lease_id(text).map_err(|error| Error::invalid("lease", grpc::truncate(&error)))
+    }
+
+    pub(super) fn read_options(&self) -> Result<Option<v1::ReadOptions>> {
+        let (is_stale, max_age) = (self.query.flag(params::STALE)?, self.query.duration(params::MAX_AGE)?);
+        if max_age.is_some() && !is_stale {
+            return Err(Error::invalid(
+                "max-age",
+                "requires stale, because other reads are always up to date",
+            ));
+        }
+        Ok(Some(v1::ReadOptions {
+            consistency: if is_stale {
+                Consistency::Stale
+            } else {
+                Consistency::Linearizable
+            }
+            .into(),
+            max_age,
+            min_revision: self.query.integer(params::MIN_REVISION)?.unwrap_or_default(),
+        }))
+    }
+
+    pub(super) fn page_size(&self) -> Result<i32> {
+        Ok(self.query.integer(params::PAGE_SIZE)?.unwrap_or_default())
+    }
+
+    /// Returns the selector for the service in the path, or else for the services in the parameters.
+    pub(super) fn selector(&self) -> Result<Option<v1::Selector>> {
+        let query = &self.query;
+        let names = [self.path_values.clone(), query.list(params::SERVICE)].concat();
+        let scope = match query.get(params::PREFIX) {
+            Some(_) if !names.is_empty() => return Err(Error::invalid("prefix", "cannot be used with service")),
+            Some(prefix) => Scope::ServicePrefix(prefix.into()),
+            None if names.is_empty() => Scope::AllServices(true),
+            None => Scope::Services(v1::Services { names }),
+        };
+        let statuses = query.parse_all(params::STATUS, parse_status)?;
+        let [zones, regions, tags] = [params::ZONE, params::REGION, params::TAG].map(|param| query.list(param));
+        let mut matches = filter_matches(&statuses, &zones, &regions, &tags);
+        matches.extend(query.parse_all(params::META, parse_meta)?);
+        Ok(Some(v1::Selector {
+            namespace: query.text(params::NAMESPACE),
+            all_namespaces: query.flag(params::ALL_NAMESPACES)?,
+            scope: Some(scope),
+            serving: query.flag(params::SERVING)?,
+            matches,
+        }))
+    }
+}
+
+/// Parses `KEY:VALUE` or `KEY`. Also accepts `KEY=VALUE`, as on the command line. The first separator counts.
+fn parse_meta(text: &str) -> Result<v1::Match, String> {
+    parse_metadata_match(&text.replacen([':', '='], "=", 1))
+}

@@ -1,0 +1,106 @@
+//! Serves lists as streams of server-sent events. Each event is one message of the corresponding watch.
+
+use std::convert::Infallible;
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use http::{HeaderName, header};
+use prost::Message;
+use prost_reflect::{DynamicMessage, MessageDescriptor};
+use tonic::Streaming;
+
+use super::{
+    call::Call,
+    error::{Error, Result},
+    grpc, params,
+};
+use crate::wire::{
+    json::Json,
+    text::{PositionArg, format_position},
+    v1::{self, watch_request::Start},
+};
+
+pub(super) const MEDIA_TYPE: &str = "text/event-stream";
+const RESUME_HEADER: &str = "Last-Event-ID";
+/// The header that keeps nginx from buffering a response.
+const PROXY_BUFFERING_HEADER: HeaderName = HeaderName::from_static("x-accel-buffering");
+
+pub(super) async fn watch_instances(call: Call) -> Result<Response> {
+    // When a browser reconnects, it repeats the URL and adds the header, so the header is newer.
+    let position = match call.header(RESUME_HEADER)?.filter(|id| !id.is_empty()) {
+        Some(id) => Some(parse_position(id).map_err(|error| Error::invalid(RESUME_HEADER, error))?),
+        None => call.query.parse_one(params::AFTER, parse_position)?,
+    };
+    let request = v1::WatchRequest {
+        selector: call.selector()?,
+        start: position.map(Start::After),
+        progress_interval: call.query.duration(params::PROGRESS_INTERVAL)?,
+        max_age: call.query.duration(params::MAX_AGE)?,
+    };
+    respond(&call, &request).await
+}
+
+pub(super) async fn watch_services(call: Call) -> Result<Response> {
+    let request = v1::WatchServicesRequest {
+        namespace: call.query.text(params::NAMESPACE),
+        all_namespaces: call.query.flag(params::ALL_NAMESPACES)?,
+        progress_interval: call.query.duration(params::PROGRESS_INTERVAL)?,
+        max_age: call.query.duration(params::MAX_AGE)?,
+    };
+    respond(&call, &request).await
+}
+
+fn parse_position(text: &str) -> Result<v1::Position, String> {
+    match text.parse() {
+        Ok(PositionArg {
+            cluster_id: Some(cluster_id),
+            revision,
+        }) => Ok(v1::Position { cluster_id, revision }),
+        _ => Err("must be CLUSTER:REVISION, as in the id of an event".into()),
+    }
+}
+
+async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
+    let messages = grpc::open_stream(&call.api, call.rpc, request).await?;
+    let descriptor = grpc::method(call.rpc).output();
+    let events = stream::unfold(Some(messages), move |messages| {
+        let descriptor = descriptor.clone();
+        async move {
+            let mut messages = messages?;
+            match next_event(&mut messages, descriptor).await.transpose()? {
+                Ok(event) => Some((event, Some(messages))),
+                Err(error) => Some((event("event: failed\n", &error.to_object()), None)),
+            }
+        }
+    });
+    let headers = [(header::CONTENT_TYPE, MEDIA_TYPE), (PROXY_BUFFERING_HEADER, "no")];
+    Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
+}
+
+async fn next_event(messages: &mut Streaming<Bytes>, descriptor: MessageDescriptor) -> Result<Option<Vec<u8>>> {
+    let Some(encoded) = messages.message().await? else {
+        return Ok(None);
+    };
+    let conversion = grpc::convert(encoded.len(), || {
+        let message = grpc::decode(descriptor, encoded);
+        let id = position(&message).map(|position| format!("id: {}\n", format_position(&position)));
+        event(&id.unwrap_or_default(), &Json::from(message))
+    });
+    conversion.await.map(Some)
+}
+
+/// Returns the position of a message that completes a step of a watch.
+fn position(message: &DynamicMessage) -> Option<v1::Position> {
+    let field = message
+        .get_field_by_name("position")
+        .filter(|_| message.has_field_by_name("position"))?;
+    field.as_message()?.transcode_to().ok()
+}
+
+fn event(first_line: &str, data: &impl serde::Serialize) -> Vec<u8> {
+    [first_line.as_bytes(), b"data: ", &grpc::to_json_line(data), b"\n"].concat()
+}

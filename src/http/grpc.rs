@@ -1,0 +1,200 @@
+//! Calls the node's own gRPC services, and converts their messages to and from JSON.
+
+use std::time::Duration;
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures_util::StreamExt as _;
+use http::{StatusCode, header, uri::PathAndQuery};
+use prost::Message;
+use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
+use serde::Serialize;
+use tonic::{
+    Request, Status, Streaming,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+};
+
+use super::error::{Error, Result};
+use crate::{
+    blocking::Lane,
+    model::limits::MESSAGE_MAX_BYTES,
+    service::{Api, READ_TIMEOUT},
+    wire::{ApiError, Reason, descriptor_pool, json::Json},
+};
+
+/// Larger messages are converted on a blocking thread, so that they don't delay other calls.
+const INLINE_CONVERSION_MAX_BYTES: usize = 16 << 10;
+
+/// Returns the method with a name such as `Registry/List`.
+pub(super) fn find_method(name: &str) -> Option<MethodDescriptor> {
+    let (service, method) = name.split_once('/')?;
+    let service = descriptor_pool().get_service_by_name(&format!("roster.v1.{service}"))?;
+    service.methods().find(|candidate| candidate.name() == method)
+}
+
+pub(super) fn method(name: &str) -> MethodDescriptor {
+    find_method(name).expect("the API defines the method")
+}
+
+/// Makes a unary call with an encoded request, and returns the encoded response.
+pub(super) async fn call_encoded(api: &Api, name: &str, request: Bytes, timeout: Option<Duration>) -> Result<Bytes> {
+    let mut request = Request::new(request);
+    if let Some(timeout) = timeout {
+        request.set_timeout(timeout);
+    }
+    let response = Grpc::new(api.clone()).unary(request, path(name), BytesCodec).await?;
+    Ok(response.into_inner())
+}
+
+pub(super) async fn call<R: Message + Default>(api: &Api, name: &str, request: &impl Message) -> Result<R> {
+    let response = call_encoded(api, name, request.encode_to_vec().into(), None).await?;
+    Ok(R::decode(response).expect("the node's own response is valid"))
+}
+
+/// Makes a call with a streaming response, and returns its encoded messages.
+pub(super) async fn open_stream(api: &Api, name: &str, request: &impl Message) -> Result<Streaming<Bytes>> {
+    let request = Request::new(request.encode_to_vec().into());
+    let response = Grpc::new(api.clone())
+        .server_streaming(request, path(name), BytesCodec)
+        .await?;
+    Ok(response.into_inner())
+}
+
+fn path(name: &str) -> PathAndQuery {
+    format!("/roster.v1.{name}")
+        .parse()
+        .expect("method names are valid in paths")
+}
+
+/// Receives the body of a request, with the same limits as a gRPC message.
+pub(super) async fn read_body(body: Body) -> Result<Bytes> {
+    let read = async {
+        let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|error| Error::invalid("body", format!("cannot be read: {error}")))?;
+            if bytes.len() + chunk.len() > MESSAGE_MAX_BYTES {
+                let error = Error::invalid("body", format!("must be at most {MESSAGE_MAX_BYTES} bytes"));
+                return Err(error.with_status(StatusCode::PAYLOAD_TOO_LARGE));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes.into())
+    };
+    tokio::time::timeout(READ_TIMEOUT, read).await.unwrap_or_else(|_| {
+        let error = Error::invalid(
+            "body",
+            format!("not fully received within {} s", READ_TIMEOUT.as_secs()),
+        );
+        Err(error.with_status(StatusCode::REQUEST_TIMEOUT))
+    })
+}
+
+/// Converts JSON to an encoded message. An empty body is an empty message.
+pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Result<Bytes> {
+    if json.is_empty() {
+        return Ok(json);
+    }
+    let conversion = convert(json.len(), move || {
+        let mut parser = serde_json::Deserializer::from_slice(&json);
+        let mut track = serde_path_to_error::Track::new();
+        let result = DynamicMessage::deserialize(
+            descriptor,
+            serde_path_to_error::Deserializer::new(&mut parser, &mut track),
+        );
+        let message = result.map_err(|error| {
+            let path = track.path();
+            let field = if path.iter().len() == 0 || !error.is_data() {
+                "body".into()
+            } else {
+                path.to_string()
+            };
+            Error::invalid(truncate(&field), truncate(&error.to_string()))
+        })?;
+        parser.end().map_err(|error| Error::invalid("body", error))?;
+        Ok(message.encode_to_vec().into())
+    });
+    conversion.await?
+}
+
+/// Converts an encoded response to a line of JSON.
+pub(super) async fn to_json(descriptor: MessageDescriptor, encoded: Bytes) -> Result<Vec<u8>> {
+    convert(encoded.len(), || to_json_line(&Json::from(decode(descriptor, encoded)))).await
+}
+
+pub(super) fn decode(descriptor: MessageDescriptor, encoded: Bytes) -> DynamicMessage {
+    DynamicMessage::decode(descriptor, encoded).expect("the node's own response is valid")
+}
+
+/// Runs a conversion of about `size_bytes`.
+pub(super) async fn convert<T: Send + 'static>(
+    size_bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
+    static CONVERSIONS: Lane = Lane::new();
+    if size_bytes <= INLINE_CONVERSION_MAX_BYTES {
+        return Ok(work());
+    }
+    let shutting_down = |_| {
+        ApiError::new(Reason::ShuttingDown, "this node is shutting down")
+            .into_status()
+            .into()
+    };
+    CONVERSIONS.run(work).await.map_err(shutting_down)
+}
+
+pub(super) fn to_json_line(value: &impl Serialize) -> Vec<u8> {
+    let mut line = serde_json::to_vec(value).expect("the node's own values can be serialized");
+    line.push(b'\n');
+    line
+}
+
+pub(super) fn json_response(json: impl Into<Bytes>) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], json.into()).into_response()
+}
+
+/// Shortens text from a request, so that an error doesn't echo megabytes.
+pub(super) fn truncate(text: &str) -> &str {
+    &text[..text.floor_char_boundary(300)]
+}
+
+/// A codec for messages that are already encoded.
+#[derive(Clone, Copy)]
+struct BytesCodec;
+
+impl Codec for BytesCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(message);
+        Ok(())
+    }
+}
+
+impl Decoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}

@@ -1,0 +1,151 @@
+//! The client port: passes gRPC calls to [`Api`], and serves the HTTP/JSON API and the web UI (ADR 18).
+//!
+//! The HTTP API is an adapter. It converts a request to a Protobuf message, calls the gRPC service in process, and
+//! converts the response, so validation and limits exist only once.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `routes` | the table of short URLs, such as `GET /v1/services/web` |
+//! | `params`, `call` | URL parameters, and a request to a short URL |
+//! | `reads`, `writes`, `events`, `prometheus` | the handlers of the short URLs |
+//! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
+//! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
+//! | `error` | errors and their HTTP statuses |
+//! | `browser` | protection against requests from foreign web pages |
+//! | `openapi`, `ui` | the OpenAPI document and the files of the web UI |
+
+mod browser;
+mod call;
+mod connect;
+mod error;
+mod events;
+mod grpc;
+mod openapi;
+mod params;
+mod prometheus;
+mod reads;
+mod routes;
+#[cfg(test)]
+mod tests;
+mod ui;
+mod writes;
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use axum::{
+    BoxError, Router,
+    body::Body,
+    response::{IntoResponse as _, Redirect, Response},
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{HeaderMap, HeaderValue, Method, Request, Version, header};
+use tower::{Service, ServiceExt as _};
+use tracing::Instrument as _;
+
+use self::error::{Error, Result};
+use crate::service::Api;
+
+/// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
+const PROBE_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
+
+/// Serves all requests on the client port. Clones share their state.
+#[derive(Clone)]
+pub struct ClientPort {
+    api: Api,
+    probes: Router,
+    allowed_hosts: Arc<[String]>,
+}
+
+impl ClientPort {
+    /// Creates the service. `probes` serves `/livez`, `/readyz` and `/metrics`.
+    pub fn new(api: Api, probes: Router, allowed_hosts: &[String]) -> Self {
+        Self {
+            api,
+            probes,
+            allowed_hosts: allowed_hosts.into(),
+        }
+    }
+
+    async fn serve_http(self, request: Request<Body>) -> Response {
+        let path = request.uri().path();
+        if PROBE_PATHS.contains(&path) {
+            return self.probes.oneshot(request).await.into_response();
+        }
+        let render_error = if path.starts_with(connect::PATH_PREFIX) {
+            Error::into_connect_response
+        } else {
+            Error::into_response
+        };
+        let mut response = self.route(request).await.unwrap_or_else(render_error);
+        let headers = response.headers_mut();
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        response
+    }
+
+    async fn route(self, request: Request<Body>) -> Result<Response> {
+        let (head, body) = request.into_parts();
+        browser::check_host(&head, &self.allowed_hosts, &self.api).await?;
+        let is_get = [Method::GET, Method::HEAD].contains(&head.method);
+        match head.uri.path() {
+            path if path.starts_with(connect::PATH_PREFIX) => connect::serve(self.api, head, body).await,
+            "/" | "/v1/openapi.json" if !is_get => Err(Error::method_not_allowed(&[Method::GET])),
+            "/" if accepts(&head.headers, "text/html") => Ok(Redirect::to("/ui/").into_response()),
+            "/" => Ok(routes::index().into_response()),
+            "/v1/openapi.json" => Ok(grpc::json_response(openapi::document())),
+            "/ui" if is_get => Ok(Redirect::to("/ui/").into_response()),
+            path => match path.strip_prefix("/ui/") {
+                Some(name) if is_get => ui::file(name).await,
+                _ => routes::serve(self.api, head, body).await,
+            },
+        }
+    }
+}
+
+impl<B> Service<Request<B>> for ClientPort
+where
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
+{
+    type Response = http::Response<tonic::body::Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        // Browsers don't speak HTTP/2 without TLS, so requiring it keeps web pages from sending gRPC calls.
+        if request.version() == Version::HTTP_2 && media_type(request.headers()).starts_with("application/grpc") {
+            return self.api.call(request);
+        }
+        let span = tracing::debug_span!("http", method = %request.method(), path = request.uri().path());
+        let response = self.clone().serve_http(request.map(Body::new));
+        Box::pin(async { Ok(response.await.map(tonic::body::Body::new)) }.instrument(span))
+    }
+}
+
+/// Returns the content type of a request without its parameters, or `""` if there is none.
+fn media_type(headers: &HeaderMap) -> &str {
+    let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    without_parameters(value.unwrap_or_default())
+}
+
+/// Returns true if the `Accept` header names the media type explicitly.
+fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
+    let values = headers
+        .get_all(header::ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let mut accepted = values.flat_map(|value| value.split(',')).map(without_parameters);
+    accepted.any(|accepted| accepted.eq_ignore_ascii_case(media_type))
+}
+
+fn without_parameters(media_type: &str) -> &str {
+    media_type.split_once(';').map_or(media_type, |(name, _)| name).trim()
+}

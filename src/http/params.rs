@@ -1,0 +1,169 @@
+//! The parameters of the short URLs, which are named like the options of the command line.
+
+use std::str::FromStr;
+
+use percent_encoding::percent_decode_str;
+
+use super::{
+    error::{Error, Result},
+    grpc::truncate,
+};
+use crate::wire::{
+    text::{parse_digits, parse_duration},
+    time::duration_to_proto,
+};
+
+/// The maximum number of parameters in a URL.
+const PARAMS_MAX: usize = 1_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// A switch, which is on if it has no value or the value `true`.
+    Flag,
+    Text,
+    /// Text that may be given several times.
+    List,
+    Integer,
+    Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Param {
+    pub(super) name: &'static str,
+    pub(super) kind: Kind,
+    pub(super) description: &'static str,
+}
+
+macro_rules! params {
+    ($($constant:ident = $name:literal, $kind:ident, $description:literal;)*) => {$(
+        pub(super) const $constant: Param = Param { name: $name, kind: Kind::$kind, description: $description };
+    )*};
+}
+
+params! {
+    NAMESPACE = "namespace", Text, "The namespace. The default is `default`.";
+    ALL_NAMESPACES = "all-namespaces", Flag, "Include all namespaces.";
+    STALE = "stale", Flag, "Read the node's local state, which may be stale. Works without a quorum.";
+    MAX_AGE = "max-age", Duration,
+        "Fail if the state may be older than this. Needs `stale`, except for a stream, where 0s means no limit.";
+    MIN_REVISION = "min-revision", Integer, "Wait until the node has reached this revision.";
+    PAGE_SIZE = "page-size", Integer, "The maximum number of results: up to 5,000. The default is 500.";
+    PAGE_TOKEN = "page-token", Text, "The `nextPageToken` of the previous page.";
+    SERVICE = "service", List, "Only these services. The default is all.";
+    PREFIX = "prefix", Text, "Only services whose names start with this.";
+    SERVING = "serving", Flag, "Only instances that accept traffic: UP with a weight above 0.";
+    STATUS = "status", List, "Only instances with one of these statuses.";
+    ZONE = "zone", List, "Only instances in one of these zones.";
+    REGION = "region", List, "Only instances in one of these regions.";
+    TAG = "tag", List, "Only instances with all of these tags.";
+    META = "meta", List, "Only instances with all of these metadata entries: KEY:VALUE, or KEY for any value.";
+    AFTER = "after", Text, "Start a stream after this position (CLUSTER:REVISION) instead of with a snapshot.";
+    PROGRESS_INTERVAL = "progress-interval", Duration,
+        "The interval between events on an idle stream. The default is 2s.";
+    TTL = "ttl", Duration, "The time after which the lease expires unless it is renewed: 1s to 24h.";
+    LEASE = "lease", Integer, "The id of the lease that holds the instance.";
+    PERMANENT = "permanent", Flag, "Register the instance without a lease.";
+    EXPECT = "expect", Integer,
+        "Fail unless the instance was last modified at this revision. 0 means that it must not exist.";
+    INCARNATION = "incarnation", Integer, "Fail if the record's incarnation is greater than this.";
+    NEW_LEASE_ID = "id", Integer, "The id of the new lease: 2^62 or greater. By default, the server chooses one.";
+    LATE = "late", Flag, "Only leases with less than 60 % of their TTL left.";
+    CHANGED_SERVICE = "service", Text, "The service whose changes to return. Required.";
+    CHANGED_ID = "id", Text, "Only changes of the instance with this id.";
+    LIMIT = "limit", Integer, "The maximum number of changes: up to 1,000. The default is 100.";
+    PORT = "port", Text, "The name of the port to scrape. The default is `metrics`, or else the first port.";
+}
+
+/// The parameters of one request.
+#[derive(Debug)]
+pub(super) struct Query(Vec<(&'static str, String)>);
+
+impl Query {
+    /// Parses a query string. Rejects unknown parameters, because a misspelt filter would select too much.
+    pub(super) fn parse(text: &str, allowed: &[&[Param]]) -> Result<Self> {
+        let allowed = || allowed.iter().copied().flatten();
+        let mut query = Self(Vec::new());
+        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = decode("query", name)?;
+            let Some(&param) = allowed().find(|param| param.name == name) else {
+                let names: Vec<_> = allowed().map(|param| param.name).collect();
+                let expected = if names.is_empty() {
+                    "none".into()
+                } else {
+                    names.join(", ")
+                };
+                return Err(Error::invalid(
+                    truncate(&name),
+                    format!("unknown parameter; expected {expected}"),
+                ));
+            };
+            if param.kind != Kind::List && query.get(param).is_some() {
+                return Err(Error::invalid(param.name, "must not be given more than once"));
+            }
+            if query.0.len() == PARAMS_MAX {
+                return Err(Error::invalid(
+                    "query",
+                    format!("must have at most {PARAMS_MAX} parameters"),
+                ));
+            }
+            query
+                .0
+                .push((param.name, decode(param.name, &value.replace('+', " "))?));
+        }
+        Ok(query)
+    }
+
+    fn values(&self, param: Param) -> impl Iterator<Item = &str> {
+        let pairs = self.0.iter().filter(move |(name, _)| *name == param.name);
+        pairs.map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn get(&self, param: Param) -> Option<&str> {
+        self.values(param).next()
+    }
+
+    /// Returns the value of a parameter, or an empty string if it is missing.
+    pub(super) fn text(&self, param: Param) -> String {
+        self.get(param).unwrap_or_default().to_owned()
+    }
+
+    pub(super) fn list(&self, param: Param) -> Vec<String> {
+        self.values(param).map(str::to_owned).collect()
+    }
+
+    pub(super) fn parse_all<T>(&self, param: Param, parse: impl Fn(&str) -> Result<T, String>) -> Result<Vec<T>> {
+        let to_error = |error: String| Error::invalid(param.name, truncate(&error));
+        self.values(param).map(|value| parse(value).map_err(to_error)).collect()
+    }
+
+    pub(super) fn parse_one<T>(&self, param: Param, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>> {
+        Ok(self.parse_all(param, parse)?.pop())
+    }
+
+    pub(super) fn flag(&self, param: Param) -> Result<bool> {
+        match self.get(param) {
+            Some("" | "true") => Ok(true),
+            Some("false") | None => Ok(false),
+            Some(_) => Err(Error::invalid(param.name, "must be true or false, or have no value")),
+        }
+    }
+
+    pub(super) fn integer<T: FromStr>(&self, param: Param) -> Result<Option<T>> {
+        self.parse_one(param, |text| {
+            parse_digits(text).ok_or_else(|| format!("invalid number {text:?}"))
+        })
+    }
+
+    pub(super) fn duration(&self, param: Param) -> Result<Option<prost_types::Duration>> {
+        Ok(self.parse_one(param, parse_duration)?.map(duration_to_proto))
+    }
+}
+
+/// Decodes the percent-encoding in a part of a URL.
+pub(super) fn decode(field: &str, text: &str) -> Result<String> {
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded
+        .map(String::from)
+        .map_err(|_| Error::invalid(field, "must be UTF-8"))
+}

@@ -1,0 +1,103 @@
+//! Lists instances in the format of Prometheus' HTTP service discovery.
+
+use std::collections::BTreeMap;
+
+use axum::response::Response;
+use prost::Message as _;
+use roster_client::host_port;
+use serde::Serialize;
+
+use super::{
+    call::Call,
+    error::{Error, Result},
+    grpc, params,
+};
+use crate::{model::limits::PAGE_SIZE_MAX, wire::v1};
+
+const DEFAULT_PORT_NAME: &str = "metrics";
+const LABEL_PREFIX: &str = "__meta_roster_";
+/// The maximum size of a response. Prometheus can't page, so the whole list is built in memory.
+const RESPONSE_MAX_BYTES: usize = 32 << 20;
+
+#[derive(Serialize)]
+struct TargetGroup {
+    targets: [String; 1],
+    labels: BTreeMap<String, String>,
+}
+
+pub(super) async fn targets(call: Call) -> Result<Response> {
+    let mut request = v1::ListRequest {
+        selector: call.selector()?,
+        read: call.read_options()?,
+        page_size: PAGE_SIZE_MAX.try_into().unwrap_or_default(),
+        page_token: String::new(),
+    };
+    let (mut groups, mut bytes) = (Vec::new(), 0);
+    loop {
+        let encoded = grpc::call_encoded(&call.api, call.rpc, request.encode_to_vec().into(), None).await?;
+        let port_name = call.query.get(params::PORT).map(str::to_owned);
+        let conversion = grpc::convert(encoded.len(), move || {
+            let page = v1::ListResponse::decode(encoded).expect("the node's own response is valid");
+            let groups = page
+                .instances
+                .into_iter()
+                .filter_map(|instance| target_group(instance, port_name.as_deref()));
+            (
+                groups.map(|group| grpc::to_json_line(&group)).collect::<Vec<_>>(),
+                page.next_page_token,
+            )
+        });
+        let (page, next_page_token) = conversion.await?;
+        bytes += page.iter().map(Vec::len).sum::<usize>();
+        if bytes > RESPONSE_MAX_BYTES {
+            let description = format!(
+                "selects more than {} MiB of targets; use several jobs",
+                RESPONSE_MAX_BYTES >> 20
+            );
+            return Err(Error::invalid("query", description));
+        }
+        groups.extend(page);
+        if next_page_token.is_empty() {
+            return Ok(grpc::json_response(
+                [b"[", groups.join(&b',').as_slice(), b"]\n"].concat(),
+            ));
+        }
+        request.page_token = next_page_token;
+    }
+}
+
+/// Returns the target and labels of an instance, or `None` if it doesn't have the port.
+fn target_group(instance: v1::Instance, port_name: Option<&str>) -> Option<TargetGroup> {
+    let named = |name: &str| instance.ports.iter().find(|port| port.name == name);
+    let port = port_name.map_or_else(|| named(DEFAULT_PORT_NAME).or(instance.ports.first()), named)?;
+    let host = if port.address.is_empty() {
+        &instance.address
+    } else {
+        &port.address
+    };
+    let targets = [host_port(host, port.number)];
+    let status = instance.status().as_str_name().to_owned();
+    let key = instance.key?;
+    let fields = [
+        ("namespace", key.namespace),
+        ("service", key.service),
+        ("id", key.id),
+        ("status", status),
+        ("zone", instance.zone),
+        ("region", instance.region),
+        ("version", instance.version),
+        // With a comma on each side, the pattern `.*,TAG,.*` matches a tag in any position.
+        ("tags", format!(",{},", instance.tags.join(","))),
+    ];
+    let fields = fields
+        .into_iter()
+        .map(|(name, value)| (format!("{LABEL_PREFIX}{name}"), value));
+    let metadata = instance.metadata.into_iter().map(|(key, value)| {
+        let key = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        (format!("{LABEL_PREFIX}metadata_{key}"), value)
+    });
+    Some(TargetGroup {
+        targets,
+        labels: fields.chain(metadata).collect(),
+    })
+}

@@ -1,0 +1,231 @@
+//! The table of short URLs. Routing, the check for unknown parameters, `GET /` and the OpenAPI document all use it.
+
+use axum::{body::Body, response::Response};
+use futures_util::future::BoxFuture;
+use http::{Method, StatusCode, request::Parts};
+
+use super::{
+    accepts, browser,
+    call::Call,
+    error::{Error, Result},
+    events, grpc,
+    params::{self, *},
+    prometheus, reads, writes,
+};
+use crate::service::Api;
+
+pub(super) const PROMETHEUS_PATH: &str = "/v1/prometheus";
+
+const NAMESPACES: &[Param] = &[NAMESPACE, ALL_NAMESPACES];
+const SERVICES: &[Param] = &[SERVICE, PREFIX];
+const FILTERS: &[Param] = &[SERVING, STATUS, ZONE, REGION, TAG, META];
+const READ: &[Param] = &[STALE, MAX_AGE, MIN_REVISION];
+const PAGE: &[Param] = &[PAGE_SIZE, PAGE_TOKEN];
+/// A stream always reads the node's local state, so `stale` has no effect.
+const STREAM: &[Param] = &[STALE, MAX_AGE, PROGRESS_INTERVAL];
+const REGISTER: &[Param] = &[NAMESPACE, TTL, LEASE, PERMANENT, EXPECT];
+
+pub(super) struct Route {
+    pub(super) method: Method,
+    /// The path, with placeholders in braces.
+    pub(super) path: &'static str,
+    /// The name for generated clients.
+    pub(super) operation_id: &'static str,
+    pub(super) summary: &'static str,
+    pub(super) action: Action,
+    /// The name of the message in the request's body, if it has one.
+    pub(super) body: Option<&'static str>,
+    /// The action for clients that accept server-sent events.
+    pub(super) stream: Option<Action>,
+}
+
+/// A gRPC method, the handler that calls it, and the parameters that the handler reads.
+pub(super) struct Action {
+    pub(super) rpc: &'static str,
+    handler: fn(Call) -> BoxFuture<'static, Result<Response>>,
+    pub(super) params: &'static [&'static [Param]],
+}
+
+macro_rules! action {
+    ($rpc:literal, $handler:path, $params:expr) => {
+        Action {
+            rpc: $rpc,
+            handler: |call| Box::pin($handler(call)),
+            params: &$params,
+        }
+    };
+}
+
+#[rustfmt::skip] // a table is easier to read with few lines per row
+pub(super) static ROUTES: [Route; 19] = [
+    route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
+        action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
+        .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
+    route(Method::GET, "/v1/services/{service}", "listService", "List the instances of a service",
+        action!("Registry/List", reads::list_instances, [NAMESPACES, FILTERS, READ, PAGE]))
+        .with_stream(action!("Registry/Watch", events::watch_instances, [NAMESPACES, FILTERS, STREAM, &[AFTER]])),
+    route(Method::POST, "/v1/services/{service}", "registerWithNewId", "Register an instance with a generated id",
+        action!("Registry/Register", writes::register, [REGISTER]))
+        .with_body("Instance"),
+    route(Method::GET, "/v1/services/{service}/{id}", "getInstance", "Get an instance",
+        action!("Registry/Get", reads::instance, [&[NAMESPACE], READ])),
+    route(Method::PUT, "/v1/services/{service}/{id}", "register", "Register an instance; repeat to renew its lease",
+        action!("Registry/Register", writes::register, [REGISTER]))
+        .with_body("Instance"),
+    route(Method::PATCH, "/v1/services/{service}/{id}", "update",
+        "Change the status, weight, version, tags or metadata",
+        action!("Registry/Update", writes::update, [&[NAMESPACE]]))
+        .with_body("UpdateRequest"),
+    route(Method::DELETE, "/v1/services/{service}/{id}", "deregister", "Remove an instance",
+        action!("Registry/Deregister", writes::deregister, [&[NAMESPACE, EXPECT, INCARNATION, LEASE]])),
+    route(Method::GET, "/v1/instances", "listInstances", "List the instances of several or all services",
+        action!("Registry/List", reads::list_instances, [SERVICES, NAMESPACES, FILTERS, READ, PAGE]))
+        .with_stream(action!("Registry/Watch", events::watch_instances,
+            [SERVICES, NAMESPACES, FILTERS, STREAM, &[AFTER]])),
+    route(Method::GET, "/v1/namespaces", "listNamespaces", "List the namespaces",
+        action!("Registry/ListNamespaces", reads::list_namespaces, [READ, PAGE])),
+    route(Method::GET, "/v1/changes", "listChanges", "List the recent changes of a service or an instance",
+        action!("Registry/ExplainInstance", reads::changes, [&[NAMESPACE, CHANGED_SERVICE, CHANGED_ID, LIMIT]])),
+    route(Method::GET, "/v1/leases", "listLeases", "List the leases",
+        action!("Leases/ListLeases", reads::list_leases, [&[LATE], READ, PAGE])),
+    route(Method::POST, "/v1/leases", "grantLease", "Grant a lease that instances can share",
+        action!("Leases/GrantLease", writes::grant_lease, [&[TTL, NEW_LEASE_ID]])),
+    route(Method::GET, "/v1/leases/{lease}", "getLease", "Get a lease and the keys of its instances",
+        action!("Leases/GetLease", reads::lease, [READ, PAGE])),
+    route(Method::PUT, "/v1/leases/{lease}", "renewLease", "Renew a lease; 404 if it has ended",
+        action!("Leases/Renew", writes::renew_lease, [])),
+    route(Method::DELETE, "/v1/leases/{lease}", "revokeLease", "Revoke a lease and remove its instances",
+        action!("Leases/RevokeLease", writes::revoke_lease, [])),
+    route(Method::GET, "/v1/cluster", "getCluster", "Get the status of all nodes",
+        action!("Cluster/GetClusterStatus", reads::status, [])),
+    route(Method::GET, "/v1/node", "getNode", "Get the status of this node",
+        action!("Cluster/GetNodeStatus", reads::status, [])),
+    route(Method::GET, "/v1/settings", "getSettings", "Get the replicated settings",
+        action!("Cluster/GetSettings", reads::settings, [READ])),
+    route(Method::GET, PROMETHEUS_PATH, "listPrometheusTargets", "List targets for Prometheus",
+        action!("Registry/List", prometheus::targets, [SERVICES, NAMESPACES, FILTERS, READ, &[PORT]])),
+];
+
+const fn route(
+    method: Method,
+    path: &'static str,
+    operation_id: &'static str,
+    summary: &'static str,
+    action: Action,
+) -> Route {
+    Route {
+        method,
+        path,
+        operation_id,
+        summary,
+        action,
+        body: None,
+        stream: None,
+    }
+}
+
+impl Route {
+    const fn with_body(mut self, message: &'static str) -> Self {
+        self.body = Some(message);
+        self
+    }
+
+    const fn with_stream(mut self, action: Action) -> Self {
+        self.stream = Some(action);
+        self
+    }
+
+    /// Returns the values of the placeholders, or `None` if `path` doesn't match.
+    fn match_path<'a>(&self, path: &'a str) -> Option<Vec<&'a str>> {
+        let (mut segments, mut values) = (path.split('/'), Vec::new());
+        for pattern in self.path.split('/') {
+            match segments.next()? {
+                segment if pattern.starts_with('{') && !segment.is_empty() => values.push(segment),
+                segment if segment == pattern => {}
+                _ => return None,
+            }
+        }
+        segments.next().is_none().then_some(values)
+    }
+}
+
+pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response> {
+    let (route, path_values) = find(&head)?;
+    if route.method == Method::POST {
+        browser::require_json(&head)?;
+    }
+    let action = match &route.stream {
+        _ if !accepts(&head.headers, events::MEDIA_TYPE) => &route.action,
+        Some(stream) => stream,
+        None if accepts(&head.headers, "application/json") => &route.action,
+        None => {
+            let error = Error::invalid(
+                "Accept",
+                "only lists of services and instances are available as streams",
+            );
+            return Err(error.with_status(StatusCode::NOT_ACCEPTABLE));
+        }
+    };
+    let query = Query::parse(head.uri.query().unwrap_or_default(), action.params)?;
+    let body = grpc::read_body(body).await?;
+    if route.body.is_none() && !matches!(body.trim_ascii(), b"" | b"{}") {
+        return Err(Error::invalid("body", "must be empty for this URL"));
+    }
+    let call = Call {
+        api,
+        rpc: action.rpc,
+        path_values,
+        query,
+        headers: head.headers,
+        body,
+    };
+    (action.handler)(call).await
+}
+
+/// Returns the route of a request, and the decoded values of its placeholders.
+fn find(head: &Parts) -> Result<(&'static Route, Vec<String>)> {
+    let method = if head.method == Method::HEAD {
+        &Method::GET
+    } else {
+        &head.method
+    };
+    let mut other_methods = Vec::new();
+    for route in &ROUTES {
+        match route.match_path(head.uri.path()) {
+            Some(values) if route.method == method => {
+                let values = values.into_iter().map(|value| params::decode("path", value));
+                return Ok((route, values.collect::<Result<_>>()?));
+            }
+            Some(_) => other_methods.push(route.method.clone()),
+            None => {}
+        }
+    }
+    if other_methods.is_empty() {
+        return Err(Error::unknown_path());
+    }
+    Err(Error::method_not_allowed(&other_methods))
+}
+
+/// Returns the response to `GET /` for clients other than browsers.
+pub(super) fn index() -> String {
+    let line = |method: &str, path: &str, summary: &str| format!("{method:<7}{path:<29}{summary}\n");
+    let mut text = format!("Roster {}\n\n", env!("CARGO_PKG_VERSION"));
+    text += &line("GET", "/ui/", "The web UI");
+    text.extend(
+        ROUTES
+            .iter()
+            .map(|route| line(route.method.as_str(), route.path, route.summary)),
+    );
+    text += &line(
+        "GET",
+        "/v1/openapi.json",
+        "The parameters and messages of all these URLs",
+    );
+    text += &line("POST", "/roster.v1.SERVICE/METHOD", "Any unary gRPC call, as JSON");
+    text += &line(
+        "GET",
+        "/livez, /readyz, /metrics",
+        "Liveness, readiness and metrics of this node",
+    );
+    text + "\nTo follow a list of services or instances, send `Accept: text/event-stream`.\n"
+}

@@ -1,0 +1,171 @@
+// Reads from the node that served the page, and keeps the results up to date.
+//
+// The UI never writes. It asks only for the node's local state, so every screen keeps working without a quorum.
+
+const REQUEST_TIMEOUT_MS = 3000;
+const RECONNECT_DELAY_MS = 1000;
+/** An idle stream has a PROGRESS event every 2 s. A stream that stays silent for this long is broken. */
+const STREAM_TIMEOUT_MS = 7000;
+/** A node retains its state for each list that has more pages, and has room for only a few. Poll such lists rarely. */
+const PARTIAL_LIST_INTERVAL_MS = 10_000;
+
+/** An error that the node reported, as opposed to a failure to reach the node. */
+export class ApiError extends Error {
+  constructor({ code, message }) {
+    super(message);
+    this.code = code;
+  }
+}
+
+/** Joins the segments of a URL below /v1. */
+export function apiPath(...segments) {
+  return `/v1/${segments.map(encodeURIComponent).join("/")}`;
+}
+
+async function request(path, params, options) {
+  const query = String(new URLSearchParams(params));
+  const response = await fetch(query ? `${path}?${query}` : path, { cache: "no-store", ...options });
+  if (response.ok) return response;
+  const body = await response.json().catch(() => null);
+  throw new ApiError(body?.error ?? { message: `HTTP status ${response.status}` });
+}
+
+/** Returns the JSON at `path`. */
+export async function get(path, params = {}) {
+  const response = await request(path, params, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+  return response.json();
+}
+
+/** Like `get`, but returns null if the instance or lease doesn't exist. */
+export async function find(path, params) {
+  try {
+    return await get(path, params);
+  } catch (error) {
+    if (error.code === "NOT_FOUND") return null;
+    throw error;
+  }
+}
+
+/**
+ * A group of sources that are closed together. A source is an object whose `data` is kept up to date. It is undefined
+ * until the first response. After a failure, `data` keeps its last value, `error` is set, and the source retries.
+ */
+export class Sources {
+  #sources = [];
+  #closed = new AbortController();
+  #onChange;
+
+  constructor(onChange) {
+    this.#onChange = onChange;
+  }
+
+  /** Returns a source that calls `load` repeatedly, with the previous data as its argument. */
+  poll(intervalMs, load) {
+    return this.#add(intervalMs, async (publish, previous) => publish(await load(previous)));
+  }
+
+  /**
+   * Returns a source whose data is a map that follows a stream of events. `apply(map, event)` applies one event.
+   * The events of a step are applied together, as watch.proto requires.
+   */
+  watch(path, params, apply) {
+    let position = null;
+    return this.#add(RECONNECT_DELAY_MS, async (publish, map, signal) => {
+      let step = [];
+      for await (const { id, data } of stream(path, { ...params, "max-age": "0s" }, position, signal)) {
+        if (data.kind !== "PROGRESS") step.push(data);
+        if (data.more) continue;
+        if (step[0]?.kind === "SNAPSHOT") map = new Map();
+        for (const event of step) apply(map, event);
+        step = [];
+        position = id ?? position;
+        publish(map);
+      }
+    });
+  }
+
+  /** Returns a source whose last update failed, if there is one. */
+  get failed() {
+    return this.#sources.find((source) => source.error);
+  }
+
+  close() {
+    this.#closed.abort();
+  }
+
+  #add(delayMs, update) {
+    const source = { data: undefined, error: null, updatedAt: null };
+    this.#sources.push(source);
+    this.#keepUpdated(source, delayMs, update);
+    return source;
+  }
+
+  async #keepUpdated(source, delayMs, update) {
+    const change = (fields) => {
+      Object.assign(source, fields);
+      this.#onChange();
+    };
+    const publish = (data) => change({ data, error: null, updatedAt: Date.now() });
+    while (!this.#closed.signal.aborted) {
+      await untilVisible();
+      const signal = AbortSignal.any([this.#closed.signal, tabHidden.signal]);
+      try {
+        await update(publish, source.data, signal);
+      } catch (error) {
+        if (signal.aborted) continue;
+        change({ error });
+      }
+      await sleep(source.data?.nextPageToken ? PARTIAL_LIST_INTERVAL_MS : delayMs);
+    }
+  }
+}
+
+function sleep(durationMs) {
+  return new Promise((resolve) => setTimeout(resolve, durationMs));
+}
+
+// Browsers open only six connections to a host, so a hidden tab must give up its own.
+let tabHidden = new AbortController();
+
+document.addEventListener("visibilitychange", () => {
+  if (!document.hidden) return;
+  tabHidden.abort();
+  tabHidden = new AbortController();
+});
+
+async function untilVisible() {
+  while (document.hidden) {
+    await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+  }
+}
+
+/** Yields server-sent events as `{ id, data }`. It uses `fetch`, because `EventSource` hides the reason for errors. */
+async function* stream(path, params, lastEventId, signal) {
+  const headers = { accept: "text/event-stream", ...(lastEventId && { "last-event-id": lastEventId }) };
+  const connection = new AbortController();
+  const startTimer = () => setTimeout(() => connection.abort(new Error("the stream timed out")), STREAM_TIMEOUT_MS);
+  let timer = startTimer();
+  try {
+    const response = await request(path, params, { headers, signal: AbortSignal.any([signal, connection.signal]) });
+    let unfinished = "";
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+      clearTimeout(timer);
+      timer = startTimer();
+      const blocks = (unfinished + chunk.value).split("\n\n");
+      unfinished = blocks.pop();
+      yield* blocks.map(parseEvent).filter((event) => event.data);
+    }
+    throw new Error("the stream ended");
+  } finally {
+    clearTimeout(timer);
+    connection.abort();
+  }
+}
+
+function parseEvent(block) {
+  const fields = Object.fromEntries(block.split("\n").map((line) => line.match(/^([^:]*):? ?(.*)$/s).slice(1)));
+  const data = fields.data && JSON.parse(fields.data);
+  if (fields.event === "failed") throw new ApiError(data.error);
+  return { id: fields.id, data };
+}

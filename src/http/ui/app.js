@@ -1,0 +1,159 @@
+// The entry point: chooses the screen for the URL, draws the frame around it, and handles the keyboard.
+//
+// A screen is a function `open(sources, ...names)`, where the names come from the URL. It creates its sources of data
+// (see api.js) and returns `{ title, view }`. Whenever any data changes, the whole page is described again, and dom.js
+// applies the difference.
+
+import { Sources } from "./api.js";
+import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
+import { currentRoute, h, param, renderer, setParam } from "./dom.js";
+import { number } from "./format.js";
+import { openInstance } from "./instance.js";
+import { openLease, openLeases } from "./leases.js";
+import { emptyState, heading, icon } from "./parts.js";
+import { openService } from "./service.js";
+import { openServices } from "./services.js";
+
+/** The patterns admit only the characters of valid names, so a crafted link can't alter a command that we show. */
+const ROUTES = [
+  [/^(?:\/|\/services)?$/, openServices],
+  [/^\/services\/([\w.-]+)\/([\w.-]+)$/, openService],
+  [/^\/services\/([\w.-]+)\/([\w.-]+)\/([\w.:-]+)$/, openInstance],
+  [/^\/cluster$/, openCluster],
+  [/^\/leases$/, openLeases],
+  [/^\/leases\/(\d+)$/, openLease],
+  [/^/, openNotFound],
+];
+const SECTIONS = { services: "Services", cluster: "Cluster", leases: "Leases" };
+const KEYS = {
+  "/": focusSearch,
+  ArrowDown: () => moveFocus(1),
+  ArrowUp: () => moveFocus(-1),
+  Enter: openFirstRow,
+  Escape: goBack,
+};
+const THEME_KEY = "roster-theme";
+
+const render = renderer(document.getElementById("app"));
+const clusterState = followCluster(new Sources(scheduleDraw));
+let screen = null;
+let isDrawScheduled = false;
+
+// Routing
+
+function navigate() {
+  const { path } = currentRoute();
+  if (path === screen?.path) return draw();
+  screen?.sources.close();
+  const [pattern, open] = ROUTES.find(([pattern]) => pattern.test(path));
+  const sources = new Sources(scheduleDraw);
+  const isFirstScreen = !screen;
+  screen = { path, sources, ...open(sources, ...path.match(pattern).slice(1)) };
+  document.title = `${screen.title} · Roster`;
+  draw();
+  if (isFirstScreen) return;
+  document.querySelector("main").focus();
+  scrollTo(0, 0);
+}
+
+function openNotFound() {
+  const view = () => [
+    heading({ title: "Page not found" }),
+    h("div.card", emptyState("search", "There is nothing at this address", "Check the link for typos.",
+      h("a.button", { href: "#/services" }, "Show all services"))),
+  ];
+  return { title: "Page not found", view };
+}
+
+// The frame
+
+function scheduleDraw() {
+  if (isDrawScheduled) return;
+  isDrawScheduled = true;
+  requestAnimationFrame(() => {
+    isDrawScheduled = false;
+    draw();
+  });
+}
+
+function draw() {
+  const cluster = clusterState();
+  render(
+    h("header", topBar(cluster), warning(cluster, screen.sources.failed)),
+    h("main", { key: screen.path, tabindex: -1 }, screen.view(cluster)),
+    footer(cluster));
+}
+
+function topBar(cluster) {
+  const current = screen.path.split("/")[1] || "services";
+  return h("div.top-bar",
+    h("a.brand", { href: "#/services" }, h("img", { src: "icon.svg", alt: "", width: 26, height: 26 }), "Roster"),
+    h("nav", { "aria-label": "Sections" }, Object.entries(SECTIONS).map(([section, label]) =>
+      h("a", { href: `#/${section}`, "aria-current": section === current && "page" }, label))),
+    nodeList(cluster),
+    h("button.icon-button", { "aria-label": "Switch between light and dark", onclick: switchTheme }, icon("theme")));
+}
+
+function footer({ node }) {
+  const hint = (keys, action) => h("span", keys.map((key) => h("kbd", key)), action);
+  return h("footer",
+    h("p.keys", hint(["/"], "Search"), hint(["↑", "↓"], "Select"), hint(["Enter"], "Open"), hint(["Esc"], "Back")),
+    node && h("p", `Roster ${node.version} on ${node.header.node} · revision ${number(node.header.revision)}`));
+}
+
+// The theme follows the system's, unless the user has chosen the other one.
+
+function switchTheme() {
+  const other = matchMedia("(prefers-color-scheme: dark)").matches ? "light" : "dark";
+  if (localStorage.getItem(THEME_KEY) === other) localStorage.removeItem(THEME_KEY);
+  else localStorage.setItem(THEME_KEY, other);
+  applyTheme();
+}
+
+function applyTheme() {
+  document.documentElement.style.colorScheme = localStorage.getItem(THEME_KEY) ?? "";
+}
+
+// The keyboard. Each action returns true if it has handled the key.
+
+const searchInput = () => document.getElementById("search");
+const isSearching = () => document.activeElement === searchInput();
+
+function handleKey(event) {
+  if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || event.target.matches("select")) return;
+  if (KEYS[event.key]?.()) event.preventDefault();
+}
+
+function focusSearch() {
+  if (!searchInput() || isSearching()) return false;
+  searchInput().focus();
+  searchInput().select();
+  return true;
+}
+
+function moveFocus(step) {
+  const links = [...document.querySelectorAll(".row-link")];
+  const index = links.indexOf(document.activeElement);
+  if (index === 0 && step < 0) return focusSearch();
+  links[index + step]?.focus();
+  return index + step in links;
+}
+
+function openFirstRow() {
+  if (!isSearching()) return false;
+  document.querySelector(".row-link, .notice a")?.click();
+  return true;
+}
+
+/** Clears the search, or else leaves the search box, or else goes up one screen. */
+function goBack() {
+  if (param("q")) setParam("q", "");
+  else if (isSearching()) searchInput().blur();
+  else document.querySelector(".trail a:last-child")?.click();
+  return true;
+}
+
+addEventListener("hashchange", navigate);
+addEventListener("keydown", handleKey);
+navigate();
+applyTheme();

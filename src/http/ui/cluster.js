@@ -1,0 +1,189 @@
+// The state of the cluster: the cluster screen, and the node list and warning that every screen shows.
+
+import { ApiError, get } from "./api.js";
+import { h } from "./dom.js";
+import { ago, capitalize, count, duration, number, seconds } from "./format.js";
+import { card, facts, figures, heading, icon, loading, status } from "./parts.js";
+
+/** The node's own status is cheap and never waits for other nodes, so it is the first to show a new leader. */
+const NODE_INTERVAL_MS = 400;
+const MEMBERS_INTERVAL_MS = 1000;
+const SETTINGS_INTERVAL_MS = 10_000;
+/** The age at which a node stops being ready (see /readyz). An election takes less than this. */
+const MAX_AGE_S = 2;
+
+/** Starts to follow the cluster. Returns a function that returns its current state, which the views below take. */
+export function followCluster(sources) {
+  const node = sources.poll(NODE_INTERVAL_MS, () => get("/v1/node"));
+  const cluster = sources.poll(MEMBERS_INTERVAL_MS, () => get("/v1/cluster"));
+  return () => {
+    const members = cluster.data?.members ?? [];
+    // If this node is merely behind, another one can still tell us about the quorum.
+    const others = members.map(({ status }) => status).filter((other) => other?.header.node !== node.data?.header.node);
+    const witness = node.error ? null : [node.data, ...others].find(isCurrent);
+    return {
+      node: node.data,
+      error: node.error,
+      updatedAt: node.updatedAt,
+      hasQuorum: Boolean(witness),
+      leader: witness?.leader ?? "",
+      members,
+    };
+  };
+}
+
+function isCurrent(nodeStatus) {
+  return seconds(nodeStatus?.sinceQuorum) <= MAX_AGE_S;
+}
+
+function roleOf({ member, status }, cluster) {
+  const isLocal = member.name === cluster.node?.header.node;
+  if (cluster.error && !isLocal) return { tone: "unknown", word: "Unknown" };
+  if (cluster.error || !status) return { tone: "down", word: "Unreachable" };
+  if (member.name === cluster.leader) return { tone: "up", word: "Leader" };
+  if (!cluster.hasQuorum) return { tone: "draining", word: "No quorum" };
+  if (!isCurrent(status)) return { tone: "draining", word: "Behind" };
+  // The list of members can be older than `cluster.leader`, and must not show a second leader.
+  return { tone: "up", word: status.role === "leader" ? "Follower" : capitalize(status.role) };
+}
+
+/** Returns a link to the current screen on another node. */
+function hrefOn(member) {
+  return `${location.protocol}//${member.clientAddress}/ui/${location.hash}`;
+}
+
+// On every screen
+
+export function nodeList(cluster) {
+  return cluster.members.length > 0 && h("a.nodes", { href: "#/cluster" }, cluster.members.map((entry) => {
+    const { tone, word } = roleOf(entry, cluster);
+    const isNotable = word === "Leader" || tone === "down";
+    return h("span.node", { key: entry.member.name, title: word },
+      status(tone, entry.member.name), " ",
+      h(isNotable ? "span.role" : "span.visually-hidden", word.toLowerCase()), " ");
+  }));
+}
+
+/** Returns a warning if the page may be out of date. `failed` is a source of the screen whose update has failed. */
+export function warning(cluster, failed) {
+  const problem = problemOf(cluster, failed);
+  return problem && h("section.warning", { "data-tone": problem.tone, "aria-label": "Warning" },
+    icon("alert"),
+    // Only the title is announced, because the text changes every second.
+    h("p", h("strong", { role: "alert" }, problem.title), " ", problem.text),
+    problem.tryOthers && otherNodes(cluster));
+}
+
+function problemOf({ node, error, updatedAt, hasQuorum }, failed) {
+  const name = node?.header.node ?? "This node";
+  if (error) {
+    const title = error instanceof ApiError ? `${name} failed: ${error.message}.` : `${name} is unreachable.`;
+    return { tone: "down", title, text: `${lastUpdate(updatedAt)} Reconnecting…`, tryOthers: true };
+  }
+  if (node && !hasQuorum) {
+    const period = node.sinceQuorum ? `for ${duration(seconds(node.sinceQuorum))}` : "since it started";
+    const text = `${name} hasn't heard from a majority of the cluster ${period}. You are seeing its last known state. ` +
+      "Without a quorum, writes fail and no lease expires.";
+    return { tone: "down", title: "No quorum.", text, tryOthers: true };
+  }
+  if (failed) {
+    const title = failed.updatedAt ? "This page is outdated." : "This page failed to load.";
+    return { tone: "draining", title, text: `${lastUpdate(failed.updatedAt)} Error: ${failed.error.message}.` };
+  }
+  if (node && !isCurrent(node)) {
+    const age = node.sinceQuorum ? `up to ${duration(seconds(node.sinceQuorum))} old` : "of unknown age";
+    const text = `${name} is behind the rest of the cluster, and its state is ${age}.`;
+    return { tone: "draining", title: "This page is outdated.", text, tryOthers: true };
+  }
+  return null;
+}
+
+function lastUpdate(updatedAt) {
+  return updatedAt ? `The last update was ${ago(updatedAt)}.` : "";
+}
+
+function otherNodes({ node, members }) {
+  const others = members.map(({ member }) => member)
+    .filter((member) => member.clientAddress && member.name !== node?.header.node);
+  return h("div.actions", others.map((member) => h("a.button", { href: hrefOn(member) }, `Try ${member.name}`)));
+}
+
+// The cluster screen
+
+export function openCluster(sources) {
+  const settings = sources.poll(SETTINGS_INTERVAL_MS, () => get("/v1/settings", { stale: true }));
+  return { title: "Cluster", view: (cluster) => view(cluster, settings.data) };
+}
+
+function view(cluster, settings) {
+  if (!cluster.node || cluster.members.length === 0) return [heading({ title: "Cluster" }), loading()];
+  const voters = cluster.members.filter(({ member }) => member.role === "VOTER");
+  const healthy = voters.filter((entry) => roleOf(entry, cluster).tone === "up").length;
+  const quorum = Math.floor(voters.length / 2) + 1;
+  const { header } = cluster.node;
+  return [
+    heading({ title: "Cluster", ...healthOf(cluster, healthy === voters.length, healthy - quorum) }),
+    figures(
+      { label: "Leader", value: cluster.leader || "–", note: `term ${number(header.term)}` },
+      { label: "Healthy voters", value: `${healthy} of ${voters.length}`, note: `a quorum needs ${quorum}` },
+      { label: "Revision", value: number(header.revision), note: "of the registry" },
+      leaseClock(cluster)),
+    h("div.members", cluster.members.map((entry) => memberCard(entry, cluster))),
+    settings && settingsCard(settings),
+  ];
+}
+
+function healthOf(cluster, isComplete, spareVoters) {
+  if (cluster.error) return { badge: status("unknown", "Unknown"), summary: "This is the last known state." };
+  if (!cluster.hasQuorum) {
+    return { badge: status("down", "No quorum"), summary: "Writes fail until a majority of the voters is back." };
+  }
+  return {
+    badge: isComplete ? status("up", "Healthy") : status("draining", "Degraded"),
+    summary: spareVoters > 0
+      ? `The cluster can lose ${count(spareVoters, "node")} and keep its quorum.`
+      : "The cluster can't lose a node without losing its quorum.",
+  };
+}
+
+function leaseClock({ node }) {
+  return node.leaseClockRunning
+    ? { label: "Lease clock", value: "Running", note: "leases can expire" }
+    : { label: "Lease clock", value: "Paused", note: "no lease expires", tone: "draining" };
+}
+
+function memberCard(entry, cluster) {
+  const { member, status: node, error } = entry;
+  const { tone, word } = roleOf(entry, cluster);
+  const isLocal = member.name === cluster.node.header.node;
+  const address = h("code", member.clientAddress);
+  return h("section.card.member", { key: member.name, "data-role": word.toLowerCase() },
+    h("div.title", h("h2", member.name), isLocal && h("span.tag", "this node"), status(tone, word)),
+    facts([
+      ["Client address", member.clientAddress && (isLocal ? address : h("a", { href: hrefOn(member) }, address))],
+      ["Peer address", h("code", member.peerAddress)],
+      ...(node ? nodeFacts(node) : [["Error", error]]),
+    ]));
+}
+
+function nodeFacts(node) {
+  const sinceQuorum = seconds(node.sinceQuorum);
+  const contact = sinceQuorum < 1 ? `${Math.round(sinceQuorum * 1000)} ms` : duration(sinceQuorum);
+  return [
+    ["Version", node.version],
+    ["Uptime", duration(seconds(node.uptime))],
+    ["Log index", number(node.logIndex)],
+    ["Applied index", number(node.appliedIndex)],
+    ["Quorum contact", node.sinceQuorum ? `${contact} ago` : "Never"],
+  ];
+}
+
+function settingsCard({ header, settings, format }) {
+  return card("Settings", h("div.wide", facts([
+    ["Cluster id", h("code", header.clusterId)],
+    ["Data format", String(format)],
+    ["Max. instances", number(settings.maxInstances)],
+    ["Max. leases", number(settings.maxLeases)],
+    ["Max. instances per lease", number(settings.maxInstancesPerLease)],
+  ])));
+}

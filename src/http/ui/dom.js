@@ -1,0 +1,118 @@
+// Access to the page and its URL.
+//
+// A view is a function that describes elements with `h`. `render` compares the description with the previous one and
+// changes only what differs, so focus, selection and scroll position survive an update. Strings only ever become text
+// nodes or attribute values; nothing is parsed as HTML.
+
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+const SVG_TAGS = new Set(["svg", "path"]);
+const NO_PROPS = {};
+
+/**
+ * Describes an element: `h("a.button", { href }, "Open")`. The props are optional, and `key` identifies an element in a
+ * list. Children are descriptions, strings, numbers, or arrays of these. `null`, `false` and "" are left out.
+ */
+export function h(selector, ...children) {
+  const hasProps = children[0]?.constructor === Object && !children[0].selector;
+  const props = hasProps ? children.shift() : NO_PROPS;
+  return { selector, props, children: describeChildren(children), key: null, node: null };
+}
+
+/** Assigns keys before it drops the gaps, so that an optional child doesn't change the keys of its siblings. */
+function describeChildren(children) {
+  const described = [];
+  children.flat(Infinity).forEach((child, index) => {
+    if (!child && child !== 0) return;
+    const description = child.selector ? child : { selector: "#text", text: String(child), key: null, node: null };
+    description.key = `${description.selector} ${description.props?.key ?? index}`;
+    described.push(description);
+  });
+  return described;
+}
+
+/** Returns a function that makes the children of `root` match its arguments. */
+export function renderer(root) {
+  let previous = [];
+  return (...children) => {
+    const focused = document.activeElement;
+    const next = describeChildren(children);
+    updateChildren(root, previous, next);
+    previous = next;
+    // An element loses the focus when it is moved.
+    if (focused !== document.activeElement) focused?.focus({ preventScroll: true });
+  };
+}
+
+function updateChildren(parent, previous, next) {
+  if (previous.length === next.length && next.every((child, index) => child.key === previous[index].key)) {
+    next.forEach((child, index) => update(previous[index], child));
+    return;
+  }
+  const unused = new Map(previous.map((child) => [child.key, child]));
+  for (const child of next) {
+    update(unused.get(child.key), child);
+    unused.delete(child.key);
+  }
+  for (const child of unused.values()) child.node.remove();
+  arrange(parent, next);
+}
+
+/** Puts the children in order. If one row has moved up or down in a long table, only that row is touched. */
+function arrange(parent, children) {
+  let cursor = parent.firstChild;
+  for (const { node } of children) {
+    if (node === cursor || node === cursor?.nextSibling) cursor = node.nextSibling;
+    else parent.insertBefore(node, cursor);
+  }
+}
+
+function update(previous, next) {
+  next.node = previous?.node ?? createNode(next.selector);
+  if (next.selector === "#text") {
+    if (next.text !== previous?.text) next.node.data = next.text;
+  } else {
+    updateChildren(next.node, previous?.children ?? [], next.children);
+    updateProps(next.node, previous?.props ?? NO_PROPS, next.props);
+  }
+}
+
+function createNode(selector) {
+  if (selector === "#text") return document.createTextNode("");
+  const [tag, ...classes] = selector.split(".");
+  const element = SVG_TAGS.has(tag) ? document.createElementNS(SVG_NAMESPACE, tag) : document.createElement(tag);
+  if (classes.length > 0) element.classList.add(...classes);
+  return element;
+}
+
+function updateProps(element, previous, next) {
+  for (const name in previous) if (!(name in next)) setProp(element, name, null);
+  for (const name in next) if (name !== "key" && next[name] !== previous[name]) setProp(element, name, next[name]);
+}
+
+function setProp(element, name, value) {
+  // The content security policy forbids style attributes, so views pass custom properties such as `--share` instead.
+  if (name.startsWith("--")) element.style.setProperty(name, value);
+  else if (name.startsWith("on") || name === "value") element[name] = value;
+  else if (value === null || value === undefined || value === false) element.removeAttribute(name);
+  else element.setAttribute(name, value);
+}
+
+/** Returns the parts of a URL such as `#/services/default/web?status=DOWN`. */
+export function currentRoute() {
+  const [path, query] = location.hash.slice(1).split("?");
+  return { path, params: new URLSearchParams(query) };
+}
+
+/** Returns a parameter of the route, or "". Searches and filters live in the URL, so that links include them. */
+export function param(name) {
+  return currentRoute().params.get(name) ?? "";
+}
+
+/** Sets a parameter of the route without adding to the browser's history. An empty value removes it. */
+export function setParam(name, value) {
+  const { path, params } = currentRoute();
+  if (value) params.set(name, value);
+  else params.delete(name);
+  history.replaceState(null, "", params.size > 0 ? `#${path}?${params}` : `#${path}`);
+  dispatchEvent(new HashChangeEvent("hashchange"));
+}

@@ -1,0 +1,102 @@
+// The screen of one instance: its record, its lease and its history. The history remains after the instance is gone.
+
+import { apiPath, find, get } from "./api.js";
+import { h } from "./dom.js";
+import { compareText, count, describeChange, duration, endpoint, number, qualifiedName, seconds } from "./format.js";
+import {
+  card, emptyState, facts, heading, instanceStatus, leaseHref, leaseMeter, leaseStatus, loading, serviceHref, status,
+  tags, time, timeline,
+} from "./parts.js";
+import { serviceTrail } from "./service.js";
+
+const INTERVAL_MS = 1000;
+const CHANGES_SHOWN = 50;
+
+export function openInstance(sources, namespace, service, id) {
+  const key = { namespace, service, id };
+  const details = sources.poll(INTERVAL_MS, (previous) => loadDetails(key, previous));
+  const lease = sources.poll(INTERVAL_MS, () => findLease(key));
+  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease.data?.lease) };
+}
+
+async function findInstance({ namespace, service, id }) {
+  return (await find(apiPath("services", service, id), { namespace, stale: true }))?.instance;
+}
+
+async function findLease(key) {
+  const instance = await findInstance(key);
+  return instance?.ttl && find(apiPath("leases", instance.leaseId), { stale: true });
+}
+
+async function loadDetails(key, previous) {
+  const instance = await findInstance(key);
+  if (previous && previous.instance?.modRevision === instance?.modRevision) return previous;
+  return { instance, changes: await get("/v1/changes", { ...key, limit: CHANGES_SHOWN }) };
+}
+
+function view(key, details, lease) {
+  const title = { trail: [...serviceTrail(key), [key.service, serviceHref(key)]], title: key.id };
+  if (!details) return [heading(title), loading()];
+  const { instance, changes } = details;
+  return [
+    heading(instance
+      ? { ...title, badge: instanceStatus(instance), summary: trafficSummary(instance) }
+      : { ...title, badge: status("unknown", "Not registered") }),
+    h("div.columns",
+      h("div.stack", instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, changes)),
+      h("div.stack", instance && leaseCard(instance, lease), card("History", timeline(changes)))),
+  ];
+}
+
+function trafficSummary(instance) {
+  if (instance.status !== "UP") return "Receives no new traffic, because it isn't up.";
+  return instance.weight > 0 ? "Receives traffic." : "Receives no traffic, because its weight is 0.";
+}
+
+function recordCard(instance) {
+  const when = (timestamp, revision) => [time(timestamp), h("span.muted", ` · revision ${number(revision)}`)];
+  return card("Instance", facts([
+    ["Address", h("code", instance.address)],
+    ["Ports", instance.ports.length > 0 && instance.ports.map((port) => portLine(instance, port))],
+    ["Region", instance.region],
+    ["Zone", instance.zone],
+    ["Version", instance.version],
+    ["Weight", number(instance.weight)],
+    ["Tags", instance.tags.length > 0 && h("span.tags", tags(instance.tags))],
+    ["Incarnation", instance.incarnation !== "0" && h("code", instance.incarnation)],
+    ["Registered", when(instance.registeredAt, instance.createRevision)],
+    ["Last changed", when(instance.updatedAt, instance.modRevision)],
+  ]));
+}
+
+function portLine(instance, port) {
+  const labels = new Set([port.name, port.protocol].filter(Boolean));
+  return h("div.tags", h("code", endpoint(instance, port)), tags([...labels]));
+}
+
+function metadataCard({ metadata }) {
+  const entries = Object.entries(metadata).sort(([a], [b]) => compareText(a, b));
+  const pairs = entries.map(([name, value]) => [h("code", name), value && h("code", value)]);
+  return card("Metadata", pairs.length > 0 ? facts(pairs) : h("p.muted", "This instance has no metadata."));
+}
+
+function leaseCard(instance, lease) {
+  if (!instance.ttl) return card("Lease", h("p.muted", "None. This instance stays until it is deregistered."));
+  if (lease?.leaseId !== instance.leaseId) return card("Lease", h("p.muted", "Loading…"));
+  return card("Lease", facts([
+    ["Id", h("a", { href: leaseHref(lease.leaseId) }, lease.leaseId)],
+    ["Renewal", leaseStatus(lease)],
+    ["Expires in", leaseMeter(lease)],
+    ["TTL", duration(seconds(lease.ttl))],
+    ["Holds", lease.own ? "Only this instance" : count(lease.instances, "instance")],
+  ]));
+}
+
+function goneCard(key, changes) {
+  const [last] = changes.events;
+  const reason = last && !last.after
+    ? [`${describeChange(last)} `, last.time && time(last.time), "."]
+    : "It was removed a while ago, or it never existed.";
+  return h("div.card", emptyState("list", "This instance isn't registered", reason,
+    h("a.button", { href: serviceHref(key) }, `Show the instances of ${key.service}`)));
+}

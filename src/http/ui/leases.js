@@ -1,0 +1,141 @@
+// The leases screen: all leases or only the late ones, and the instances of a selected lease.
+
+import { apiPath, find, get } from "./api.js";
+import { h, param } from "./dom.js";
+import { count, duration, number, qualifiedName, seconds } from "./format.js";
+import {
+  MAX_ROWS, card, emptyState, facts, filter, heading, instanceHref, isLate, leaseHref, leaseMeter, leaseStatus, loading,
+  noMatches, notice, registerCommand, rowLink, search, searchBox, table,
+} from "./parts.js";
+
+const INTERVAL_MS = 1000;
+/** The list of leases doesn't name their instances. Finding one costs a request, so they are found in batches. */
+const LOOKUPS_PER_BATCH = 25;
+const LOOKUP_INTERVAL_MS = 300;
+const SUMMARY = "A lease keeps instances registered. It is late when less than 60% of its TTL is left.";
+
+export function openLeases(sources) {
+  const owners = new Map();
+  const all = sources.poll(INTERVAL_MS, () => loadLeases({}));
+  const late = sources.poll(INTERVAL_MS, () => loadLeases({ late: true }));
+  const listed = () => [late, all].flatMap((list) => list.data?.leases ?? []);
+  sources.poll(LOOKUP_INTERVAL_MS, () => findOwners(owners, listed()));
+  return { title: "Leases", view: () => listView(all.data, late.data, owners) };
+}
+
+export function openLease(sources, id) {
+  const params = { stale: true, "page-size": MAX_ROWS };
+  const details = sources.poll(INTERVAL_MS, () => find(apiPath("leases", id), params));
+  return { title: `Lease ${id}`, view: () => leaseView(id, details.data) };
+}
+
+/** Returns up to MAX_ROWS leases. A filtered page can be short even if it isn't the last one. */
+async function loadLeases(params) {
+  const leases = [];
+  let token = "";
+  do {
+    const paging = { "page-size": MAX_ROWS - leases.length, ...(token && { "page-token": token }) };
+    const page = await get("/v1/leases", { ...params, ...paging, stale: true });
+    leases.push(...page.leases);
+    token = page.nextPageToken;
+  } while (token && leases.length < MAX_ROWS);
+  return { leases, nextPageToken: token };
+}
+
+/** Updates `owners`, which maps each dedicated lease to the key of its instance. That key never changes. */
+async function findOwners(owners, leases) {
+  const ids = new Set(leases.filter((lease) => lease.own).map((lease) => lease.leaseId));
+  for (const id of owners.keys()) if (!ids.has(id)) owners.delete(id);
+  const missing = [...ids].filter((id) => !owners.has(id)).slice(0, LOOKUPS_PER_BATCH);
+  await Promise.all(missing.map(async (id) => {
+    owners.set(id, (await find(apiPath("leases", id), { stale: true }))?.instances[0]);
+  }));
+}
+
+const instanceName = (key) => `${qualifiedName(key)}/${key.id}`;
+
+function listView(all, late, owners) {
+  const title = heading({ title: "Leases", summary: SUMMARY });
+  if (!all || !late) return [title, loading()];
+  if (all.leases.length === 0) return [title, h("div.card", noLeases())];
+  const total = (list) => number(list.leases.length) + (list.nextPageToken ? "+" : "");
+  return [
+    title,
+    h("div.card.list",
+      h("div.toolbar", searchBox("Search leases"), filter("status", "Renewal", [
+        { value: "", label: "All", total: total(all) },
+        { value: "late", label: "Late", total: total(late) },
+      ])),
+      leaseTable(param("status") === "late" ? late : all, owners)),
+  ];
+}
+
+function leaseTable({ leases, nextPageToken }, owners) {
+  if (leases.length === 0) return emptyState("check", "No late leases", "Every lease is being renewed on time.");
+  const ownerName = ({ leaseId }) => (owners.get(leaseId) ? instanceName(owners.get(leaseId)) : "");
+  const items = search(leases, (lease) => `${lease.leaseId} ${ownerName(lease)}`)
+    .toSorted((a, b) => isLate(b) - isLate(a));
+  const columns = [
+    { label: "Lease", cell: (lease) => rowLink(leaseHref(lease.leaseId), lease.leaseId) },
+    { label: "Renewal", cell: leaseStatus },
+    { label: "Holds", cell: (lease) => holdsCell(lease, owners.get(lease.leaseId)) },
+    { label: "Expires in", cell: leaseMeter },
+    { label: "TTL", cell: (lease) => duration(seconds(lease.ttl)), numeric: true },
+  ];
+  return [
+    nextPageToken && truncationNotice(),
+    items.length > 0 ? table({ name: "leases", columns, items, keyOf: (lease) => lease.leaseId }) : noMatches("leases"),
+  ];
+}
+
+function truncationNotice() {
+  const id = param("q").trim();
+  return notice([
+    `Showing the first ${number(MAX_ROWS)} leases. `,
+    /^\d+$/.test(id) ? h("a", { href: leaseHref(id) }, `Open lease ${id}`) : "To open another one, enter its id.",
+  ]);
+}
+
+function holdsCell(lease, owner) {
+  if (owner) return h("a", { href: instanceHref(owner) }, instanceName(owner));
+  return [h("span", count(lease.instances, "instance")), !lease.own && h("span.tag", "shared")];
+}
+
+function noLeases() {
+  return emptyState("list", "No leases", "An instance that is registered with a TTL gets a lease:",
+    registerCommand({ namespace: "default", service: "hello" }));
+}
+
+function leaseView(id, details) {
+  const title = { trail: [["Leases", "#/leases"]], title: `Lease ${id}` };
+  if (details === undefined) return [heading(title), loading()];
+  if (details === null) {
+    const gone = emptyState("list", "This lease doesn't exist", "It has expired, was revoked, or was never granted.");
+    return [heading(title), h("div.card", gone)];
+  }
+  const { lease } = details;
+  return [
+    heading({ ...title, badge: leaseStatus(lease) }),
+    h("div.columns",
+      h("div.card.list", heldInstances(details)),
+      card("Lease", facts([
+        ["Expires in", leaseMeter(lease)],
+        ["TTL", duration(seconds(lease.ttl))],
+        ["Type", lease.own ? "Dedicated" : "Shared"],
+        ["Holds", count(lease.instances, "instance")],
+      ]))),
+  ];
+}
+
+function heldInstances({ lease, instances }) {
+  if (instances.length === 0) return emptyState("list", "No instances", "Nothing is registered under this lease.");
+  const columns = [
+    { label: "Instance", cell: (key) => rowLink(instanceHref(key), key.id) },
+    { label: "Service", cell: (key) => h("span", qualifiedName(key)) },
+  ];
+  return [
+    lease.instances > instances.length &&
+      notice(`Showing the first ${number(instances.length)} of ${count(lease.instances, "instance")}.`),
+    table({ name: "holdings", columns, items: instances, keyOf: instanceName }),
+  ];
+}

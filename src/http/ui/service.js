@@ -1,0 +1,126 @@
+// The screen of one service: its instances, those with problems first, and its recent changes.
+
+import { apiPath, get } from "./api.js";
+import { h, param } from "./dom.js";
+import { capitalize, compareText, count, endpoints, number, qualifiedName } from "./format.js";
+import {
+  STATUSES, card, command, emptyState, filter, heading, instanceHref, instanceStatus, loading, noMatches, orDash,
+  registerCommand, rowLink, search, searchBox, table, tags, timeline, toneOf,
+} from "./parts.js";
+import { healthStatus } from "./services.js";
+
+const CHANGES_INTERVAL_MS = 1000;
+const CHANGES_SHOWN = 6;
+const RANKS = { down: 0, draining: 1, starting: 2, up: 3 };
+
+const COLUMNS = [
+  { label: "Instance", cell: nameCell },
+  { label: "Status", cell: instanceStatus },
+  { label: "Address", cell: addressCell },
+  { label: "Zone", cell: (instance) => h("span", orDash(instance.zone)) },
+  { label: "Version", cell: (instance) => h("span", orDash(instance.version)) },
+  { label: "Weight", cell: (instance) => number(instance.weight), numeric: true },
+];
+
+export function openService(sources, namespace, service) {
+  const key = { namespace, service };
+  let changesOutdated = true;
+  const instances = sources.watch(apiPath("services", service), { namespace }, (map, event) => {
+    applyEvent(map, event);
+    changesOutdated = true;
+  });
+  const changes = sources.poll(CHANGES_INTERVAL_MS, (previous) => {
+    if (!changesOutdated && !changes.error) return previous;
+    changesOutdated = false;
+    return get("/v1/changes", { ...key, limit: CHANGES_SHOWN });
+  });
+  return { title: qualifiedName(key), view: () => view(key, instances.data, changes.data) };
+}
+
+function applyEvent(instances, event) {
+  for (const change of event.changes) {
+    if (change.kind === "PUT") instances.set(change.instance.key.id, change.instance);
+    else instances.delete(change.removed.id);
+  }
+}
+
+/** Returns the links to the screens above a service. */
+export function serviceTrail({ namespace }) {
+  const trail = [["Services", "#/services"]];
+  return namespace === "default" ? trail : [...trail, [namespace, `#/services?namespace=${namespace}`]];
+}
+
+function view(key, instances, changes) {
+  const title = { trail: serviceTrail(key), title: key.service };
+  if (!instances) return [heading(title), loading()];
+  const all = [...instances.values()];
+  const counts = countByStatus(all);
+  const summary = `${number(counts.up)} of ${count(all.length, "instance")} up`;
+  return [
+    heading(all.length > 0 ? { ...title, badge: healthStatus(counts), summary } : title),
+    h("div.columns",
+      h("div.card.list", all.length > 0 ? instanceList(all, counts) : noInstances(key)),
+      h("div.stack",
+        card("Recent changes", timeline(changes, (instance) => h("a", { href: instanceHref(instance) }, instance.id))),
+        usage(key))),
+  ];
+}
+
+function countByStatus(instances) {
+  const counts = { up: 0, starting: 0, draining: 0, down: 0 };
+  for (const instance of instances) counts[toneOf(instance)] += 1;
+  return counts;
+}
+
+function instanceList(all, counts) {
+  const selected = param("status");
+  const withStatus = selected ? all.filter((instance) => toneOf(instance) === selected) : all;
+  const items = problemsFirst(search(withStatus, searchText));
+  const keyOf = (instance) => instance.key.id;
+  return [
+    h("div.toolbar", searchBox("Search ids, addresses, tags, metadata"), statusFilter(all.length, counts)),
+    items.length > 0 ? table({ name: "instances", columns: COLUMNS, items, keyOf }) : noMatches("instances"),
+  ];
+}
+
+function problemsFirst(instances) {
+  return instances
+    .map((instance) => ({ instance, rank: RANKS[toneOf(instance)], id: instance.key.id }))
+    .sort((a, b) => a.rank - b.rank || compareText(a.id, b.id))
+    .map(({ instance }) => instance);
+}
+
+function searchText(instance) {
+  const { key, status, region, zone, version, tags, metadata } = instance;
+  const entries = Object.entries(metadata).map(([name, value]) => `${name}=${value}`);
+  return [key.id, status, region, zone, version, ...endpoints(instance), ...tags, ...entries].join(" ");
+}
+
+function statusFilter(total, counts) {
+  const options = STATUSES.map((name) => name.toLowerCase())
+    .map((value) => ({ value, label: capitalize(value), total: number(counts[value]) }));
+  return filter("status", "Status", [{ value: "", label: "All", total: number(total) }, ...options]);
+}
+
+function nameCell(instance) {
+  return [rowLink(instanceHref(instance.key), instance.key.id), tags(instance.tags)];
+}
+
+function addressCell(instance) {
+  const all = endpoints(instance);
+  return [h("code", { title: all.join(", ") }, all[0]), all.length > 1 && h("span.footnote", `+${all.length - 1}`)];
+}
+
+function noInstances(key) {
+  return emptyState("list", "No instances", "This service exists only while it has instances. To register one:",
+    registerCommand(key));
+}
+
+function usage(key) {
+  const query = key.namespace === "default" ? "serving" : `serving&namespace=${key.namespace}`;
+  return card("Find this service",
+    h("h3", "gRPC target"),
+    command(`xds:///${qualifiedName(key)}`),
+    h("h3", "HTTP"),
+    command(`curl '${location.origin}/v1/services/${key.service}?${query}'`));
+}

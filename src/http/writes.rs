@@ -1,0 +1,174 @@
+//! The handlers of the short URLs that write.
+
+use axum::response::Response;
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    call::Call,
+    error::{Error, Result},
+    grpc, params,
+};
+use crate::{
+    model::Namespace,
+    wire::{
+        ApiError, Reason, WriteOutcome,
+        json::Json,
+        text::parse_lease_id,
+        v1::{self, register_request::Hold, renew_result::Outcome},
+    },
+};
+
+pub(super) async fn register(call: Call) -> Result<Response> {
+    let mut instance: v1::Instance = call.body().await?;
+    instance.key = key(&call, instance.key)?;
+    let has_incarnation = instance.incarnation != 0;
+    let mut request = v1::RegisterRequest {
+        instance: Some(instance),
+        hold: hold(&call)?,
+        expected_mod_revision: call.query.integer(params::EXPECT)?,
+        request_id: call.request_id()?,
+    };
+    let result = call.respond(&request).await;
+    let Some(fenced_by) = result
+        .as_ref()
+        .err()
+        .and_then(fencing_incarnation)
+        .filter(|_| !has_incarnation)
+    else {
+        return result;
+    };
+    // A client that knows nothing about incarnations expects PUT to replace the record, so try once more. Both new
+    // values are reproducible, so that a retry with the same key is still deduplicated.
+    request.instance.get_or_insert_default().incarnation = acceptable_incarnation(&call, fenced_by).await?;
+    if !request.request_id.is_empty() {
+        request.request_id = format!("{:x}", Sha256::digest(&request.request_id));
+    }
+    call.respond(&request).await
+}
+
+/// Returns the key in the URL. The body may repeat it, so that a client can edit and PUT a record that it has read.
+fn key(call: &Call, in_body: Option<v1::InstanceKey>) -> Result<Option<v1::InstanceKey>> {
+    let (key, in_body) = (call.key(), in_body.unwrap_or_default());
+    let default = Namespace::default();
+    let namespace = if key.namespace.is_empty() {
+        default.as_str()
+    } else {
+        &key.namespace
+    };
+    let parts = [
+        (&in_body.namespace, namespace),
+        (&in_body.service, &key.service),
+        (&in_body.id, &key.id),
+    ];
+    if parts
+        .iter()
+        .any(|(in_body, in_url)| !in_body.is_empty() && in_body != in_url)
+    {
+        return Err(Error::invalid("key", "must match the URL, or be left out"));
+    }
+    Ok(Some(key))
+}
+
+fn hold(call: &Call) -> Result<Option<Hold>> {
+    let ttl = call.query.duration(params::TTL)?;
+    let lease_id = call.query.parse_one(params::LEASE, parse_lease_id)?;
+    match (ttl, lease_id, call.query.flag(params::PERMANENT)?) {
+        (ttl, None, false) => Ok(Some(Hold::OwnLease(v1::OwnLease { ttl }))),
+        (None, Some(lease_id), false) => Ok(Some(Hold::LeaseId(lease_id))),
+        (None, None, true) => Ok(Some(Hold::Permanent(true))),
+        _ => Err(Error::invalid(
+            "query",
+            "must have at most one of ttl, lease and permanent",
+        )),
+    }
+}
+
+/// Returns the incarnation that caused a `FENCED` error.
+fn fencing_incarnation(error: &Error) -> Option<i64> {
+    let detail = error.detail().filter(|detail| detail.reason == Reason::Fenced)?;
+    detail.metadata.get("incarnation")?.parse().ok()
+}
+
+/// Returns the incarnation of the record or, if there is only a tombstone, the next higher one.
+async fn acceptable_incarnation(call: &Call, fenced_by: i64) -> Result<i64> {
+    let request = v1::GetRequest {
+        key: Some(call.key()),
+        read: None,
+    };
+    match grpc::call::<v1::GetResponse>(&call.api, "Registry/Get", &request).await {
+        Ok(response) => Ok(response.instance.unwrap_or_default().incarnation),
+        Err(error) => match error.detail() {
+            Some(detail) if detail.reason == Reason::InstanceNotFound => Ok(fenced_by.saturating_add(1)),
+            Some(detail) => Err(Error::rejected(detail)),
+            None => Err(error),
+        },
+    }
+}
+
+pub(super) async fn update(call: Call) -> Result<Response> {
+    let mut request: v1::UpdateRequest = call.body().await?;
+    request.key = key(&call, request.key)?;
+    if request.request_id.is_empty() {
+        request.request_id = call.request_id()?;
+    }
+    call.respond(&request).await
+}
+
+pub(super) async fn deregister(call: Call) -> Result<Response> {
+    let request = v1::DeregisterRequest {
+        key: Some(call.key()),
+        expected_mod_revision: call.query.integer(params::EXPECT)?,
+        incarnation: call.query.integer(params::INCARNATION)?.unwrap_or_default(),
+        lease_id: call.query.parse_one(params::LEASE, parse_lease_id)?.unwrap_or_default(),
+        request_id: call.request_id()?,
+    };
+    call.respond(&request).await
+}
+
+pub(super) async fn grant_lease(call: Call) -> Result<Response> {
+    let request = v1::GrantLeaseRequest {
+        lease_id: call
+            .query
+            .parse_one(params::NEW_LEASE_ID, parse_lease_id)?
+            .unwrap_or_default(),
+        ttl: call.query.duration(params::TTL)?,
+        request_id: call.request_id()?,
+    };
+    call.respond(&request).await
+}
+
+/// Renews one lease. Unlike Renew, fails unless the lease was renewed, so that a client only has to check the status.
+pub(super) async fn renew_lease(call: Call) -> Result<Response> {
+    let lease_id = call.lease_id()?;
+    let request = v1::RenewRequest {
+        seq: 0,
+        lease_ids: vec![lease_id],
+    };
+    let response: v1::RenewResponse = grpc::call(&call.api, call.rpc, &request).await?;
+    match response.results.first().map(v1::RenewResult::outcome) {
+        Some(Outcome::Renewed) => Ok(grpc::json_response(grpc::to_json_line(&Json::new(&response)))),
+        Some(Outcome::NotFound) => Err(Error::rejected(ApiError {
+            resource: Some(("lease".into(), lease_id.to_string())),
+            ..ApiError::new(
+                Reason::LeaseNotFound,
+                format!("lease {lease_id} not found; register again"),
+            )
+        })),
+        Some(Outcome::Unconfirmed | Outcome::Unspecified) | None => {
+            let mut error = ApiError::new(
+                Reason::NoQuorum,
+                "the renewal was not confirmed in time; try another node",
+            );
+            error.outcome = Some(WriteOutcome::Unknown);
+            Err(error.into_status().into())
+        }
+    }
+}
+
+pub(super) async fn revoke_lease(call: Call) -> Result<Response> {
+    let request = v1::RevokeLeaseRequest {
+        lease_id: call.lease_id()?,
+        request_id: call.request_id()?,
+    };
+    call.respond(&request).await
+}

@@ -1,0 +1,105 @@
+//! Converts the instances of a service to xDS endpoints.
+//!
+//! gRPC rejects all endpoints of a service if one isn't an IP address, if an address occurs twice, if the weights of a
+//! priority overflow 32 bits, or if a priority is skipped. This module rules out all four.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
+
+use super::target::Target;
+use crate::{
+    model::{Instance, Status},
+    registry::State,
+    wire::xds::{self, HealthStatus},
+};
+
+/// The limit on the sum of all weights. The remaining range is for rounding each weight up.
+const WEIGHT_SUM_MAX: u64 = 1 << 31;
+
+pub(super) fn load_assignment(
+    name: &str,
+    target: &Target,
+    state: &State,
+    preferred_zone: Option<&str>,
+) -> xds::ClusterLoadAssignment {
+    let mut instances = latest_by_address(target, state);
+    instances.retain(|_, instance| instance.is_serving() || instance.spec.status == Status::Draining);
+    let serving = || instances.values().filter(|instance| instance.is_serving());
+    let preferred_zone = preferred_zone.filter(|zone| serving().any(|instance| instance.spec.zone == *zone));
+    let weight_sum: u64 = serving().map(|instance| u64::from(instance.spec.weight)).sum();
+    let divisor = u32::try_from(weight_sum.div_ceil(WEIGHT_SUM_MAX))
+        .unwrap_or(u32::MAX)
+        .max(1);
+
+    // gRPC's round robin ignores the weights of endpoints, so each weight needs a locality of its own.
+    let mut localities: BTreeMap<_, Vec<xds::LbEndpoint>> = BTreeMap::new();
+    for (address, instance) in &instances {
+        let spec = &instance.spec;
+        let endpoint = endpoint(*address, instance, spec.weight.div_ceil(divisor).max(1));
+        localities
+            .entry((&spec.region, &spec.zone, spec.weight))
+            .or_default()
+            .push(endpoint);
+    }
+    let localities = localities.into_iter().map(|((region, zone, weight), lb_endpoints)| {
+        let healthy = lb_endpoints
+            .iter()
+            .filter(|endpoint| endpoint.health_status() == HealthStatus::Healthy);
+        let weight_sum: u32 = healthy.filter_map(|endpoint| endpoint.load_balancing_weight).sum();
+        xds::LocalityLbEndpoints {
+            locality: Some(xds::Locality {
+                region: region.to_string(),
+                zone: zone.to_string(),
+                sub_zone: format!("weight-{weight}"),
+            }),
+            lb_endpoints,
+            // Envoy rejects a weight of 0.
+            load_balancing_weight: Some(weight_sum.max(1)),
+            priority: preferred_zone.is_some_and(|preferred| *zone != preferred).into(),
+        }
+    });
+    xds::ClusterLoadAssignment {
+        cluster_name: name.into(),
+        endpoints: localities.collect(),
+    }
+}
+
+/// Returns the instances that have the target's port at an IP address. Of several with the same address, returns the
+/// one that changed last.
+fn latest_by_address<'a>(target: &'a Target, state: &'a State) -> BTreeMap<SocketAddr, &'a Instance> {
+    let mut latest: BTreeMap<_, &Instance> = BTreeMap::new();
+    for instance in target.instances(state) {
+        let Some(port) = target.port_of(instance) else { continue };
+        let Ok(ip) = instance.spec.host_of(port).parse::<IpAddr>() else {
+            continue;
+        };
+        let entry = latest
+            .entry(SocketAddr::new(ip.to_canonical(), port.number))
+            .or_insert(instance);
+        if instance.mod_revision > entry.mod_revision {
+            *entry = instance;
+        }
+    }
+    latest
+}
+
+fn endpoint(address: SocketAddr, instance: &Instance, weight: u32) -> xds::LbEndpoint {
+    let health_status = if instance.is_serving() {
+        HealthStatus::Healthy
+    } else {
+        HealthStatus::Draining
+    };
+    let socket_address = Some(xds::SocketAddress {
+        address: address.ip().to_string(),
+        port_value: address.port().into(),
+    });
+    xds::LbEndpoint {
+        endpoint: Some(xds::Endpoint {
+            address: Some(xds::Address { socket_address }),
+        }),
+        health_status: health_status.into(),
+        load_balancing_weight: Some(weight),
+    }
+}

@@ -1,0 +1,159 @@
+//! The xDS control plane: the aggregated discovery service (ADS), in its state-of-the-world variant.
+//!
+//! Each stream has a [`Session`] with the client's subscriptions, and one watch for the services that they name. When
+//! a request or a change arrives, the session rebuilds the affected resources from the current state, and the stream
+//! sends those that differ from what the client has. A busy node therefore skips intermediate states.
+//!
+//! Without a quorum, a stream keeps serving the last known state. `docs/xds.md` is the guide for users.
+
+mod endpoints;
+mod resources;
+mod session;
+mod target;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, future, iter, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{sync::mpsc::Sender, time::Instant};
+use tonic::{Request, Response, Status, Streaming};
+
+use self::session::{Changed, Session};
+use super::{
+    call::{ResponseStream, RpcResult, reserve, spawn_stream},
+    status::{map_stream_error, read_error},
+};
+use crate::{
+    blocking::Lane,
+    node::{CALL_TIMEOUT, Node, NodeError},
+    watch::{ChangeKind, Delivery, Watch},
+    wire::{
+        request::ReadOptions,
+        xds::{DiscoveryRequest, DiscoveryResponse, aggregated_discovery_service_server::AggregatedDiscoveryService},
+    },
+};
+
+/// The pause after an update, so that a burst of changes results in few responses.
+const UPDATE_PAUSE: Duration = Duration::from_millis(10);
+/// The minimum interval between two warnings about clients, so that clients can't flood the log.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of characters from a client in a log message.
+const LOGGED_CHARS_MAX: usize = 500;
+
+/// The queue in which all streams build their resources.
+static BUILDS: Lane = Lane::new();
+
+pub(super) struct XdsService {
+    pub(super) node: Node,
+}
+
+#[tonic::async_trait]
+impl AggregatedDiscoveryService for XdsService {
+    type StreamAggregatedResourcesStream = ResponseStream<DiscoveryResponse>;
+
+    async fn stream_aggregated_resources(
+        &self,
+        requests: Request<Streaming<DiscoveryRequest>>,
+    ) -> RpcResult<Self::StreamAggregatedResourcesStream> {
+        let node = self.node.clone();
+        Ok(Response::new(spawn_stream(1, |tx| async move {
+            let stop = node.stopping();
+            let result = stop.run_until_cancelled(serve(&node, requests.into_inner(), &tx)).await;
+            result.unwrap_or_else(|| Err(read_error(NodeError::ShuttingDown)))
+        })))
+    }
+}
+
+async fn serve(
+    node: &Node,
+    mut requests: Streaming<DiscoveryRequest>,
+    tx: &Sender<DiscoveryResponse>,
+) -> Result<(), Status> {
+    // Catch up first, so that a client that comes from another node doesn't receive an older state.
+    let is_caught_up = node
+        .read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT)
+        .await
+        .is_ok();
+    let mut session = Session::default();
+    let mut watch = None;
+    loop {
+        let changed = tokio::select! {
+            request = requests.message() => {
+                let Some(request) = request.map_err(map_stream_error)? else { return Ok(()) };
+                if !is_caught_up && request.version_info.parse().is_ok_and(|seen: u64| seen > node.revision().0) {
+                    return Err(read_error(NodeError::Behind));
+                }
+                if !handle_request(&mut session, request)? {
+                    continue;
+                }
+                // Open the new watch before draining the old one, so that no change is missed.
+                let opened = session.selector().map(|selector| node.watch_from_now(selector));
+                let mut old = std::mem::replace(&mut watch, opened.transpose().map_err(read_error)?);
+                changed_services(unread(&mut old))
+            }
+            delivery = next_delivery(&mut watch) => changed_services(iter::once(delivery).chain(unread(&mut watch))),
+        };
+        let node = node.clone();
+        let build = BUILDS.run(move || (session.responses(&node.state(), &changed), session));
+        let responses;
+        (responses, session) = build.await.map_err(|_| read_error(NodeError::ShuttingDown))?;
+        for response in responses {
+            let permit = reserve(tx, "xDS stream").await;
+            permit.map_err(|error| error.into_status())?.send(response);
+        }
+        tokio::time::sleep(UPDATE_PAUSE).await;
+    }
+}
+
+/// Passes a request to the session, and logs its problems. Returns true if it changed a subscription.
+fn handle_request(session: &mut Session, mut request: DiscoveryRequest) -> Result<bool, Status> {
+    let rejection = request.error_detail.take();
+    let is_changed = session.subscribe(request).map_err(read_error)?;
+    if let Some(rejection) = rejection {
+        warn(
+            session,
+            &format!("the client rejected a response: {}", rejection.message),
+        );
+    }
+    if is_changed && let Some(problem) = session.invalid_name() {
+        warn(session, &problem);
+    }
+    Ok(is_changed)
+}
+
+fn warn(session: &Session, problem: &str) {
+    static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut warned_at = WARNED_AT.lock();
+    if warned_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+        *warned_at = Some(Instant::now());
+        let shorten = |text: &str| text.chars().take(LOGGED_CHARS_MAX).collect::<String>();
+        tracing::warn!(client = ?shorten(session.client_id()), problem = ?shorten(problem), "xDS client has a problem");
+    }
+}
+
+async fn next_delivery(watch: &mut Option<Watch>) -> Delivery {
+    match watch {
+        Some(watch) => watch.next().await,
+        None => future::pending().await,
+    }
+}
+
+fn unread(watch: &mut Option<Watch>) -> impl Iterator<Item = Delivery> {
+    iter::from_fn(|| watch.as_mut()?.try_next())
+}
+
+fn changed_services(deliveries: impl Iterator<Item = Delivery>) -> Changed {
+    let mut services = BTreeSet::new();
+    for delivery in deliveries {
+        let Delivery::Changes { changes, .. } = delivery else {
+            return Changed::All;
+        };
+        let keys = changes.iter().map(|change| match &change.kind {
+            ChangeKind::Put(record) => record.key(),
+            ChangeKind::Remove(key, _) => key,
+        });
+        services.extend(keys.map(|key| (key.namespace.clone(), key.service.clone())));
+    }
+    Changed::Services(services)
+}

@@ -1,0 +1,124 @@
+//! The four types of xDS resources, and how each is built from the registry.
+//!
+//! A gRPC client follows a listener to its route, a cluster and its endpoints. All four have the same name. Every valid
+//! name has all four, even without instances, because a client would otherwise wait 15 s before it fails.
+
+use prost::Message;
+use prost_types::Any;
+
+use super::{endpoints::load_assignment, target::Target};
+use crate::{registry::State, wire::xds};
+
+const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
+const CONNECTION_MANAGER_TYPE: &str =
+    "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
+const ROUTER_TYPE: &str = "envoy.extensions.filters.http.router.v3.Router";
+const PROTOCOL_OPTIONS_TYPE: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
+
+/// A type of resource. Updates are sent in this order, so that a route never refers to an unknown cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ResourceType {
+    Cluster,
+    Endpoints,
+    Listener,
+    Route,
+}
+
+impl ResourceType {
+    pub(super) const ALL: [Self; 4] = [Self::Cluster, Self::Endpoints, Self::Listener, Self::Route];
+
+    pub(super) fn url(self) -> &'static str {
+        match self {
+            Self::Cluster => "type.googleapis.com/envoy.config.cluster.v3.Cluster",
+            Self::Endpoints => "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment",
+            Self::Listener => "type.googleapis.com/envoy.config.listener.v3.Listener",
+            Self::Route => "type.googleapis.com/envoy.config.route.v3.RouteConfiguration",
+        }
+    }
+
+    /// Returns true if each response must contain all subscribed resources, because clients delete the missing ones.
+    pub(super) fn needs_complete_responses(self) -> bool {
+        matches!(self, Self::Cluster | Self::Listener)
+    }
+
+    /// Returns the encoded resource with this name.
+    pub(super) fn build(self, name: &str, target: &Target, state: &State, preferred_zone: Option<&str>) -> Vec<u8> {
+        match self {
+            Self::Cluster => cluster(name, uses_http2(target, state)).encode_to_vec(),
+            Self::Endpoints => load_assignment(name, target, state, preferred_zone).encode_to_vec(),
+            Self::Listener => listener(name).encode_to_vec(),
+            Self::Route => route(name).encode_to_vec(),
+        }
+    }
+}
+
+fn listener(name: &str) -> xds::Listener {
+    let manager = xds::HttpConnectionManager {
+        stat_prefix: name.into(),
+        route_config: Some(route(name)),
+        http_filters: vec![xds::HttpFilter {
+            name: "envoy.filters.http.router".into(),
+            typed_config: Some(pack(ROUTER_TYPE, &())),
+        }],
+    };
+    xds::Listener {
+        name: name.into(),
+        api_listener: Some(xds::ApiListener {
+            api_listener: Some(pack(CONNECTION_MANAGER_TYPE, &manager)),
+        }),
+    }
+}
+
+fn route(name: &str) -> xds::RouteConfiguration {
+    xds::RouteConfiguration {
+        name: name.into(),
+        virtual_hosts: vec![xds::VirtualHost {
+            name: name.into(),
+            domains: vec!["*".into()],
+            routes: vec![xds::Route {
+                r#match: Some(xds::RouteMatch { prefix: "/".into() }),
+                route: Some(xds::RouteAction { cluster: name.into() }),
+            }],
+        }],
+    }
+}
+
+fn cluster(name: &str, uses_http2: bool) -> xds::Cluster {
+    let http2 = xds::HttpProtocolOptions {
+        explicit_http_config: Some(xds::ExplicitHttpConfig {
+            http2_protocol_options: Some(xds::Http2ProtocolOptions {}),
+        }),
+    };
+    let protocol_options = uses_http2.then(|| (PROTOCOL_OPTIONS_TYPE.into(), pack(PROTOCOL_OPTIONS_TYPE, &http2)));
+    xds::Cluster {
+        name: name.into(),
+        r#type: xds::cluster::DiscoveryType::Eds.into(),
+        eds_cluster_config: Some(xds::EdsClusterConfig {
+            eds_config: Some(xds::ConfigSource {
+                ads: Some(xds::AggregatedConfigSource {}),
+                resource_api_version: xds::ApiVersion::V3.into(),
+            }),
+        }),
+        // By default, Envoy ignores the status of endpoints if fewer than half of them are healthy.
+        common_lb_config: Some(xds::CommonLbConfig {
+            healthy_panic_threshold: Some(xds::Percent { value: 0.0 }),
+        }),
+        typed_extension_protocol_options: protocol_options.into_iter().collect(),
+    }
+}
+
+/// Returns true if the target's port speaks HTTP/2, according to the first instance that has the port.
+fn uses_http2(target: &Target, state: &State) -> bool {
+    let is_http2 = |text: &str| text.eq_ignore_ascii_case("grpc") || text.eq_ignore_ascii_case("http2");
+    match target.instances(state).find_map(|instance| target.port_of(instance)) {
+        Some(port) => is_http2(&port.name) || is_http2(&port.protocol),
+        None => target.port.as_deref().is_some_and(is_http2),
+    }
+}
+
+fn pack(type_name: &str, message: &impl Message) -> Any {
+    Any {
+        type_url: format!("{TYPE_URL_PREFIX}{type_name}"),
+        value: message.encode_to_vec(),
+    }
+}

@@ -1,0 +1,274 @@
+//! The protocol state of one xDS stream: the client's subscriptions, and the resources that it has received.
+//!
+//! A request always lists all names that the client wants, and requests arrive in order. So nonces and versions don't
+//! matter here: a request is answered if it adds a name, and an ACK or NACK changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost_types::{Any, value::Kind};
+use sha2::{Digest as _, Sha256};
+use tonic::Code;
+
+use super::{resources::ResourceType, target::Target};
+use crate::{
+    model::{Scope, Selector, ServiceKey},
+    registry::State,
+    wire::{
+        FieldErrors, Path,
+        xds::{self, DiscoveryRequest, DiscoveryResponse},
+    },
+};
+
+/// The maximum number of names in a subscription.
+const NAMES_MAX: usize = 10_000;
+/// Endpoints and routes are split into responses of about this size. gRPC clients accept up to 4 MiB.
+const RESPONSE_TARGET_BYTES: usize = 1 << 20;
+const WILDCARD: &str = "*";
+/// The key in `node.metadata` with which a client asks for endpoints in its own zone.
+const PREFER_ZONE_KEY: &str = "roster_prefer_zone";
+
+/// The services whose resources may have changed.
+#[derive(Debug)]
+pub(super) enum Changed {
+    All,
+    Services(BTreeSet<ServiceKey>),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Session {
+    client_id: String,
+    preferred_zone: Option<String>,
+    subscriptions: BTreeMap<ResourceType, Subscription>,
+    last_nonce: u64,
+}
+
+#[derive(Debug, Default)]
+struct Subscription {
+    /// The requested names, with their targets or the reason why they are invalid.
+    names: BTreeMap<String, Result<Target, String>>,
+    /// True if the client wants all resources. That means one cluster for each service, and nothing for other types.
+    is_wildcard: bool,
+    /// True once a request has had names. Until then, an empty list is a wildcard.
+    has_had_names: bool,
+    /// The resources that the client has: encoded if responses must be complete, and otherwise only as a hash.
+    sent: BTreeMap<String, Vec<u8>>,
+    /// True if the client is waiting for a response, even if no resource has changed.
+    is_awaited: bool,
+}
+
+impl Session {
+    /// Applies a request. Returns true if it changed a subscription, after which the caller must call
+    /// [`Session::responses`].
+    pub(super) fn subscribe(&mut self, request: DiscoveryRequest) -> Result<bool, FieldErrors> {
+        let invalid = |field, description: String| FieldErrors::single(&Path::Root.field(field), description);
+        let Some(kind) = ResourceType::ALL
+            .into_iter()
+            .find(|kind| kind.url() == request.type_url)
+        else {
+            let supported = ResourceType::ALL.map(ResourceType::url).join(", ");
+            return Err(invalid("type_url", format!("must be one of {supported}")));
+        };
+        if request.resource_names.len() > NAMES_MAX {
+            return Err(invalid(
+                "resource_names",
+                format!("must have at most {NAMES_MAX} elements"),
+            ));
+        }
+        // Only the first request of a stream has to describe the client.
+        if self.subscriptions.is_empty()
+            && let Some(node) = request.node
+        {
+            self.preferred_zone = preferred_zone(&node);
+            self.client_id = node.id;
+        }
+        let is_new = !self.subscriptions.contains_key(&kind);
+        let subscription = self.subscriptions.entry(kind).or_default();
+        subscription.is_awaited |= is_new;
+        Ok(subscription.set_names(request.resource_names.into_iter().collect()) || is_new)
+    }
+
+    /// Returns a selector that covers all subscriptions, or `None` if they name no service.
+    pub(super) fn selector(&self) -> Option<Selector> {
+        if self
+            .subscriptions
+            .get(&ResourceType::Cluster)
+            .is_some_and(|clusters| clusters.is_wildcard)
+        {
+            return Some(Selector::new(None, Scope::All));
+        }
+        let targets = self
+            .subscriptions
+            .values()
+            .flat_map(|subscription| subscription.names.values().flatten());
+        let services: BTreeSet<_> = targets.map(|target| target.service.1.clone()).collect();
+        (!services.is_empty()).then(|| Selector::new(None, Scope::Services(services)))
+    }
+
+    pub(super) fn client_id(&self) -> &str {
+        &self.client_id
+    }
+
+    /// Describes one of the invalid names in the subscriptions, if there are any.
+    pub(super) fn invalid_name(&self) -> Option<String> {
+        let mut names = self
+            .subscriptions
+            .values()
+            .flat_map(|subscription| subscription.names.values());
+        names.find_map(|target| target.as_ref().err().cloned())
+    }
+
+    /// Returns the responses that bring the client up to date with `state`.
+    pub(super) fn responses(&mut self, state: &State, changed: &Changed) -> Vec<DiscoveryResponse> {
+        let mut responses = Vec::new();
+        let mut changed_clusters = Vec::new();
+        for (&kind, subscription) in &mut self.subscriptions {
+            if kind == ResourceType::Endpoints {
+                // Envoy doesn't use a changed cluster until it has received the endpoints again.
+                for name in &changed_clusters {
+                    subscription.sent.remove(name);
+                }
+            }
+            let updates = subscription.update(kind, state, changed, self.preferred_zone.as_deref());
+            if kind == ResourceType::Cluster {
+                changed_clusters.extend(updates.iter().map(|(name, _)| name.clone()));
+            }
+            if !std::mem::take(&mut subscription.is_awaited) && updates.is_empty() {
+                continue;
+            }
+            let batches = if kind.needs_complete_responses() {
+                vec![subscription.sent.values().cloned().collect()]
+            } else {
+                split(updates.into_iter().filter_map(|(_, resource)| resource))
+            };
+            for batch in batches {
+                self.last_nonce += 1;
+                let to_any = |value| Any {
+                    type_url: kind.url().into(),
+                    value,
+                };
+                responses.push(DiscoveryResponse {
+                    version_info: state.revision().to_string(),
+                    resources: batch.into_iter().map(to_any).collect(),
+                    type_url: kind.url().into(),
+                    nonce: self.last_nonce.to_string(),
+                    resource_errors: subscription.errors(),
+                });
+            }
+        }
+        responses
+    }
+}
+
+impl Subscription {
+    /// Replaces the requested names. Returns true if they differ.
+    fn set_names(&mut self, mut names: BTreeSet<String>) -> bool {
+        self.has_had_names |= !names.is_empty();
+        let is_wildcard = names.remove(WILDCARD) || !self.has_had_names;
+        if is_wildcard == self.is_wildcard && names.iter().eq(self.names.keys()) {
+            return false;
+        }
+        self.is_awaited |= is_wildcard || names.iter().any(|name| !self.names.contains_key(name));
+        self.sent
+            .retain(|name, _| names.contains(name) || (is_wildcard && !self.names.contains_key(name)));
+        self.is_wildcard = is_wildcard;
+        self.names = names
+            .into_iter()
+            .map(|name| (name.clone(), Target::parse(&name)))
+            .collect();
+        true
+    }
+
+    /// Rebuilds the resources that may have changed, and records them as sent. Returns those that did change, with
+    /// `None` for a deleted one.
+    fn update(
+        &mut self,
+        kind: ResourceType,
+        state: &State,
+        changed: &Changed,
+        preferred_zone: Option<&str>,
+    ) -> Vec<(String, Option<Vec<u8>>)> {
+        let mut updates = Vec::new();
+        for (name, target) in self.candidates(kind, state, changed) {
+            if !self.names.contains_key(&name) && target.instances(state).next().is_none() {
+                updates.extend(self.sent.remove(&name).map(|_| (name, None)));
+                continue;
+            }
+            let resource = kind.build(&name, &target, state, preferred_zone);
+            let fingerprint = if kind.needs_complete_responses() {
+                resource.clone()
+            } else {
+                Sha256::digest(&resource).to_vec()
+            };
+            if self.sent.get(&name) != Some(&fingerprint) {
+                self.sent.insert(name.clone(), fingerprint);
+                updates.push((name, Some(resource)));
+            }
+        }
+        updates
+    }
+
+    /// Returns the resources that are affected by the changes, or that the client doesn't have yet.
+    fn candidates(&self, kind: ResourceType, state: &State, changed: &Changed) -> BTreeMap<String, Target> {
+        let is_affected = |target: &Target| match changed {
+            Changed::All => true,
+            Changed::Services(services) => services.contains(&target.service),
+        };
+        let named = self
+            .names
+            .iter()
+            .filter_map(|(name, target)| Some((name, target.as_ref().ok()?)));
+        let named = named.filter(|(name, target)| is_affected(target) || !self.sent.contains_key(*name));
+        let mut candidates: BTreeMap<_, _> = named.map(|(name, target)| (name.clone(), target.clone())).collect();
+        match changed {
+            _ if !self.is_wildcard || kind != ResourceType::Cluster => {}
+            Changed::Services(services) if !self.is_awaited => {
+                candidates.extend(services.iter().cloned().map(Target::of_service));
+            }
+            Changed::All | Changed::Services(_) => {
+                let services = state.services(None, None);
+                candidates.extend(services.map(|summary| Target::of_service((summary.namespace, summary.service))));
+                candidates.extend(
+                    self.sent
+                        .keys()
+                        .filter_map(|name| Some((name.clone(), Target::parse(name).ok()?))),
+                );
+            }
+        }
+        candidates
+    }
+
+    fn errors(&self) -> Vec<xds::ResourceError> {
+        let to_error = |(name, target): (&String, &Result<Target, String>)| {
+            Some(xds::ResourceError {
+                error_detail: Some(tonic_types::Status {
+                    code: Code::NotFound.into(),
+                    message: target.as_ref().err()?.clone(),
+                    details: Vec::new(),
+                }),
+                resource_name: Some(xds::ResourceName { name: name.clone() }),
+            })
+        };
+        self.names.iter().filter_map(to_error).collect()
+    }
+}
+
+fn preferred_zone(node: &xds::Node) -> Option<String> {
+    let is_enabled = node.metadata.as_ref()?.fields.get(PREFER_ZONE_KEY)?.kind == Some(Kind::BoolValue(true));
+    let zone = &node.locality.as_ref()?.zone;
+    (is_enabled && !zone.is_empty()).then(|| zone.clone())
+}
+
+/// Groups resources into batches of about [`RESPONSE_TARGET_BYTES`]. Returns at least one batch.
+fn split(resources: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<Vec<u8>>> {
+    let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for resource in resources {
+        if !batch.is_empty() && bytes + resource.len() > RESPONSE_TARGET_BYTES {
+            batches.push(std::mem::take(&mut batch));
+            bytes = 0;
+        }
+        bytes += resource.len();
+        batch.push(resource);
+    }
+    batches.push(batch);
+    batches
+}
