@@ -7,6 +7,7 @@ mod blocking;
 pub mod cli;
 #[cfg(feature = "server")]
 pub mod config;
+mod health_check;
 #[cfg(feature = "server")]
 pub mod http;
 pub mod lease_clock;

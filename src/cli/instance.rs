@@ -32,7 +32,7 @@ pub(super) struct InstanceArgs {
     pub(super) address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
     #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]", value_parser = parse_port)]
-    ports: Vec<v1::Port>,
+    pub(super) ports: Vec<v1::Port>,
     /// Weight for load balancing, 0 to 65535; 0 = no traffic [default: 100]
     #[arg(long, value_name = "N")]
     weight: Option<u32>,

@@ -6,6 +6,7 @@
 //! The `failure` module defines the exit codes, and `roster --help` documents them.
 
 mod bench;
+mod check;
 mod cluster;
 mod edit;
 mod failure;

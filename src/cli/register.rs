@@ -181,6 +181,16 @@ pub(super) struct RegistrationReporter {
 }
 
 impl RegistrationReporter {
+    /// Like [`Self::report`], but prints each registration of the instance `name` with its status.
+    pub(super) fn report_with_status(&mut self, output: &mut Output, name: &str, state: &RegistrationState) {
+        let RegistrationState::Registered { response, .. } = state else {
+            return self.report(output, state);
+        };
+        let status = response.instance.as_ref().map(v1::Instance::status).unwrap_or_default();
+        output.print_note(&format!("{name} is registered, {}", status.as_str_name()));
+        *self = Self::default();
+    }
+
     /// Creates a reporter for a registration whose `response` has already been printed.
     fn new(response: Arc<v1::RegisterResponse>) -> Self {
         Self {

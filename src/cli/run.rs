@@ -10,10 +10,11 @@ use roster_api::{
     time::format_duration,
     v1::{self, instance::Status},
 };
-use roster_client::{DEFAULT_TTL, Registration, RegistrationState};
+use roster_client::{DEFAULT_TTL, Registration};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
+    check::{self, CheckArgs},
     failure::Failure,
     instance::{InstanceArgs, format_key, port_host},
     process::{self, FORWARDED_SIGNALS},
@@ -21,6 +22,7 @@ use super::{
     session::Session,
     signals::Signals,
 };
+use crate::health_check::HealthCheck;
 
 /// The retry interval for detecting the local address, which requires resolving at least one endpoint's host name.
 const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,6 +39,10 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// exits. The signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The exit code is that of the
 /// command, or 128 + N if signal N killed it.
 ///
+/// With --check, the instance is UP once a probe succeeds, and DOWN while the probes fail. The metadata entry "check"
+/// then holds the reason. The check never changes DRAINING. An instance that changes more than 5 times in a minute
+/// stays DOWN for 1 to 10 minutes.
+///
 /// If the cluster is unavailable, the command starts anyway, and the instance is registered later. It is also
 /// registered again if its lease is lost. If roster itself is killed with SIGKILL, the instance remains until its
 /// lease expires.
@@ -47,6 +53,9 @@ Examples:
 
   # Start ./server only if the instance can be registered.
   roster run web/a --port http=8080 --zone a --tag canary --require -- ./server --listen :8080
+
+  # Take the instance out of service while its health endpoint fails or hangs.
+  roster run web --port http=8080 --check http://:8080/health -- ./server
 
   # Mark the instance as UP immediately.
   roster run worker --no-wait -- ./worker")]
@@ -62,17 +71,21 @@ pub(super) struct RunArgs {
     /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
+    #[command(flatten)]
+    check: CheckArgs,
 }
 
 impl RunArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
-        // Validate the instance key now, so that a usage error is reported before the child process starts.
+        // Validate the key and the check now, so that a usage error is reported before the child process starts.
         self.instance.key(session)?;
+        self.check.health_check("", &self.instance.ports)?;
         let mut registrar = Registrar {
             args: &self,
             session,
             pending_port: None,
+            health_check: None,
             registration: None,
         };
         if self.require {
@@ -108,16 +121,18 @@ struct Registrar<'a> {
     session: &'a mut Session,
     /// The host and port that must accept connections before the status becomes UP.
     pending_port: Option<(String, u16)>,
+    health_check: Option<HealthCheck>,
     registration: Option<Registration>,
 }
 
 impl Registrar<'_> {
-    /// Returns the initial record, and sets `pending_port`.
+    /// Returns the initial record, and sets `pending_port` and `health_check`.
     async fn prepare_record(&mut self) -> Result<v1::Instance, Failure> {
         let mut instance = self.args.instance.build_record(self.session).await?;
         ensure_id(&mut instance);
         self.pending_port = tcp_port(&instance).filter(|_| !self.args.no_wait);
-        if self.pending_port.is_some() {
+        self.health_check = self.args.check.health_check(&instance.address, &instance.ports)?;
+        if self.pending_port.is_some() || self.health_check.is_some() {
             instance.set_status(Status::Starting);
         }
         Ok(instance)
@@ -160,13 +175,16 @@ impl Registrar<'_> {
     }
 
     /// Registers the instance if necessary, prints its state changes, and moves it out of STARTING once its port
-    /// accepts connections.
+    /// accepts connections or its check succeeds.
     async fn keep_registered(&mut self) -> Infallible {
         let registration = match self.registration.take() {
             Some(registration) => registration,
             None => self.register_in_background().await,
         };
         let registration = self.registration.insert(registration);
+        if let Some(health_check) = &self.health_check {
+            return check::monitor(health_check, registration, self.session).await;
+        }
         let key = format_key(registration.key());
         let mut reporter = RegistrationReporter::default();
         loop {
@@ -176,14 +194,7 @@ impl Registrar<'_> {
                     let status = self.args.instance.status.unwrap_or(Status::Up);
                     registration.update(|instance| instance.set_status(status));
                 }
-                state = registration.changed() => match state {
-                    RegistrationState::Registered { response, .. } => {
-                        let status = response.instance.as_ref().map_or(Status::Unspecified, v1::Instance::status);
-                        self.session.output.print_note(&format!("{key} is registered, {}", status.as_str_name()));
-                        reporter = RegistrationReporter::default();
-                    }
-                    state => reporter.report(&mut self.session.output, &state),
-                },
+                state = registration.changed() => reporter.report_with_status(&mut self.session.output, &key, &state),
             }
         }
     }

@@ -8,10 +8,14 @@ mod deposed_leaders;
 mod freshness;
 #[path = "../harness/mod.rs"]
 mod harness;
+mod health_checks;
 mod leases;
 mod lists;
 mod settings;
 mod smoke;
+#[path = "../client/subprocess.rs"]
+#[allow(dead_code, reason = "the client tests use the rest")]
+mod subprocess;
 mod support;
 mod unavailability;
 mod watch_many;

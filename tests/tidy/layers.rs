@@ -73,9 +73,10 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
         banned: &["openraft", "rocksdb"],
     },
+    Layer { name: "health_check", imports: &[], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "cli",
-        imports: &["model", "wire", "config", "telemetry", "server"],
+        imports: &["model", "wire", "health_check", "config", "telemetry", "server"],
         banned: &["openraft", "rocksdb"],
     },
 ];

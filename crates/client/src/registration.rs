@@ -173,13 +173,22 @@ impl Registration {
     /// Changes the registered record, for example its status, weight or tags. The key and the incarnation can't change.
     /// If the cluster rejects the change, the state becomes `Failed`.
     pub fn update(&self, change: impl FnOnce(&mut v1::Instance)) {
+        self.record.send_if_modified(|instance| apply_change(instance, change));
+    }
+
+    /// Like [`Registration::update`], but sends nothing now. The change takes effect when the instance has to be
+    /// registered again. Use this after changing single fields with [`Client::update`], which leaves the others alone.
+    pub fn update_locally(&self, change: impl FnOnce(&mut v1::Instance)) {
         self.record.send_if_modified(|instance| {
-            let previous = instance.clone();
-            change(instance);
-            instance.key.clone_from(&previous.key);
-            instance.incarnation = previous.incarnation;
-            *instance != previous
+            apply_change(instance, change);
+            false
         });
+    }
+
+    /// Returns the incarnation in all requests of this registration.
+    #[must_use]
+    pub fn incarnation(&self) -> i64 {
+        self.record.borrow().incarnation
     }
 
     /// Deregisters the instance and stops the background task. Sends no request if the instance is known never to have
@@ -189,6 +198,15 @@ impl Registration {
         // The task is only cancelled when the runtime shuts down.
         self.task.await.unwrap_or_else(|_| Ok(Default::default()))
     }
+}
+
+/// Changes a record, except for its key and incarnation. Returns true if it differs afterwards.
+fn apply_change(instance: &mut v1::Instance, change: impl FnOnce(&mut v1::Instance)) -> bool {
+    let previous = instance.clone();
+    change(instance);
+    instance.key.clone_from(&previous.key);
+    instance.incarnation = previous.incarnation;
+    *instance != previous
 }
 
 /// Returns the Unix time in nanoseconds, so that a process that starts later gets a greater incarnation.

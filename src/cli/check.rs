@@ -1,0 +1,118 @@
+//! The health check of `roster run`: its options, and the loop that runs it beside the registration.
+
+use std::{cell::RefCell, convert::Infallible, time::Duration};
+
+use clap::{Args, builder::RangedI64ValueParser, value_parser};
+use roster_api::v1;
+use roster_client::{Registration, RegistrationState};
+use tokio::sync::watch;
+
+use super::{
+    failure::Failure, instance::format_key, register::RegistrationReporter, session::Session, values::parse_duration,
+};
+use crate::health_check::{Health, HealthCheck, ProbeSpec, apply_health, publish};
+
+const CHECK_DURATION_MIN: Duration = Duration::from_millis(10);
+const CHECK_DURATION_MAX: Duration = Duration::from_secs(3_600);
+
+#[derive(Args, Debug)]
+#[command(next_help_heading = "Health check")]
+pub(super) struct CheckArgs {
+    /// Probe that decides whether the instance is UP or DOWN: tcp, http://[HOST]:PORT/PATH (2xx), grpc[:SERVICE] or
+    /// exec:COMMAND (exit code 0); the default host is the instance's address
+    #[arg(long, value_name = "PROBE", conflicts_with_all = ["no_wait", "status"])]
+    #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "this is a help text")]
+    check: Option<ProbeSpec>,
+    /// Interval between probes
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_check_duration, requires = "check")]
+    check_interval: Duration,
+    /// Time after which a probe fails
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_check_duration, requires = "check")]
+    check_timeout: Duration,
+    /// Number of consecutive failures after which the instance is DOWN
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = count_parser(), requires = "check")]
+    check_fall: u32,
+    /// Number of consecutive successes after which the instance is UP
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = count_parser(), requires = "check")]
+    check_rise: u32,
+}
+
+impl CheckArgs {
+    /// Returns the health check for an instance with this address and these ports, if there is one.
+    pub(super) fn health_check(&self, address: &str, ports: &[v1::Port]) -> Result<Option<HealthCheck>, Failure> {
+        let Some(spec) = &self.check else { return Ok(None) };
+        let no_port = || Failure::Usage("this --check needs a TCP port: add --port".into());
+        Ok(Some(HealthCheck {
+            probe: spec.resolve(address, ports).ok_or_else(no_port)?,
+            interval: self.check_interval,
+            timeout: self.check_timeout,
+            fall: self.check_fall,
+            rise: self.check_rise,
+        }))
+    }
+}
+
+fn count_parser() -> RangedI64ValueParser<u32> {
+    value_parser!(u32).range(1..)
+}
+
+fn parse_check_duration(text: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text)?;
+    let is_valid = (CHECK_DURATION_MIN..=CHECK_DURATION_MAX).contains(&duration);
+    is_valid
+        .then_some(duration)
+        .ok_or_else(|| "must be between 10ms and 1h".into())
+}
+
+/// Runs the check, writes its result to the record, and prints the changes of the health and of the registration.
+pub(super) async fn monitor(check: &HealthCheck, registration: &mut Registration, session: &mut Session) -> Infallible {
+    let (key, incarnation) = (registration.key().clone(), registration.incarnation());
+    let name = format_key(&key);
+    let output = RefCell::new(&mut session.output);
+    let (probed_tx, mut probed) = watch::channel(Health::Starting(None));
+    let (to_publish, to_publish_rx) = watch::channel(Health::Starting(None));
+    let report = async {
+        let mut reporter = RegistrationReporter::default();
+        loop {
+            tokio::select! {
+                Ok(()) = probed.changed() => {
+                    let health = probed.borrow_and_update().clone();
+                    output.borrow_mut().print_note(&describe(&name, &health));
+                    registration.update_locally(|instance| apply_health(&health, instance));
+                    to_publish.send_replace(health);
+                }
+                state = registration.changed() => {
+                    if matches!(state, RegistrationState::Registered { .. }) {
+                        // The registration may have been sent before the last change.
+                        to_publish.send_modify(|_| {});
+                    }
+                    reporter.report_with_status(&mut output.borrow_mut(), &name, &state);
+                }
+            }
+        }
+    };
+    let mut last_reason = None;
+    let on_error = |error: &roster_client::Error| {
+        if last_reason.replace(error.reason()) != Some(error.reason()) {
+            output
+                .borrow_mut()
+                .print_recoverable_error("cannot store the result of the check, trying again", error);
+        }
+    };
+    tokio::select! {
+        never = check.run(|health| drop(probed_tx.send_replace(health.clone()))) => never,
+        never = publish(&session.client, &key, incarnation, to_publish_rx, check.interval, on_error) => never,
+        never = report => never,
+    }
+}
+
+fn describe(name: &str, health: &Health) -> String {
+    match health {
+        Health::Starting(reason) => format!(
+            "waiting for {name} to pass its check: {}",
+            reason.as_deref().unwrap_or("no result")
+        ),
+        Health::Up => format!("{name} passes its check"),
+        Health::Down(reason) => format!("{name} fails its check: {reason}"),
+    }
+}

@@ -1,0 +1,336 @@
+//! The probes of a health check: TCP, HTTP, gRPC and commands.
+
+use std::{fmt::Display, io, process::Stdio, str::FromStr, time::Duration};
+
+use http::{Request, Uri, header};
+use hyper_util::rt::TokioIo;
+use roster_api::v1;
+use roster_client::host_port;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::{
+    net::TcpStream,
+    process::{Child, Command},
+};
+use tonic::transport::Endpoint;
+use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
+
+const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
+const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
+
+/// A probe as the user wrote it. It may leave the host and the port to the instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ProbeSpec {
+    Tcp,
+    /// A GET request. An empty host means the instance's address.
+    Http {
+        host: String,
+        port: u16,
+        path: String,
+    },
+    Grpc {
+        service: String,
+    },
+    Exec {
+        command: String,
+    },
+}
+
+impl FromStr for ProbeSpec {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = || format!("invalid check {text:?}: expected {SYNTAX}");
+        match text.split_once(':').unwrap_or((text, "")) {
+            ("tcp", "") => Ok(Self::Tcp),
+            ("grpc", service) => Ok(Self::Grpc {
+                service: service.into(),
+            }),
+            ("exec", command) if !command.trim().is_empty() => Ok(Self::Exec {
+                command: command.into(),
+            }),
+            ("http", _) => parse_url(text).ok_or_else(invalid),
+            ("https", _) => Err("HTTPS checks are not supported: use 'exec:curl -fs https://…'".into()),
+            _ => Err(invalid()),
+        }
+    }
+}
+
+fn parse_url(text: &str) -> Option<ProbeSpec> {
+    let uri: Uri = text.parse().ok()?;
+    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
+    let has_port = authority.as_str() != authority.host();
+    Some(ProbeSpec::Http {
+        host: authority.host().trim_matches(['[', ']']).into(),
+        port: if has_port {
+            authority.port_u16().filter(|&port| port > 0)?
+        } else {
+            80
+        },
+        path: uri
+            .query()
+            .map_or_else(|| uri.path().into(), |query| format!("{}?{query}", uri.path())),
+    })
+}
+
+impl ProbeSpec {
+    /// Fills in the host and the port from the instance. Returns `None` if the probe needs a TCP port and the instance
+    /// has none.
+    pub(crate) fn resolve(&self, address: &str, ports: &[v1::Port]) -> Option<Probe> {
+        let tcp_ports = || ports.iter().filter(|port| !port.protocol.eq_ignore_ascii_case("udp"));
+        let to_address = |port: &v1::Port| {
+            host_port(
+                if port.address.is_empty() {
+                    address
+                } else {
+                    &port.address
+                },
+                port.number,
+            )
+        };
+        Some(match self.clone() {
+            Self::Tcp => Probe::Tcp {
+                address: to_address(tcp_ports().next()?),
+            },
+            Self::Http { host, port, path } => {
+                let address = host_port(if host.is_empty() { address } else { &host }, port.into());
+                Probe::Http { address, path }
+            }
+            Self::Grpc { service } => {
+                let port = tcp_ports().find(|port| port.name == "grpc").or(tcp_ports().next())?;
+                Probe::Grpc {
+                    address: to_address(port),
+                    service,
+                }
+            }
+            Self::Exec { command } => Probe::Exec { command },
+        })
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Probe {
+    /// Succeeds if the address accepts a connection.
+    Tcp { address: String },
+    /// Succeeds if a GET request returns a 2xx status.
+    Http { address: String, path: String },
+    /// Succeeds if the standard gRPC health service reports SERVING.
+    Grpc { address: String, service: String },
+    /// Succeeds if the shell command exits with 0.
+    Exec { command: String },
+}
+
+impl Probe {
+    /// Runs the probe once, on a new connection. An error is a short reason that contains no output of the instance.
+    pub(super) async fn run(&self, timeout: Duration) -> Result<(), String> {
+        let probe = async {
+            match self {
+                Self::Tcp { address } => connect(address).await.map(drop),
+                Self::Http { address, path } => http_get(address, path).await,
+                Self::Grpc { address, service } => grpc_check(address, service).await,
+                Self::Exec { command } => exec(command).await,
+            }
+        };
+        tokio::time::timeout(timeout, probe)
+            .await
+            .unwrap_or_else(|_| Err("timeout".into()))
+    }
+}
+
+async fn connect(address: &str) -> Result<TcpStream, String> {
+    TcpStream::connect(address).await.map_err(|error| match error.kind() {
+        io::ErrorKind::ConnectionRefused => "connection refused".into(),
+        _ => failed("cannot connect")(error),
+    })
+}
+
+async fn http_get(address: &str, path: &str) -> Result<(), String> {
+    let request = Request::get(path)
+        .header(header::HOST, address)
+        .header(header::USER_AGENT, USER_AGENT);
+    let request = request.body(String::new()).map_err(failed("invalid address"))?;
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(connect(address).await?));
+    let (mut sender, connection) = handshake.await.map_err(failed("http error"))?;
+    let response = sender.send_request(request);
+    tokio::pin!(response);
+    // The connection does the I/O. When it ends, the response or its error is ready.
+    let response = tokio::select! {
+        response = &mut response => response,
+        _ = connection => response.await,
+    };
+    match response.map_err(failed("no http response"))?.status() {
+        status if status.is_success() => Ok(()),
+        status => Err(format!("http {}", status.as_u16())),
+    }
+}
+
+async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed("invalid address"))?;
+    let channel = endpoint.connect().await.map_err(failed("cannot connect"))?;
+    let response = HealthClient::new(channel)
+        .check(HealthCheckRequest {
+            service: service.into(),
+        })
+        .await;
+    let response = response.map_err(|status| format!("grpc {}", roster_client::code_name(status.code())))?;
+    match response.get_ref().status() {
+        ServingStatus::Serving => Ok(()),
+        status => Err(format!("grpc {}", status.as_str_name())),
+    }
+}
+
+async fn exec(command: &str) -> Result<(), String> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).process_group(0);
+    shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut group = ProcessGroup(shell.spawn().map_err(failed("cannot start sh"))?);
+    match group
+        .0
+        .wait()
+        .await
+        .map_err(failed("cannot wait for the command"))?
+        .code()
+    {
+        Some(0) => Ok(()),
+        Some(code) => Err(format!("exit {code}")),
+        None => Err("killed by a signal".into()),
+    }
+}
+
+/// The leader of a process group. If it is dropped before it has exited, the whole group is killed.
+struct ProcessGroup(Child);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(id) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
+            && let Err(error) = kill_process_group(id, Signal::KILL)
+        {
+            tracing::debug!(%error, "cannot kill a check command");
+        }
+    }
+}
+
+/// Returns a function that replaces an error by `reason`, and logs the details.
+fn failed<E: Display>(reason: &str) -> impl FnOnce(E) -> String {
+    move |error| {
+        tracing::debug!(%error, reason, "probe failed");
+        reason.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    fn resolve(text: &str) -> Option<Probe> {
+        let ports = ["dns=53/udp", "http=80", "grpc=90"].map(|text| {
+            let (name, rest) = text.split_once('=').unwrap();
+            let (number, protocol) = rest.split_once('/').unwrap_or((rest, ""));
+            v1::Port {
+                name: name.into(),
+                number: number.parse().unwrap(),
+                protocol: protocol.into(),
+                address: String::new(),
+            }
+        });
+        text.parse::<ProbeSpec>().ok()?.resolve("::1", &ports)
+    }
+
+    #[test]
+    fn probes_default_to_the_instance_address() {
+        let http = |address: &str, path: &str| {
+            Some(Probe::Http {
+                address: address.into(),
+                path: path.into(),
+            })
+        };
+        assert_eq!(
+            resolve("tcp"),
+            Some(Probe::Tcp {
+                address: "[::1]:80".into()
+            })
+        );
+        assert_eq!(
+            resolve("grpc:a.B"),
+            Some(Probe::Grpc {
+                address: "[::1]:90".into(),
+                service: "a.B".into()
+            })
+        );
+        assert_eq!(resolve("http://:81/health?full"), http("[::1]:81", "/health?full"));
+        assert_eq!(resolve("http://web"), http("web:80", "/"));
+        assert_eq!(resolve("http://[::2]:81"), http("[::2]:81", "/"));
+        assert_eq!(ProbeSpec::Tcp.resolve("::1", &[]), None);
+        for text in [
+            "",
+            "tcp:80",
+            "exec:",
+            "http:8080",
+            "http://:0/",
+            "http://:99999/",
+            "http://a@b/",
+            "https://b/",
+        ] {
+            assert_eq!(resolve(text), None, "{text:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn http_probe_requires_a_2xx_status() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let probe = Probe::Http {
+            address: listener.local_addr().unwrap().to_string(),
+            path: "/".into(),
+        };
+        for (response, expected) in [
+            ("HTTP/1.1 204 No Content\r\n\r\n", Ok(())),
+            ("HTTP/1.0 200 OK\r\n\r\nbody", Ok(())),
+            ("HTTP/1.1 302 Found\r\n\r\n", Err("http 302")),
+            ("secret\r\n", Err("no http response")),
+            ("", Err("no http response")),
+        ] {
+            let serve = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert!(stream.read(&mut [0; 1_024]).await.unwrap() > 0);
+                stream.write_all(response.as_bytes()).await.unwrap();
+            };
+            let (result, ()) = tokio::join!(probe.run(TIMEOUT), serve);
+            assert_eq!(result, expected.map_err(String::from), "{response:?}");
+        }
+        assert_eq!(probe.run(Duration::from_millis(50)).await, Err("timeout".into()));
+    }
+
+    #[tokio::test]
+    async fn exec_probe_reports_the_exit_code() {
+        assert_eq!(resolve("exec:true").unwrap().run(TIMEOUT).await, Ok(()));
+        assert_eq!(resolve("exec:exit 3").unwrap().run(TIMEOUT).await, Err("exit 3".into()));
+    }
+
+    #[tokio::test]
+    async fn abandoned_command_is_killed_with_its_children() {
+        // The grandchild keeps a connection open for as long as it lives.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let probe = resolve(&format!(
+            "exec:bash -c 'exec sleep 60 3<>/dev/tcp/127.0.0.1/{port}' & wait"
+        ))
+        .unwrap();
+        let mut stream = tokio::select! {
+            result = probe.run(TIMEOUT) => panic!("the probe ended: {result:?}"),
+            accepted = listener.accept() => accepted.unwrap().0,
+        };
+        assert_eq!(
+            tokio::time::timeout(TIMEOUT, stream.read(&mut [0]))
+                .await
+                .unwrap()
+                .unwrap(),
+            0
+        );
+    }
+}

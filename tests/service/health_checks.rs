@@ -1,0 +1,195 @@
+//! Tests of `roster run --check` on a real cluster.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use roster::wire::v1::{Instance, instance::Status};
+use roster_client::{Client, Options};
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tokio::time::Instant;
+
+use crate::{
+    TIMEOUT,
+    harness::processes::Cluster,
+    subprocess::{RunningCommand, run_roster},
+    support::key,
+};
+
+/// A node, and an instance that is healthy while a file exists.
+struct Fixture {
+    cluster: Cluster,
+    endpoint: String,
+    client: Client,
+    run: Option<RunningCommand>,
+    directory: TempDir,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        let cluster = Cluster::start(1).await;
+        let endpoint = cluster.nodes[0].addresses.client.to_string();
+        let directory = TempDir::new().expect("a temporary directory");
+        let check = format!(
+            "--check=exec:cd {}; echo >>probes; test -e healthy",
+            directory.path().display()
+        );
+        let args = [
+            "run",
+            "web/a",
+            "--ttl=3s",
+            "--check-interval=20ms",
+            &check,
+            "--",
+            "sleep",
+            "120",
+        ];
+        Self {
+            run: Some(RunningCommand::start(&endpoint, &args)),
+            client: Client::new(endpoint.parse().expect("a valid endpoint"), Options::default()),
+            cluster,
+            endpoint,
+            directory,
+        }
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn set_healthy(&self, is_healthy: bool) {
+        let file = self.file("healthy");
+        if is_healthy {
+            fs::write(file, "")
+        } else {
+            fs::remove_file(file)
+        }
+        .expect("the directory is writable");
+    }
+
+    fn roster(&self, args: &[&str]) {
+        run_roster(&self.endpoint, args).assert_success();
+    }
+
+    async fn wait_for<T>(&self, description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            if let Some(value) = poll().await {
+                return value;
+            }
+            let output = self.run.as_ref().map(RunningCommand::output);
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for {description}: {output:?}"
+            );
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    async fn wait_for_record(&self, status: Status, reason: Option<&str>) -> Instance {
+        let poll = async || {
+            let request = roster::wire::v1::GetRequest {
+                key: Some(key("web", "a")),
+                read: None,
+            };
+            let record = self.client.get(request).await.ok()?.instance?;
+            (record.status() == status && record.metadata.get("check").map(String::as_str) == reason).then_some(record)
+        };
+        self.wait_for(&format!("{status:?} with reason {reason:?}"), poll).await
+    }
+
+    async fn wait_for_probes(&self, count: u64) {
+        let probes = || fs::metadata(self.file("probes")).map_or(0, |file| file.len());
+        let goal = probes() + count;
+        self.wait_for("more probes", async || (probes() >= goal).then_some(()))
+            .await;
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        // Killing `roster run` would leave its child running.
+        if let Some(run) = self.run.take() {
+            run.send_signal(Signal::TERM);
+            run.wait();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_follows_the_check_and_only_changes_are_written() {
+    let fixture = Fixture::start().await;
+    fixture.wait_for_record(Status::Starting, None).await;
+    for (is_healthy, status, reason) in [
+        (true, Status::Up, None),
+        (false, Status::Down, Some("exit 1")),
+        (true, Status::Up, None),
+    ] {
+        fixture.set_healthy(is_healthy);
+        let record = fixture.wait_for_record(status, reason).await;
+        fixture.wait_for_probes(5).await;
+        assert_eq!(fixture.wait_for_record(status, reason).await, record);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_keeps_a_drain_and_other_changes() {
+    let fixture = Fixture::start().await;
+    fixture.set_healthy(true);
+    fixture.wait_for_record(Status::Up, None).await;
+    fixture.roster(&["update", "web/a", "--status=draining", "--weight=7"]);
+    fixture.set_healthy(false);
+    fixture.wait_for_record(Status::Draining, Some("exit 1")).await;
+    fixture.set_healthy(true);
+    assert_eq!(fixture.wait_for_record(Status::Draining, None).await.weight, Some(7));
+
+    // Ending the drain doesn't send traffic to a failing instance for long.
+    fixture.set_healthy(false);
+    fixture.wait_for_record(Status::Draining, Some("exit 1")).await;
+    fixture.roster(&["update", "web/a", "--status=up"]);
+    fixture.wait_for_record(Status::Down, Some("exit 1")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_registration_has_the_current_health() {
+    let fixture = Fixture::start().await;
+    fixture.set_healthy(true);
+    let before = fixture.wait_for_record(Status::Up, None).await;
+    fixture.roster(&["lease", "revoke", &before.lease_id.to_string()]);
+    let after = fixture.wait_for_record(Status::Up, None).await;
+    assert!(
+        after.create_revision > before.mod_revision && after.create_revision == after.mod_revision,
+        "{after:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn probes_continue_while_the_cluster_is_unreachable() {
+    let fixture = Fixture::start().await;
+    fixture.set_healthy(true);
+    fixture.wait_for_record(Status::Up, None).await;
+    fixture.cluster.nodes[0].pause();
+    fixture.set_healthy(false);
+    fixture.wait_for_probes(10).await;
+    fixture.cluster.nodes[0].resume();
+    fixture.wait_for_record(Status::Down, Some("exit 1")).await;
+}
+
+#[test]
+fn invalid_check_does_not_start_the_command() {
+    for flags in [
+        &["--check=tcp"][..],
+        &["--check=udp"],
+        &["--check-fall=3"],
+        &["--check=exec:true", "--no-wait"],
+    ] {
+        let output = run_roster(
+            "127.0.0.1:1",
+            &[&["run", "web/a"], flags, &["--", "echo", "started"]].concat(),
+        );
+        assert_eq!(
+            (output.code, output.out.as_str()),
+            (Some(2), ""),
+            "{flags:?}: {output:?}"
+        );
+    }
+}
