@@ -81,7 +81,8 @@ impl TickSchedule {
     }
 
     /// Returns true if a tick entry should be proposed now. `next_deadline` is the earliest lease deadline, `reading`
-    /// is the current lease time, and `in_flight` is true if a proposed entry hasn't been applied yet.
+    /// is the current reading of the leader's lease clock, and `in_flight` is true if a proposed entry hasn't been
+    /// applied yet.
     ///
     /// If a lease is past its deadline, a tick is due immediately, unless an in-flight entry will already expire that
     /// lease. Otherwise, a tick is due every [`LeaseClock::TICK_INTERVAL`]. Regular ticks keep the replicated lease

@@ -127,7 +127,7 @@ async fn local_address(endpoints: &Endpoints) -> Result<IpAddr, String> {
 }
 
 async fn local_address_for(endpoint: &Endpoint) -> io::Result<IpAddr> {
-    let mut last_error = io::Error::other("the host name has no address");
+    let mut last_error = io::Error::other("the host name did not resolve to any address");
     for remote in lookup_host((endpoint.host(), endpoint.port())).await? {
         let wildcard: IpAddr = if remote.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()

@@ -149,8 +149,8 @@ impl Output {
     }
 }
 
-/// Waits until the reader of standard output closes the pipe. This has to poll, because only a write returns `EPIPE`,
-/// and an idle command doesn't write.
+/// Waits until the reader of standard output closes the pipe. Polling is necessary, because only a write returns
+/// `EPIPE`, and an idle command doesn't write.
 pub(super) async fn wait_for_closed_pipe() -> Failure {
     let stdout = io::stdout();
     loop {

@@ -94,8 +94,8 @@ impl RunArgs {
                 signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
             }
         } else if self.instance.address.is_some() {
-            // Set `pending_port` for the check below. Without `--address`, skip this step: detecting the local address
-            // may block on DNS, which would delay the child process.
+            // Set `pending_port` for `warn_if_port_is_open` below. Without `--address`, skip this step: detecting the
+            // local address may block on DNS, which would delay the child process.
             registrar.prepare_record().await?;
         }
         registrar.warn_if_port_is_open().await;

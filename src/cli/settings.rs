@@ -7,7 +7,7 @@ use roster_api::{limits, v1};
 
 use super::{failure::Failure, session::Session, table::ColumnAligner};
 
-/// The name of the setting that limits which log format version the cluster may use.
+/// The name of the setting that limits which Raft log and snapshot format the cluster may use.
 const FORMAT_MAX_SETTING: &str = "format-max";
 
 /// Shows or changes the cluster-wide settings

@@ -118,7 +118,8 @@ pub struct Config {
     /// The additional host names that HTTP requests may use, in lower case.
     pub allowed_hosts: Vec<String>,
     pub timings: Timings,
-    /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
+    /// The growth of the Raft log that triggers a snapshot. If the last snapshot is larger, its size is the threshold
+    /// instead.
     pub snapshot_after_bytes: u64,
     /// The number of entries to keep when the log is compacted, so that slow followers can catch up.
     pub log_kept_entries: u64,

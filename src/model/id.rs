@@ -20,7 +20,7 @@ macro_rules! u64_newtype {
 
         impl $name {
             /// Converts to `i64`, because the API has no unsigned 64-bit fields. Values never exceed `i64::MAX`:
-            /// parsing rejects larger ones, and counters can't reach them.
+            /// parsing rejects larger values, and no counter grows that large.
             pub fn as_i64(self) -> i64 {
                 i64::try_from(self.0).unwrap_or(i64::MAX)
             }
@@ -41,8 +41,8 @@ u64_newtype! {
     LogIndex
 }
 u64_newtype! {
-    /// A position in the registry's history. Each command that changes something increments it by one, and so does each
-    /// lease expiry. A new registry is at revision 0.
+    /// A position in the registry's history. Each command that changes something increments the revision by one, and so
+    /// does each lease expiry. A new registry is at revision 0.
     Revision
 }
 u64_newtype! {

@@ -1,7 +1,7 @@
 //! Compact strings, tags and metadata for records.
 //!
-//! Tags and metadata are stored as sorted slices, because most records have only a few entries. A B-tree would allocate
-//! space for eleven elements even to store just one.
+//! Tags and metadata are stored as sorted slices, because most records have only a few entries. A `BTreeMap` would
+//! allocate space for eleven elements even to store just one.
 
 use std::ops::Deref;
 

@@ -32,7 +32,7 @@ const BATCH_THRESHOLDS: &[BatchThreshold] = &[
     BatchThreshold::new(QUEUE_CAPACITY, Duration::from_millis(1)),
     BatchThreshold::new(QUEUE_CAPACITY, Duration::from_millis(5)),
 ];
-/// The timeout for one read index request. If the request fails, its reads wait for the next one.
+/// The timeout for one read index request. If the request fails, its reads wait for the next request.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which an idle node requests a read index, to bound the age of its state.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);

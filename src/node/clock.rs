@@ -10,13 +10,13 @@ use crate::model::{NodeId, Term};
 /// The time source for lease expiry, staleness bounds and the deadlines of forwarded requests. Local timeouts use
 /// tokio's clock.
 pub trait Clock: Send + Sync + 'static {
-    /// Returns monotonic time since an arbitrary epoch, including time spent in system suspend.
+    /// Returns monotonic time since an arbitrary epoch, on a clock that keeps running while the host is suspended.
     fn now(&self) -> Duration;
     /// Returns the Unix time in milliseconds. It is for display only: no decision depends on it.
     fn wall_ms(&self) -> u64;
 }
 
-/// The machine's clocks: `CLOCK_BOOTTIME` and the wall clock.
+/// The host's clocks: `CLOCK_BOOTTIME` and the wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 

@@ -161,7 +161,7 @@ impl Node {
         .await;
     }
 
-    /// Converts a deadline to this node's [`Clock`](super::Clock), which includes suspended time.
+    /// Converts a deadline to this node's [`Clock`](super::Clock), which keeps running while the host is suspended.
     fn to_clock_time(&self, deadline: Instant) -> Duration {
         self.now() + deadline.saturating_duration_since(Instant::now())
     }
@@ -224,7 +224,7 @@ impl Node {
             .await
     }
 
-    /// Requests a read index from the leader. It covers every write that was acknowledged before the call.
+    /// Requests a read index from the leader. The index covers every write that was acknowledged before the call.
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<LogIndex, Failure> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         match self.locate_leader() {

@@ -1,8 +1,8 @@
 //! A member of the cluster, and the API that the service layer calls.
 //!
 //! [`forward`] sends each call to the current leader, whose [`proposer`] batches the waiting writes into log entries.
-//! Each node batches its clients' lease renewals and read index requests, and retains past states of the registry so
-//! that all pages of a list reflect the same revision.
+//! Each node batches its clients' lease renewals and read index requests, and pins point-in-time views of the registry
+//! so that all pages of a paginated list reflect the same revision.
 //!
 //! The error of a failed write tells whether the write may have taken effect. A linearizable read reflects every write
 //! that was acknowledged before it. No call waits longer than its caller's deadline.

@@ -13,7 +13,7 @@ use crate::registry::State;
 const PINS_MAX: usize = 64;
 /// The time for which a state is retained for a paginated list. Reading a page restarts the timeout.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit on the estimated memory of old records that only pinned states keep alive.
+/// The limit on the estimated memory that pins retain: old records that are no longer part of the live state.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
 /// The estimated memory that a pinned state retains per lease. A renewal copies the lease in the live state, and the
 /// pinned state keeps the old copy alive.
@@ -72,7 +72,7 @@ impl Pins {
             let pins = &mut self.0.lock().pins;
             pins.retain(|pin| pin.expires_at > Instant::now());
             // Pinned states share memory. Going from newest to oldest, count only the records that each state doesn't
-            // share with the one before it, starting with the live state.
+            // share with the next newer state. The newest pin is compared with the live state.
             let (mut total_bytes, mut newer) = (0, &live_state);
             let within_limit = pins.iter().rev().take_while(|&pin| {
                 total_bytes +=

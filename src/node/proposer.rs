@@ -53,7 +53,8 @@ const RENEWAL_QUEUE_CAPACITY: usize = 4_096;
 const ENTRY_MAX_BYTES: usize = 2_560 << 10;
 /// The maximum number of writes in an entry.
 const ENTRY_MAX_WRITES: usize = 4_096;
-/// Smaller writes are counted as this size, so that the limit on an entry's bytes also enforces `ENTRY_MAX_WRITES`.
+/// The minimum size that a write counts towards `ENTRY_MAX_BYTES`. Smaller writes are rounded up, so that the limit on
+/// an entry's bytes also enforces `ENTRY_MAX_WRITES`.
 const MIN_BYTES_COUNTED_PER_WRITE: usize = ENTRY_MAX_BYTES / ENTRY_MAX_WRITES;
 /// The maximum number of renewals in an entry. A call is never split, so one large call can exceed this limit.
 pub(super) const ENTRY_MAX_RENEWALS: usize = 100_000;
@@ -79,7 +80,7 @@ impl Call for WaitingRenewals {
 struct Caller<T> {
     /// If set, the call is proposed only while this node is leader in this term.
     term: Option<Term>,
-    /// The deadline on the node's [`Clock`], which includes suspended time.
+    /// The deadline on the node's [`Clock`], which keeps running while the host is suspended.
     propose_by: Duration,
     reply: oneshot::Sender<Result<T, Failure>>,
 }
@@ -302,9 +303,9 @@ impl Proposer {
         let (leader_term, now) = (self.lead.as_ref().map(|lead| lead.term), self.clock.now());
         // Report `DiskFull` only with a quorum. Without one, the peers' disk reports may be outdated, and this node may
         // have been deposed.
-        let full = has_quorum && self.writes.calls().next().is_some() && !self.raft.quorum_has_space();
+        let quorum_lacks_space = has_quorum && self.writes.calls().next().is_some() && !self.raft.quorum_has_space();
         let rejected = self.writes.remove(|(write, caller, _)| {
-            let disk_full = (full && write.request.command.adds_data()).then_some(Failure::DiskFull);
+            let disk_full = (quorum_lacks_space && write.request.command.adds_data()).then_some(Failure::DiskFull);
             caller.precondition_failure(leader_term, now).or(disk_full)
         });
         for ((_, caller, _), failure) in rejected {

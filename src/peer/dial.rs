@@ -46,8 +46,8 @@ pub(crate) enum ConnectionClass {
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PeerError {
-    /// The request was not sent, because the other node is unreachable or rejects calls from this one. It had no
-    /// effect.
+    /// The request was not sent, because the other node is unreachable or rejects calls from this node. The request had
+    /// no effect.
     #[error("not sent: {0}")]
     NotSent(String),
     /// The request was not sent, because the queue for the peer is full. It had no effect.

@@ -39,7 +39,7 @@ use crate::{
 const QUEUE_CAPACITY: usize = 4_096;
 /// The maximum number of in-flight requests per node.
 pub(super) const IN_FLIGHT_MAX: usize = 8_192;
-/// The maximum number of requests buffered between the stream and the transport.
+/// The maximum number of requests buffered between the stream task and the gRPC transport.
 const OUTBOUND_BUFFER_CAPACITY: usize = 64;
 /// The timeout for opening the stream, including the connection.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,8 +6,8 @@
 //! A forwarded request either gets a response, is definitely not sent, or is sent with an unknown outcome. This module
 //! reports which case occurred and never retries. The caller can safely retry an unsent request elsewhere.
 //!
-//! If a connection becomes unresponsive, the node that opened it closes it within 2.5 s, and the node that accepted it
-//! within 5 s. Every queue is bounded. This module doesn't interpret messages and doesn't know the leader.
+//! If a connection becomes unresponsive, the dialing node closes it within 2.5 s, and the accepting node within 5 s.
+//! Every queue is bounded. This module doesn't interpret messages and doesn't know the leader.
 
 mod accept;
 mod dial;

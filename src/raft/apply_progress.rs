@@ -42,7 +42,7 @@ pub(super) struct ApplyProgress {
     state_waiters: Mutex<StateWaiters>,
 }
 
-/// The log growth since the last snapshot was started. It determines when the next one is needed.
+/// The log growth since the last snapshot was started. It determines when the next snapshot is needed.
 #[derive(Debug, Default)]
 struct LogGrowth {
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.

@@ -90,7 +90,7 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, CodecError> {
     Err(CodecError::Invalid(message.into()))
 }
 
-fn check_range(field: &str, value: u64) -> Result<u64, CodecError> {
+fn check_index_or_term(field: &str, value: u64) -> Result<u64, CodecError> {
     if value <= INDEX_OR_TERM_MAX {
         Ok(value)
     } else {
@@ -110,7 +110,10 @@ pub(super) fn log_id_from_proto(id: &internal::LogId) -> Result<LogId, CodecErro
 }
 
 fn checked_log_id(term: u64, index: u64) -> Result<LogId, CodecError> {
-    Ok(log_id(check_range("term", term)?, check_range("log index", index)?))
+    Ok(log_id(
+        check_index_or_term("term", term)?,
+        check_index_or_term("log index", index)?,
+    ))
 }
 
 pub(super) fn optional_log_id_from_proto(id: Option<&internal::LogId>) -> Result<Option<LogId>, CodecError> {
@@ -129,7 +132,7 @@ pub(super) fn vote_from_proto(vote: Option<&internal::Vote>) -> Result<Vote, Cod
     let Some(vote) = vote else {
         return invalid("missing vote");
     };
-    let term = check_range("term", vote.term)?;
+    let term = check_index_or_term("term", vote.term)?;
     Ok(if vote.committed {
         Vote::new_committed(term, vote.node_id)
     } else {
@@ -309,7 +312,7 @@ pub(super) fn append_request_from_proto(
 ) -> Result<AppendEntriesRequest<TypeConfig>, CodecError> {
     let vote = vote_from_proto(request.vote.as_ref())?;
     if !vote.committed {
-        return invalid("invalid AppendEntries request: the sender's vote is not committed");
+        return invalid("invalid AppendEntries request: the sender is not an elected leader");
     }
     let prev_log_id = optional_log_id_from_proto(request.prev_log_id.as_ref())?;
     let entries = entries_from_bytes(request.records)?;

@@ -21,8 +21,8 @@ use super::types::TypeConfig;
 
 /// The maximum delay for an append that only carries the commit index. Timer granularity may add 1 ms.
 const EMPTY_APPEND_DELAY_MAX: Duration = Duration::from_millis(1);
-/// Delaying an empty append only pays off if new entries follow within `EMPTY_APPEND_DELAY_MAX`. That must happen this
-/// many times in a row before any append is delayed.
+/// Delaying an empty append only pays off if new entries follow within `EMPTY_APPEND_DELAY_MAX`. Delaying starts once
+/// entries have followed that quickly this many times in a row.
 const MERGEABLE_NOTICES_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -31,7 +31,7 @@ type Append = AppendEntriesRequest<TypeConfig>;
 /// index instead.
 struct EmptyAppendFilter<S> {
     input: Fuse<S>,
-    /// The arrival time of the first empty append since the last one that had entries.
+    /// The arrival time of the first empty append since the last append with entries.
     first_notice_at: Option<Instant>,
     pending_notice: Option<Append>,
     /// The number of consecutive empty appends that were followed by new entries within `EMPTY_APPEND_DELAY_MAX`.

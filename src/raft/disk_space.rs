@@ -1,4 +1,4 @@
-//! Keeps nodes and leases working when disks fill up.
+//! Keeps nodes running and leases renewable when disks fill up.
 //!
 //! A full disk must neither terminate a node nor block writes that shrink the registry. ADR 13 explains the rules.
 
@@ -14,7 +14,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{handle::SharedState, leadership::best_successor};
 use crate::model::NodeId;
 
-/// The interval at which a node that is low on disk space purges its log.
+/// The interval at which a node that is low on disk space purges its Raft log.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a leader with a full disk transfers leadership. Disks often fill up together, so this gives the
 /// followers time to report that theirs are full too.

@@ -1,12 +1,13 @@
 //! Requests elections early, so that the cluster doesn't have to wait for a random election timeout.
 //!
 //! When a connection from the leader closes, the leader has probably died. The node then requests an election as soon
-//! as the leader's lease allows one.
+//! as the *leader lease* has expired. This lease is part of openraft's election protocol, and is unrelated to the
+//! registry's leases.
 //!
-//! A voter rejects all candidates until the leader's lease expires, and every append it receives extends that lease.
-//! The node therefore makes its first attempt just after the lease has expired locally, and retries because the lease
-//! may expire later on other voters. Voters stagger their attempts to avoid a split vote. Each attempt starts with a
-//! pre-vote, so it doesn't disturb a leader that is still alive.
+//! A voter rejects all candidates until the leader's lease expires, and every append that the voter receives extends
+//! that lease. The node therefore makes its first attempt just after the lease has expired locally, and retries because
+//! the lease may expire later on other voters. Voters stagger their attempts to avoid a split vote. Each attempt starts
+//! with a pre-vote, so it doesn't disturb a leader that is still alive.
 //!
 //! Elections are also requested when any member, including this node, starts up while there is no leader.
 

@@ -4,7 +4,7 @@ use tokio::sync::watch;
 
 use super::codec::CodecError;
 
-/// A shared slot for the first fatal error. The process must exit once it is set.
+/// A shared slot for the first fatal error. The process must exit once the slot holds an error.
 #[derive(Clone, Debug, Default)]
 pub struct FatalErrorSlot(watch::Sender<Option<String>>);
 

@@ -341,13 +341,13 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
 
 fn entries() -> Vec<LogEntry> {
     let mut payloads = vec![EntryPayload::Membership(membership()), EntryPayload::Blank];
-    let mut number = 0_u8;
+    let mut request_number = 0_u8;
     for (seconds, commands) in batches() {
         let writes = commands.into_iter().map(|request| {
-            number += 1;
+            request_number += 1;
             let command = internal::Command {
                 request: Some(request),
-                request_id: vec![number; 16].into(),
+                request_id: vec![request_number; 16].into(),
                 request_checksum: 7,
             };
             Write::decode(command.encode_to_vec().into()).unwrap()

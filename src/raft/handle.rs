@@ -83,7 +83,8 @@ pub(super) struct SharedState {
 }
 
 impl SharedState {
-    /// Calls `read` with openraft's current metrics. `read` must be quick, because it blocks updates to them.
+    /// Calls `read` with openraft's current metrics. `read` must be quick, because openraft can't update the metrics
+    /// while it runs.
     pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
         read(&self.core.metrics().borrow_watched())
     }
@@ -375,8 +376,8 @@ impl Raft {
     /// Stops Raft and waits until all of its tasks have exited. Proposals still in flight fail with
     /// [`ProposeError::Unknown`]. The caller must close the log.
     pub async fn shutdown(&self) {
-        // Stop the tasks that call into openraft first, because it logs an error for any message that arrives after it
-        // has stopped.
+        // First stop the tasks that call into openraft, because openraft logs an error for any message that arrives
+        // after it has stopped.
         self.shared.stopping.cancel();
         self.shared.core_tasks.close();
         // A timeout is harmless: at worst, openraft logs an error about a late message.

@@ -43,7 +43,7 @@ pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     entry_cache: Arc<Mutex<EntryCache>>,
     latest_vote: Arc<Mutex<Option<Vote>>>,
-    /// Stops the node if a newer version wrote the log.
+    /// Receives the fatal error if a newer version of Roster wrote the log.
     pub(super) fatal: FatalErrorSlot,
 }
 
@@ -96,7 +96,7 @@ impl Log {
 
     /// Like [`read`](Self::read), but starts at once instead of when the future is polled.
     fn prefetch(&self, start: u64, end: u64, max_bytes: usize) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
-        // Try the memory first: while the disk is full, reads from the database can block indefinitely.
+        // Try the in-memory caches first: while the disk is full, reads from the database can block indefinitely.
         match self.read_from_memory(start, end, max_bytes).transpose() {
             Some(result) => Box::pin(future::ready(result)),
             None => self.read_in_background(start, end, max_bytes),

@@ -25,8 +25,9 @@
 //! - All tasks run on the runtime in [`RaftOptions`].
 //! - A disk failure stops openraft, and [`Raft::fatal`] reports it.
 //!
-//! The module also contains safeguards that openraft leaves to its users. A restarted leader doesn't resume its term
-//! without a vote. A node that has lost acknowledged entries is quarantined, and its vote doesn't count.
+//! The module also contains safeguards that openraft leaves to its users. A restarted leader doesn't resume leadership
+//! without winning a new election. A node that has lost acknowledged entries is quarantined, and its vote doesn't
+//! count.
 //!
 //! The module doesn't manage TTLs, assign lease time to entries or retry proposals.
 

@@ -46,7 +46,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_QUEUE_CAPACITY: usize = 2;
 /// The delay before resending a snapshot to a node without disk space.
 const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
-/// The backoff for an unreachable node, in milliseconds. The last delay is used for all further retries.
+/// The successive retry delays for an unreachable node, in milliseconds. The last delay is used for all further
+/// retries.
 const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;

@@ -102,8 +102,9 @@ impl Acknowledgements {
         *highest = (*highest).max(committed_ack);
     }
 
-    /// Handles a log conflict that a peer reported in `term`. Quarantines the peer and returns true if it had already
-    /// acknowledged the conflicting index. Ignores a conflict from an earlier term: the peer may have caught up since.
+    /// Handles a log conflict that a peer reported in `term`. If the peer had already acknowledged the conflicting
+    /// index, quarantines the peer and returns true. Ignores a conflict from an earlier term: the peer may have caught
+    /// up since.
     pub(super) fn report_conflict(&self, peer: NodeId, term: u64, conflict: LogId) -> bool {
         let mut inner = self.0.lock();
         if term != inner.term {

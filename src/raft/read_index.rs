@@ -1,13 +1,13 @@
 //! Determines read indexes. A node may serve a linearizable read once it has applied the read index.
 //!
 //! The leader's commit index is a valid read index once a quorum of voters has confirmed the leader and its term *after
-//! the read arrived*. A new leader would need a vote from one of those voters, so none can have committed anything
-//! before the read arrived. The commit index therefore covers all writes acknowledged before the read, provided that
-//! the leader has committed an entry in its current term.
+//! the read arrived*. A new leader would need a vote from one of those voters, so no newer leader can have committed
+//! anything before the read arrived. The commit index therefore covers all writes acknowledged before the read,
+//! provided that the leader has committed an entry in its current term.
 //!
-//! A follower's read index request also counts as its confirmation. With three voters, the leader and that follower
-//! already form a quorum. Otherwise, the leader first asks the voters that it heard from most recently, and the
-//! remaining voters after a short delay.
+//! A follower's read index request also counts as that follower's confirmation of the leader. With three voters, the
+//! leader and that follower already form a quorum. Otherwise, the leader first asks the voters that it heard from most
+//! recently, and the remaining voters after a short delay.
 //!
 //! openraft's own ReadIndex implementation isn't used, because it accepts confirmations sent before the read arrived
 //! (see `docs/adr/0015-read-indexes.md`).

@@ -298,7 +298,8 @@ impl Drop for CloseWindowOnDrop {
     }
 }
 
-/// An incoming stream of appends. If it breaks, the leader may be dead, which triggers a [`failover`](super::failover).
+/// An incoming stream of appends. A broken stream suggests that the leader has died, so it triggers a
+/// [`failover`](super::failover).
 struct IncomingAppends {
     raft: Arc<SharedState>,
     from: NodeId,

@@ -177,7 +177,7 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
 }
 
 /// Triggers a snapshot whenever one is due and fits on the disk. openraft ignores the trigger while it is building a
-/// snapshot, so this task retries for as long as one is due.
+/// snapshot, so this task repeats the trigger for as long as a snapshot is due.
 pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
     let mut deferred = false;
     let mut size_cache = None;
@@ -230,7 +230,7 @@ fn find_space_shortage(
     Some((error.available_bytes, needed))
 }
 
-/// Returns the size of a snapshot of this state. This takes as long as encoding the whole state.
+/// Returns the size of a snapshot of `state`, in bytes. This takes as long as encoding the whole state.
 fn encoded_bytes(state: &State) -> u64 {
     let mut encoded = Vec::new();
     let sizes = state.items().map(|item| {
@@ -273,7 +273,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             Err(error) if is_disk_full(&error) => {
                 tracing::warn!(%error, "no space for a snapshot: retrying later");
                 self.progress.snapshot_aborted();
-                // An error would stop openraft, so return a snapshot with empty metadata, which it ignores.
+                // An error would stop openraft, so return a snapshot with empty metadata, which openraft ignores.
                 (SnapshotMeta::default(), SnapshotData::Aborted)
             }
             Err(error) => return Err(error),

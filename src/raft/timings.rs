@@ -10,9 +10,10 @@ pub const SNAPSHOT_AFTER_BYTES: u64 = 8 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     pub heartbeat: Duration,
-    /// The minimum election timeout. The timeout starts when the leader's lease expires.
+    /// The minimum election timeout. The timeout starts when the leader lease expires. Until then, voters reject all
+    /// candidates.
     pub election_min: Duration,
-    /// The maximum election timeout. It is also the duration of the leader's lease.
+    /// The maximum election timeout. It is also the duration of the leader lease.
     pub election_max: Duration,
 }
 

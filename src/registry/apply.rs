@@ -17,10 +17,11 @@ use crate::model::{
 };
 
 /// The maximum number of instances that one log entry removes because their leases expired. A lease without instances
-/// counts as one. At least one overdue lease expires per entry, even if it has more instances than this.
+/// counts as one instance. At least one overdue lease expires per entry, even if it has more instances than this.
 ///
 /// The remaining leases expire in later entries, so that a mass expiry doesn't delay other writes. In benchmarks, a
-/// limit of 1,000 tripled renewal latency. Nodes with different limits would diverge.
+/// limit of 1,000 tripled renewal latency. The limit isn't configurable, because nodes with different limits would
+/// diverge.
 pub const REMOVALS_PER_ENTRY: u32 = 250;
 
 /// The state machine: the current [`State`], and indexes that are derived from it.
@@ -155,8 +156,8 @@ impl Applier<'_> {
 
     /// Creates or replaces a record.
     ///
-    /// If the instance is attached to another lease, it moves to the requested one immediately. Unless the old lease is
-    /// shared, it is removed in the same revision.
+    /// If the instance is attached to another lease, it moves to the requested lease immediately. The old lease is
+    /// removed in the same revision, unless that lease is shared.
     fn register(&mut self, command: &Register) -> Result<Outcome, Rejection> {
         let spec = &command.instance;
         let key = self.state.summaries.intern(&spec.key);
@@ -462,8 +463,9 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Rejects `incarnation` if it is older than the incarnation of `record`. If there is no record, checks it against
-    /// the key's tombstone instead. Update and Deregister must skip this check if their incarnation is 0 (unset).
+    /// Rejects `incarnation` if it is older than the incarnation of `record`. If there is no record, checks
+    /// `incarnation` against the key's tombstone instead. Update and Deregister must skip this check if their
+    /// incarnation is 0 (unset).
     fn check_incarnation(
         &self,
         record: Option<&Instance>,
@@ -480,8 +482,8 @@ impl State {
     }
 
     /// Chooses the lease for an instance that requests a lease of its own. The existing lease is reused only if the
-    /// incarnation is unchanged. A restarted instance gets a new lease, so that the previous process can't keep it
-    /// alive.
+    /// incarnation is unchanged. A restarted instance gets a new lease, so that the previous process can't keep the
+    /// instance alive.
     fn resolve_dedicated_lease(&self, before: Option<&Instance>, spec: &InstanceSpec, ttl: Ttl) -> TargetLease {
         let same_incarnation = before.filter(|before| before.spec.incarnation == spec.incarnation);
         match same_incarnation.and_then(Instance::lease_id) {

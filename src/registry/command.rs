@@ -14,7 +14,8 @@ use crate::model::{
 /// A log entry: a batch of renewals and requests, and the time at which the leader proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The time on the leader's lease clock, read after the entry's renewals and commands were collected.
+    /// The time on the leader's lease clock (the clock that advances [`LeaseTime`]), read after the entry's renewals
+    /// and commands were collected.
     pub stamp: LeaseTime,
     /// The leader's wall-clock time, in Unix milliseconds. Only used for the timestamps in records.
     pub wall_ms: u64,

@@ -1,8 +1,8 @@
 //! A deadline heap for finding the next lease to expire.
 //!
 //! Every lease has a heap entry whose time is at or before the lease's deadline. A renewal only extends the deadline,
-//! so it doesn't touch the heap. An entry is corrected when it reaches the top: it moves to the current deadline if the
-//! lease was renewed, and is dropped if the lease no longer exists.
+//! so renewals don't touch the heap. A heap entry is corrected when it reaches the top: the entry moves to the current
+//! deadline if the lease was renewed, and is dropped if the lease no longer exists.
 //!
 //! The next lease to expire depends only on the lease table, never on stale heap entries. The heap is therefore not
 //! part of the replicated state, and is rebuilt after a restart.
@@ -34,7 +34,7 @@ impl ExpiryHeap {
         Self { heap }
     }
 
-    /// Adds an entry for a new lease, or for one whose deadline moved earlier.
+    /// Adds a heap entry for a new lease, or for a lease whose deadline moved earlier.
     pub(super) fn push(&mut self, deadline: LeaseTime, id: LeaseId) {
         self.heap.push(Reverse((deadline, id)));
     }
@@ -54,7 +54,7 @@ impl ExpiryHeap {
         }
     }
 
-    /// Rebuilds the heap if more than half of its entries are stale.
+    /// Rebuilds the heap if its stale entries outnumber the leases by more than [`COMPACTION_SLACK`].
     pub(super) fn compact(&mut self, leases: &Leases) {
         if self.heap.len() > 2 * leases.len() + COMPACTION_SLACK {
             *self = Self::from_leases(leases);

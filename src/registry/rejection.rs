@@ -26,7 +26,7 @@ pub enum Rejection {
         current: Revision,
     },
     /// The caller's incarnation is stale: it was deregistered, or a newer incarnation has registered the instance.
-    #[error("stale incarnation for {key}: it was registered or deregistered by incarnation {current} or later")]
+    #[error("stale incarnation for {key}: superseded by a write with incarnation {current} or higher")]
     Fenced {
         key: InstanceKey,
         /// The record's incarnation. If the record was removed, this is the highest incarnation that is rejected.

@@ -14,8 +14,8 @@ use super::{
 use crate::model::{Instance, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Ttl};
 
 /// The time for which a request's outcome is cached, measured on the replicated clock that expires leases. The API
-/// guarantees deduplication for 60 s. The extra 5 s cover a retry that arrives just in time and then waits for up to
-/// 2.5 s to be proposed.
+/// guarantees deduplication for 60 s. The extra 5 s cover a retry that arrives at the end of the 60 s and then waits
+/// for up to 2.5 s to be proposed.
 pub(super) const DEDUP_RETENTION: Duration = Duration::from_secs(65);
 /// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
 /// are evicted, but their requests are still deduplicated.
@@ -35,7 +35,7 @@ pub struct DedupEntry {
     pub outcome: CachedOutcome,
 }
 
-/// The cached outcome of a request. To save memory, it omits data that a retry of the request contains anyway.
+/// The cached outcome of a request. To save memory, it omits any data that can be taken from the retried request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CachedOutcome {
     /// A successful Register. Holds all fields of the [`Instance`] except for the spec, which is taken from the retried

@@ -2,8 +2,8 @@
 //!
 //! The order is canonical: the format (omitted for format 1), the counters and settings, leases by id, instances by
 //! key, tombstones by key, deduplication entries oldest first. Equal states have equal sequences, so nodes can compare
-//! hashes of them. Everything that can be derived from the items is left out: summaries, the instances of each lease,
-//! and the heap of deadlines.
+//! their states by hash. Everything that can be derived from the items is left out: summaries, the instances of each
+//! lease, and the heap of deadlines.
 //!
 //! Snapshots are read from disk or received from other nodes, so they may be corrupt. Restoring validates the items and
 //! rejects any that violate the state machine's invariants.
@@ -113,7 +113,7 @@ impl State {
             let is_upgrade = current.number > Format::FIRST;
             ensure!(
                 is_upgrade,
-                "unexpected format item: it is only written for log format 2 or higher"
+                "unexpected log format version: only versions 2 and higher are stored"
             );
             format = current;
             first = items.next().transpose()?;
@@ -169,8 +169,8 @@ struct StateBuilder {
     /// `lease_ids[i]` is the id of `leases[i]`. The ids are stored separately for fast binary search.
     lease_ids: Vec<LeaseId>,
     leases: Vec<PendingLease>,
-    last_instance: Option<InstanceKey>,
-    last_tombstone: Option<InstanceKey>,
+    last_instance_key: Option<InstanceKey>,
+    last_tombstone_key: Option<InstanceKey>,
     request_ids: Vec<u128>,
 }
 
@@ -198,8 +198,8 @@ impl StateBuilder {
     }
 
     fn add_lease(&mut self, lease_id: LeaseId, ttl: Ttl, own: bool, deadline: LeaseTime) -> ValidationResult {
-        let in_order = self.last_instance.is_none()
-            && self.last_tombstone.is_none()
+        let in_order = self.last_instance_key.is_none()
+            && self.last_tombstone_key.is_none()
             && self.lease_ids.last().is_none_or(|last| *last < lease_id);
         ensure!(in_order, "lease {lease_id} is out of order");
         let assigned = lease_id >= LeaseId(1) && lease_id < self.state.leases.next_id();
@@ -215,7 +215,8 @@ impl StateBuilder {
 
     fn add_instance(&mut self, mut instance: Arc<Instance>) -> ValidationResult {
         let key = instance.key();
-        let in_order = self.last_tombstone.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
+        let in_order =
+            self.last_tombstone_key.is_none() && self.last_instance_key.as_ref().is_none_or(|last| last < key);
         ensure!(in_order, "instance {key} is out of order");
         let (create_revision, mod_revision) = (instance.create_revision, instance.mod_revision);
         let revisions_valid =
@@ -226,7 +227,10 @@ impl StateBuilder {
              expected 1 <= create_revision ({create_revision}) <= mod_revision ({mod_revision}) <= {}",
             self.state.revision
         );
-        let key = self.state.summaries.intern_with_hint(key, self.last_instance.as_ref());
+        let key = self
+            .state
+            .summaries
+            .intern_with_hint(key, self.last_instance_key.as_ref());
         if let Some((lease_id, ttl)) = instance.lease {
             let Some(lease) = self.find_lease(lease_id) else {
                 bail!("instance {key} refers to lease {lease_id}, which doesn't exist");
@@ -239,7 +243,7 @@ impl StateBuilder {
                 Some(LeaseKeys::Dedicated(_)) => bail!("dedicated lease {lease_id} has multiple instances"),
             }
         }
-        self.last_instance = Some(key.clone());
+        self.last_instance_key = Some(key.clone());
         // Switch to the interned key to save memory. This requires sole ownership of the record, which is the case for
         // a freshly decoded one.
         if let Some(instance) = Arc::get_mut(&mut instance) {
@@ -258,7 +262,7 @@ impl StateBuilder {
     }
 
     fn add_tombstone(&mut self, key: InstanceKey, incarnation: Incarnation, expires_at: LeaseTime) -> ValidationResult {
-        let in_order = self.last_tombstone.as_ref().is_none_or(|last| *last < key);
+        let in_order = self.last_tombstone_key.as_ref().is_none_or(|last| *last < key);
         ensure!(in_order, "tombstone for {key} is out of order");
         let is_removed = self.state.instance(&key).is_none();
         ensure!(is_removed, "{key} has both a record and a tombstone");
@@ -276,7 +280,7 @@ impl StateBuilder {
             self.state.tombstones.len() as u64 <= limit,
             "more than {limit} tombstones"
         );
-        self.last_tombstone = Some(key);
+        self.last_tombstone_key = Some(key);
         Ok(())
     }
 

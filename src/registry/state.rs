@@ -24,7 +24,8 @@ pub struct State {
     pub(super) summaries: InstanceCounts,
     /// The estimated memory usage of all records.
     pub(super) record_bytes: u64,
-    /// The cumulative size of all overwritten and removed records. It is local to a node and not part of snapshots.
+    /// The cumulative size of all overwritten and removed records. This counter is local to a node and not part of
+    /// snapshots.
     pub(super) replaced_bytes: u64,
 }
 

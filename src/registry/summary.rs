@@ -32,8 +32,8 @@ pub struct NamespaceSummary {
 pub(super) struct ServiceCounts {
     /// The number of instances, indexed by [`status_index`].
     pub(super) by_status: [u32; 4],
-    /// The highest `mod_revision` of the service's instances, or `None` if the instance that had it was removed. Until
-    /// the next insert or update, readers then compute the value by scanning the instances.
+    /// The highest `mod_revision` of the service's instances, or `None` if the instance with that revision was removed.
+    /// Until the next insert or update, readers then compute the value by scanning the instances.
     pub(super) max_mod_revision: Option<Revision>,
 }
 

@@ -44,7 +44,8 @@ impl Tombstones {
     }
 
     /// Blocks all incarnations of `key` up to and including `incarnation` for [`TOMBSTONE_TTL`], counted from `clock`.
-    /// If a higher incarnation is already blocked, it stays blocked. Evicts the oldest entries beyond `limit`.
+    /// If a higher incarnation is already blocked, it stays blocked. Evicts the oldest tombstones until at most `limit`
+    /// remain.
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = incarnation.max(self.get(key, clock).unwrap_or_default());
         let expires_at = clock.after(TOMBSTONE_TTL);

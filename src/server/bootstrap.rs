@@ -1,8 +1,9 @@
 //! Bootstraps a new cluster from the nodes in `--initial-cluster`.
 //!
-//! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty. It
-//! generates a cluster id, persists it, and sends it to the other nodes, which persist it before responding. When all
-//! have responded, the first node initializes the log. A node neither votes nor appends until it has a cluster id.
+//! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty. The first
+//! node generates and persists a cluster id, and sends the id to the other nodes, which persist it before responding.
+//! When all have responded, the first node initializes the Raft log. A node neither votes nor appends until it has a
+//! cluster id.
 //!
 //! If a node has no data but its peers already have a running cluster, the node has lost its disk or was never a
 //! member. It must not rejoin under its old id, so it exits.
@@ -34,7 +35,7 @@ use crate::{
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between log messages about nodes that haven't responded yet.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// The id of the node that creates the cluster. A node's id is its position in `--initial-cluster`.
+/// The id of the node that creates the cluster. A node's id is its position in `--initial-cluster`, starting at 1.
 const FIRST_NODE_ID: NodeId = NodeId(1);
 
 /// The names and peer addresses of nodes.
@@ -73,7 +74,7 @@ impl Bootstrap {
     }
 
     /// Waits until this node has persisted its identity (cluster id and node id), and returns that identity. The node
-    /// that creates the cluster also gets the initial members, which the caller must write to the log.
+    /// that creates the cluster also gets the initial members, which the caller must write to the Raft log.
     pub(super) async fn join(
         &self,
         nodes: &NodeList,
@@ -167,8 +168,8 @@ impl Bootstrap {
         let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the random id is at least 1");
         let cluster_id = cluster_id.unwrap_or_else(random_id);
         let result = self.save_identity(cluster_id, FIRST_NODE_ID);
-        // Check the id again. If `--initial-cluster` differs between nodes, another node may also be bootstrapping the
-        // cluster, and may have assigned this node a different id in the meantime.
+        // Check this node's id again. If `--initial-cluster` differs between nodes, another node may also be
+        // bootstrapping the cluster, and may have assigned this node a different id in the meantime.
         check_node_id(&self.hello(HelloRequest::default()), FIRST_NODE_ID.0)?;
         let identity =
             result.or_else(|error| bootstrap_error(format!("cannot store this node's identity: {error}")))?;

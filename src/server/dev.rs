@@ -116,7 +116,7 @@ fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config
 }
 
 /// Returns the peer ports of the cluster in `root`. For a new cluster, picks `count` free ports and stores them. The
-/// ports must be stable across restarts, because the log contains the members' addresses.
+/// ports must be stable across restarts, because the Raft log contains the members' addresses.
 fn peer_ports(root: &Path, count: usize) -> io::Result<Vec<u16>> {
     let path = root.join(PEER_PORTS_FILE);
     if !path.try_exists()? {

@@ -1,7 +1,7 @@
 //! Monitors the disk that holds the data directory.
 //!
-//! The disk is reported as full before it actually is, to leave room for the next snapshot and for renewals and
-//! removals. Without room for a snapshot, the log could never be purged to free up space. See ADR 13.
+//! The disk is reported as full while it still has free space, to leave room for the next snapshot and for renewals and
+//! removals. Without room for a snapshot, the Raft log could never be purged to free up space. See ADR 13.
 //!
 //! If a disk write hangs, the node exits so that another node can take over as leader.
 
@@ -32,9 +32,9 @@ const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Measures how long this process has been running without a pause.
 ///
-/// After the process or machine resumes from a long suspend, a pending write looks hung even though the disk had no
-/// chance to finish it. The age of a write is therefore capped at the time since the last pause. Otherwise every node
-/// of a suspended cluster would exit on resume.
+/// After the process or host resumes from a long suspend, a pending write looks hung even though the disk had no chance
+/// to finish it. The age of a write is therefore capped at the time since the last pause. Otherwise every node of a
+/// suspended cluster would exit on resume.
 struct PauseDetector {
     resumed_at: Instant,
     checked_at: Instant,
@@ -99,7 +99,7 @@ pub(super) async fn monitor(node: Node, storage: NodeStorage) {
     }
 }
 
-/// Returns the free disk space, counting the node's preallocated reserve as free. Blocks on disk I/O.
+/// Returns the free disk space. The node's preallocated reserve file counts as free space. Blocks on disk I/O.
 fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
     if allocate_reserve && let Err(error) = data_dir.allocate_reserve() {
         tracing::debug!(%error, "cannot reserve space for the log");
@@ -108,9 +108,9 @@ fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
 }
 
 /// Returns the free space below which a disk is considered full.
-fn full_threshold(next_snapshot: u64) -> u64 {
-    next_snapshot
-        .saturating_add(next_snapshot / 4)
+fn full_threshold(snapshot_bytes: u64) -> u64 {
+    snapshot_bytes
+        .saturating_add(snapshot_bytes / 4)
         .saturating_add(HEADROOM_BYTES)
         .max(FULL_THRESHOLD_MIN_BYTES)
 }

@@ -1,7 +1,7 @@
 //! Raises the file descriptor limit, and derives the maximum number of client connections from it.
 //!
 //! The node stops if RocksDB can't open a file, so clients must not be able to exhaust the descriptors. Some
-//! descriptors are therefore reserved for the log, snapshots and peer connections.
+//! descriptors are therefore reserved for the Raft log, snapshots and peer connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

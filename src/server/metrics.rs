@@ -37,7 +37,7 @@ pub(super) fn render(node: &Node, storage: &NodeStorage) -> String {
         ("watch_history_changes", "The number of changes in the watch history", hub.history_changes as u64),
         ("watch_history_bytes", "The size of the watch history in bytes", hub.history_bytes as u64),
         ("watch_oldest_revision", "The oldest revision that a watch can resume from", hub.compacted_revision.0),
-        ("lease_clock_running", "1 if expiry is running, 0 if paused or unknown", status.lease_clock_running.into()),
+        ("lease_clock_running", "1 if lease TTLs are known to be counting down", status.lease_clock_running.into()),
         ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
         ("disk_usable_bytes", "Bytes left before the disk is considered full", usable_disk_bytes),
     ], [

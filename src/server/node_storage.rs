@@ -21,8 +21,8 @@ pub(super) struct NodeStorage {
     pub(super) log: LogStore,
     pub(super) snapshots: SnapshotStore,
     pub(super) fatal: FatalErrorSlot,
-    /// True if the node has log entries or a snapshot. If false, the node hasn't finished bootstrapping, although it
-    /// may already have an identity.
+    /// True if the node has Raft log entries or a snapshot. If false, the node hasn't finished bootstrapping, although
+    /// it may already have an identity.
     pub(super) has_log: bool,
     /// The number of bytes that can be written before the disk is considered full.
     pub(super) usable_bytes: Arc<AtomicU64>,
@@ -46,7 +46,7 @@ impl NodeStorage {
     }
 
     /// Makes one attempt to open the data directory. This deliberately blocks the main thread, so that a signal can't
-    /// make the process exit midway: RocksDB can abort if the process exits while another thread is using it.
+    /// make the process exit midway: RocksDB can abort if the process exits while another thread is using the database.
     fn try_open(config: &Config) -> Result<Self, ServerError> {
         let data_dir = DataDir::open(&config.data_dir)?;
         let fatal = FatalErrorSlot::default();

@@ -146,8 +146,8 @@ impl RunningNode {
         reason.unwrap_or_else(|| "Raft stopped".to_owned())
     }
 
-    /// Closes streams and connections, stops Raft and closes the log. If `transfer_leadership` is true, first hands
-    /// leadership to another node; pass false when stopping the whole cluster.
+    /// Closes streams and connections, stops Raft and closes the Raft log. If `transfer_leadership` is true, first
+    /// hands leadership to another node; pass false when stopping the whole cluster.
     pub(super) async fn shut_down(self, transfer_leadership: bool) {
         let drain = async {
             if transfer_leadership {
@@ -173,7 +173,7 @@ impl RunningNode {
     }
 }
 
-/// Restores the state and starts Raft and the node.
+/// Restores the state machine, then starts Raft and the node.
 async fn start_node(
     config: &Config,
     identity: &Identity,

@@ -1,7 +1,8 @@
 //! Detects when the API runtime, which serves clients and proposes entries, is stalled.
 //!
 //! Raft runs on a separate runtime. If only the API runtime stalls, the node keeps sending heartbeats and remains the
-//! leader, but can't propose entries. The watchdog runs on the Raft runtime so that it can detect this.
+//! leader, but can't propose entries. The watchdog runs on the Raft runtime so that it keeps running during such a
+//! stall.
 
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ impl StallDetector {
     }
 
     /// Returns how long the counter has been stalled. Must be called every [`CHECK_INTERVAL`]. A long gap between calls
-    /// means that the whole process was suspended or starved of CPU, so it counts as at most two intervals.
+    /// means that the whole process was suspended or starved of CPU, so such a gap counts as at most two intervals.
     fn check(&mut self, counter: u64, now: Instant) -> Duration {
         let elapsed = now.duration_since(self.checked_at).min(2 * CHECK_INTERVAL);
         self.checked_at = now;

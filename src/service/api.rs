@@ -1,7 +1,7 @@
 //! The entry point for gRPC calls, which routes each call to a service by its path.
 //!
 //! API calls bypass axum's router, because the router boxes requests and responses once for each of its layers. For a
-//! short call, that costs as much as the call itself. The router serves only health and reflection.
+//! short call, the boxing costs as much as the call itself. The router serves only health and reflection.
 
 use std::{
     convert::Infallible,

@@ -25,8 +25,8 @@ use crate::{
 
 /// A stream is closed if its client reads nothing for this long, which frees the buffered messages.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The maximum margin between the node's deadline and the caller's. The margin is 10% of the caller's timeout. It
-/// leaves time to send an error response before the caller gives up.
+/// The maximum margin between the node's deadline and the caller's. Below this cap, the margin is 10% of the caller's
+/// timeout. The margin leaves time to send an error response before the caller gives up.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
@@ -44,7 +44,8 @@ pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
     Instant::now() + time_left.min(CALL_TIMEOUT)
 }
 
-/// Parses a gRPC timeout: up to eight digits and a unit. Returns `None` if it is invalid, so that it is ignored.
+/// Parses a gRPC timeout: up to eight digits and a unit. Returns `None` for an invalid timeout, which the node then
+/// ignores.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if !(1..=8).contains(&digits.len()) || !digits.bytes().all(|byte| byte.is_ascii_digit()) {

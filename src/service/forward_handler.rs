@@ -1,5 +1,5 @@
 //! Serves requests that other nodes forward to this one. The leader receives writes, renewals and read index requests.
-//! Any node may receive requests for its status, and for later pages of a list that it started serving.
+//! Any node may receive requests for its status, and for the later pages of a list whose first page it served.
 
 use futures_util::future::BoxFuture;
 use prost::Message as _;

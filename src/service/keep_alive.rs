@@ -63,7 +63,7 @@ fn response(
     outcomes: RenewalOutcomes,
     last: &mut CachedHeader,
 ) -> raw::RenewResponse {
-    // Only a committed renewal proves that this node is up to date. Without one, mark the response as stale.
+    // Only a committed renewal proves that this node is up to date. If none was committed, mark the response as stale.
     let freshness = if outcomes.is_some() {
         Freshness::Linearizable
     } else {

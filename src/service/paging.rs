@@ -1,9 +1,9 @@
 //! Pagination: all pages of a list are read at one revision.
 //!
-//! The first page is as fresh as the caller requires. If there are more pages, the node pins the state and returns a
-//! page token that refers to the pin. Later pages come from the pinned state, regardless of later writes. A node that
-//! receives another node's page token forwards the request to the issuer (one hop at most). If the state is no longer
-//! pinned, the call fails with `PAGE_EXPIRED`, and the client has to restart the list.
+//! The first page is as fresh as the caller requires. If there are more pages, the node pins (retains) that version of
+//! the state and returns a page token that refers to the pin. Later pages come from the pinned state, regardless of
+//! later writes. A node that receives another node's page token forwards the request to the issuer (one hop at most).
+//! If the state is no longer pinned, the call fails with `PAGE_EXPIRED`, and the client has to restart the list.
 
 use std::sync::Arc;
 
@@ -68,8 +68,8 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
             if state.revision() != token.revision {
                 return Err(page_expired());
             }
-            // The token's request hash ensures that the first page was read with the same consistency. The age of a
-            // pinned state isn't tracked, so it is reported as unknown.
+            // The token's request hash ensures that the first page was read with the same consistency as this request.
+            // The age of a pinned state isn't tracked, so the age is reported as unknown.
             let freshness = match request.read.consistency {
                 Consistency::Linearizable => Freshness::Linearizable,
                 Consistency::Stale { .. } => Freshness::Stale(None),

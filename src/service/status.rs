@@ -109,7 +109,7 @@ impl From<NodeError> for ApiError {
             NodeError::DiskFull => with_quota(
                 new(Reason::DiskFull),
                 "cluster",
-                "disk space on a majority of the nodes",
+                "free disk space on a majority of the nodes",
             ),
         }
     }

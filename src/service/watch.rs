@@ -1,8 +1,8 @@
-//! Implements the Watch call, and the task that streams a watch's changes from the hub to the client.
+//! Implements the Watch call, and the task that streams a watch's changes from the node's watch hub to the client.
 //!
 //! [`RunningWatch::serve`] reads one batch of changes at a time from [`Watch::next`], encodes it, and sends it when the
 //! stream's buffer has space. If a client stops reading, the node holds only a few messages and at most one snapshot
-//! for it until the stream is closed.
+//! for that client until the stream is closed.
 //!
 //! After sending changes, a watch pauses briefly (the *batching window*), so that its next message contains more
 //! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
@@ -132,8 +132,8 @@ impl RunningWatch {
             Some(delivery) => self.deliver(tx, delivery).await?,
             None => self.send_progress(tx).await?,
         }
-        // A delivery can postpone the deadline but never brings it forward, so there is no need to reset the timer
-        // after each one. If the timer fires too early, it is rearmed.
+        // A delivery can only postpone the next progress message or age check, so there is no need to reset the timer
+        // after each delivery. If the timer fires too early, it is rearmed.
         let mut timer = pin!(tokio::time::sleep_until(self.next_deadline()?));
         loop {
             tokio::select! {
@@ -289,7 +289,7 @@ fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> Sh
 
 fn encode_change(change: &WatchChange) -> Bytes {
     match &change.kind {
-        // A change has the same revision as its record, unless it comes from an installed snapshot.
+        // A change has the same revision as its record, unless the change comes from installing a Raft snapshot.
         ChangeKind::Put(record) if record.mod_revision == change.revision => encoded_put(record),
         ChangeKind::Put(record) => encoded_put_at(record, change.revision),
         ChangeKind::Remove(key, reason) => encoded_removal(key, reason_to_proto(*reason), change.revision),

@@ -39,9 +39,9 @@ const KNOWN_FILE_NAMES: [&str; 6] = [
 const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserved space, which is enough for hours of renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// The reserve file is only allocated while the free space is in this range. Below the range, the file itself could
-/// fill the disk. Above it, the file isn't needed yet, because ordinary writes can't fill the disk before the free
-/// space is checked again. ADR 13 lists the exceptions.
+/// The reserve file is only allocated while the free space, in bytes, is in this range. Below the range, the file
+/// itself could fill the disk. Above the range, the file isn't needed yet, because ordinary writes can't fill the disk
+/// before the free space is checked again. ADR 13 lists the exceptions.
 const FREE_SPACE_RANGE_FOR_RESERVE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.

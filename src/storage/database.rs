@@ -1,4 +1,4 @@
-//! The RocksDB database of the log. This is the only file that uses RocksDB.
+//! The RocksDB database that stores the Raft log. This is the only file that uses RocksDB.
 //!
 //! Log entries are stored in a separate column family, whose SST files therefore contain only consecutive entries. This
 //! lets RocksDB move the files to the lowest level without rewriting them, and delete whole files after a purge.
@@ -55,10 +55,10 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     let mut options = Options::default();
     options.create_missing_column_families(true);
 
-    // The default recovery mode treats any corrupt record as the end of the log, and silently drops everything after
-    // it. This mode reports the corruption, but still accepts a torn tail.
+    // The default recovery mode treats any corrupt record as the end of the write-ahead log, and silently drops
+    // everything after it. The mode set here reports the corruption, but still accepts a torn tail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // Detect whether a write-ahead log that RocksDB had finished writing is missing or truncated.
+    // Detect whether a closed write-ahead log is missing or truncated.
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_paranoid_checks(true);
 
@@ -67,8 +67,9 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_max_background_jobs(2);
 
-    // The column family for Raft metadata rarely fills its write buffer, which would keep old write-ahead logs from
-    // being deleted. When their total size exceeds this limit, RocksDB forces a flush.
+    // The column family for Raft metadata rarely fills its write buffer, so it is rarely flushed, and its unflushed
+    // data keeps old write-ahead logs from being deleted. When their total size exceeds this limit, RocksDB forces a
+    // flush.
     options.set_max_total_wal_size(write_buffer_bytes as u64 * WAL_SIZE_FACTOR);
     options.set_bytes_per_sync(TABLE_BYTES_PER_SYNC);
     options.set_max_manifest_file_size(MANIFEST_MAX_BYTES);

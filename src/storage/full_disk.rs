@@ -41,7 +41,8 @@ impl DatabaseConfig {
         Database::open(&self.path, self.write_buffer_bytes, must_exist)
     }
 
-    /// Returns false if the file system reports too little space. Exhausted quotas and inodes aren't detected.
+    /// Returns false if the file system reports too little space. Doesn't detect an exceeded quota or a lack of free
+    /// inodes.
     fn has_space(&self) -> bool {
         self.data_dir.free_bytes().map_or(true, |free| free >= MIN_FREE_BYTES)
     }

@@ -71,7 +71,8 @@ impl LogState {
     }
 
     /// Appends entries that belong to the write with the given `sequence` number. Returns true if the log's first index
-    /// changed, which happens because an empty log that has never been purged may start at any index.
+    /// changed. This can only happen if the log is empty and has never been purged, because such a log may start at any
+    /// index.
     ///
     /// # Errors
     /// [`StorageError::OutOfOrder`] if the entries would leave a gap or overlap. Nothing is appended in that case.

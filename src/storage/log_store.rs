@@ -143,7 +143,8 @@ impl LogStore {
             durable::parse(&format_path, text, FORMAT_HEADER_PREFIX, FORMAT).map(drop)?;
         }
         // The format file and the identity file are written after the log is created, so if either exists, the log must
-        // exist too. Never recreate a lost log, because it may have contained a vote.
+        // exist too. Never recreate a lost log: it may have contained a vote, and the node could then vote twice in one
+        // term.
         let must_exist = format.is_some() || data_dir.identity().is_some();
         let config = DatabaseConfig {
             data_dir: data_dir.clone(),

@@ -30,8 +30,8 @@ const BATCH_MAX_BYTES: usize = 8 << 20;
 const OVERHEAD_BYTES: usize = 64;
 /// The queue length at which a batch is written even if no write needs a sync.
 const DEFERRED_MAX_WRITES: usize = 64;
-/// The maximum delay for writes that don't need a sync. It is chosen so that, including the time for the write itself,
-/// the stored commit index is at most 50 ms out of date after a `kill -9`.
+/// The maximum delay for writes that don't need a sync. After a `kill -9`, the stored commit index should be at most
+/// 50 ms out of date. This delay leaves 10 ms for the write itself.
 const DEFERRED_MAX_DELAY: Duration = Duration::from_millis(40);
 // Each range tombstone slows down reads, so purged entries are deleted in batches. A deletion is issued after
 // `DELETE_AFTER_ENTRIES` entries have been purged or `DELETE_AFTER_BYTES` have been written.

@@ -15,8 +15,8 @@
 //!
 //! Every entry, metadata value and file has a checksum. Corruption is reported as an error with its location; nothing
 //! is repaired or dropped. The only exception is the torn tail of the write-ahead log, which contains no acknowledged
-//! writes. There is deliberately no way to salvage a corrupt log: the node could lose entries that it has acknowledged,
-//! and still vote.
+//! writes. There is deliberately no way to salvage a corrupt log: a salvaged log could lack entries that the node has
+//! acknowledged, and the node would still vote in elections.
 //!
 //! After a failed write or sync, all further writes are rejected. A full disk is the exception: the log waits for
 //! space, reopens its database and retries the unacknowledged writes.

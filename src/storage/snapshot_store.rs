@@ -112,7 +112,7 @@ impl SnapshotStore {
     /// [`InsufficientSpace`] if the snapshot wouldn't fit even without the reserve file. The file is then kept.
     pub fn make_room(&self, size_bytes: u64) -> Result<(), InsufficientSpace> {
         let data_dir = &self.0.data_dir;
-        // If the free space is unknown, try to take the snapshot.
+        // If the free space is unknown, assume that the snapshot fits.
         let Ok(free_bytes) = data_dir.free_bytes() else {
             return Ok(());
         };
@@ -150,7 +150,7 @@ impl SnapshotStore {
     /// Starts receiving a snapshot file from another node. `size_bytes` includes the footer.
     pub fn receive(&self, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
         let Some(body_bytes) = size_bytes.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(corrupt_snapshot_error(
+            return Err(damaged_snapshot_error(
                 "file is too short to contain a footer".to_owned(),
             ));
         };
@@ -300,13 +300,13 @@ impl ReceivedSnapshot {
         let size_bytes = self.body_bytes + FOOTER_BYTES as u64;
         let Ok(footer) = self.footer.as_slice().try_into() else {
             let received_bytes = self.writer.body_bytes + self.footer.len() as u64;
-            return Err(corrupt_snapshot_error(format!(
+            return Err(damaged_snapshot_error(format!(
                 "received {received_bytes} of {size_bytes} bytes"
             )));
         };
-        let footer = Footer::from_bytes(footer, size_bytes).map_err(corrupt_snapshot_error)?;
+        let footer = Footer::from_bytes(footer, size_bytes).map_err(damaged_snapshot_error)?;
         if !footer.matches(self.writer.checksum) {
-            return Err(corrupt_snapshot_error("checksum mismatch".to_owned()));
+            return Err(damaged_snapshot_error("checksum mismatch".to_owned()));
         }
         Ok(self.file.insert(self.writer.finish()?).clone())
     }
@@ -349,7 +349,7 @@ impl Write for ReceivedSnapshot {
     }
 }
 
-fn corrupt_snapshot_error(reason: String) -> StorageError {
+fn damaged_snapshot_error(reason: String) -> StorageError {
     StorageError::DamagedSnapshot(reason)
 }
 

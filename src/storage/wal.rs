@@ -2,7 +2,7 @@
 //!
 //! RocksDB detects most corruption itself, but doesn't report its location. In the last 32 KiB of a file, it also
 //! misses two kinds of corruption: a record length that points past the end of the file, and zeros where a record
-//! should start. It treats both as the end of the file, and silently drops everything after them.
+//! should start. RocksDB treats either as the end of the file, and silently drops the rest.
 //!
 //! This module therefore scans the files first. An incomplete record at the end is harmless: it was never acknowledged,
 //! and RocksDB drops it. A corrupt record followed by a valid one is reported with its file and offset.
@@ -27,7 +27,7 @@ use super::error::{Context as _, OpenError};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
-const CHECKSUM_MASK: u32 = 0xa282_ead8;
+const CHECKSUM_MASK_DELTA: u32 = 0xa282_ead8;
 
 /// Checks all write-ahead logs of a database. Returns the location of the newest log's torn tail, if any.
 ///
@@ -141,7 +141,7 @@ fn record_length(bytes: &[u8]) -> Option<usize> {
         return None;
     }
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
-    let masked_checksum = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK);
+    let masked_checksum = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK_DELTA);
     (masked_checksum == u32::from_le_bytes([a, b, c, d])).then_some(HEADER_BYTES + payload.len())
 }
 
@@ -156,7 +156,7 @@ mod tests {
 
     fn append_record(log: &mut Vec<u8>, kind: u8, payload: &[u8]) {
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
-        let masked_checksum = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK);
+        let masked_checksum = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK_DELTA);
         log.extend_from_slice(&masked_checksum.to_le_bytes());
         log.extend_from_slice(&u16::try_from(payload.len()).unwrap().to_le_bytes());
         log.push(kind);

@@ -36,7 +36,7 @@ pub(crate) fn start(filter: EnvFilter, json: bool) -> io::Result<()> {
     let output = LogOutput::start(io::stderr())?;
     OUTPUT.get_or_init(|| output);
     let registry = tracing_subscriber::registry().with(filter);
-    // Each span logs its duration when it closes. Roster's spans are all at level `debug`.
+    // Each tracing span logs its duration when it closes. Roster's spans are all at level `debug`.
     let layer = fmt::layer().with_span_events(FmtSpan::CLOSE).with_writer(|| Stderr);
     let result = if json {
         registry.with(layer.json().flatten_event(true)).try_init()

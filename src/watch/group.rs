@@ -72,7 +72,7 @@ pub(super) struct ChangeRef {
     /// The encoded size of the change in a watch response.
     bytes: u32,
     key_hash: u64,
-    /// If the change was caused by installing a snapshot, the state before the installation.
+    /// The state before a Raft snapshot was installed. Set only if that installation caused the change.
     pub(super) diff_base: Option<Arc<View>>,
 }
 
@@ -145,8 +145,8 @@ impl WatcherGroup {
         self.unread.back().is_some_and(|newest| newest.offset >= offset)
     }
 
-    /// Returns a watcher's next batch of changes, if any, and advances its cursor. Fails if the watcher has fallen too
-    /// far behind.
+    /// Returns a watcher's next batch of changes, if any, and advances its cursor. If the watcher has fallen too far
+    /// behind, returns its resume point as the error.
     pub(super) fn next_step(
         &mut self,
         id: WatcherId,

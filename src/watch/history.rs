@@ -64,7 +64,7 @@ pub(super) struct History {
     segments: VecDeque<Segment>,
     /// The offset of the first entry in `segments`.
     base: Offset,
-    /// Entries that a watcher still had to read when their segment was freed.
+    /// Entries that were still pinned when their segment was freed, because a watcher hadn't read them yet.
     retained: BTreeMap<Offset, Entry>,
     /// The offset of the next change to be appended.
     pub(super) end: Offset,

@@ -28,7 +28,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubLimits {
     pub history_changes: usize,
-    /// The maximum size of the history, including the records that the changes replaced.
+    /// The maximum size of the history. Each change counts the record both before and after the change.
     pub history_bytes: usize,
     /// The maximum number of unread changes per watcher.
     pub queue_changes: usize,
@@ -76,7 +76,7 @@ pub struct View {
     pub applied: LogIndex,
 }
 
-/// Publishes new states of the registry to readers and watches.
+/// Publishes each new version of the registry's state to readers and watches.
 ///
 /// Only one task may publish. Any task may read and watch.
 #[derive(Debug, Default)]
@@ -443,7 +443,7 @@ impl Watch {
     }
 
     /// Returns the revision up to which the watcher has received all matching changes, or 0 before its first snapshot.
-    /// Writes that don't match the selector advance it, too. It never decreases.
+    /// Writes that don't match the selector also advance the position, and it never decreases.
     pub fn position(&self) -> Revision {
         if self.initial_snapshot.is_some() {
             return self.position;

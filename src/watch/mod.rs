@@ -1,4 +1,4 @@
-//! Publishes new states of the registry to readers and watches (ADR 5).
+//! Publishes each new version of the registry's state to readers and watches (ADR 5).
 //!
 //! [`Hub::publish`] appends the changes to one in-memory log, the *history*. Each watch is a *cursor* into the history.
 //! Watches with the same selector form a *group*, which indexes the offsets of its unread changes, so a watch never

@@ -1,7 +1,7 @@
 //! The server's gRPC codec. It rejects writes with unknown fields, and preallocates buffer space for each response.
 //!
-//! An unknown field in a write may be a precondition or data that a newer release added. Ignoring it would silently
-//! change the meaning of the write (ADR 16).
+//! An unknown field in a write may be a precondition or data that a newer release added. Ignoring the field would
+//! silently change the meaning of the write (ADR 16).
 //!
 //! tonic's own codec starts with 8 KiB for every response and grows the buffer while it writes. Large responses, such
 //! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of the 8 KiB.
@@ -66,8 +66,9 @@ impl<T, U: Name + Default> Decoder for ServerCodec<T, U> {
 
 fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
     let request = U::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
-    // Fast path: prost drops unknown fields, so an unchanged length means that there were none. A different length
-    // isn't conclusive, because other libraries may encode the same message differently. In that case, scan the fields.
+    // Fast path: prost drops unknown fields, so there were none if the re-encoded length equals the input length. A
+    // different length isn't conclusive, because other libraries may encode the same message differently. In that case,
+    // scan the fields.
     if request.encoded_len() == bytes.len() {
         return Ok(request);
     }

@@ -1,6 +1,6 @@
 //! Encodes and decodes commands, their outcomes (see `command.proto`) and deduplication table entries.
 //!
-//! The log stores each write as its API request message. The receiving node validates and encodes the request once
+//! The Raft log stores each write as its API request message. The receiving node validates and encodes the request once
 //! ([`Write::new`]). All other nodes decode it with the same functions ([`Write::decode`]), so they get the same
 //! command. The defaults that these functions fill in are therefore part of the log's [format](crate::wire::FORMAT).
 
@@ -36,7 +36,7 @@ use crate::{
     },
 };
 
-/// The encoded size of the request id and checksum fields.
+/// The encoded size of the request id field (18 bytes) and the checksum field (5 bytes).
 const DEDUP_FIELDS_BYTES: usize = 18 + 5;
 
 /// A validated write request, in both decoded and encoded form.

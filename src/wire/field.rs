@@ -1,8 +1,8 @@
 //! Validates the fields of messages, and collects all violations with their paths.
 //!
 //! A method of [`Validator`] takes a field and its [`Path`]. It returns the validated value, or it records a violation
-//! and returns `None`. Paths are built on the stack and only formatted for violations, so valid requests don't allocate
-//! them.
+//! and returns `None`. Paths are built on the stack and only formatted for violations, so a valid request allocates no
+//! path strings.
 
 use std::{fmt, net::IpAddr};
 
@@ -11,8 +11,8 @@ use crate::model::{LeaseId, limits::ADDRESS_MAX_BYTES};
 
 /// The maximum number of violations that an error lists. Further violations are counted but not listed.
 pub const VIOLATIONS_MAX: usize = 32;
-/// The size limit of the violations in one error. Violations are sent in a trailer, and some gRPC libraries limit
-/// trailers to 8 KiB.
+/// The size limit of the violations in one error. Violations are sent in an HTTP/2 trailer, and some gRPC libraries
+/// limit trailers to 8 KiB.
 pub const VIOLATIONS_MAX_BYTES: usize = 4 << 10;
 /// The maximum length of a request value that is quoted in an error message.
 const QUOTE_MAX_CHARS: usize = 64;
@@ -75,7 +75,7 @@ pub struct Violation {
 pub struct FieldErrors {
     violations: Vec<Violation>,
     bytes: usize,
-    omitted: usize,
+    omitted_count: usize,
 }
 
 impl FieldErrors {
@@ -93,7 +93,7 @@ impl FieldErrors {
     fn push(&mut self, path: &Path<'_>, description: impl fmt::Display) {
         // Check the limit first, so that a request with a million invalid fields doesn't format a million violations.
         if self.violations.len() >= VIOLATIONS_MAX || self.bytes >= VIOLATIONS_MAX_BYTES {
-            self.omitted += 1;
+            self.omitted_count += 1;
             return;
         }
         let violation = Violation {
@@ -111,7 +111,7 @@ impl fmt::Display for FieldErrors {
             return f.write_str("invalid field");
         };
         write!(f, "{}: {}", first.path, first.description)?;
-        match self.violations.len() - 1 + self.omitted {
+        match self.violations.len() - 1 + self.omitted_count {
             0 => Ok(()),
             others => write!(f, " (and {others} more)"),
         }
@@ -378,7 +378,7 @@ mod tests {
         })
         .unwrap_err();
         assert_eq!(errors.violations().len(), VIOLATIONS_MAX);
-        assert_eq!(errors.omitted, 10_000 - VIOLATIONS_MAX);
+        assert_eq!(errors.omitted_count, 10_000 - VIOLATIONS_MAX);
         assert_eq!(errors.to_string(), "tags[0]: is wrong (and 9999 more)");
     }
 }

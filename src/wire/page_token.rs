@@ -13,7 +13,7 @@ use bytes::Buf as _;
 use crate::model::{ClusterId, InstanceId, InstanceKey, LeaseId, Namespace, NodeId, Revision, ServiceName};
 
 const TOKEN_VERSION: u8 = 1;
-/// The maximum length of a token: three 253-byte names plus the fixed-size fields, hex-encoded.
+/// The maximum length of a token: three 253-byte names with separators, plus the fixed-size fields, hex-encoded.
 const PAGE_TOKEN_MAX_BYTES: usize = 2 * (3 * 254 + 64);
 
 /// The position in a list at which the next page starts.

@@ -5,8 +5,8 @@
 //! body  = item*                                     in the canonical order of `registry::State::items`
 //! ```
 //!
-//! A truncated item is an error. Missing trailing items aren't detected here, because `storage` verifies the file's
-//! checksum.
+//! A truncated item is an error. Missing trailing items aren't detected here, because the `storage` module verifies the
+//! file's checksum.
 
 use std::{
     io::{self, Read},

@@ -110,7 +110,7 @@ impl Registry {
         state.instances.retain(|_, instance| instance.lease_id != lease_id);
     }
 
-    /// Replaces an instance with a later incarnation.
+    /// Simulates a newer incarnation taking over an instance, and removes the old incarnation's lease.
     pub(crate) fn replace_instance(&self, service: &str, id: &str) {
         let mut state = self.state();
         let key = ("default".into(), service.into(), id.into());

@@ -29,7 +29,7 @@ use crate::{
     writes::registration_entry,
 };
 
-/// The log index of the first write, which follows the configuration and the leader's blank entry.
+/// The log index of the first write, which follows the initial membership entry and the leader's blank entry.
 const WRITE_INDEX: u64 = 2;
 /// The delay before each acknowledgement is released, so that the leader can process the previous event. If the delay
 /// is too short, the test may miss a bug, but won't fail spuriously.
@@ -65,9 +65,9 @@ async fn assert_stale_acks_cannot_confirm_read(size: u64) {
         voters.iter().all(FakeVoter::is_partitioned).then_some(())
     })
     .await;
-    // The partitioned voters could have elected a new leader by now, so the read must fail. Start it, then release the
-    // delayed acks one by one. The first acks commit the write, and the leader queues messages with the new commit
-    // index. A buggy leader would treat the remaining acks as responses to those messages and serve the read.
+    // The partitioned voters could have elected a new leader by now, so the read must fail. Start the read, then
+    // release the delayed acks one by one. The first acks commit the write, and the leader queues messages with the new
+    // commit index. A buggy leader would treat the remaining acks as responses to those messages and serve the read.
     let release = async {
         for voter in &voters {
             tokio::time::sleep(RELEASE_INTERVAL).await;

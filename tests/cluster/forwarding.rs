@@ -40,7 +40,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const TERM: Term = Term(3);
 
 /// A fake leader that waits for a permit before answering each request. The response echoes the request's term, or the
-/// first lease id of a renewal. Records the requests in arrival order, and the peers that announced their startup.
+/// first lease id of a renewal. The fake records the requests in arrival order. It also records which peers have
+/// announced their startup.
 #[derive(Clone)]
 struct FakeLeader {
     permits: Arc<Semaphore>,

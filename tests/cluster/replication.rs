@@ -351,8 +351,8 @@ async fn requesting_follower_counts_towards_read_quorum() {
     assert_eq!(other.confirm_leader(Term(term.0 - 1), id), None);
     assert_eq!(other.confirm_leader(Term(term.0 + 1), id), None);
 
-    // By requesting a read index, a follower also confirms the leader. That follower and the leader form a quorum, so
-    // the request succeeds even though the leader can't contact any follower.
+    // By requesting a read index, a follower also confirms that it still recognizes the leader. That follower and the
+    // leader form a quorum, so the request succeeds even though the leader can't contact any follower.
     for node_index in (0..3).filter(|&node_index| node_index != leader) {
         cluster.kill(node_index);
     }
@@ -369,8 +369,8 @@ async fn requesting_follower_counts_towards_read_quorum() {
             "term {term}, voter {voter}: {rejected:?}"
         );
     }
-    // A follower that is missing entries it had acknowledged has lost data. The leader must not count it towards the
-    // quorum.
+    // A follower that is missing entries it had acknowledged has lost data. The leader must not count that follower
+    // towards the quorum.
     eventually("an incomplete log is rejected", async || {
         raft.read_index_for(other_id, term, LogIndex(1)).await.err()
     })

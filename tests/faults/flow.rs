@@ -88,7 +88,7 @@ impl Flow {
         }
     }
 
-    /// Removes all restrictions. Connections stay open unless they lost bytes.
+    /// Removes all restrictions. Connections stay open unless some of their bytes were dropped.
     pub(crate) fn heal(&mut self) {
         self.copy_settings(&Self::default());
     }
@@ -158,7 +158,7 @@ async fn copy_one_way(
 async fn wait_for_cut_or_reset(mut flow: watch::Receiver<Flow>, resets: u64) {
     let changed = flow.wait_for(|flow| flow.mode == Mode::Cut || flow.resets != resets);
     if changed.await.is_err() {
-        // The watch channel is closed, so this connection can no longer be cut or reset.
+        // The sender of the `Flow` updates is gone, so this connection can no longer be cut or reset.
         std::future::pending::<()>().await;
     }
 }
@@ -244,7 +244,7 @@ async fn write_chunks(
 }
 
 async fn wait_until_open(mut flow: watch::Receiver<Flow>) {
-    // An error means that the watch channel is closed, so there is nothing to wait for.
+    // An error means that the sender of the `Flow` updates is gone, so there is nothing to wait for.
     let _open = flow.wait_for(|flow| flow.mode == Mode::Open).await;
 }
 

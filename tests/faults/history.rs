@@ -50,7 +50,7 @@ pub fn hex(bytes: &[u8]) -> String {
 pub enum Event {
     /// The description of the run, always the first line.
     Run(Run),
-    /// One attempt of a call. It may have completed, or been abandoned by the client.
+    /// One attempt of a call, which either completed or was abandoned by the client.
     Call(Call),
     /// A watch stream that has ended, or was still open when the run ended.
     Watch(WatchStream),
@@ -335,7 +335,7 @@ pub struct DurabilityUpdate {
     pub at: RunNanos,
     /// The node.
     pub node: String,
-    /// The last index that would survive a power cut. It decreases when the end of the log is truncated.
+    /// The last log index that would survive a power cut. It decreases when the end of the log is truncated.
     pub synced_index: u64,
     /// The new commit index, if the node is the leader and has just advanced it. The entry at this index must be from
     /// the leader's current term.

@@ -48,7 +48,7 @@ pub(crate) struct Arguments {
 
 /// Simulates the chosen seeds and prints the result.
 pub(crate) fn main(arguments: &Arguments) -> ExitCode {
-    // Each seed runs in the binary `simulation`, which cargo builds next to this one.
+    // Each seed runs in the `simulation` binary, which cargo puts in the same directory as the current executable.
     let program = match std::env::current_exe() {
         Ok(exe) => exe.with_file_name("simulation"),
         Err(error) => {

@@ -19,7 +19,7 @@ pub(crate) const DURATION: Duration = Duration::from_millis(2_450);
 /// The delay before the leader's outgoing traffic is blocked too. Until then, peers still receive its requests, and
 /// their responses pile up.
 const HOLD_OUTGOING_AT_MS: std::ops::Range<u64> = 30..100;
-/// The delay before the buffered responses reach the old leader. It is chosen to end during or after the election of a
+/// The delay before the buffered responses reach the old leader. They should arrive during or after the election of a
 /// new leader.
 const RELEASE_RESPONSES_AT_MS: std::ops::Range<u64> = 700..2_300;
 /// The delay before the remaining traffic is released. This happens last, because that traffic tells the old leader

@@ -386,7 +386,7 @@ def bad_client_never_reads_its_watches(harness):
         slowest = max(slowest, (time.monotonic() - started_at) / 2)
     growth_mib = resident_mib(server.pid) - before
     require(slowest < 3, f"a write took {slowest:.1f} s because of unread watches")
-    # 58 MiB were written. A copy for each of the 40 watches would take 2.3 GiB.
+    # The loop wrote 58 MB. A copy for each of the 40 watches would take 2.3 GB.
     require(growth_mib < 700, f"the node's memory grew by {growth_mib:.0f} MiB")
     for call in calls:
         call.cancel()

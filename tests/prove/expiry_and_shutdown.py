@@ -195,7 +195,7 @@ def sigterm_ends_watches_and_transfers_leadership(harness):
         not unexpected,
         f"{len(unexpected)} watches ended without SHUTTING_DOWN, first: {unexpected[0] if unexpected else ''}",
     )
-    # Without a leadership transfer, the gap would be an election timeout.
+    # Without a leadership transfer, writes would stall for an election timeout.
     require(gap < 1000, f"no write succeeded on the other nodes for {gap:.0f} ms")
     cluster.heal()
     records = list_all(cluster.nodes[0])[1]

@@ -210,7 +210,7 @@ def full_disk_of_leader_filled_by_others(harness):
         poll("the initial writes are acknowledged", lambda: min(len(w.acknowledged) for w in writers) >= 50, 20)
         leader = cluster.leader()
         ballast = disks.mounted[leader.name] / "ballast"
-        for _ in range(2):  # the node releases its reserved space when the disk fills up, so fill that too
+        for _ in range(2):  # a full disk makes the node release its reserved space, so fill the disk twice
             fill_disk(ballast)
             filled_at = time.monotonic()
             poll("writes continue", lambda f=filled_at: all(w.acknowledged_at[-1] > f + 3.0 for w in writers), 20)

@@ -49,12 +49,12 @@ fn word() -> impl Strategy<Value = String> {
     "[a-zäß!-~]{1,12}"
 }
 
-fn number() -> impl Strategy<Value = u64> {
+fn non_negative_int64() -> impl Strategy<Value = u64> {
     prop_oneof![0..1_000_u64, 0..=i64::MAX.unsigned_abs()]
 }
 
 fn lease_id() -> impl Strategy<Value = LeaseId> {
-    number().prop_map(|id| LeaseId(id.max(1)))
+    non_negative_int64().prop_map(|id| LeaseId(id.max(1)))
 }
 
 fn ttl() -> impl Strategy<Value = Ttl> {
@@ -97,7 +97,7 @@ prop_compose! {
         tags in tags(),
         metadata in metadata(),
         status in status(),
-        incarnation in number(),
+        incarnation in non_negative_int64(),
     ) -> InstanceSpec {
         let incarnation = Incarnation(incarnation);
         InstanceSpec {
@@ -112,8 +112,8 @@ prop_compose! {
     fn record()(
         spec in spec(),
         lease in option::of((lease_id(), ttl())),
-        create_revision in number(),
-        mod_revision in number(),
+        create_revision in non_negative_int64(),
+        mod_revision in non_negative_int64(),
         registered_at_ms in 0..1_u64 << 45,
         updated_at_ms in 0..1_u64 << 45,
     ) -> Arc<Instance> {
@@ -134,7 +134,7 @@ fn format() -> impl Strategy<Value = Format> {
 }
 
 fn settings_change() -> impl Strategy<Value = SettingsChange> {
-    let limit = || option::of(number().prop_map(|limit| limit.max(1)));
+    let limit = || option::of(non_negative_int64().prop_map(|limit| limit.max(1)));
     let limits = (limit(), limit(), limit(), limit(), limit());
     (limits, option::of(any::<u32>())).prop_map(|(limits, format_max)| {
         let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;

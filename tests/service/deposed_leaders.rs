@@ -18,7 +18,7 @@ use crate::{
     support::{list_all_request, next_message, proto_duration, register_request},
 };
 
-/// Grants shared leases.
+/// Grants `count` leases with no instances attached, and returns their ids.
 async fn grant(client: &mut LeasesClient<Channel>, ttl: Duration, count: usize) -> Vec<i64> {
     let mut granted = Vec::new();
     for _ in 0..count {

@@ -1,5 +1,5 @@
-//! Tests reads and watches on nodes that are lagging, were suspended or have just started. The results must include
-//! every write acknowledged before the request.
+//! Tests reads and watches on nodes that are lagging, were paused with SIGSTOP or have just started. The results must
+//! include every write acknowledged before the request.
 
 use std::time::Duration;
 

@@ -274,7 +274,7 @@ fn corruption_detected_on_read_stops_store() {
     let data_dir = DataDir::open(template.path()).unwrap();
     let (fatal, on_fatal) = fatal_counter();
     let log = LogStore::open_with(&data_dir, SMALL_LIMITS, on_fatal).unwrap();
-    // Every block was verified on open. Simulate corruption that appears afterwards.
+    // Opening the log verified every block. Simulate corruption that appears afterwards.
     for table in non_empty_files(&template.path().join("log"), "sst") {
         let length = fs::metadata(&table).unwrap().len();
         let file = fs::OpenOptions::new().write(true).open(&table).unwrap();

@@ -10,7 +10,7 @@ use roster::storage::{DataDir, LogStore, OpenError, SnapshotStore, StorageError}
 
 use crate::support::*;
 
-fn mode(path: &Path) -> u32 {
+fn permission_bits(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
 
@@ -20,11 +20,11 @@ fn new_directory_is_private() {
     let path = directory.path().join("a/b/data");
     let data_dir = DataDir::open(&path).unwrap();
     assert_eq!(data_dir.path(), path);
-    assert_eq!(mode(&path), 0o700);
+    assert_eq!(permission_bits(&path), 0o700);
     assert!(data_dir.identity().is_none());
     assert!(data_dir.free_bytes().unwrap() > 0);
     data_dir.save_identity(&identity(1)).unwrap();
-    assert_eq!(mode(&path.join("identity")), 0o600);
+    assert_eq!(permission_bits(&path.join("identity")), 0o600);
 }
 
 #[test]
@@ -33,12 +33,12 @@ fn directory_with_other_files_keeps_permissions() {
     fs::write(directory.path().join("log-format.partial"), "left by a crash").unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     drop(DataDir::open(directory.path()).unwrap());
-    assert_eq!(mode(directory.path()), 0o700);
+    assert_eq!(permission_bits(directory.path()), 0o700);
 
     fs::write(directory.path().join("homework.txt"), "mine").unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     drop(DataDir::open(directory.path()).unwrap());
-    assert_eq!(mode(directory.path()), 0o755);
+    assert_eq!(permission_bits(directory.path()), 0o755);
 }
 
 #[test]

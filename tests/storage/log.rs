@@ -215,8 +215,8 @@ fn vote_is_acknowledged_only_after_sync() {
         });
         log.set_marker(Marker::Vote, Bytes::from_static(b"vote"), Some(done));
         assert!(receiver.recv_timeout(TIMEOUT).unwrap() > before);
-        // Wait for the callback to drop its handle. If it held the last one, the store would close in the background
-        // and race with process exit, which can make RocksDB abort.
+        // Wait for the callback to drop its handle. If the callback held the last handle, the store would close in the
+        // background and race with process exit, which can make RocksDB abort.
         wait_until("the callback has dropped its handle", || Arc::strong_count(&log) == 1);
     }
 }
@@ -226,7 +226,7 @@ fn empty_append_waits_for_earlier_writes() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     append(&log, test_entries(0..10, 1)).unwrap();
-    // Truncation doesn't fsync by itself. It becomes durable with the next operation that does.
+    // Truncation doesn't fsync by itself. It becomes durable with the next fsync.
     log.truncate_from(6).unwrap();
     append(&log, Vec::new()).unwrap();
     assert_eq!(
@@ -388,7 +388,7 @@ fn table_files_are_compressed() {
     append(&log, entries.collect()).unwrap();
     log.flush_and_close().unwrap();
     drop(log);
-    // Opening moves the entries from the write-ahead log into a table file.
+    // Opening the log moves the entries from the write-ahead log into a table file.
     assert_eq!(read_all(&open(directory.path())).len(), 100);
     let tables = non_empty_files(&directory.path().join("log"), "sst");
     let bytes: u64 = tables.iter().map(|table| table.metadata().unwrap().len()).sum();

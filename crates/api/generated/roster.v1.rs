@@ -42,7 +42,7 @@ pub struct ReadOptions {
     #[prost(enumeration = "read_options::Consistency", tag = "1")]
     pub consistency: i32,
     /// The maximum age of the response to a STALE read. If the node can't provide a recent enough state, or doesn't know
-    /// its age, the read fails with TOO_STALE. Unset means no limit. Must be unset for LINEARIZABLE reads.
+    /// the age of its state, the read fails with TOO_STALE. Unset means no limit. Must be unset for LINEARIZABLE reads.
     #[prost(message, optional, tag = "2")]
     pub max_age: ::core::option::Option<::prost_types::Duration>,
     /// The minimum revision that the response must reflect. The node waits until it has applied this revision. To read
@@ -262,7 +262,7 @@ pub struct GetNodeStatusResponse {
     /// The name of the current leader. Empty if the leader is unknown.
     #[prost(string, tag = "4")]
     pub leader: ::prost::alloc::string::String,
-    /// The last index in the node's log.
+    /// The last index in the node's Raft log.
     #[prost(int64, tag = "5")]
     pub log_index: i64,
     /// The last log index that the node has applied.
@@ -271,7 +271,8 @@ pub struct GetNodeStatusResponse {
     /// The time since the node last heard from a quorum. Unset if there has been no contact since startup.
     #[prost(message, optional, tag = "7")]
     pub since_quorum: ::core::option::Option<::prost_types::Duration>,
-    /// True if lease time is advancing, as far as this node knows. No lease expires while lease time is paused.
+    /// True if lease time (the replicated clock that expires leases) is advancing, as far as this node knows. No lease
+    /// expires while lease time is paused.
     #[prost(bool, tag = "8")]
     pub lease_clock_running: bool,
     /// The time since the node started.
@@ -463,8 +464,8 @@ impl ::prost::Name for ChangeSettingsResponse {
 /// A request for a hash of the state of the node that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStateHashRequest {
-    /// The log index at which to hash the state. The node waits until it has applied this index. If it is already past the
-    /// index, the call fails with INVALID_FIELD. 0 means the last applied index.
+    /// The log index at which to hash the state. The node waits until it has applied this index. If the node has already
+    /// applied a later index, the call fails with INVALID_FIELD. 0 means the last applied index.
     #[prost(int64, tag = "1")]
     pub at_index: i64,
 }
@@ -565,7 +566,7 @@ pub struct Instance {
     /// The ports of the instance: at most 16.
     #[prost(message, repeated, tag = "3")]
     pub ports: ::prost::alloc::vec::Vec<Port>,
-    /// The relative share of traffic that the instance should receive: 0 to 65535. 0 means none. The default is 100.
+    /// The relative share of traffic that the instance should receive: 0 to 65535. 0 means no traffic. The default is 100.
     #[prost(uint32, optional, tag = "4")]
     pub weight: ::core::option::Option<u32>,
     /// The region in which the instance runs, such as "eu-west". Optional, at most 253 bytes.
@@ -591,8 +592,8 @@ pub struct Instance {
     pub status: i32,
     /// A fencing token that keeps an old process from modifying its successor's record. The owner increases it on every
     /// restart; the start time is a good choice. A write with a lower incarnation than the record's is rejected with
-    /// FENCED, and this continues for 24 h after the record is removed. After a Deregister, the deregistered incarnation
-    /// is rejected too. 0 means no incarnation; such a registration can't replace a record that has an incarnation.
+    /// FENCED, even for 24 h after the record is removed. After a Deregister, the deregistered incarnation is rejected
+    /// too. 0 means no incarnation; such a registration can't replace a record that has an incarnation.
     #[prost(int64, tag = "11")]
     pub incarnation: i64,
     /// Output only: the id of the lease that holds the instance. 0 means that the instance is permanent.
@@ -696,7 +697,7 @@ impl ::prost::Name for OwnLease {
         "/roster.v1.OwnLease".into()
     }
 }
-/// A lease keeps instances registered. They are removed when the lease expires or is revoked.
+/// A lease keeps instances registered. The instances are removed when the lease expires or is revoked.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lease {
     /// The id of the lease. Server-assigned ids are never reused. A caller-chosen id can be reused once its lease has
@@ -1476,13 +1477,13 @@ impl ::prost::Name for WatchRequest {
 /// A request on a WatchMany stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchManyRequest {
-    /// The action to take. One must be set.
+    /// The action to take. Exactly one of `create` and `cancel` must be set.
     #[prost(oneof = "watch_many_request::Request", tags = "1, 2")]
     pub request: ::core::option::Option<watch_many_request::Request>,
 }
 /// Nested message and enum types in `WatchManyRequest`.
 pub mod watch_many_request {
-    /// The action to take. One must be set.
+    /// The action to take. Exactly one of `create` and `cancel` must be set.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Request {
         /// Starts a watch.
@@ -1524,8 +1525,8 @@ impl ::prost::Name for CreateWatch {
         "/roster.v1.CreateWatch".into()
     }
 }
-/// A request to cancel a watch on a WatchMany stream. The last message of the watch is a CANCELED message with code 0.
-/// If the watch isn't open, the request has no effect.
+/// A request to cancel a watch on a WatchMany stream. The last message of the watch is a CANCELED message with status
+/// code 0 (OK). If the watch isn't open, the request has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelWatch {
     /// The id of the watch.
@@ -1546,7 +1547,7 @@ impl ::prost::Name for CancelWatch {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchResponse {
     /// The id of the watch on a WatchMany stream, or 0 on a Watch stream. A PROGRESS message with id 0 on a WatchMany
-    /// stream applies to all of its watches.
+    /// stream applies to all watches on the stream.
     #[prost(int64, tag = "1")]
     pub watch_id: i64,
     /// The response header. Its `age` is an upper bound on the age of the view.
@@ -1568,7 +1569,7 @@ pub struct WatchResponse {
     /// until the snapshot is complete.
     #[prost(message, optional, tag = "7")]
     pub reset: ::core::option::Option<Reset>,
-    /// CANCELED only: the reason why the watch ended. Code 0 means that the client canceled it.
+    /// CANCELED only: the reason why the watch ended. Code 0 (OK) means that the client canceled it.
     #[prost(message, optional, tag = "8")]
     pub status: ::core::option::Option<::tonic_types::Status>,
 }
@@ -2038,7 +2039,7 @@ pub mod register_response {
         Created = 1,
         /// The instance existed, and its record was changed.
         Changed = 2,
-        /// The instance existed, and its record is the same. Its lease was renewed.
+        /// The instance existed, and its record already matched the request. Its lease was renewed.
         Unchanged = 3,
         /// The instance existed and moved to another lease, or changed between leased and permanent.
         TookOver = 4,
@@ -2089,13 +2090,13 @@ pub struct BatchRegisterRequest {
     /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "4")]
     pub request_id: ::prost::alloc::string::String,
-    /// The lease that holds the instances. One must be set.
+    /// The lease that holds the instances. Exactly one of `lease_id` and `permanent` must be set.
     #[prost(oneof = "batch_register_request::Hold", tags = "2, 3")]
     pub hold: ::core::option::Option<batch_register_request::Hold>,
 }
 /// Nested message and enum types in `BatchRegisterRequest`.
 pub mod batch_register_request {
-    /// The lease that holds the instances. One must be set.
+    /// The lease that holds the instances. Exactly one of `lease_id` and `permanent` must be set.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Hold {
         /// The id of a shared lease from GrantLease.
@@ -2883,8 +2884,8 @@ pub mod leases_client {
             self.inner.unary(req, path, codec).await
         }
         /// The streaming version of Renew. Requests can be pipelined; responses may arrive out of order and are matched by
-        /// `seq`. Clients must keep reading responses. If too many are unread, the server stops reading requests, and closes
-        /// the stream after 5 min.
+        /// `seq`. Clients must keep reading responses. If too many responses are unread, the server stops reading requests,
+        /// and closes the stream after 5 min.
         pub async fn keep_alive(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RenewRequest>,

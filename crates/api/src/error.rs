@@ -122,7 +122,7 @@ reasons! {
     TooManyWatches = "TOO_MANY_WATCHES", ResourceExhausted, Some(5_000), false;
     /// The node has too many pending requests.
     Overloaded = "OVERLOADED", ResourceExhausted, Some(500), false;
-    /// Too few nodes have free disk space.
+    /// Fewer than a quorum of the nodes have free disk space.
     DiskFull = "DISK_FULL", ResourceExhausted, Some(5_000), false;
     /// The deadline passed, but the write may still take effect.
     OutcomeUnknown = "OUTCOME_UNKNOWN", DeadlineExceeded, None, false;

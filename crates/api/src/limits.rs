@@ -83,7 +83,7 @@ pub const EVENTS_MAX: usize = 1_000;
 pub const WATCHES_PER_STREAM_MAX: usize = 1_000;
 /// The maximum number of watches on a node.
 pub const WATCHES_PER_NODE_MAX: usize = 50_000;
-/// The maximum number of changes that a node keeps so that watches can resume.
+/// The maximum number of changes in a node's watch history, from which watches resume.
 pub const HISTORY_MAX_CHANGES: usize = 100_000;
 /// The maximum encoded size of the watch history.
 pub const HISTORY_MAX_BYTES: usize = 64 << 20;

@@ -44,7 +44,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Revokes a lease at the end of a run. An implementation may do nothing if the cluster is discarded afterwards.
     fn revoke(&self, lease_id: i64) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// Registers the instances `0..count`, and returns the revision of the last write.
+    /// Registers `count` instances, numbered from 0, and returns the revision of the last write.
     fn populate(&self, service: &str, count: usize, lease_id: i64)
     -> impl Future<Output = Result<i64, Failure>> + Send;
 }
@@ -192,6 +192,6 @@ pub enum WatchKind {
     Canceled(CallError),
 }
 
-/// A watch message in the expiry workload. It holds the indexes of the expired instances or, for a snapshot, of the
-/// surviving instances. Any other change is represented as `None`.
+/// A watch message in the expiry workload. It holds the indexes of the expired instances. In a snapshot, it holds the
+/// indexes of the instances that still exist. Any other change is represented as `None`.
 pub type ExpiryMessage = WatchMessage<Vec<Option<usize>>>;

@@ -179,7 +179,7 @@ struct OpenStream<C: Connection> {
     requests: mpsc::Sender<C::Renewal>,
     responses: ResponseStream<RenewalCounts>,
     sent_at: Vec<Instant>,
-    pending: usize,
+    in_flight_count: usize,
     last_response_at: Instant,
 }
 
@@ -201,7 +201,7 @@ impl<C: Connection> StreamTask<C> {
     async fn renew(&mut self) -> Result<(), CallError> {
         let mut stream = self.open().await?;
         let mut timeout_check = tokio::time::interval(TIMEOUT_CHECK_INTERVAL);
-        while stream.pending > 0 {
+        while stream.in_flight_count > 0 {
             let response = tokio::select! {
                 biased;
                 response = stream.responses.try_next() => response?,
@@ -235,7 +235,7 @@ impl<C: Connection> StreamTask<C> {
         Ok(OpenStream {
             requests,
             responses,
-            pending: sent_at.len(),
+            in_flight_count: sent_at.len(),
             sent_at,
             last_response_at: Instant::now(),
         })
@@ -276,7 +276,7 @@ impl<C: Connection> StreamTask<C> {
             stream.sent_at[slot] = Instant::now();
             self.send(&stream.requests, slot)
         } else {
-            stream.pending -= 1;
+            stream.in_flight_count -= 1;
             Ok(())
         }
     }

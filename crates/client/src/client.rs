@@ -128,7 +128,8 @@ impl Client {
         send: impl Fn(Channel, Request<Q>) -> F,
     ) -> Result<TimedResponse<R>, Error> {
         // A write that is retried after the cluster's deduplication window could be applied twice. That window can
-        // elapse while this machine is suspended, so use `Options::clock`, which by default includes suspended time.
+        // elapse while this host is suspended, so use `Options::clock`, which by default keeps running during a
+        // suspend.
         let retry_deadline = self.now().after(WRITE_RETRY_TIMEOUT);
         let mut attempts = RetryState::new(kind, &self.options, self.nodes.count(), Instant::now());
         loop {

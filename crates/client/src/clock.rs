@@ -8,12 +8,12 @@ use tokio::time::Instant;
 /// The time source for lease deadlines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Clock {
-    /// The machine's time since boot. It keeps running during suspend, so a lease that expired in the meantime is
-    /// reported as lost on resume. Wall-clock changes don't affect it.
+    /// The time since the host booted. This clock keeps running while the host is suspended, so a lease that expired in
+    /// the meantime is reported as lost on resume. Wall-clock changes don't affect it.
     #[default]
     Boot,
-    /// The clock of the tokio runtime, for tests and simulations that control the time. It stops while the machine is
-    /// suspended.
+    /// The clock of the tokio runtime, for tests and simulations that control the time. This clock stops while the host
+    /// is suspended.
     Runtime,
 }
 

@@ -1,8 +1,7 @@
 //! The endpoints of a cluster, as given in `--endpoints` or `ROSTER_ENDPOINTS`.
 //!
-//! Endpoints are separated by commas: `10.0.0.1:7400,10.0.0.2:7400`. The default port is 7400. A bare port reuses
-//! the preceding host, so `127.0.0.1:7400,7401,7402` are three nodes on one machine. IPv6 addresses are written in
-//! brackets.
+//! Endpoints are separated by commas: `10.0.0.1:7400,10.0.0.2:7400`. The default port is 7400. A bare port reuses the
+//! preceding host, so `127.0.0.1:7400,7401,7402` are three nodes on one host. IPv6 addresses are written in brackets.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr, time::Duration};
 
@@ -15,7 +14,7 @@ const DEFAULT_PORT: &str = "7400";
 const ENDPOINTS_MAX: usize = 64;
 /// The interval between HTTP/2 pings. Without pings, a stream would wait forever on a dead connection.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// The ping timeout, long enough to tolerate brief stalls on a busy machine.
+/// The ping timeout, long enough to tolerate brief stalls on a busy host.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An invalid endpoint, or an invalid list of endpoints.

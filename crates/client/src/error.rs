@@ -25,7 +25,8 @@ pub struct Error {
 pub enum ErrorKind {
     /// The node returned an error with a Roster reason.
     Api(Box<ApiError>),
-    /// The server returned a status without a known reason. It may not be a Roster node, or may run a newer release.
+    /// The server returned a status without a known reason. The server might not be a Roster node, or might run a newer
+    /// release.
     Grpc(Code, String),
     /// Connecting failed, so nothing was sent.
     Unreachable(String),
@@ -166,7 +167,8 @@ impl Error {
             ErrorKind::Unreachable(_) => true,
             ErrorKind::Api(detail) => match detail.outcome {
                 Some(outcome) => outcome == WriteOutcome::NotApplied,
-                // Nodes report an outcome for every failed write. If it is missing, infer it from the status code.
+                // Nodes report an outcome for every failed write. If the outcome is missing, infer it from the status
+                // code.
                 None => !matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded),
             },
             _ => self.is_method_denied() || self.code() == Code::InvalidArgument,

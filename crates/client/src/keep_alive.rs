@@ -3,7 +3,7 @@
 //!
 //! An acknowledged renewal guarantees the lease for one TTL, counted from the time the renewal was *sent*. If no
 //! further renewal is acknowledged within that time, for example because the process was paused or the network was
-//! down, the client treats the lease as lost, even though it may still exist in the cluster.
+//! down, the client treats the lease as lost, even though the lease may still exist in the cluster.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ impl RenewalStream {
     async fn open(channel: Channel, request: v1::RenewRequest) -> Result<(Self, v1::RenewResponse), Status> {
         let seq = request.seq;
         let (requests, rx) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-        // Queue the renewal first, because a node may wait for it before sending the response headers.
+        // Queue the renewal first, because a node may wait for the first request before sending the response headers.
         requests.try_send(request).map_err(|_| stream_closed())?;
         let response = LeasesClient::new(channel).keep_alive(ReceiverStream::new(rx)).await?;
         let responses = response.into_inner();

@@ -314,7 +314,7 @@ impl RegistrationTask {
     }
 
     /// Sets the state to `Registered` and keeps renewing the lease. Returns the reason why renewals stopped, or `None`
-    /// if the application has changed the record and it must be re-registered.
+    /// if the application has changed the record, which must then be re-registered.
     async fn renew(&mut self, registration: TimedResponse<v1::RegisterResponse>) -> Result<Option<StopReason>, Error> {
         let response = Arc::new(registration.response);
         let Some(instance) = &response.instance else {

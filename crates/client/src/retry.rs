@@ -18,7 +18,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The time limit for retrying a write. It must stay below the cluster's 60 s deduplication window.
 pub(crate) const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(50);
-/// The minimum time for which the cluster remembers a `request_id`. After that, newer ids may evict it.
+/// The minimum time for which the cluster remembers a `request_id`. The deduplication table has a limited capacity, so
+/// under heavy load an id may be evicted before the full 60 s have passed.
 const DEDUPLICATION_WINDOW_MIN: Duration = Duration::from_secs(10);
 /// The minimum timeout for an attempt. If less time remains, the call fails without another attempt.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
@@ -44,7 +45,7 @@ impl Backoff {
     pub(crate) fn new(node_count: usize, max_delay: Duration, jitter_seed: Option<u64>) -> Self {
         let delays = ExponentialBuilder::new()
             .with_jitter()
-            // Without its `std` feature, backon would use the same seed in every process.
+            // Without its `std` feature, the `backon` crate would use the same seed in every process.
             .with_jitter_seed(jitter_seed.unwrap_or_else(random_u64))
             .with_min_delay(BACKOFF_MIN.min(max_delay))
             .with_max_delay(max_delay)
@@ -159,7 +160,7 @@ impl<'a> RetryState<'a> {
 
     /// Returns the error to report to the caller. For a write, sets the outcome to `Unknown` if any attempt may have
     /// been applied. The exception is a rejection by the state machine within the deduplication window, which proves
-    /// that no attempt was applied.
+    /// that no attempt was applied: the retry of an applied write would have returned the cached result.
     pub(crate) fn final_error(&self, error: Error, now: Instant) -> Error {
         let covers_all_attempts = error.is_rejection() && now - self.started_at <= DEDUPLICATION_WINDOW_MIN;
         match self.kind {

@@ -24,8 +24,8 @@ const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(2);
 const MISSED_INTERVALS_MAX: u32 = 4;
 /// The minimum timeout for a stream's first message. A lagging node needs time to reach the requested position.
 const FIRST_MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-/// A stream must stay up this long before the backoff is reset. Resetting it on the first message would cause a busy
-/// loop if nodes accept the watch and close it right away.
+/// A stream must stay up this long before the backoff is reset. Resetting the backoff on the first message would cause
+/// a busy loop if nodes accept the watch and then close the stream right away.
 const STABLE_STREAM_DURATION: Duration = Duration::from_secs(1);
 /// The maximum backoff after all nodes have failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -77,8 +77,8 @@ pub struct Watcher {
     /// The node of the current or most recent stream.
     node: Arc<Node>,
     stream: Option<Streaming<v1::WatchResponse>>,
-    /// The time at which the stream will have been up long enough to reset the backoff. `None` before its first
-    /// message.
+    /// The time at which the stream will have been up long enough to reset the backoff. `None` until the stream's first
+    /// message arrives.
     stable_at: Option<ClockInstant>,
     is_interrupted: bool,
     backoff: Backoff,

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The maximum size of a metadata value in these tests.
-const VALUE_BYTES: usize = 4_000;
+const VALUE_MAX_BYTES: usize = 4_000;
 
 /// An in-process cluster with a fault interceptor in front of each node.
 pub(crate) struct TestCluster {
@@ -137,8 +137,8 @@ pub(crate) async fn put_many(node: &Node, numbers: std::ops::Range<u64>, bytes: 
     let instances = numbers.map(|number| {
         let mut instance = instance(number);
         // Split the metadata across several keys to stay under the value size limit.
-        for index in 0..bytes.div_ceil(VALUE_BYTES) {
-            let value = "x".repeat(VALUE_BYTES.min(bytes - index * VALUE_BYTES));
+        for index in 0..bytes.div_ceil(VALUE_MAX_BYTES) {
+            let value = "x".repeat(VALUE_MAX_BYTES.min(bytes - index * VALUE_MAX_BYTES));
             instance.metadata.insert(format!("k{index:02}"), value);
         }
         instance

@@ -10,7 +10,8 @@ use crate::harness::in_process::eventually;
 
 /// The client's read timeout. Shorter than the read index timeout (1 s, plus a 0.5 s grace period for forwarding).
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
-/// An upper bound on read latency: well above `READ_TIMEOUT` for busy machines, but below the read index timeout.
+/// An upper bound on read latency: well above `READ_TIMEOUT` to allow for busy machines, but below the 1.5 s after
+/// which a forwarded read index request times out.
 const READ_DURATION_MAX: Duration = Duration::from_millis(1_200);
 /// The time limit for a leadership transfer. After a slower transfer, the read could not be retried within
 /// `READ_DURATION_MAX`.

@@ -19,8 +19,8 @@ use tonic::Streaming;
 use super::fixture::{deregister, in_process_client, put, put_many, run_test};
 use crate::support::{View, next_message, proto_duration, service_selector};
 
-/// The time for which the client stops reading. A healthy node checks that it is up to date about every 0.5 s, so
-/// several checks happen during the stall.
+/// The time for which the client stops reading. A healthy node verifies about every 0.5 s that its state is up to date,
+/// so several checks happen during the stall.
 const CLIENT_STALL_DURATION: Duration = Duration::from_millis(1_500);
 /// The capacity of the send buffer, in messages. A single client read may drain the whole buffer.
 const SEND_BUFFER_LEN: u64 = 4;
@@ -58,7 +58,7 @@ fn message_age_accounts_for_unsent_changes() {
         let mut watch = watch_without_progress(node, &mut view).await;
         // Changes to the same instance can't be merged, so each is sent in its own message. Before sending a message,
         // the node dequeues the next change to see whether it can be merged. The node therefore always holds one change
-        // that is neither queued nor sent.
+        // that has left the queue but hasn't been sent.
         let steps = 2 * SEND_BUFFER_LEN + 2;
         let mut last = 0;
         for number in 1..=steps {

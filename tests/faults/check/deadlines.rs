@@ -2,7 +2,7 @@
 //! attempt without a request id is never proposed after the client has received `LEADER_CHANGED` for it.
 //!
 //! The log doesn't record proposal times, but a command can't have been proposed before clients sent the commands that
-//! precede it. So a late proposal is only detected if a preceding command was sent after its deadline.
+//! precede it. So a late command is only detected if a preceding command was sent after the late command's deadline.
 //!
 //! A node starts the timeout when the request arrives, so an attempt isn't checked if a fault may have delayed it
 //! between the client and the node that received it.

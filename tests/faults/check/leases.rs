@@ -69,8 +69,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 /// Checks that the client library stops reporting a lease as held within one TTL of the last committed renewal. The
 /// renewal's send time is unknown, so the check uses an upper bound: the time when a client first observed the renewal.
 ///
-/// This catches a library that keeps reporting the lease as held during a long loss of quorum. A comparison with the
-/// lease's actual expiry would miss that bug, because leases don't expire without a quorum.
+/// This check fails if the client library keeps reporting the lease as held during a long loss of quorum. A comparison
+/// with the lease's actual expiry would miss that bug, because leases don't expire without a quorum.
 fn check_held_period(input: &CheckInput<'_>, period: &LeaseHeldPeriod, findings: &mut Findings<'_>) {
     let Some(lease) = input.replay.leases.get(period.lease) else {
         return;
@@ -170,8 +170,8 @@ fn check_early_expiry(
     }
 }
 
-/// Returns how early a lease may appear to expire. Each clock fault in the period adds to the tolerance, because it may
-/// have advanced the replicated clock that expires leases.
+/// Returns how early a lease may appear to expire, in nanoseconds. Each clock fault in the period adds to the
+/// tolerance, because the fault may have advanced the replicated clock that expires leases.
 fn early_expiry_tolerance(input: &CheckInput<'_>, from: RunNanos, until: RunNanos) -> u64 {
     let faults = input.timeline.faults_within(from, until);
     let jumps = faults
@@ -180,7 +180,8 @@ fn early_expiry_tolerance(input: &CheckInput<'_>, from: RunNanos, until: RunNano
     ns(input.options.early_expiry_slack) + jumps * ns(input.options.clock_jump_slack)
 }
 
-/// Returns, for each renewal, the minimum TTL of that renewal and all later ones. A later renewal can shorten the TTL.
+/// Returns, for each renewal, the minimum TTL (in milliseconds) of that renewal and all later ones. A later renewal can
+/// shorten the TTL.
 fn suffix_min_ttls(lease: &Lease) -> Vec<u64> {
     let mut shortest = u64::MAX;
     let backwards = lease.renewals.iter().rev().map(|(_, ttl_ms)| {

@@ -1,5 +1,7 @@
 //! Checks recorded histories: each checker verifies one invariant.
 //!
+//! A checker is named by a code such as I2 or W9. `docs/reliability.md` lists the guarantees that the codes belong to.
+//!
 //! The checkers compare what clients observed with the nodes' committed log. They are conservative: retries, pauses,
 //! delays and unknown outcomes must never cause a false positive, so an ambiguous history is resolved in the cluster's
 //! favour. Each module documents what it can't detect.

@@ -14,7 +14,7 @@ const OPTIONS_FILE_EXTENSION: &str = "options.json";
 /// machine.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct CheckOptions {
-    /// The maximum relative drift between two clocks. Roster's guarantees hold up to 0.001.
+    /// The maximum relative drift between two clocks. Roster's guarantees assume a drift of at most 0.001 (0.1%).
     pub drift: f64,
     /// The tolerance for early lease expiry (L1). It can be small, because the checker already uses conservative bounds
     /// for the renewal and expiry times.
@@ -50,7 +50,7 @@ pub struct CheckOptions {
     /// The maximum time a node may take to end a watch whose age has exceeded its `max_age` (W11).
     #[serde(rename = "watch_end_max")]
     pub max_watch_end_delay: Duration,
-    /// The `max_age` of watches that don't set one (W11).
+    /// The default for watches that don't set `max_age` (W11).
     pub watch_max_age: Duration,
     /// The time the cluster is given to recover fully after a fault is healed.
     #[serde(rename = "calm_after")]

@@ -1,12 +1,18 @@
-//! Checks the order of calls in real time (I3, I4b, I4c, I6, L3, R1, W9).
+//! Checks that the order of the log is consistent with the real-time order of calls.
+//!
+//! - I3: a write is ordered after every write that was acknowledged before it was sent.
+//! - I4b: a linearizable read reflects everything that clients had observed when it was sent.
+//! - I4c, I6, W9: no linearizable read (I4c), stale read (I6) or watch (W9) observes a write before it is sent.
+//! - L3: the result of each confirmed renewal matches the log.
+//! - R1: renewals are ordered consistently with other calls.
 //!
 //! A single chronological sweep assigns each response a position in the log. That position must not precede the call's
 //! *floor*, which is the highest position that any client had observed when the call was sent.
 //!
-//! The log is the linearization order. I2 checks that each response matches a sequential execution of the log, and this
-//! module checks that the order respects real time. Some responses fit several positions, such as a read between two
-//! writes or a renewal that was sent twice. The sweep picks the earliest valid position. This constrains later calls
-//! the least, so if any valid assignment exists, the sweep finds one.
+//! The log is the linearization order. The `writes` module checks that each response to a write matches a sequential
+//! execution of the log (I2), and this module checks that the order respects real time. Some responses fit several
+//! positions, such as a read between two writes or a renewal that was sent twice. The sweep picks the earliest valid
+//! position. That choice constrains later calls the least, so if any valid assignment exists, the sweep finds one.
 
 use std::collections::HashMap;
 
@@ -34,7 +40,7 @@ pub(super) struct Order {
     pub(super) position: Vec<Option<Position>>,
     /// For each call, the number of `observations` made before it was sent. The last of them holds the lowest log
     /// position that the response may reflect.
-    floor: Vec<usize>,
+    observation_counts: Vec<usize>,
     /// One entry for each time a client saw a new highest log position. Sorted by both time and position.
     observations: Vec<(RunNanos, Position, Observer)>,
     /// For each log position, the first time a client saw the log reach or pass it.
@@ -62,16 +68,17 @@ impl Order {
         self.first_seen.get(position).copied().unwrap_or(NEVER)
     }
 
-    /// Finds the linearizable calls served below `revision`, and returns the one that was sent last, as (send time,
-    /// index in `history.calls`).
+    /// Finds the linearizable calls served at a revision lower than `revision`, and returns the one that was sent last,
+    /// as (send time, index in `history.calls`).
     pub(super) fn last_call_served_before_revision(&self, revision: i64) -> Option<(RunNanos, usize)> {
         let below = usize::try_from(revision).ok()?.checked_sub(1)?;
         let (at, call) = self.last_sent[below.min(self.last_sent.len() - 1)];
         call.map(|call| (at, call))
     }
 
-    fn observed_before_call(&self, call: usize) -> Option<(Position, Observer)> {
-        let at = self.floor[call].checked_sub(1)?;
+    /// Returns the highest log position that any client had observed when the call was sent, and its observer.
+    fn floor_for_call(&self, call_index: usize) -> Option<(Position, Observer)> {
+        let at = self.observation_counts[call_index].checked_sub(1)?;
         Some((self.observations[at].1, self.observations[at].2))
     }
 }
@@ -102,7 +109,7 @@ pub(super) fn check(
         first_attempts: &matches.first_attempts,
         order: Order {
             position: vec![None; calls],
-            floor: vec![0; calls],
+            observation_counts: vec![0; calls],
             ..Order::default()
         },
         findings,
@@ -142,7 +149,7 @@ impl OrderChecker<'_, '_, '_> {
         events.sort_unstable();
         for (at, event) in events {
             match event {
-                SweepEvent::Sent(call) => self.order.floor[call] = self.order.observations.len(),
+                SweepEvent::Sent(call) => self.order.observation_counts[call] = self.order.observations.len(),
                 SweepEvent::Ended(call) => self.check_response(at, call),
                 SweepEvent::Step(stream, step) => self.check_watch_step(at, stream, step),
             }
@@ -183,7 +190,7 @@ impl OrderChecker<'_, '_, '_> {
     fn check_write(&mut self, at: RunNanos, index: usize) {
         // A deduplicated retry returns the outcome of an earlier attempt, so it only has to follow what clients had
         // observed when the first attempt was sent.
-        let floor = self.order.observed_before_call(self.first_attempts[index]);
+        let floor = self.order.floor_for_call(self.first_attempts[index]);
         let candidates = self.matching_commands.get(&index).copied().unwrap_or_default();
         // If no command matches the response, the `writes` module reports it.
         let Some(last) = candidates.last() else { return };
@@ -281,7 +288,7 @@ impl OrderChecker<'_, '_, '_> {
         let Some(first) = self.locate_revision(revision, |description| description.call(call)) else {
             return;
         };
-        let floor = self.order.observed_before_call(index);
+        let floor = self.order.floor_for_call(index);
         let position = floor.map_or(first, |(floor, _)| floor.max(first));
         if let Some((floor, observer)) = floor
             && floor > self.replay.last_position_at(revision)
@@ -305,7 +312,7 @@ impl OrderChecker<'_, '_, '_> {
             return;
         };
         self.findings.count_checked("I4a", 1);
-        let floor = self.order.observed_before_call(index).map_or(0, |(floor, _)| floor);
+        let floor = self.order.floor_for_call(index).map_or(0, |(floor, _)| floor);
         let revision = self.replay.revision_at(floor);
         if self.replay.records.at(key, revision).is_none() {
             return;
@@ -341,7 +348,7 @@ impl OrderChecker<'_, '_, '_> {
         }
         self.findings.count_checked("L3", confirmed.len());
         self.findings.count_checked("R1", 1);
-        let floor = self.order.observed_before_call(index);
+        let floor = self.order.floor_for_call(index);
         let positions = self.matching_renewals(revision, &confirmed);
         let Some(last) = positions.last().copied() else {
             let description = Description::new(format!(
@@ -452,7 +459,7 @@ impl OrderChecker<'_, '_, '_> {
             for position in rest {
                 let Some(attempt) = sender else { break };
                 self.findings.count_checked("I3", 1);
-                let floor = self.order.observed_before_call(attempt.call_index);
+                let floor = self.order.floor_for_call(attempt.call_index);
                 if floor.is_some_and(|(floor, _)| floor >= *position) {
                     self.report_out_of_order(attempt.call_index, *position, floor);
                 }

@@ -1,4 +1,5 @@
-//! Checks watches: after each step, the watcher's view is the state at its position, restricted to its selector.
+//! Checks watches: after each step (an atomic update that the watcher received), the watcher's view must equal the
+//! registry's state at the watch position, restricted to the watch's selector.
 //!
 //! The checker walks each stream step by step, and derives the expected changes between two watch positions from the
 //! log. For each changed record, the watch must deliver the latest version if it matches the selector, or a removal if
@@ -388,8 +389,8 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
                 None if before.is_none() && now.is_none() => continue,
                 Some(DeliveredChange::Valid(_)) | None => {}
             }
-            // The changes of one revision must arrive together. If others from this revision have just arrived, report
-            // a late delivery of this one as a split revision (W5).
+            // The changes of one revision must arrive together. If other changes from this revision have just arrived,
+            // report a late delivery of the missing change as a split revision (W5).
             let split = delivered
                 .keys()
                 .any(|other| records.version_created_at(other, revision).is_some());

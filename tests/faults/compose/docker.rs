@@ -166,7 +166,7 @@ impl Project {
         Ok((next().parse().unwrap_or(0), next().parse().unwrap_or(0)))
     }
 
-    /// Returns the last lines of a node's log.
+    /// Returns the last lines of a node's log output.
     pub(super) fn log_tail(&self, node: usize, lines: u32) -> io::Result<String> {
         let container = self.container_id(node)?;
         let script = format!("docker logs --tail {lines} {container} 2>&1");

@@ -180,7 +180,8 @@ fn check_history(
     let mut options = CheckOptions::default();
     match busy {
         Some(busy) => {
-            // The machine's load may explain the violations, so mention it. They still fail the run.
+            // The test machine's load may explain the violations, so mention the load. The violations still fail the
+            // run.
             for violation in &mut results.violations {
                 violation.description = format!("{} (the machine was busy: {busy})", violation.description);
             }

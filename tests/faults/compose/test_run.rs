@@ -133,7 +133,7 @@ impl TestRun {
         self.recorder.record(Event::Fault(Fault { until, ..fault }));
     }
 
-    /// Stops the clients and collects the final reads, state hashes and logs. All nodes must be running.
+    /// Stops the clients and collects the final reads, state hashes and Raft logs. All nodes must be running.
     pub(super) async fn finish(mut self) -> io::Result<(History, RunResults)> {
         self.wait(COOLDOWN).await;
         if self.samplers.iter().any(AbortOnDropHandle::is_finished) {

@@ -23,7 +23,7 @@ pub struct History {
     pub faults: Vec<Fault>,
     /// The status samples of the nodes, in the order they were taken.
     pub samples: Vec<Sample>,
-    /// The nodes' log entries, in the order they were dumped. A node's log may be dumped in several overlapping parts.
+    /// The nodes' Raft log entries, in the order they were dumped. A log may be dumped in several overlapping parts.
     pub logs: Vec<NodeLogEntry>,
     /// The content hashes of the nodes, in the order they were requested.
     pub hashes: Vec<NodeHash>,

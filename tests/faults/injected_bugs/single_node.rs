@@ -21,13 +21,14 @@ use crate::harness::{
 
 /// The timeout for each operation. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of log entries retained behind a snapshot. It is small so that there is something to purge.
+/// The number of log entries that are kept although a snapshot covers them. It is small so that there is something to
+/// purge.
 const RETAINED_ENTRIES: u64 = 10;
 
 /// An error that prevents a test from running.
 pub(super) type SetupError = Box<dyn Error + Send + Sync>;
 
-/// The only node of the cluster, and its log.
+/// The only node of the cluster, and its Raft log.
 pub(super) struct SingleNode {
     inner: RaftNode,
     pub(super) log: LogStore,
@@ -85,7 +86,8 @@ impl SingleNode {
         Ok(lead.ok_or("the node isn't the leader")?.term)
     }
 
-    /// Starts a [`Node`] on top of the Raft instance. The caller must shut it down before calling [`SingleNode::stop`].
+    /// Starts a [`Node`] on top of the Raft instance. The caller must shut the `Node` down before calling
+    /// [`SingleNode::stop`].
     pub(super) fn spawn_node(&self) -> Node {
         self.start_node(Arc::new(SystemClock), FORMAT_UPGRADE_DELAY)
     }

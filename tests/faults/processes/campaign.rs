@@ -101,7 +101,8 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return report_error(&error),
     };
-    // This must run on the main thread, because the kernel kills the nodes when the thread that started them exits.
+    // The campaign must run on the main thread, because the kernel kills the nodes when the thread that started them
+    // exits.
     let outcome = runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;

@@ -36,7 +36,7 @@ const FIRST_PROXY_PORT: u16 = 8000;
 /// The index of the node that the `late-member` scenario disconnects while the cluster forms.
 pub(crate) const LATE_MEMBER: usize = 1;
 /// The network delay that slows down bootstrap, so that the harness can disconnect [`LATE_MEMBER`] before bootstrap
-/// completes. It applies to the link from node 0 to the node that joins after the partitioned member.
+/// completes. It applies to the link from node 0 to the node that joins after [`LATE_MEMBER`].
 const BOOTSTRAP_DELAY: Duration = Duration::from_millis(400);
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of a status request.
@@ -158,7 +158,7 @@ impl Cluster {
         let pairs = others.map(|other| (LinkEnd::Node(other), LinkEnd::Node(LATE_MEMBER)));
         let pairs: Vec<(LinkEnd, LinkEnd)> = pairs.collect();
         // During bootstrap, node 0 contacts the other nodes in order and then initializes the log. Delay its link to
-        // the next node, so that there is time to disconnect the partitioned member.
+        // the next node, so that there is time to disconnect `LATE_MEMBER`.
         let next = LATE_MEMBER + 1;
         let delayed_link = (LinkEnd::Node(0), LinkEnd::Node(next));
         links.change(delayed_link, |flow| flow.delay = BOOTSTRAP_DELAY);
@@ -166,8 +166,8 @@ impl Cluster {
         for (other, member) in &pairs {
             links.change((*other, *member), |flow| flow.mode = Mode::Held);
         }
-        // Node 0 contacts the next node only after the partitioned member has responded. So once the next node has an
-        // identity, it is safe to block the partitioned member's outgoing links too.
+        // Node 0 contacts the next node only after `LATE_MEMBER` has responded. So once the next node has an identity,
+        // it is safe to block the outgoing links of `LATE_MEMBER` too.
         self.wait_for_identity(next).await?;
         for (other, member) in &pairs {
             links.change((*member, *other), |flow| flow.mode = Mode::Held);
@@ -326,7 +326,7 @@ impl Cluster {
         self.has_eligible_majority(|server| !server.disk.is_frozen())
     }
 
-    /// Returns true if some running node can reach a quorum of nodes that satisfy `is_eligible`. The node itself
+    /// Returns true if some running node can reach a quorum of nodes that satisfy `is_eligible`. That running node
     /// doesn't have to be eligible.
     fn has_eligible_majority(&mut self, is_eligible: fn(&Server) -> bool) -> bool {
         let quorum = self.quorum();

@@ -141,7 +141,8 @@ impl AvailabilityGaps {
         }
     }
 
-    /// Returns a message for each gap that was longer than its limit. The caller ignores them if the machine was busy.
+    /// Returns a message for each gap that was longer than its limit. The caller ignores the messages if the test
+    /// machine was busy.
     pub(crate) fn violations(&self) -> &[String] {
         &self.violations
     }

@@ -43,7 +43,7 @@ impl<'a> LedgerRow<'a> {
         }
     }
 
-    /// Appends the row to the ledger. Needs `git` and `date`.
+    /// Appends the row to `docs/faults-ledger.md`. Needs `git` and `date`.
     pub(crate) fn append(&self) -> io::Result<()> {
         let date = shell::run("date", &["-u", "+%Y-%m-%d %H:%M"])?;
         let commit = shell::run("git", &["rev-parse", "--short", "HEAD"])?;

@@ -58,7 +58,8 @@ impl RunKind {
     pub(crate) fn required_coverage(self) -> RequiredCoverage {
         match self {
             Self::Scenario(scenario) => scenario.required_coverage(),
-            // The last random run only gets the time that is left, which may be too short to reach any minimum.
+            // The last random run only gets the rest of the requested duration, which may be too short to reach the
+            // minimum counts below.
             Self::Random(duration) if duration < ROUND_DURATION => RequiredCoverage::default(),
             Self::Random(_) => RequiredCoverage {
                 completed_calls: 1_000,

@@ -40,7 +40,8 @@ pub(crate) struct Scenario {
     pub(crate) nodes: Option<usize>,
     /// True if a member is unreachable while the cluster forms.
     pub(crate) late_member: bool,
-    /// True if followers must install snapshots. If so, the harness pauses nodes to copy their logs before a purge.
+    /// True if followers must install snapshots. If so, the harness pauses nodes to copy their Raft logs before a
+    /// purge.
     pub(crate) installs_snapshots: bool,
     /// True if the clients keep running during the faults. If false, the history isn't required to contain a resumed
     /// watch.

@@ -74,7 +74,8 @@ impl LeaseModel {
         }
     }
 
-    /// Detaches an instance from a lease. Returns true if the lease was dedicated, and therefore ended as well.
+    /// Detaches an instance from a lease. Returns true if the lease was dedicated to that instance and has therefore
+    /// ended.
     pub(super) fn detach(&mut self, id: u64, key: &Key) -> bool {
         let Some(lease) = self.live.get_mut(&id) else {
             return false;

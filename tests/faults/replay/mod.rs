@@ -50,7 +50,7 @@ pub struct Event {
     pub index: u64,
     /// The term of the log entry.
     pub term: u64,
-    /// The reading of the replicated clock that expires leases when the entry was applied, in nanoseconds.
+    /// The time at which the entry was applied, in nanoseconds on the replicated lease clock.
     pub clock_ns: u64,
     /// The registry's revision after this event.
     pub revision: i64,

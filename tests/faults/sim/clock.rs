@@ -12,7 +12,7 @@ use crate::overlapping::OverlappingFaults;
 /// The wall clock at the beginning of every simulation, in milliseconds of Unix time.
 const WALL_START_MS: i64 = 1_700_000_000_000;
 
-/// The clocks of one machine. They keep running while its node is down.
+/// The clocks of one simulated host. They keep running while the host's node is down.
 #[derive(Clone, Debug)]
 pub(super) struct SkewedClock(Arc<Mutex<ClockState>>);
 

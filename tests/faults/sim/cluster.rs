@@ -58,7 +58,7 @@ pub(super) struct SimCluster {
     pub(super) trace: Trace,
     pub(super) rng: StdRng,
     pub(super) invariants: InvariantChecker,
-    /// The machines whose node isn't running.
+    /// The indices of the nodes that aren't running.
     pub(super) down: BTreeSet<usize>,
     /// Nodes that exited with an error, and their scheduled restart times.
     exited: Vec<(usize, Duration)>,

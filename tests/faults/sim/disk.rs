@@ -7,8 +7,8 @@
 //!
 //! The node reads the `visible` image, and only the `durable` image survives a crash. Each node keeps its [`Disk`]
 //! across restarts. On a crash, a random prefix of the queued writes becomes durable and the rest are lost. After a
-//! power cut, the prefix may be empty. After a `kill -9`, it includes every write that was queued for at least
-//! [`WRITE_DELAY_MAX`].
+//! power cut, the prefix may be empty. After a `kill -9`, it includes every write that has been in the queue for at
+//! least [`WRITE_DELAY_MAX`].
 //!
 //! A disk can be slowed down, frozen, or made to fail until its node restarts. It archives purged entries, because the
 //! checkers need the whole log.
@@ -42,7 +42,7 @@ const UNSYNCED_WRITES_MAX: usize = 64;
 pub(super) const WRITE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The maximum duration of a sync without faults, in microseconds.
 const SYNC_MAX_US: u64 = 2_500;
-/// The number of entries at the tail of the log that are treated as cached.
+/// The number of entries at the tail of the log that `read_cached` treats as being in memory.
 const CACHED_ENTRIES: u64 = 32;
 
 /// The disk of one node.

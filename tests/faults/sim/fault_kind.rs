@@ -101,7 +101,7 @@ impl FaultKind {
     }
 
     /// Returns true if the fault ends immediately.
-    pub(super) fn is_instant(self) -> bool {
+    pub(super) fn ends_immediately(self) -> bool {
         matches!(self, Self::ResetStreams | Self::ClockJump | Self::WallClockJump)
     }
 

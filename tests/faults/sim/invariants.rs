@@ -26,7 +26,7 @@ pub(super) struct InvariantChecker {
     /// Each node's recent applied indexes, with timestamps. A `kill -9` may lose the writes made within
     /// [`WRITE_DELAY_MAX`] of the crash, so the samples go back at least that far.
     applied: Vec<VecDeque<(Duration, LogIndex)>>,
-    /// The highest index that a node committed.
+    /// The highest index that any node has committed.
     pub(super) max_committed_index: u64,
     pub(super) leaders: u64,
 }

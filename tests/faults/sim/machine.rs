@@ -45,7 +45,7 @@ pub(super) const CLIENT_PORT: u16 = 7402;
 /// The maximum number of HTTP/2 streams on a client's connection.
 const STREAMS_MAX: u32 = 1_024;
 
-/// A shared handle to a simulated machine, which outlives crashes of its node.
+/// A shared handle to a simulated host, which outlives crashes of the node that runs on it.
 #[derive(Clone)]
 pub(super) struct Machine(Arc<MachineState>);
 
@@ -78,7 +78,7 @@ pub(super) struct RunningNode {
     pub(super) restart_count: u64,
 }
 
-/// The parameters of a machine.
+/// The parameters of a simulated host.
 pub(super) struct MachineConfig {
     pub(super) name: String,
     pub(super) node_id: NodeId,
@@ -185,7 +185,7 @@ impl Machine {
                     },
                 }
             }
-            // A node must always be able to restart from a working disk, so this is a violation.
+            // A node must always be able to restart from a working disk, so a failed start is a violation.
             Err(error) if !self.disk.has_failed() => return Err(format!("starts: {}: {error}", self.name).into()),
             Err(error) => error,
         };

@@ -66,8 +66,9 @@ const CLIENT_HOSTS: usize = 3;
 /// The default number of rounds in the message delay phase. That phase runs only if per-stream delays are enabled.
 const DELAY_ROUNDS: u32 = 3;
 const PAUSE_AFTER_DELAY: Duration = Duration::from_millis(500);
-/// The durations of the two kinds of long fault. The checkers for sustained faults (A1, A2 and W11) ignore the first
-/// seconds and the end of a fault, so a shorter fault would leave nothing to check.
+/// The durations of the two kinds of long fault. The checkers for sustained faults (A1, A2 and W11 in
+/// `docs/reliability.md`) ignore the first seconds and the end of a fault, so a shorter fault would leave nothing to
+/// check.
 const QUORUM_LOSS_DURATION: Duration = Duration::from_secs(9);
 const ISOLATED_MINORITY_DURATION: Duration = Duration::from_secs(14);
 /// The pause before the long fault, which lets the cluster recover from earlier faults.

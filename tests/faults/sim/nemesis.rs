@@ -140,8 +140,8 @@ impl Nemesis {
         node
     }
 
-    /// Reconnects `member`, which has been partitioned since bootstrap. First kills enough other members that no
-    /// quorum can form without it. Returns the killed members.
+    /// Reconnects `member`, which has been partitioned since bootstrap. First kills enough other members that no quorum
+    /// can form without `member`. Returns the killed members.
     pub(super) fn force_late_member_vote(&mut self, cluster: &mut SimCluster, member: usize) -> Vec<usize> {
         let leader = cluster.leader();
         let mut killed: Vec<usize> = (0..cluster.machines.len()).filter(|node| *node != member).collect();
@@ -271,7 +271,7 @@ impl Nemesis {
         };
         let names = hit.iter().map(|node| cluster.name(*node)).collect();
         let duration = match kind {
-            _ if kind.is_instant() => Duration::ZERO,
+            _ if kind.ends_immediately() => Duration::ZERO,
             FaultKind::Stragglers => stragglers::DURATION,
             _ => duration,
         };

@@ -102,8 +102,8 @@ impl Streams {
         }
     }
 
-    /// Controls whether connections to a host are refused, as when the machine is up but the node isn't running.
-    /// Without this, connections to a crashed host hang.
+    /// Controls whether connections to a host are refused, as when the host is up but its node isn't running. If they
+    /// aren't refused, connections to a crashed host hang.
     pub(super) fn set_refusing(&self, host: &str, refusing: bool) {
         let mut links = self.lock();
         if refusing {
@@ -246,7 +246,7 @@ pub(super) struct LinkFaults {
     delays: BTreeMap<Link, OverlappingFaults<Duration>>,
 }
 
-/// Identifies a delay between two hosts.
+/// Identifies one fault that adds latency between two hosts.
 pub(super) type DelayId = (String, String, u64);
 
 impl LinkFaults {

@@ -130,7 +130,7 @@ impl PeerWrapper {
         let elected = durable.is_some_and(|vote| vote.committed);
         let (granted, durable) = (key(granted), key(durable));
         let terms = (durable.map(|(term, _)| term), granted.map(|(term, _)| term));
-        // After granting the vote, the node may have stored a newer one: either in a later term, or for the elected
+        // After granting the vote, the node may have stored a newer vote: either in a later term, or for the elected
         // leader of this term.
         let superseded = terms.0 > terms.1 || (terms.0 == terms.1 && elected);
         if granted != durable && !superseded {

@@ -95,7 +95,7 @@ async fn keep_alive(session: &mut Session, mut shared: SharedLease) {
     }
 }
 
-/// Changes one instance of the lease, or several in one batch.
+/// Changes one of the instances attached to the lease, or several of them in one batch.
 async fn random_write(session: &mut Session, shared: &mut SharedLease) {
     if shared.keys.is_empty() {
         return;

@@ -80,8 +80,8 @@ struct LibraryRegistration {
     incarnation: i64,
     ttl_ms: u64,
     registration: Registration,
-    /// One Register call for each version of the instance. The library may send any of them until the registration
-    /// ends.
+    /// One Register call for each version of the instance. The library may send any of these calls until the
+    /// registration ends.
     registers: Vec<(LogicalCall, PendingAttempt)>,
     /// The most recent Register response that the client library reported.
     last_response: Option<Arc<v1::RegisterResponse>>,

@@ -210,7 +210,7 @@ fn renew_outcome(answer: &Answer, lease: i64) -> Option<RenewOutcome> {
         return None;
     };
     let result = results.iter().find(|result| result.lease == lease)?;
-    // The lease no longer holds the instance, because another client took it over.
+    // If the renewed lease holds no instance, another client has taken the instance over. Treat the lease as gone.
     if result.outcome == RenewOutcome::Renewed && result.instances == 0 {
         return Some(RenewOutcome::NotFound);
     }

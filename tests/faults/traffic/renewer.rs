@@ -71,8 +71,8 @@ async fn grant_revoke_or_abandon_leases(
         grant(session, active_leases, leases).await;
     } else if let Some(&lease) = lease_ids.choose(&mut session.rng) {
         if session.rng.random_bool(0.3) {
-            // Keep the lease in `active_leases`, so that the stream keeps renewing it until the server returns "not
-            // found".
+            // Keep the lease in `active_leases`, so that the stream keeps renewing it after the revocation, until the
+            // server returns "not found".
             let mut revoke = session.new_call(Request::Revoke { lease });
             session.call_with_retries(&mut revoke, ATTEMPTS_MAX).await;
         } else if session.rng.random_bool(0.3) {

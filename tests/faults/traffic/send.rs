@@ -200,7 +200,7 @@ fn batch_to_wire(call: &LogicalCall) -> v1::BatchRegisterRequest {
         hold: match *hold {
             Hold::Lease(id) => Some(BatchHold::LeaseId(id)),
             Hold::Permanent => Some(BatchHold::Permanent(true)),
-            // Batches can't use dedicated leases, so the server rejects this.
+            // Batches can't use dedicated leases, so the server rejects this request.
             Hold::Own { .. } => None,
         },
         request_id: call.request_id.clone().unwrap_or_default(),

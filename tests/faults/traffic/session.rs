@@ -20,11 +20,12 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The total time to keep retrying a write that has a request id. This value, [`ATTEMPT_TIMEOUT`] and [`ROUND_BACKOFF`]
-/// match the client library's retry policy (`crates/client/src/retry.rs`).
+/// The total time to keep retrying a write that has a request id. This value, [`ATTEMPT_TIMEOUT`] and
+/// [`BACKOFF_BETWEEN_ROUNDS`] match the client library's retry policy (`crates/client/src/retry.rs`).
 const RETRY_DURATION: Duration = Duration::from_secs(10);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-const ROUND_BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(25)..=Duration::from_millis(200);
+const BACKOFF_BETWEEN_ROUNDS: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(25)..=Duration::from_millis(200);
 /// Failures that are worth retrying on another node.
 const RETRYABLE_REASONS: [&str; 7] = [
     "NO_LEADER",
@@ -334,7 +335,7 @@ impl Session {
     /// Retries a write that has a request id. Tries the nodes round-robin, backing off after each full round.
     async fn retry(&mut self, call: &mut LogicalCall) -> Answer {
         let until = Instant::now() + RETRY_DURATION;
-        let (mut failed, mut pause) = (0, *ROUND_BACKOFF.start());
+        let (mut failed, mut pause) = (0, *BACKOFF_BETWEEN_ROUNDS.start());
         loop {
             let timeout = self.random_timeout().min(ATTEMPT_TIMEOUT);
             let answer = self.send(call, timeout).await;
@@ -351,7 +352,7 @@ impl Session {
             self.node_index = (self.node_index + 1) % self.channels.len();
             if failed % self.channels.len() == 0 {
                 self.sleep(pause).await;
-                pause = (pause * 2).min(*ROUND_BACKOFF.end());
+                pause = (pause * 2).min(*BACKOFF_BETWEEN_ROUNDS.end());
             }
         }
     }

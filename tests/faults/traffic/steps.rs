@@ -144,7 +144,7 @@ impl WatchRecording {
         }
     }
 
-    /// Sets the maximum age of the watch's view.
+    /// Records the watch's `max_age`: the maximum staleness that the client accepts.
     pub(super) fn with_max_age(mut self, max_age_ns: Option<u64>) -> Self {
         if let Some(stream) = &mut self.stream {
             stream.max_age_ns = max_age_ns;

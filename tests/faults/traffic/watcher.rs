@@ -35,7 +35,7 @@ pub(super) struct WatchSpec {
 }
 
 impl WatchSpec {
-    /// Chooses a random watch.
+    /// Generates random parameters for a watch.
     pub(super) fn random(session: &mut Session) -> Self {
         let ms = Duration::from_millis;
         Self {
@@ -116,7 +116,8 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Chooses a new watch. It starts from a snapshot, the current revision, a list's revision, or an old resume position.
+/// Generates the parameters of a new watch. The watch starts from a snapshot, the current revision, a list's revision,
+/// or an old resume position.
 async fn new_watch(session: &mut Session, old_positions: &[i64]) -> WatchSpec {
     let mut spec = WatchSpec::random(session);
     match session.rng.random_range(0..10) {

@@ -41,8 +41,8 @@ async fn send_late_writes(session: &mut Session, key: Key) {
         }
         session.think().await;
     }
-    // Deregister the incarnations in random order. Use at most one call for each, so that the checkers can match the
-    // log entries to calls.
+    // Deregister the incarnations in random order. Use at most one Deregister call for each, so that the checkers can
+    // match the log entries to calls.
     let order = if session.rng.random_bool(0.5) {
         [first, second]
     } else {

@@ -19,7 +19,7 @@ use super::{Verdict, sample};
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     match decode_strict::<internal::LogRecord>(Bytes::copy_from_slice(bytes)).map(|record| record.payload) {
         Ok(Some(Payload::Entry(entry))) => Verdict::from_result(&entry_from_proto(entry).inspect(check_entry)),
-        // The `peer` fuzz target covers the other payload types.
+        // The `peer` fuzz target (`raft.rs`) covers the other payload types.
         _ => Verdict::Rejected,
     }
 }

@@ -58,8 +58,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut entry = entry();
     for step in 0..3 {
         entry.stamp = LeaseTime(LogIndex(step + 1).0 * 4_000_000_000);
-        // Apply the entry in two versions, so that there are snapshots both with and without the shared lease: first
-        // only the requests before the RevokeLease, then all of them.
+        // Apply the entry twice: first with only the requests before the RevokeLease, then in full. This yields
+        // snapshots both with and without the shared lease.
         let is_revoke = |request: &Request| matches!(request.command, Command::RevokeLease { .. });
         let revoke = entry.requests.iter().position(is_revoke);
         let last = entry.requests.split_off(revoke.expect("the entry revokes a lease"));

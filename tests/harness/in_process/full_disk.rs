@@ -1,4 +1,5 @@
-//! A log wrapper that simulates a full disk. As with the real log, writes stall until space is freed.
+//! A wrapper around the Raft log store that simulates a full disk. As with the real log, writes stall until space is
+//! freed.
 
 use std::{
     fmt,

@@ -39,7 +39,7 @@ use super::writes::padding_entry;
 #[derive(Clone, Copy)]
 pub(crate) struct Settings {
     pub(crate) timings: Timings,
-    /// The newest format that the node supports.
+    /// The newest format version that the node supports.
     pub(crate) format: u32,
     pub(crate) hub_limits: HubLimits,
     pub(crate) log_kept_entries: u64,

@@ -107,7 +107,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the logs of all nodes, for use in failure messages.
+    /// Returns the log output of all nodes, for use in failure messages.
     pub(crate) fn logs(&self) -> String {
         self.nodes
             .iter()

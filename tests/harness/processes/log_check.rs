@@ -1,5 +1,5 @@
-//! Checks node logs for warnings and errors. A node must not log above INFO, even if a test kills its peers or the
-//! quorum is lost.
+//! Checks a node's log output for warnings and errors. Apart from [`ALLOWED_WARNINGS`], a node must not log any, even
+//! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
 const ALLOWED_WARNINGS: [(&str, &str); 4] = [

@@ -164,17 +164,17 @@ impl Node {
         self.log_since(0)
     }
 
-    /// Returns the tail of the log, for use in failure reports.
+    /// Returns the tail of the log output, for use in failure reports.
     pub(crate) fn log_tail(&self) -> String {
         self.log_since(self.log_bytes().saturating_sub(LOG_TAIL_BYTES))
     }
 
-    /// Returns the size of the log.
+    /// Returns the size of the node's log output, in bytes.
     pub(crate) fn log_bytes(&self) -> u64 {
         fs::metadata(&self.log_path).map_or(0, |metadata| metadata.len())
     }
 
-    /// Returns the log starting at a byte offset.
+    /// Returns the log output starting at a byte offset.
     pub(crate) fn log_since(&self, offset: u64) -> String {
         let log = fs::read(&self.log_path).unwrap_or_default();
         let start = usize::try_from(offset).map_or(log.len(), |start| start.min(log.len()));

@@ -2,9 +2,9 @@
 //! availability, in-flight entries and two replicas. Runs in simulated time.
 //!
 //! The leader mirrors the real proposer. It advances the lease clock every 100 ms, and again after collecting the
-//! renewals for an entry. It proposes tick entries when due, and stops proposing if it hasn't heard from a quorum
-//! within the election timeout. On every expiry, the simulation asserts that at least one TTL has passed since the last
-//! acknowledged renewal was sent.
+//! renewals for an entry. It proposes tick entries (which only advance lease time) when due, and stops proposing if it
+//! hasn't heard from a quorum within the election timeout. On every expiry, the simulation asserts that at least one
+//! TTL has passed since the last acknowledged renewal was sent.
 
 use std::{collections::BTreeMap, collections::VecDeque, time::Duration};
 

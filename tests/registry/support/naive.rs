@@ -36,7 +36,8 @@ pub struct NaiveModel {
     settings: Settings,
     records: BTreeMap<InstanceKey, Arc<Instance>>,
     leases: BTreeMap<LeaseId, Lease>,
-    /// For each key, the highest incarnation that is rejected as outdated, and the time at which that restriction ends.
+    /// For each key, the highest incarnation that is rejected as outdated, and the time at which this tombstone
+    /// expires.
     tombstones: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
     /// The deduplication table, oldest first. Each request is stored with its apply time and reply.
     dedup_table: Vec<(LeaseTime, Request, CommandReply)>,

@@ -15,7 +15,7 @@ use super::fixture::{
 /// A randomly generated test event. Keys, selectors and watchers are referenced by index.
 #[derive(Clone, Debug)]
 enum Event {
-    /// An entry is applied and published.
+    /// Lease time advances by the given number of milliseconds, and the writes are applied and published as one entry.
     Publish(Vec<Write>, u64),
     /// Entries are applied without being published, and the hub then installs the resulting state as a snapshot.
     InstallSnapshot(Vec<(Vec<Write>, u64)>),
@@ -33,7 +33,7 @@ enum StartKind {
     Snapshot,
     Now,
     OtherCluster,
-    /// Resumes this many revisions in the past.
+    /// Resumes from this many revisions before the current revision.
     RevisionsAgo(u64),
 }
 

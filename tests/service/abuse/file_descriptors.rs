@@ -1,4 +1,4 @@
-//! Connection floods against a node with a low file descriptor limit. The node must keep descriptors in reserve: it
+//! Floods a node with connections while its file descriptor limit is low. The node must keep descriptors in reserve: it
 //! would exit if the database couldn't open a file, and drop out of the cluster if its peers couldn't connect.
 
 use std::{net::SocketAddr, time::Duration};

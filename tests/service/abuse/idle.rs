@@ -66,8 +66,8 @@ async fn open_silent_connections(target: Target) {
     assert_eq!(still_open, (0, 0), "the node left silent or slow connections open");
 }
 
-/// Opens HTTP/2 connections that only acknowledge pings. They stay below the port's connection limit, so the node
-/// should keep them open.
+/// Opens HTTP/2 connections that only acknowledge pings. Their number stays below the port's connection limit, so the
+/// node should keep them open.
 async fn open_idle_connections(target: Target) {
     let count = match target.port {
         Port::Client => 2_000,

@@ -50,7 +50,7 @@ struct Fixture {
     revision: i64,
     /// The numeric suffix of the existing instance's id. Each reset uses a new id, because a Deregister may leave a
     /// tombstone that blocks the old one.
-    id: u32,
+    id_suffix: u32,
 }
 
 impl Fixture {
@@ -62,7 +62,7 @@ impl Fixture {
             leases: LeasesClient::new(channel.clone()),
             channel,
             revision: 0,
-            id: 0,
+            id_suffix: 0,
         };
         fixture.reset().await;
         fixture
@@ -98,7 +98,7 @@ impl Fixture {
             ..Default::default()
         };
         self.leases.grant_lease(grant).await.expect("the grant succeeds");
-        self.id += 1;
+        self.id_suffix += 1;
         let existing = new_instance("existing", &self.current_id(), 10);
         put(&mut self.registry, existing).await;
         self.revision = self.current_revision().await;
@@ -117,7 +117,7 @@ impl Fixture {
     }
 
     fn current_id(&self) -> String {
-        format!("id-{:06}", self.id)
+        format!("id-{:06}", self.id_suffix)
     }
 
     async fn all_instances(&mut self) -> Vec<v1::Instance> {

@@ -251,9 +251,9 @@ fn replace_placeholder(mut bytes: Vec<u8>) -> Vec<u8> {
 
 /// Returns variants with unknown fields or malformed bytes at the end.
 fn whole_message_variants(base: &[u8]) -> Vec<Variant> {
-    // Encode the unknown field 19,999 as a varint, a string and nested groups. Groups are deprecated, but decoders
-    // still parse them.
-    let number = [0xf8, 0xe1, 0x09, 0x07];
+    // Encode the unknown field number 19,999 as a varint, a string and nested groups. Groups are deprecated, but
+    // decoders still parse them.
+    let varint = [0xf8, 0xe1, 0x09, 0x07];
     let text = [0xfa, 0xe1, 0x09, 0x02, b'h', b'i'];
     let groups = |depth: usize| [[0xfb, 0xe1, 0x09].repeat(depth), [0xfc, 0xe1, 0x09].repeat(depth)].concat();
     let whole = |description: &str, tail: &[u8], is_well_formed| Variant {
@@ -263,9 +263,9 @@ fn whole_message_variants(base: &[u8]) -> Vec<Variant> {
         is_well_formed,
     };
     vec![
-        whole("an unknown varint field", &number, true),
+        whole("an unknown varint field", &varint, true),
         whole("an unknown string field", &text, true),
-        whole("100,000 unknown fields", &number.repeat(100_000), true),
+        whole("100,000 unknown fields", &varint.repeat(100_000), true),
         whole("unknown groups, 20 deep", &groups(20), true),
         whole("unknown groups, 10,000 deep", &groups(10_000), false),
         whole("a group that never ends", &groups(1)[..3], false),

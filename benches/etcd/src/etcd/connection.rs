@@ -18,7 +18,8 @@ use super::{
     keys, watch,
 };
 
-/// A connection to an etcd node. Renewals use the raw channel, and all other calls use the `etcd-client` crate.
+/// A connection to an etcd node. Renewals use the gRPC channel directly, and all other calls use the `etcd-client`
+/// crate.
 #[derive(Clone)]
 pub(super) struct EtcdConnection {
     pub(super) client: Client,

@@ -1,8 +1,8 @@
 //! Runs one workload against an etcd cluster.
 //!
 //! The workloads use etcd the way a typical service registry does. Registering an instance grants a lease and puts a
-//! key with that lease. Listing and watching a service operate on a key prefix. All calls except renewals go through
-//! the `etcd-client` crate, which doesn't support renewing multiple leases on one stream.
+//! key with that lease. Listing and watching a service operate on a key prefix. Calls go through the `etcd-client`
+//! crate. Renewals are the exception, because that crate can't renew multiple leases on one stream.
 
 mod backend;
 mod connection;

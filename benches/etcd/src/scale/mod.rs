@@ -57,8 +57,8 @@ const KILL_DELAY: Duration = Duration::from_secs(20);
 const LEFTOVER_EXPIRY_WAIT: Duration = Duration::from_secs(75);
 /// The interval for polling the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// State hashes are requested for a log index this far ahead of the current applied index. A node can't hash a past
-/// state, so the request must arrive before the node applies that entry.
+/// State hashes are requested for a log index this far ahead of the current applied index. A node can only hash its
+/// current state, so the request must arrive before the node applies that entry.
 const HASH_INDEX_MARGIN: i64 = 30;
 /// The maximum time to wait for the nodes to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -329,7 +329,7 @@ impl ScaleArgs {
         Ok(events)
     }
 
-    /// Checks that all nodes reach the same state.
+    /// Waits until all nodes reach the same log index, and fails if their state hashes differ at that index.
     async fn wait_for_equal_state(&self, cluster: &Cluster) -> Result<(), Error> {
         let mut clients = Vec::new();
         for (address, _) in cluster.nodes() {
@@ -338,7 +338,7 @@ impl ScaleArgs {
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
             let hashes = async {
-                // Pick a future index, because nodes can't hash past states.
+                // Pick a future index, because a node can't hash its state as of an earlier index.
                 let index = clients[0].node_status().await?.applied_index + HASH_INDEX_MARGIN;
                 let requests = clients.iter().map(|client| client.state_hash(index));
                 futures_util::future::try_join_all(requests).await
@@ -405,7 +405,7 @@ fn disk_bytes_written(cluster: &Cluster) -> Result<WrittenBytes, Error> {
     totals.collect()
 }
 
-/// The PID and total bytes written of each node.
+/// Each node's PID, and the total number of bytes that its process has written.
 type WrittenBytes = Vec<(u32, u64)>;
 
 /// Returns the total bytes written by all nodes between two samples. For a node that restarted in between, only the new

@@ -70,7 +70,7 @@ pub struct ExpiryBench {
 }
 
 enum TaskResult {
-    /// The measurements before and after the first deadline.
+    /// The measurements before and after the earliest lease deadline.
     Renewals(Box<(Measurements, Measurements)>),
     Writes(Box<(Measurements, Measurements)>),
     Removals(Box<RemovalTracker>),
@@ -271,10 +271,7 @@ impl ExpiryBench {
         .into();
         let last_delay_us = last_delay.map(micros);
         let line = last_delay_us.map_or_else(String::new, |us| {
-            format!(
-                "all leases had expired {} after the latest TTL ran out",
-                format_micros(us)
-            )
+            format!("the last lease expired {} after the last deadline", format_micros(us))
         });
         let counts = format!(
             "leases expired early: {}, leases not expired: {unexpired_count}, watch resets: {}",

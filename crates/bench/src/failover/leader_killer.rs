@@ -106,7 +106,7 @@ impl<B: Backend> LeaderKiller<B> {
         let endpoints = self.backend.endpoints();
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while self.schedule.is_running() {
-            // An error means that no node responded. Treat it as an empty cluster and keep polling.
+            // An error means that no node responded. Continue with an empty member list and keep polling.
             let (reachable, unreachable) = probe_members(&self.backend).await.unwrap_or_default();
             let leaders: Vec<&Member> = reachable.iter().filter(|member| member.is_leader).collect();
             if let [leader] = leaders[..]

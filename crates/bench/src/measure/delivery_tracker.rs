@@ -77,7 +77,7 @@ impl Anomalies {
     }
 }
 
-/// A range of sequence numbers that the watcher has not received.
+/// A half-open range of one writer's sequence numbers that the watcher has not received.
 #[derive(Clone, Copy, Debug)]
 struct Gap {
     writer: usize,
@@ -170,7 +170,7 @@ impl DeliveryTracker {
         let next_seq = self.next_seq[writer];
         let end = seqs.last().map_or(0, |last| last + 1);
         if end < next_seq {
-            // The snapshot is older than what the watcher has received.
+            // The snapshot is older than the changes that the watcher has already received.
             self.anomalies.duplicated += next_seq - end;
             return;
         }

@@ -71,7 +71,7 @@ mod tests {
             gaps.longest() >= Duration::from_millis(30),
             "the current gap must be included"
         );
-        // Use the measured elapsed time as the upper bound. A fixed bound would be flaky on a busy machine.
+        // Use the measured elapsed time as the upper bound. A fixed bound would be flaky on a busy host.
         let started_at = Instant::now();
         gaps.record_ack();
         gaps.record_ack();

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 /// The unit of CPU times in `/proc` (`1 / USER_HZ`). It is 10 ms on all current Linux architectures.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
-/// The server processes on this machine.
+/// The server processes on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Processes(Vec<u32>);
 

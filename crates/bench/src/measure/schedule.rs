@@ -16,8 +16,8 @@ pub struct Schedule {
     started_at: Instant,
     measurement_start: Instant,
     ends_at: Instant,
-    /// True once `token` is cancelled. Tasks check this flag before each operation, because it is cheaper than checking
-    /// the token.
+    /// True once `token` is cancelled. Tasks check this flag before each operation, because an atomic load is cheaper
+    /// than checking the token.
     is_stopped: AtomicBool,
     token: CancellationToken,
 }

@@ -71,7 +71,7 @@ pub(super) async fn open(
         }
     }
     let messages = messages.map(move |message| {
-        // Move the sender into the closure. Dropping it would close the request side of the stream.
+        // Move the sender into the closure. Dropping the sender would close the request side of the stream.
         let _requests = &requests;
         Ok(to_watch_message(message?))
     });

@@ -1,7 +1,8 @@
 //! Tests each checker with two hand-written histories. `NAME.good.jsonl` must pass all checkers. `NAME.bad.jsonl`
 //! differs from it in one detail, and must fail only the checker `NAME`.
 //!
-//! I5 is the exception: it cross-checks I1 to I4, so any history that fails I5 also fails one of those.
+//! The linearizability search (I5) is the exception: it cross-checks the log-based checkers I1 to I4, so any history
+//! that fails I5 also fails one of those.
 
 use std::{collections::BTreeSet, path::PathBuf};
 

@@ -268,7 +268,7 @@ fn history_without_log_is_rejected() {
     assert_eq!((report.rejected_by(), report.violation_count), (vec!["I1"], 1));
 }
 
-/// Run it with `cargo test --workspace --lib -- --ignored large_history`.
+/// Run this test with `cargo test --workspace --lib -- --ignored large_history`.
 #[test]
 #[ignore = "takes a minute; measures the cost of checking"]
 fn large_history_is_checked_within_a_minute() {
@@ -436,8 +436,8 @@ fn is_successful_register(call: &Call) -> bool {
     matches!(call.request, Request::Register { .. }) && matches!(call.answer, Answer::Done { .. })
 }
 
-/// Simulates the loss of the Register call identified by `lost`. Changes that identifier in the logged commands and
-/// clears their request ids, so that they no longer match the call.
+/// Simulates the loss of the Register call whose unique tag (mark) is `lost`. Changes the mark in the logged commands
+/// and clears their request ids, so that the commands no longer match the call.
 fn simulate_lost_register(history: &mut History, lost: &str) {
     for record in &mut history.logs {
         if let Payload::Entry(Entry {
@@ -588,7 +588,7 @@ fn move_write_after_its_effect(history: &mut History, _rng: &mut StdRng) -> bool
 }
 
 /// Adds 1.5 s to the timestamps that drive lease expiry, in the second half of the log. Returns true if any lease
-/// expires at a different point as a result.
+/// expires at a different log index as a result.
 fn jump_lease_time(history: &mut History, _rng: &mut StdRng) -> bool {
     let ends = |history: &History| -> Vec<(u64, i64)> {
         let events = LogReplay::new(history, ReplayOptions::default()).events;

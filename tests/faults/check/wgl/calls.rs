@@ -27,10 +27,10 @@ pub(in super::super) struct TimedOperation {
     pub(super) operation: Operation,
 }
 
-/// Maps instance keys and write tags (marks) to small integers. Keys of the same service get consecutive numbers.
+/// Maps instance keys and write tags (marks) to small integers. Keys of the same service get consecutive indexes.
 pub(super) struct Interner {
     names: Vec<Key>,
-    numbers: BTreeMap<Key, u32>,
+    key_indexes: BTreeMap<Key, u32>,
     marks: BTreeMap<String, u32>,
 }
 
@@ -38,14 +38,14 @@ impl Interner {
     fn new(names: BTreeSet<&str>) -> Self {
         let mut names: Vec<Key> = names.into_iter().map(str::to_owned).collect();
         names.sort_by(|left, right| (service_of(left), left).cmp(&(service_of(right), right)));
-        let numbers = names
+        let key_indexes = names
             .iter()
             .zip(0..)
-            .map(|(name, number)| (name.clone(), number))
+            .map(|(name, index)| (name.clone(), index))
             .collect();
         Self {
             names,
-            numbers,
+            key_indexes,
             marks: BTreeMap::new(),
         }
     }
@@ -54,8 +54,8 @@ impl Interner {
         self.names.get(key as usize).map_or("?", String::as_str)
     }
 
-    fn number(&self, key: &str) -> u32 {
-        self.numbers.get(key).copied().unwrap_or(u32::MAX)
+    fn key_index(&self, key: &str) -> u32 {
+        self.key_indexes.get(key).copied().unwrap_or(u32::MAX)
     }
 
     fn intern_mark(&mut self, mark: &str) -> u32 {
@@ -65,7 +65,7 @@ impl Interner {
 
     fn intern_record(&mut self, record: &Record) -> (u32, RecordVersion) {
         (
-            self.number(&record.key),
+            self.key_index(&record.key),
             (record.incarnation, self.intern_mark(&record.mark)),
         )
     }
@@ -92,10 +92,10 @@ impl Interner {
                 .map(|name| range(&|service| service == format!("default/{name}")))
                 .collect()
         };
-        let number = |at: usize| u32::try_from(at).unwrap_or(u32::MAX);
+        let to_u32 = |at: usize| u32::try_from(at).unwrap_or(u32::MAX);
         ranges
             .into_iter()
-            .map(|range| (number(range.start), number(range.end)))
+            .map(|range| (to_u32(range.start), to_u32(range.end)))
             .collect()
     }
 
@@ -109,7 +109,7 @@ impl Interner {
         State::from_records(live_records.filter_map(|stored| {
             let record = &stored.record;
             Some((
-                self.number(&record.key),
+                self.key_index(&record.key),
                 (record.incarnation, *self.marks.get(&record.mark)?),
             ))
         }))
@@ -128,8 +128,8 @@ pub(super) fn operations(input: &CheckInput<'_>) -> (Interner, Vec<TimedOperatio
     let mut ranges = BTreeMap::new();
     let mut operations = Vec::new();
     let mut completed_ids: BTreeSet<&str> = BTreeSet::new();
-    for (number, call) in input.history.calls.iter().enumerate() {
-        let Some(position_hint) = input.order.position[number] else {
+    for (call_index, call) in input.history.calls.iter().enumerate() {
+        let Some(position_hint) = input.order.position[call_index] else {
             continue;
         };
         // Attempts that share a request id form a single operation, which ends with the first response.
@@ -142,10 +142,10 @@ pub(super) fn operations(input: &CheckInput<'_>) -> (Interner, Vec<TimedOperatio
             _ => call_to_operation(&mut keys, call, &mut ranges),
         };
         operations.extend(operation.map(|operation| TimedOperation {
-            sent: input.history.calls[input.matches.first_attempts[number]].sent,
+            sent: input.history.calls[input.matches.first_attempts[call_index]].sent,
             ended: call.ended,
             position_hint,
-            call: Some(number),
+            call: Some(call_index),
             operation,
         }));
     }
@@ -241,7 +241,7 @@ fn write_operation(keys: &mut Interner, request: &Request) -> Option<Operation> 
         Request::Register {
             key, incarnation, mark, ..
         } => Some(Operation::Put(vec![(
-            keys.number(key),
+            keys.key_index(key),
             (*incarnation, keys.intern_mark(mark)),
         )])),
         Request::BatchRegister {
@@ -252,18 +252,18 @@ fn write_operation(keys: &mut Interner, request: &Request) -> Option<Operation> 
         } => {
             let version = (*incarnation, keys.intern_mark(mark));
             Some(Operation::Put(
-                names.iter().map(|key| (keys.number(key), version)).collect(),
+                names.iter().map(|key| (keys.key_index(key), version)).collect(),
             ))
         }
         Request::Update {
             key, incarnation, mark, ..
         } => Some(Operation::Update {
-            key: keys.number(key),
+            key: keys.key_index(key),
             incarnation: *incarnation,
             mark: keys.intern_mark(mark),
         }),
         Request::Deregister { key, incarnation, .. } => Some(Operation::Remove {
-            key: keys.number(key),
+            key: keys.key_index(key),
             incarnation: *incarnation,
         }),
         _ => None,
@@ -299,10 +299,10 @@ fn call_to_operation(keys: &mut Interner, call: &Call, ranges: &mut KeyRangeCach
                 reply: Reply::Removed { existed: false },
                 ..
             },
-        ) => Some(Operation::Absent(keys.number(key))),
+        ) => Some(Operation::Absent(keys.key_index(key))),
         (request, Answer::Done { .. }) => write_operation(keys, request),
         (Request::Update { key, .. }, Answer::Rejected { reason, .. }) if reason == "INSTANCE_NOT_FOUND" => {
-            Some(Operation::Absent(keys.number(key)))
+            Some(Operation::Absent(keys.key_index(key)))
         }
         (
             Request::Register { key, incarnation, .. }
@@ -310,7 +310,7 @@ fn call_to_operation(keys: &mut Interner, call: &Call, ranges: &mut KeyRangeCach
             | Request::Deregister { key, incarnation, .. },
             Answer::Rejected { reason, .. },
         ) if reason == "FENCED" => Some(Operation::Fenced {
-            key: keys.number(key),
+            key: keys.key_index(key),
             incarnation: *incarnation,
         }),
         _ => None,
@@ -323,15 +323,15 @@ fn read_operation(keys: &mut Interner, key: &Key, answer: &Answer) -> Option<Ope
             reply: Reply::Read { records, .. },
             ..
         } => {
-            let number = keys.number(key);
+            let index = keys.key_index(key);
             Some(Operation::Read {
-                ranges: vec![(number, number.saturating_add(1))],
+                ranges: vec![(index, index.saturating_add(1))],
                 records: records.iter().map(|record| keys.intern_record(record)).collect(),
                 exhaustive: true,
             })
         }
         Answer::Rejected { reason, .. } | Answer::Failed { reason } if reason == "INSTANCE_NOT_FOUND" => {
-            Some(Operation::Absent(keys.number(key)))
+            Some(Operation::Absent(keys.key_index(key)))
         }
         _ => None,
     }

@@ -30,8 +30,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     // This uses the real clock, which only affects the result if the search times out.
     let deadline = Instant::now() + input.options.linearizability_timeout;
     let (keys, mut calls) = operations(input);
-    // The search checks consecutive groups of calls. Sort each read after the write that it observed, so that the
-    // read is never in an earlier group than that write.
+    // The search checks consecutive windows of calls. Sort each read after the write that it observed, so that the read
+    // is never in an earlier window than that write.
     calls.sort_by_key(|call| (call.position_hint, call.operation.is_read(), call.sent));
     let mut by_key: BTreeMap<u32, Vec<TimedOperation>> = BTreeMap::new();
     for call in &calls {

@@ -1,4 +1,4 @@
-//! Searches for an order of calls that respects real time and explains every response.
+//! Searches for a linearization: a total order of the calls that respects real time and explains every response.
 //!
 //! A call can be linearized next if no other remaining call ended before it was sent. The search prunes a branch if it
 //! has already visited the same state with the same set of linearized calls.
@@ -16,10 +16,10 @@ const STEPS_PER_TIMEOUT_CHECK: u32 = 256;
 /// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// There is a valid order.
+    /// A linearization exists.
     Linearizable,
-    /// There is no valid order. The longest valid prefix has `linearized` calls, and none of the calls in `stuck` can
-    /// extend it.
+    /// No linearization exists. The longest valid prefix has `linearized` calls, and none of the calls in `stuck` can
+    /// extend that prefix.
     NotLinearizable { linearized: usize, stuck: Vec<usize> },
     /// The search timed out.
     TimedOut { linearized: usize },
@@ -125,7 +125,7 @@ impl RemainingCalls {
     }
 }
 
-/// Searches for an order of all calls that begins in the state `start`.
+/// Searches for a linearization of `calls`, starting from the state `start`.
 pub(super) fn search(start: &State, calls: &[TimedOperation], deadline: Instant) -> Verdict {
     let mut remaining = RemainingCalls::new(calls);
     let mut visited: HashSet<u128> = HashSet::new();

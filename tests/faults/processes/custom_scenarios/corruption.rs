@@ -81,7 +81,7 @@ pub(crate) async fn corrupt_files(test: &mut TestRun) -> io::Result<()> {
         // Starting a node changes its files, so each file is damaged in a fresh copy.
         let backup = data.with_extension("kept");
         fs::rename(&data, &backup)?;
-        // Isolate the node so that it can't acknowledge new entries. Restoring the backup would discard them.
+        // Isolate the node so that it can't acknowledge new entries, which would be lost when the backup is restored.
         let isolation = test.change_links(link_changes_to_isolate(test, node));
         for CorruptionTarget { kind, file, expected } in corruption_targets(&backup)? {
             copy_dir(&backup, &data)?;

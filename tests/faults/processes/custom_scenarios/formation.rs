@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use super::{FAULT_INTERVAL, kill_nodes, print_detail, restart_nodes};
 use crate::processes::{cluster::LATE_MEMBER, test_run::TestRun};
 
-/// The timeout for the cluster to recover once the partitioned member is reachable.
+/// The timeout for the cluster to recover once [`LATE_MEMBER`] is reachable again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Checks that a member can vote even if it hasn't received any log entries since joining the cluster. The test kills

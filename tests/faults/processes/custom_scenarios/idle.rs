@@ -13,8 +13,8 @@ pub(crate) const KILL_ROUNDS: u64 = 8;
 /// wide to hit every point of that cycle.
 const KILL_DELAY: std::ops::Range<Duration> = Duration::from_millis(1_000)..Duration::from_millis(1_200);
 
-/// Checks that a node's commit index survives `kill -9` even if no later write has flushed it to disk. The history
-/// checker R1 fails the run if a node's state goes backwards.
+/// Checks that a node's commit index survives `kill -9` even if no later write has flushed it to disk. Checker R1
+/// (monotonic revisions, see `docs/reliability.md`) fails the run if a node's state goes backwards.
 pub(crate) async fn kill_all_while_idle(test: &mut TestRun) -> io::Result<()> {
     test.stop_clients().await;
     for _ in 0..KILL_ROUNDS {

@@ -112,7 +112,7 @@ async fn grant_many_leases(test: &mut TestRun, client: &LeasesClient<Channel>) -
     let (mut ids, mut attempted) = (Vec::new(), 0);
     for first in (FIRST_LEASE_ID..FIRST_LEASE_ID + LEASE_COUNT).step_by(GRANT_BATCH_SIZE) {
         if started_at.elapsed() > GRANT_BUDGET {
-            // The machine is slow. Continue with the leases granted so far.
+            // The test machine is slow. Continue with the leases granted so far.
             break;
         }
         let batch = (first..FIRST_LEASE_ID + LEASE_COUNT).take(GRANT_BATCH_SIZE);

@@ -15,7 +15,7 @@ use crate::processes::test_run::TestRun;
 /// follower needs a snapshot.
 const MISSED_ENTRIES: i64 = 1_900;
 const DOWNTIME_MAX: Duration = Duration::from_secs(40);
-/// The interval at which the harness reads the leader's log.
+/// The interval at which the harness copies the leader's new Raft log entries into the history.
 const LOG_COLLECTION_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Keeps a follower down until it needs a snapshot. Runs three rounds; the last two also kill the snapshot's sender or

@@ -21,8 +21,8 @@ const DEFAULT_FILE_LIMIT: u64 = 1_024;
 /// The average interval at which a flapping link changes its state.
 const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// At any time, one in `DELAY_ONE_IN` connections is delayed. Each direction counts as a separate connection.
-const DELAY_ONE_IN: usize = 8;
+/// Each round delays one in this many connections. Each direction counts as a separate connection.
+const DELAYED_CONNECTIONS_ONE_IN: usize = 8;
 /// The range of connection delays. Some exceed the 2.5 s after which a node abandons a silent connection, so the data
 /// arrives after its sender has given up.
 const CONNECTION_DELAY: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_millis(3_500);
@@ -193,7 +193,7 @@ async fn delay_connections(links: Links, peers: bool, mut rng: StdRng) {
         let between_peers = |from: &LinkEnd, to: &LinkEnd| matches!((from, to), (LinkEnd::Node(_), LinkEnd::Node(_)));
         let mut halves = links.half_connections(|from, to| between_peers(from, to) == peers);
         halves.shuffle(&mut rng);
-        let count = halves.len().div_ceil(DELAY_ONE_IN);
+        let count = halves.len().div_ceil(DELAYED_CONNECTIONS_ONE_IN);
         let delayed: Vec<_> = halves
             .drain(..count)
             .map(|half| links.override_flow(half, Flow::held_with_paced_release()))

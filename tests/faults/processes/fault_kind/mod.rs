@@ -87,7 +87,7 @@ pub(crate) enum FaultKind {
     ResetConnections { interval_ms: u64, peers: bool },
     /// Drops all client requests if `outgoing` is true, or else all responses.
     ClientBlackhole { outgoing: bool },
-    /// Blocks all writes and syncs of a disk.
+    /// Blocks all writes and fsyncs on a node's disk.
     FreezeDisk(Targets),
     /// Delays every sync.
     SlowSync { targets: Targets, delay_ms: u64 },
@@ -228,7 +228,7 @@ impl ActiveFault {
     }
 
     /// Returns true if `other` must not overlap with this fault. `Flap` and `Stragglers` keep changing links while they
-    /// run, so they would undo any other fault of the links.
+    /// run, so they would undo the link changes of any other network fault.
     pub(crate) fn conflicts_with(&self, other: FaultKind) -> bool {
         let toggles_links = |fault_kind| matches!(fault_kind, FaultKind::Flap(_) | FaultKind::Stragglers(_));
         let changes_links = |fault_kind| {

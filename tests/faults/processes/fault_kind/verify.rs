@@ -73,8 +73,8 @@ impl ActiveFault {
         for &node in &self.nodes {
             let deadline = Instant::now() + METRIC_UPDATE_TIMEOUT;
             let dropped = test.cluster.counter(node, LINES_DROPPED_METRIC).await;
-            // If the node doesn't respond, it may be blocked on logging. That is a bug for the checkers to report, so
-            // don't discard the fault.
+            // If the node doesn't respond, it may be blocked on logging. That would be a bug for the checkers to
+            // report, so don't mark the fault as ineffective.
             while dropped.is_some() && test.cluster.counter(node, LINES_DROPPED_METRIC).await == dropped {
                 if Instant::now() > deadline {
                     return test.discard_fault(&self.fault, "no log lines were dropped");
@@ -100,8 +100,8 @@ impl ActiveFault {
         }
         for &node in &self.nodes {
             let server = &test.cluster.servers[node];
-            // Search the whole log, because the warning may date from an earlier fault. A node warns again only after
-            // it has seen its free space recover.
+            // Search the node's whole log output, because the warning may date from an earlier fault. A node warns
+            // again only after it has seen its free space recover.
             let output = server.log();
             if output.rfind(LOW_SPACE_MESSAGE) <= output.rfind(SPACE_RECOVERED_MESSAGE) {
                 let description = format!(
