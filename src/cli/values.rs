@@ -124,6 +124,8 @@ pub(super) fn parse_instance_key(
 
 #[cfg(test)]
 mod tests {
+    use roster_api::v1::r#match::Op;
+
     use super::*;
 
     #[test]

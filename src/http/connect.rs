@@ -11,6 +11,7 @@ use http::{Method, header, request::Parts};
 use tonic::Status;
 
 use super::{
+    body::read_body,
     browser,
     error::{Error, Result},
     grpc, media_type,
@@ -36,13 +37,6 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
         let message = "streaming calls need gRPC; over HTTP, GET a list with `Accept: text/event-stream`";
         return Err(Status::unimplemented(message).into());
     }
-    if head
-        .headers
-        .get(header::CONTENT_ENCODING)
-        .is_some_and(|encoding| encoding != "identity")
-    {
-        return Err(Status::unimplemented("compressed requests are not supported").into());
-    }
     if head.uri.query().is_some() {
         return Err(Error::invalid(
             "query",
@@ -50,7 +44,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
         ));
     }
     let timeout = timeout(&head)?;
-    let mut request = grpc::read_body(body).await?;
+    let mut request = read_body(&head, body).await?;
     if is_json {
         request = grpc::from_json(method.input(), request).await?;
     }

@@ -2,13 +2,9 @@
 
 use std::time::Duration;
 
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::response::{IntoResponse as _, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
-use futures_util::StreamExt as _;
-use http::{StatusCode, header, uri::PathAndQuery};
+use http::{header, uri::PathAndQuery};
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde::Serialize;
@@ -21,8 +17,7 @@ use tonic::{
 use super::error::{Error, Result};
 use crate::{
     blocking::Lane,
-    model::limits::MESSAGE_MAX_BYTES,
-    service::{Api, READ_TIMEOUT},
+    service::Api,
     wire::{ApiError, Reason, descriptor_pool, json::Json},
 };
 
@@ -68,29 +63,6 @@ fn path(name: &str) -> PathAndQuery {
     format!("/roster.v1.{name}")
         .parse()
         .expect("method names are valid in paths")
-}
-
-/// Receives the body of a request, with the same limits as a gRPC message.
-pub(super) async fn read_body(body: Body) -> Result<Bytes> {
-    let read = async {
-        let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
-        while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|error| Error::invalid("body", format!("cannot be read: {error}")))?;
-            if bytes.len() + chunk.len() > MESSAGE_MAX_BYTES {
-                let error = Error::invalid("body", format!("must be at most {MESSAGE_MAX_BYTES} bytes"));
-                return Err(error.with_status(StatusCode::PAYLOAD_TOO_LARGE));
-            }
-            bytes.extend_from_slice(&chunk);
-        }
-        Ok(bytes.into())
-    };
-    tokio::time::timeout(READ_TIMEOUT, read).await.unwrap_or_else(|_| {
-        let error = Error::invalid(
-            "body",
-            format!("not fully received within {} s", READ_TIMEOUT.as_secs()),
-        );
-        Err(error.with_status(StatusCode::REQUEST_TIMEOUT))
-    })
 }
 
 /// Converts JSON to an encoded message. An empty body is an empty message.

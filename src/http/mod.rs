@@ -9,11 +9,13 @@
 //! | `params`, `call` | URL parameters, and a request to a short URL |
 //! | `reads`, `writes`, `events`, `prometheus` | the handlers of the short URLs |
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
+//! | `body` | request bodies, their limits and their compression |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
 //! | `error` | errors and their HTTP statuses |
 //! | `browser` | protection against requests from foreign web pages |
 //! | `openapi`, `ui` | the OpenAPI document and the files of the web UI |
 
+mod body;
 mod browser;
 mod call;
 mod connect;

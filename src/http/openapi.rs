@@ -70,7 +70,7 @@ fn operation(route: &Route) -> Value {
     });
     match route.body {
         Some(message) => {
-            operation["requestBody"] = json!({ "required": true, "content": json_content(&reference(message)) })
+            operation["requestBody"] = json!({ "required": true, "content": json_content(&reference(message)) });
         }
         // The body is empty, but generated clients only send the content type if there is one.
         None if route.method == Method::POST => {

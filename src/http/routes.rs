@@ -5,10 +5,12 @@ use futures_util::future::BoxFuture;
 use http::{Method, StatusCode, request::Parts};
 
 use super::{
-    accepts, browser,
+    accepts,
+    body::read_body,
+    browser,
     call::Call,
     error::{Error, Result},
-    events, grpc,
+    events,
     params::{self, *},
     prometheus, reads, writes,
 };
@@ -167,7 +169,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
         }
     };
     let query = Query::parse(head.uri.query().unwrap_or_default(), action.params)?;
-    let body = grpc::read_body(body).await?;
+    let body = read_body(&head, body).await?;
     if route.body.is_none() && !matches!(body.trim_ascii(), b"" | b"{}") {
         return Err(Error::invalid("body", "must be empty for this URL"));
     }

@@ -1,7 +1,7 @@
 //! Tests of everything that happens before a request reaches the gRPC service. The node isn't started, so a request
 //! that gets that far fails with `NOT_READY`. `tests/clients` tests the API against a cluster.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, io::Write as _};
 
 use futures_util::stream;
 use http::StatusCode;
@@ -201,6 +201,21 @@ async fn body_is_limited_in_size_and_time() {
         send("PUT /v1/services/web/a", &[], endless).await.0,
         StatusCode::REQUEST_TIMEOUT
     );
+}
+
+#[tokio::test]
+async fn compressed_body_is_limited_after_decompression() {
+    for (size, status) in [(1 << 20, NOT_READY), (3 << 20, StatusCode::PAYLOAD_TOO_LARGE)] {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        write!(encoder, "{{}}{}", " ".repeat(size)).unwrap();
+        let headers = [JSON, ("content-encoding", "gzip")];
+        assert_eq!(
+            send("POST /roster.v1.Registry/List", &headers, encoder.finish().unwrap())
+                .await
+                .0,
+            status
+        );
+    }
 }
 
 /// Generates JSON with the API's field names and extreme values.
