@@ -27,9 +27,9 @@ pub(crate) fn run<T: Send + 'static>(
 
 /// A queue for CPU-heavy work that clients can trigger. It runs one job at a time, in order of arrival, so any number
 /// of clients can occupy only one thread.
-pub(crate) struct Lane(Semaphore);
+pub(crate) struct SerialQueue(Semaphore);
 
-impl Lane {
+impl SerialQueue {
     pub(crate) const fn new() -> Self {
         Self(Semaphore::const_new(1))
     }

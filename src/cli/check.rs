@@ -3,14 +3,18 @@
 use std::{cell::RefCell, convert::Infallible, time::Duration};
 
 use clap::{Args, builder::RangedI64ValueParser, value_parser};
-use roster_api::v1;
+use roster_api::limits::METADATA_ENTRIES_MAX;
 use roster_client::{Registration, RegistrationState};
 use tokio::sync::watch;
 
 use super::{
-    failure::Failure, instance::format_key, register::RegistrationReporter, session::Session, values::parse_duration,
+    failure::Failure,
+    instance::{InstanceArgs, format_key},
+    register::RegistrationReporter,
+    session::Session,
+    values::parse_duration,
 };
-use crate::health_check::{Health, HealthCheck, ProbeSpec, apply_health, publish};
+use crate::health_check::{Health, HealthCheck, ProbeSpec, Publisher, REASON_KEY, apply_health};
 
 const CHECK_DURATION_MIN: Duration = Duration::from_millis(10);
 const CHECK_DURATION_MAX: Duration = Duration::from_secs(3_600);
@@ -38,12 +42,18 @@ pub(super) struct CheckArgs {
 }
 
 impl CheckArgs {
-    /// Returns the health check for an instance with this address and these ports, if there is one.
-    pub(super) fn health_check(&self, address: &str, ports: &[v1::Port]) -> Result<Option<HealthCheck>, Failure> {
+    /// Returns the health check for an instance at `address`, if there is one.
+    pub(super) fn health_check(&self, address: &str, instance: &InstanceArgs) -> Result<Option<HealthCheck>, Failure> {
         let Some(spec) = &self.check else { return Ok(None) };
+        if instance.metadata.len() >= METADATA_ENTRIES_MAX || instance.metadata.iter().any(|(key, _)| key == REASON_KEY)
+        {
+            return Err(Failure::Usage(format!(
+                "--check needs the metadata entry {REASON_KEY:?}: use other keys, and fewer than {METADATA_ENTRIES_MAX}"
+            )));
+        }
         let no_port = || Failure::Usage("this --check needs a TCP port: add --port".into());
         Ok(Some(HealthCheck {
-            probe: spec.resolve(address, ports).ok_or_else(no_port)?,
+            probe: spec.resolve(address, &instance.ports).ok_or_else(no_port)?,
             interval: self.check_interval,
             timeout: self.check_timeout,
             fall: self.check_fall,
@@ -66,8 +76,8 @@ fn parse_check_duration(text: &str) -> Result<Duration, String> {
 
 /// Runs the check, writes its result to the record, and prints the changes of the health and of the registration.
 pub(super) async fn monitor(check: &HealthCheck, registration: &mut Registration, session: &mut Session) -> Infallible {
-    let (key, incarnation) = (registration.key().clone(), registration.incarnation());
-    let name = format_key(&key);
+    let publisher = Publisher::new(session.client.clone(), registration);
+    let name = format_key(registration.key());
     let output = RefCell::new(&mut session.output);
     let (probed_tx, mut probed) = watch::channel(Health::Starting(None));
     let (to_publish, to_publish_rx) = watch::channel(Health::Starting(None));
@@ -101,7 +111,7 @@ pub(super) async fn monitor(check: &HealthCheck, registration: &mut Registration
     };
     tokio::select! {
         never = check.run(|health| drop(probed_tx.send_replace(health.clone()))) => never,
-        never = publish(&session.client, &key, incarnation, to_publish_rx, check.interval, on_error) => never,
+        never = publisher.run(to_publish_rx, check.interval, on_error) => never,
         never = report => never,
     }
 }

@@ -50,7 +50,7 @@ pub(super) struct InstanceArgs {
     tags: Vec<String>,
     /// Metadata for clients; may be repeated
     #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse_metadata_entry)]
-    metadata: Vec<(String, String)>,
+    pub(super) metadata: Vec<(String, String)>,
     /// Status: STARTING, UP, DRAINING or DOWN [default: UP]
     #[arg(long, value_parser = parse_status)]
     pub(super) status: Option<v1::instance::Status>,

@@ -80,7 +80,7 @@ impl RunArgs {
         let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
         // Validate the key and the check now, so that a usage error is reported before the child process starts.
         self.instance.key(session)?;
-        self.check.health_check("", &self.instance.ports)?;
+        self.check.health_check("", &self.instance)?;
         let mut registrar = Registrar {
             args: &self,
             session,
@@ -131,7 +131,7 @@ impl Registrar<'_> {
         let mut instance = self.args.instance.build_record(self.session).await?;
         ensure_id(&mut instance);
         self.pending_port = tcp_port(&instance).filter(|_| !self.args.no_wait);
-        self.health_check = self.args.check.health_check(&instance.address, &instance.ports)?;
+        self.health_check = self.args.check.health_check(&instance.address, &self.args.instance)?;
         if self.pending_port.is_some() || self.health_check.is_some() {
             instance.set_status(Status::Starting);
         }

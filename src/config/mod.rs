@@ -6,12 +6,12 @@
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
-use humantime::parse_duration;
 use serde::Deserialize;
 
 use crate::{
     model::{NodeName, limits::INITIAL_MEMBERS_MAX},
     raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
+    wire::text::parse_duration,
 };
 
 const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
@@ -205,7 +205,7 @@ impl Settings {
 
     fn timings(&self) -> Result<Timings, ConfigError> {
         let duration = |setting, text: &Option<String>, default| match text {
-            Some(text) => parse_duration(text).or_else(|error| invalid(setting, format!("{text:?}: {error}"))),
+            Some(text) => parse_duration(text).or_else(|error| invalid(setting, error)),
             None => Ok(default),
         };
         let default = Timings::default();
@@ -409,7 +409,7 @@ mod tests {
                     heartbeat: Some("soon".into()),
                     ..settings("n1", "n1=127.0.0.1:7500")
                 },
-                "--heartbeat: \"soon\"",
+                "--heartbeat: invalid duration \"soon\"",
             ),
             (
                 Settings {
@@ -444,7 +444,7 @@ mod tests {
     #[test]
     fn huge_heartbeat_is_rejected() {
         let mut settings = settings("n1", "n1=127.0.0.1:7500");
-        settings.heartbeat = Some(format!("{}s", u64::MAX));
+        settings.heartbeat = Some("9999999999y".into());
         assert_eq!(settings.validate().unwrap_err().setting, "election-min");
     }
 

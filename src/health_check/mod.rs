@@ -1,7 +1,7 @@
 //! Health checks, which the process that holds an instance's lease runs (ADR 19).
 //!
-//! [`HealthCheck::run`] probes the instance and reports each change of its [`Health`]. [`publish`] writes the health
-//! to the registry. The two run concurrently, so probes continue while the cluster is unreachable.
+//! [`HealthCheck::run`] probes the instance and reports each change of its [`Health`]. A [`Publisher`] writes the
+//! health to the registry. The two run concurrently, so probes continue while the cluster is unreachable.
 
 mod probe;
 mod publish;
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use self::tracker::Tracker;
 pub(crate) use self::{
     probe::{Probe, ProbeSpec},
-    publish::{apply_health, publish},
+    publish::{Publisher, REASON_KEY, apply_health},
 };
 
 /// The first interval between the probes of a starting instance. It doubles until it reaches the normal interval.

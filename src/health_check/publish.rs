@@ -6,13 +6,13 @@ use roster_api::{
     error::Reason,
     v1::{self, instance::Status},
 };
-use roster_client::{Client, Error};
+use roster_client::{Client, Error, Registration};
 use tokio::{sync::watch, time::timeout};
 
 use super::Health;
 
 /// The metadata entry that holds the reason why an instance fails its check.
-const REASON_KEY: &str = "check";
+pub(crate) const REASON_KEY: &str = "check";
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Changes a record to reflect `health`. Never changes DRAINING, or a DOWN that someone else has set.
@@ -26,6 +26,7 @@ pub(crate) fn apply_health(health: &Health, instance: &mut v1::Instance) {
             }
             Status::Up
         }
+        Health::Down(_) if instance.status() == Status::Down && !instance.metadata.contains_key(REASON_KEY) => return,
         Health::Down(reason) => {
             instance.metadata.insert(REASON_KEY.into(), reason.clone());
             Status::Down
@@ -36,66 +37,108 @@ pub(crate) fn apply_health(health: &Health, instance: &mut v1::Instance) {
     }
 }
 
-/// Keeps the record of `instance` in line with `health`. The sender must also notify the channel whenever the instance
-/// has been registered again.
-///
-/// While the instance is down, the record is checked every `interval`, in case an operator has set it to UP.
-pub(crate) async fn publish(
-    client: &Client,
-    key: &v1::InstanceKey,
+/// Writes the health of one instance to its record.
+pub(crate) struct Publisher {
+    client: Client,
+    key: v1::InstanceKey,
     incarnation: i64,
-    mut health: watch::Receiver<Health>,
-    interval: Duration,
-    mut on_error: impl FnMut(&Error),
-) -> Infallible {
-    loop {
-        let current = health.borrow_and_update().clone();
-        let delay = match write(client, key, incarnation, &current).await {
-            Ok(()) if matches!(current, Health::Down(_)) => interval,
-            Ok(()) => Duration::MAX,
-            Err(error) if error.reason() == Some(Reason::RevisionMismatch) => continue,
-            // The next registration will include the health.
-            Err(error) if error.reason() == Some(Reason::InstanceNotFound) => interval,
-            Err(error) => {
-                on_error(&error);
-                RETRY_DELAY
-            }
-        };
-        if let Ok(Err(_closed)) = timeout(delay, health.changed()).await {
-            return std::future::pending().await;
-        }
-    }
+    /// The `mod_revision` that the last failed update expects. That update may still arrive until the record changes.
+    unsettled_revision: Option<i64>,
+    /// True if the check has set DOWN, but the record had no room for the reason.
+    is_down_without_reason: bool,
 }
 
-async fn write(client: &Client, key: &v1::InstanceKey, incarnation: i64, health: &Health) -> Result<(), Error> {
-    if matches!(health, Health::Starting(_)) {
-        return Ok(());
+impl Publisher {
+    pub(crate) fn new(client: Client, registration: &Registration) -> Self {
+        Self {
+            client,
+            key: registration.key().clone(),
+            incarnation: registration.incarnation(),
+            unsettled_revision: None,
+            is_down_without_reason: false,
+        }
     }
-    let key = Some(key.clone());
-    let response = client
-        .get(v1::GetRequest {
-            key: key.clone(),
+
+    /// Keeps the record in line with `health`. The sender must also notify the channel after each registration.
+    ///
+    /// While the instance is down, the record is read every `interval`, in case an operator has set it to UP.
+    pub(crate) async fn run(
+        mut self,
+        mut health: watch::Receiver<Health>,
+        interval: Duration,
+        mut on_error: impl FnMut(&Error),
+    ) -> Infallible {
+        loop {
+            let current = health.borrow_and_update().clone();
+            let delay = match self.publish(&current).await {
+                Ok(()) if matches!(current, Health::Down(_)) || self.unsettled_revision.is_some() => interval,
+                Ok(()) => Duration::MAX,
+                Err(error) if error.reason() == Some(Reason::RevisionMismatch) => continue,
+                // The next registration will include the health.
+                Err(error) if error.reason() == Some(Reason::InstanceNotFound) => interval,
+                Err(error) => {
+                    on_error(&error);
+                    RETRY_DELAY
+                }
+            };
+            if let Ok(Err(_closed)) = timeout(delay, health.changed()).await {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    async fn publish(&mut self, health: &Health) -> Result<(), Error> {
+        if matches!(health, Health::Starting(_)) {
+            return Ok(());
+        }
+        let request = v1::GetRequest {
+            key: Some(self.key.clone()),
             read: None,
-        })
-        .await?;
-    let current = response.instance.unwrap_or_default();
-    let mut wanted = current.clone();
-    apply_health(health, &mut wanted);
-    // A record with another incarnation belongs to another process.
-    if wanted == current || current.incarnation != incarnation {
-        return Ok(());
+        };
+        let mut current = self.client.get(request).await?.instance.unwrap_or_default();
+        self.unsettled_revision
+            .take_if(|revision| *revision != current.mod_revision);
+        if self.is_down_without_reason && current.status() == Status::Down {
+            let reason = if let Health::Down(reason) = health {
+                reason.clone()
+            } else {
+                String::new()
+            };
+            current.metadata.insert(REASON_KEY.into(), reason);
+        }
+        let mut wanted = current.clone();
+        apply_health(health, &mut wanted);
+        // A record with another incarnation belongs to another process.
+        if wanted == current || current.incarnation != self.incarnation {
+            return Ok(());
+        }
+        let reason = wanted.metadata.remove(REASON_KEY);
+        match self.update(&wanted, reason).await {
+            Err(error) if error.reason() == Some(Reason::InvalidField) => {
+                self.is_down_without_reason = true;
+                self.update(&wanted, None).await
+            }
+            result => {
+                self.is_down_without_reason &= result.is_err();
+                result
+            }
+        }
     }
-    let reason = wanted.metadata.remove_entry(REASON_KEY);
-    let request = v1::UpdateRequest {
-        key,
-        status: wanted.status,
-        remove_metadata: reason.is_none().then(|| REASON_KEY.into()).into_iter().collect(),
-        set_metadata: reason.into_iter().collect(),
-        expected_mod_revision: Some(current.mod_revision),
-        incarnation,
-        ..Default::default()
-    };
-    client.update(request).await.map(drop)
+
+    async fn update(&mut self, wanted: &v1::Instance, reason: Option<String>) -> Result<(), Error> {
+        let request = v1::UpdateRequest {
+            key: Some(self.key.clone()),
+            status: wanted.status,
+            remove_metadata: reason.is_none().then(|| REASON_KEY.into()).into_iter().collect(),
+            set_metadata: reason.map(|reason| (REASON_KEY.into(), reason)).into_iter().collect(),
+            expected_mod_revision: Some(wanted.mod_revision),
+            incarnation: self.incarnation,
+            ..Default::default()
+        };
+        let result = self.client.update(request).await.map(drop);
+        self.unsettled_revision = result.is_err().then_some(wanted.mod_revision);
+        result
+    }
 }
 
 #[cfg(test)]
@@ -112,6 +155,7 @@ mod tests {
             ((Up, false), &failing, (Down, true)),
             ((Down, true), &Health::Up, (Up, false)),
             ((Down, false), &Health::Up, (Down, false)),
+            ((Down, false), &failing, (Down, false)),
             ((Draining, false), &failing, (Draining, true)),
             ((Draining, true), &Health::Up, (Draining, false)),
         ] {

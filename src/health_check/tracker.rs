@@ -52,7 +52,7 @@ impl Tracker {
 
     /// Records the result of a probe. Returns true if the reported health has changed.
     pub(super) fn record(&mut self, result: Result<(), String>, now: Instant) -> bool {
-        if self.count(result) && !self.is_held(now) {
+        if self.update_probed(result) && !self.is_held(now) {
             self.record_change(now);
         }
         let health = if self.is_held(now) {
@@ -64,7 +64,7 @@ impl Tracker {
     }
 
     /// Updates `probed`. Returns true if it changed between up and down.
-    fn count(&mut self, result: Result<(), String>) -> bool {
+    fn update_probed(&mut self, result: Result<(), String>) -> bool {
         (self.successes, self.failures) = match result {
             Ok(()) => (self.successes.saturating_add(1), 0),
             Err(_) => (0, self.failures.saturating_add(1)),

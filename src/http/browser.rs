@@ -1,8 +1,9 @@
 //! Keeps foreign web pages from using the API through a visitor's browser, which can reach private addresses.
 //!
 //! A page can't read responses from another origin, because Roster sends no CORS headers. It can only write with a
-//! request that needs no preflight, which is a POST of a form or of plain text, so a POST must be JSON. That leaves DNS
-//! rebinding, where the page's own host name starts to resolve to a node. The `Host` header reveals that.
+//! request that needs no preflight, which is a POST of a form or of plain text, so a POST must be JSON or Protobuf.
+//! That leaves DNS rebinding, where the page's own host name starts to resolve to a node. The `Host` header reveals
+//! that.
 
 use std::net::IpAddr;
 

@@ -14,7 +14,7 @@ use crate::{
     service::Api,
     wire::{
         message_descriptor,
-        text::{filter_matches, parse_lease_id, parse_metadata_match, parse_status},
+        text::{filter_matches, parse_lease_id, parse_metadata_match, parse_status, truncate},
         v1::{self, read_options::Consistency, selector::Scope},
     },
 };
@@ -67,7 +67,7 @@ impl Call {
     /// Returns the id in a path of the form `/v1/leases/{lease}`.
     pub(super) fn lease_id(&self) -> Result<i64> {
         let text = self.path_values.first().map_or("", String::as_str);
-        parse_lease_id(text).map_err(|error| Error::invalid("lease", grpc::truncate(&error)))
+        parse_lease_id(text).map_err(|error| Error::invalid("lease", truncate(&error)))
     }
 
     pub(super) fn read_options(&self) -> Result<Option<v1::ReadOptions>> {

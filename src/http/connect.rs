@@ -13,6 +13,7 @@ use tonic::Status;
 use super::{
     body::read_body,
     browser,
+    call::REQUEST_ID_HEADER,
     error::{Error, Result},
     grpc, media_type,
 };
@@ -41,6 +42,12 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
         return Err(Error::invalid(
             "query",
             "not allowed for this URL; put all fields into the body",
+        ));
+    }
+    if head.headers.contains_key(REQUEST_ID_HEADER) {
+        return Err(Error::invalid(
+            REQUEST_ID_HEADER,
+            "not allowed for this URL; set requestId in the body",
         ));
     }
     let timeout = timeout(&head)?;

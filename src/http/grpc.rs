@@ -16,9 +16,9 @@ use tonic::{
 
 use super::error::{Error, Result};
 use crate::{
-    blocking::Lane,
+    blocking::SerialQueue,
     service::Api,
-    wire::{ApiError, Reason, descriptor_pool, json::Json},
+    wire::{ApiError, Reason, descriptor_pool, json::Json, text::truncate},
 };
 
 /// Larger messages are converted on a blocking thread, so that they don't delay other calls.
@@ -106,7 +106,7 @@ pub(super) async fn convert<T: Send + 'static>(
     size_bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
-    static CONVERSIONS: Lane = Lane::new();
+    static CONVERSIONS: SerialQueue = SerialQueue::new();
     if size_bytes <= INLINE_CONVERSION_MAX_BYTES {
         return Ok(work());
     }
@@ -126,11 +126,6 @@ pub(super) fn to_json_line(value: &impl Serialize) -> Vec<u8> {
 
 pub(super) fn json_response(json: impl Into<Bytes>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], json.into()).into_response()
-}
-
-/// Shortens text from a request, so that an error doesn't echo megabytes.
-pub(super) fn truncate(text: &str) -> &str {
-    &text[..text.floor_char_boundary(300)]
 }
 
 /// A codec for messages that are already encoded.

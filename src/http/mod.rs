@@ -53,30 +53,30 @@ use self::error::{Error, Result};
 use crate::service::Api;
 
 /// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
-const PROBE_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
+const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
 /// Serves all requests on the client port. Clones share their state.
 #[derive(Clone)]
 pub struct ClientPort {
     api: Api,
-    probes: Router,
+    monitoring: Router,
     allowed_hosts: Arc<[String]>,
 }
 
 impl ClientPort {
-    /// Creates the service. `probes` serves `/livez`, `/readyz` and `/metrics`.
-    pub fn new(api: Api, probes: Router, allowed_hosts: &[String]) -> Self {
+    /// Creates the service. `monitoring` serves `/livez`, `/readyz` and `/metrics`.
+    pub fn new(api: Api, monitoring: Router, allowed_hosts: &[String]) -> Self {
         Self {
             api,
-            probes,
+            monitoring,
             allowed_hosts: allowed_hosts.into(),
         }
     }
 
     async fn serve_http(self, request: Request<Body>) -> Response {
         let path = request.uri().path();
-        if PROBE_PATHS.contains(&path) {
-            return self.probes.oneshot(request).await.into_response();
+        if MONITORING_PATHS.contains(&path) {
+            return self.monitoring.oneshot(request).await.into_response();
         }
         let render_error = if path.starts_with(connect::PATH_PREFIX) {
             Error::into_connect_response

@@ -4,12 +4,9 @@ use std::str::FromStr;
 
 use percent_encoding::percent_decode_str;
 
-use super::{
-    error::{Error, Result},
-    grpc::truncate,
-};
+use super::error::{Error, Result};
 use crate::wire::{
-    text::{parse_digits, parse_duration},
+    text::{parse_digits, parse_duration, truncate},
     time::duration_to_proto,
 };
 

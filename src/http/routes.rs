@@ -63,7 +63,7 @@ pub(super) static ROUTES: [Route; 19] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
-    route(Method::GET, "/v1/services/{service}", "listService", "List the instances of a service",
+    route(Method::GET, "/v1/services/{service}", "listServiceInstances", "List the instances of a service",
         action!("Registry/List", reads::list_instances, [NAMESPACES, FILTERS, READ, PAGE]))
         .with_stream(action!("Registry/Watch", events::watch_instances, [NAMESPACES, FILTERS, STREAM, &[AFTER]])),
     route(Method::POST, "/v1/services/{service}", "registerWithNewId", "Register an instance with a generated id",
@@ -76,7 +76,7 @@ pub(super) static ROUTES: [Route; 19] = [
         .with_body("Instance"),
     route(Method::PATCH, "/v1/services/{service}/{id}", "update",
         "Change the status, weight, version, tags or metadata",
-        action!("Registry/Update", writes::update, [&[NAMESPACE]]))
+        action!("Registry/Update", writes::update, [&[NAMESPACE, EXPECT]]))
         .with_body("UpdateRequest"),
     route(Method::DELETE, "/v1/services/{service}/{id}", "deregister", "Remove an instance",
         action!("Registry/Deregister", writes::deregister, [&[NAMESPACE, EXPECT, INCARNATION, LEASE]])),

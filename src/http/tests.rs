@@ -112,6 +112,13 @@ async fn errors_name_the_invalid_part() {
             400,
             "prefix: cannot be used with service",
         ),
+        (
+            "GET /v1/services?stale&max-age=18446744073709551615s1000ms",
+            "",
+            400,
+            "max-age: invalid duration",
+        ),
+        ("GET /v1/prometheus?port=%00", "", 400, "port: must be"),
         ("GET /v1/leases/x", "", 400, "lease: invalid lease id"),
         ("PUT /v1/services/web/a?ttl=30", "{}", 400, "ttl: invalid duration"),
         (

@@ -4,7 +4,7 @@ use axum::response::Response;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    call::Call,
+    call::{Call, REQUEST_ID_HEADER},
     error::{Error, Result},
     grpc, params,
 };
@@ -18,36 +18,49 @@ use crate::{
     },
 };
 
+/// The maximum number of Register calls for one PUT: without an incarnation, with a record's, and with the next.
+const REGISTER_ATTEMPTS_MAX: usize = 3;
+
+/// Registers an instance. A client that sets no incarnation expects to replace any record, so after `FENCED`, this
+/// adopts the incarnation in the error. If that is rejected too, it belongs to a tombstone, and the next one is free.
+///
+/// Each attempt depends only on the outcomes of the earlier ones, which the cluster caches. A retry with the same
+/// request id therefore repeats the same attempts, and is deduplicated.
 pub(super) async fn register(call: Call) -> Result<Response> {
     let mut instance: v1::Instance = call.body().await?;
-    instance.key = key(&call, instance.key)?;
-    let has_incarnation = instance.incarnation != 0;
+    instance.key = validated_key(&call, instance.key)?;
+    let mut attempts_left = if instance.incarnation == 0 {
+        REGISTER_ATTEMPTS_MAX
+    } else {
+        1
+    };
     let mut request = v1::RegisterRequest {
         instance: Some(instance),
         hold: hold(&call)?,
         expected_mod_revision: call.query.integer(params::EXPECT)?,
         request_id: call.request_id()?,
     };
-    let result = call.respond(&request).await;
-    let Some(fenced_by) = result
-        .as_ref()
-        .err()
-        .and_then(fencing_incarnation)
-        .filter(|_| !has_incarnation)
-    else {
-        return result;
-    };
-    // A client that knows nothing about incarnations expects PUT to replace the record, so try once more. Both new
-    // values are reproducible, so that a retry with the same key is still deduplicated.
-    request.instance.get_or_insert_default().incarnation = acceptable_incarnation(&call, fenced_by).await?;
-    if !request.request_id.is_empty() {
-        request.request_id = format!("{:x}", Sha256::digest(&request.request_id));
+    loop {
+        let result = call.respond(&request).await;
+        attempts_left -= 1;
+        let Some(fenced_by) = result
+            .as_ref()
+            .err()
+            .and_then(fencing_incarnation)
+            .filter(|_| attempts_left > 0)
+        else {
+            return result;
+        };
+        let instance = request.instance.get_or_insert_default();
+        instance.incarnation = fenced_by.max(instance.incarnation.saturating_add(1));
+        if !request.request_id.is_empty() {
+            request.request_id = format!("{:x}", Sha256::digest(&request.request_id));
+        }
     }
-    call.respond(&request).await
 }
 
 /// Returns the key in the URL. The body may repeat it, so that a client can edit and PUT a record that it has read.
-fn key(call: &Call, in_body: Option<v1::InstanceKey>) -> Result<Option<v1::InstanceKey>> {
+fn validated_key(call: &Call, in_body: Option<v1::InstanceKey>) -> Result<Option<v1::InstanceKey>> {
     let (key, in_body) = (call.key(), in_body.unwrap_or_default());
     let default = Namespace::default();
     let namespace = if key.namespace.is_empty() {
@@ -89,27 +102,21 @@ fn fencing_incarnation(error: &Error) -> Option<i64> {
     detail.metadata.get("incarnation")?.parse().ok()
 }
 
-/// Returns the incarnation of the record or, if there is only a tombstone, the next higher one.
-async fn acceptable_incarnation(call: &Call, fenced_by: i64) -> Result<i64> {
-    let request = v1::GetRequest {
-        key: Some(call.key()),
-        read: None,
-    };
-    match grpc::call::<v1::GetResponse>(&call.api, "Registry/Get", &request).await {
-        Ok(response) => Ok(response.instance.unwrap_or_default().incarnation),
-        Err(error) => match error.detail() {
-            Some(detail) if detail.reason == Reason::InstanceNotFound => Ok(fenced_by.saturating_add(1)),
-            Some(detail) => Err(Error::rejected(detail)),
-            None => Err(error),
-        },
-    }
-}
-
 pub(super) async fn update(call: Call) -> Result<Response> {
     let mut request: v1::UpdateRequest = call.body().await?;
-    request.key = key(&call, request.key)?;
-    if request.request_id.is_empty() {
-        request.request_id = call.request_id()?;
+    request.key = validated_key(&call, request.key)?;
+    if let Some(id) = call.header(REQUEST_ID_HEADER)?
+        && !std::mem::replace(&mut request.request_id, id.into()).is_empty()
+    {
+        return Err(Error::invalid(
+            "requestId",
+            format!("cannot be used with {REQUEST_ID_HEADER}"),
+        ));
+    }
+    if let Some(revision) = call.query.integer(params::EXPECT)?
+        && request.expected_mod_revision.replace(revision).is_some()
+    {
+        return Err(Error::invalid("expectedModRevision", "cannot be used with expect"));
     }
     call.respond(&request).await
 }

@@ -179,9 +179,9 @@ impl Node {
         self.open_watch(selector, start)
     }
 
-    /// Opens a watch that starts with the next change.
+    /// Opens a watch that starts with the next change, for a caller that then reads the current state.
     pub(crate) fn watch_from_now(&self, selector: Selector) -> Result<Watch, NodeError> {
-        self.open_watch(selector, Start::Now)
+        self.open_watch(selector, Start::Now).map(Watch::without_coalescing)
     }
 
     fn open_watch(&self, selector: Selector, start: Start) -> Result<Watch, NodeError> {

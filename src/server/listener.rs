@@ -39,6 +39,7 @@ const PENDING_RESETS_MAX: usize = 20;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
+const UNREAD_TIMEOUT_MS: u32 = 300_000;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between two log messages about rejected connections.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,6 +81,10 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Serves the client port until `stop` is cancelled. Returns when all connections have closed.
 pub(super) async fn serve(listener: TcpListener, service: ClientPort, stop: CancellationToken) {
+    // HTTP/1 has no pings, so let the kernel close connections whose clients don't read. They inherit this option.
+    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&listener, UNREAD_TIMEOUT_MS) {
+        tracing::warn!(%error, "cannot set a timeout for clients that don't read");
+    }
     let options = AcceptOptions {
         max_connections: file_limit::max_clients(CLIENT_CONNECTIONS_MAX),
         preface_timeout: HEADER_TIMEOUT,

@@ -8,8 +8,8 @@ mod disk;
 mod file_limit;
 mod listener;
 mod metrics;
+mod monitoring;
 mod node_storage;
-mod probes;
 mod running_node;
 mod watchdog;
 

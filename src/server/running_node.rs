@@ -15,8 +15,9 @@ use super::{
     bootstrap::{self, Bootstrap},
     disk,
     listener::{self, Listener},
+    monitoring,
     node_storage::NodeStorage,
-    probes, watchdog,
+    watchdog,
 };
 use crate::{
     config::Config,
@@ -71,11 +72,11 @@ impl RunningNode {
         // Serve both ports.
         let tasks = TaskTracker::new();
         let (stop_client_port, stop_peer_port) = (CancellationToken::new(), CancellationToken::new());
-        let probed_node = Arc::new(OnceLock::new());
+        let monitored_node = Arc::new(OnceLock::new());
         let api = Api::default();
         api.set_readiness(Readiness::NotReady).await;
-        let probes = probes::router(probed_node.clone(), storage.clone());
-        let client_port = ClientPort::new(api.clone(), probes, &config.allowed_hosts);
+        let monitoring = monitoring::router(monitored_node.clone(), storage.clone());
+        let client_port = ClientPort::new(api.clone(), monitoring, &config.allowed_hosts);
         tasks.spawn(listener::serve(client.socket, client_port, stop_client_port.clone()));
         let bootstrap = Bootstrap::new(config.name.clone(), client.address.clone(), data_dir, has_log);
         let peer_service = PeerService::new(Arc::new(bootstrap.clone()));
@@ -114,8 +115,8 @@ impl RunningNode {
         }
         let is_ready = watch::Sender::new(false);
         api.start(node.clone());
-        probed_node.get_or_init(|| node.clone());
-        tasks.spawn(probes::update_health(node.clone(), api, is_ready.clone()));
+        monitored_node.get_or_init(|| node.clone());
+        tasks.spawn(monitoring::update_health(node.clone(), api, is_ready.clone()));
         tasks.spawn_on(watchdog::monitor(node.clone(), storage.fatal.clone()), raft_runtime);
         tasks.spawn(disk::monitor(node.clone(), storage.clone()));
         tasks.close();

@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 
 use super::status::{read_error, with_quota};
 use crate::{
-    blocking::Lane,
+    blocking::SerialQueue,
     model::Revision,
     node::{CALL_TIMEOUT, Freshness, Node, NodeError},
     registry::State,
@@ -99,7 +99,7 @@ pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -
 
 /// Runs a scan of the state or the history, one at a time, so that it can't delay writes and renewals.
 pub(super) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    static SCANS: Lane = Lane::new();
+    static SCANS: SerialQueue = SerialQueue::new();
     SCANS.run(work).await.map_err(|_| read_error(NodeError::ShuttingDown))
 }
 

@@ -15,6 +15,7 @@ use super::{
 use crate::{
     model::Member,
     node::Node,
+    peer::PeerError,
     registry::Outcome,
     wire::{
         FieldErrors, Path, command::WriteRequest, internal::ForwardPageRequest, member::member_to_proto, request,
@@ -78,8 +79,11 @@ impl ClusterService {
             .forward_page(member.node_id, request, MEMBER_STATUS_TIMEOUT)
             .await;
         let reply = reply.map_err(|error| {
-            tracing::debug!(node = %member.name, %error, "cannot get the status of a member");
-            format!("{} cannot reach {}", self.node.name(), member.peer_address)
+            let (name, address) = (self.node.name(), &member.peer_address);
+            match error {
+                PeerError::Remote(status) => format!("{name} cannot query {address}: {}", status.message()),
+                _ => format!("{name} cannot reach {address}"),
+            }
         })?;
         let status = v1::GetNodeStatusResponse::decode(reply.response.as_slice());
         status.map_err(|error| format!("invalid response: {error}"))

@@ -31,7 +31,7 @@ use crate::{
 /// The minimum interval between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of services in one message. With the longest names, they take about 550 KiB.
-const MAX_SERVICES_PER_MESSAGE: usize = 1_000;
+const SERVICES_PER_MESSAGE_MAX: usize = 1_000;
 
 type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
 
@@ -75,7 +75,7 @@ impl ServicesStream {
         self.send(Kind::Snapshot, &sent, sent.state.services(namespace, None))
             .await?;
         loop {
-            sleep(STEP_INTERVAL.min(self.request.progress_interval)).await;
+            sleep(STEP_INTERVAL).await;
             self.wait_for_change(&mut watch, sent.read_at).await?;
             // Discard the unread changes. The new watch opens before the state is read, so no change is missed.
             drop(watch);
@@ -119,7 +119,7 @@ impl ServicesStream {
         let mut services = services.peekable();
         loop {
             let permit = reserve(&self.tx, "watch").await?;
-            let page = services.by_ref().take(MAX_SERVICES_PER_MESSAGE);
+            let page = services.by_ref().take(SERVICES_PER_MESSAGE_MAX);
             let page = page.map(|summary| summary_to_proto(&summary)).collect();
             let age = sample.age.map(|age| age + sample.read_at.elapsed());
             let more = services.peek().is_some();

@@ -268,6 +268,7 @@ impl Hub {
             initial_snapshot: None,
             diff_base: None,
             is_drained: false,
+            coalesces: true,
         }
     }
 
@@ -367,9 +368,18 @@ pub struct Watch {
     /// being sent, the watcher receives a diff against this state instead of another snapshot.
     diff_base: Option<Arc<View>>,
     is_drained: bool,
+    coalesces: bool,
 }
 
 impl Watch {
+    /// Makes the watch deliver a snapshot whenever it has lagged. This is for watchers that read the current state
+    /// after a delivery. They may have seen a record whose creation and removal would be coalesced into nothing.
+    #[must_use]
+    pub fn without_coalescing(mut self) -> Self {
+        self.coalesces = false;
+        self
+    }
+
     /// Waits for the next delivery. Call this only after sending the previous delivery to the client. Cancel-safe.
     ///
     /// `RunningWatch::serve` (in `service/watch.rs`) calls this in a loop and writes each delivery to the gRPC stream.
@@ -417,6 +427,7 @@ impl Watch {
             (self.hub.view(), history.since(after))
         };
         let changes = match (range, diff_base) {
+            _ if !self.coalesces => return Some(self.snapshot_delivery(view, Some(ResetReason::Lagged))),
             (Some(range), _) => filter::coalesce(&self.selector, range.iter().map(|(_, change)| change)),
             (None, Some(base)) => filter::coalesce(&self.selector, &view.state.changes_since(&base.state)),
             (None, None) => return Some(self.snapshot_delivery(view, Some(ResetReason::Lagged))),

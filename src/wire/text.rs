@@ -4,9 +4,23 @@ use std::{str::FromStr, time::Duration};
 
 use super::v1::{self, r#match::Op};
 
+const QUOTED_MAX_BYTES: usize = 500;
+const DURATION_MAX_BYTES: usize = 64;
+const DURATION_DIGITS_MAX: usize = 10;
+
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text)
-        .map_err(|_| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
+    // humantime panics if the parts add up to exactly 2^64 s. Within these limits, the sum stays far below that. Spaces
+    // don't end a number.
+    let mut numbers = text.split(char::is_alphabetic).flat_map(|part| part.split('.'));
+    let is_short = |number: &str| number.bytes().filter(u8::is_ascii_digit).count() <= DURATION_DIGITS_MAX;
+    let is_safe = text.len() <= DURATION_MAX_BYTES && numbers.all(is_short);
+    let duration = is_safe.then(|| humantime::parse_duration(text).ok()).flatten();
+    duration.ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
+}
+
+/// Shortens text from a client, so that an error or a log message doesn't repeat megabytes.
+pub fn truncate(text: &str) -> &str {
+    &text[..text.floor_char_boundary(QUOTED_MAX_BYTES)]
 }
 
 /// Parses a number that consists only of digits (no sign).
@@ -97,4 +111,21 @@ pub fn filter_matches(
     conditions
         .map(|(field, values)| match_any_of(field, values.to_vec()))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overflowing_duration_is_rejected() {
+        for text in [
+            "18446744073709551615s1000ms",
+            "1844674407 3709551615s1000ms",
+            &"9999999999y".repeat(60),
+        ] {
+            assert!(parse_duration(text).is_err(), "{text}");
+        }
+        assert_eq!(parse_duration("1m 0.123456789s"), Ok(Duration::new(60, 123_456_789)));
+    }
 }

@@ -150,6 +150,24 @@ async fn check_keeps_a_drain_and_other_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn status_changes_even_if_the_metadata_is_full() {
+    let fixture = Fixture::start().await;
+    fixture.set_healthy(true);
+    fixture.wait_for_record(Status::Up, None).await;
+    let entries: Vec<_> = (0..64).map(|number| format!("--meta=key{number}=value")).collect();
+    fixture.roster(
+        &["update", "web/a"]
+            .into_iter()
+            .chain(entries.iter().map(String::as_str))
+            .collect::<Vec<_>>(),
+    );
+    fixture.set_healthy(false);
+    fixture.wait_for_record(Status::Down, None).await;
+    fixture.set_healthy(true);
+    fixture.wait_for_record(Status::Up, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_registration_has_the_current_health() {
     let fixture = Fixture::start().await;
     fixture.set_healthy(true);
@@ -179,6 +197,7 @@ fn invalid_check_does_not_start_the_command() {
     for flags in [
         &["--check=tcp"][..],
         &["--check=udp"],
+        &["--check=exec:true", "--meta=check=mine"],
         &["--check-fall=3"],
         &["--check=exec:true", "--no-wait"],
     ] {

@@ -63,7 +63,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     // The HTTP API only reaches the node through the gRPC services.
     Layer { name: "http", imports: &["blocking", "model", "wire", "service"], banned: &["openraft", "rocksdb"] },
     // `config` imports `raft` to convert settings into Raft options.
-    Layer { name: "config", imports: &["model", "raft"], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "config", imports: &["model", "wire", "raft"], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "server",

@@ -25,24 +25,23 @@ use super::{
     status::{map_stream_error, read_error},
 };
 use crate::{
-    blocking::Lane,
+    blocking::SerialQueue,
     node::{CALL_TIMEOUT, Node, NodeError},
     watch::{ChangeKind, Delivery, Watch},
     wire::{
         request::ReadOptions,
+        text::truncate,
         xds::{DiscoveryRequest, DiscoveryResponse, aggregated_discovery_service_server::AggregatedDiscoveryService},
     },
 };
 
 /// The pause after an update, so that a burst of changes results in few responses.
 const UPDATE_PAUSE: Duration = Duration::from_millis(10);
-/// The minimum interval between two warnings about clients, so that clients can't flood the log.
+/// The minimum interval between two warnings of the same kind, so that clients can't flood the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of characters from a client in a log message.
-const LOGGED_CHARS_MAX: usize = 500;
 
 /// The queue in which all streams build their resources.
-static BUILDS: Lane = Lane::new();
+static BUILDS: SerialQueue = SerialQueue::new();
 
 pub(super) struct XdsService {
     pub(super) node: Node,
@@ -62,6 +61,14 @@ impl AggregatedDiscoveryService for XdsService {
             let result = stop.run_until_cancelled(serve(&node, requests.into_inner(), &tx)).await;
             result.unwrap_or_else(|| Err(read_error(NodeError::ShuttingDown)))
         })))
+    }
+
+    type DeltaAggregatedResourcesStream = ResponseStream<()>;
+
+    async fn delta_aggregated_resources(&self, _: Request<Streaming<()>>) -> RpcResult<ResponseStream<()>> {
+        Err(Status::unimplemented(
+            "incremental xDS is not supported: use api_type GRPC instead of DELTA_GRPC",
+        ))
     }
 }
 
@@ -108,27 +115,39 @@ async fn serve(
 
 /// Passes a request to the session, and logs its problems. Returns true if it changed a subscription.
 fn handle_request(session: &mut Session, mut request: DiscoveryRequest) -> Result<bool, Status> {
-    let rejection = request.error_detail.take();
+    static REJECTIONS: WarningLimiter = WarningLimiter(Mutex::new(None));
+    static INVALID_NAMES: WarningLimiter = WarningLimiter(Mutex::new(None));
+    let rejection = request
+        .error_detail
+        .take()
+        .map(|error| (request.type_url.clone(), error.message));
     let is_changed = session.subscribe(request).map_err(read_error)?;
-    if let Some(rejection) = rejection {
-        warn(
-            session,
-            &format!("the client rejected a response: {}", rejection.message),
-        );
+    let client = truncate(session.client_id());
+    if let Some((type_url, reason)) = rejection
+        && REJECTIONS.allows()
+    {
+        tracing::warn!(?client, type_url, reason = ?truncate(&reason), "xDS client rejected a response");
     }
-    if is_changed && let Some(problem) = session.invalid_name() {
-        warn(session, &problem);
+    if is_changed
+        && let Some((name, reason)) = session.invalid_name()
+        && INVALID_NAMES.allows()
+    {
+        tracing::warn!(?client, name = ?truncate(name), ?reason, "xDS client requested an invalid name");
     }
     Ok(is_changed)
 }
 
-fn warn(session: &Session, problem: &str) {
-    static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut warned_at = WARNED_AT.lock();
-    if warned_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
-        *warned_at = Some(Instant::now());
-        let shorten = |text: &str| text.chars().take(LOGGED_CHARS_MAX).collect::<String>();
-        tracing::warn!(client = ?shorten(session.client_id()), problem = ?shorten(problem), "xDS client has a problem");
+/// The time at which a warning was last logged.
+struct WarningLimiter(Mutex<Option<Instant>>);
+
+impl WarningLimiter {
+    fn allows(&self) -> bool {
+        let mut warned_at = self.0.lock();
+        let is_due = warned_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *warned_at = Some(Instant::now());
+        }
+        is_due
     }
 }
 

@@ -21,6 +21,8 @@ use crate::{
 
 /// The maximum number of names in a subscription.
 const NAMES_MAX: usize = 10_000;
+/// The maximum number of names that refer to one service. Each name costs as much work and memory as the service.
+const NAMES_PER_SERVICE_MAX: usize = 32;
 /// Endpoints and routes are split into responses of about this size. gRPC clients accept up to 4 MiB.
 const RESPONSE_TARGET_BYTES: usize = 1 << 20;
 const WILDCARD: &str = "*";
@@ -53,12 +55,12 @@ struct Subscription {
     /// The resources that the client has: encoded if responses must be complete, and otherwise only as a hash.
     sent: BTreeMap<String, Vec<u8>>,
     /// True if the client is waiting for a response, even if no resource has changed.
-    is_awaited: bool,
+    needs_response: bool,
 }
 
 impl Session {
     /// Applies a request. Returns true if it changed a subscription, after which the caller must call
-    /// [`Session::responses`].
+    /// [`Session::responses`]. After an error, the stream must end.
     pub(super) fn subscribe(&mut self, request: DiscoveryRequest) -> Result<bool, FieldErrors> {
         let invalid = |field, description: String| FieldErrors::single(&Path::Root.field(field), description);
         let Some(kind) = ResourceType::ALL
@@ -83,8 +85,13 @@ impl Session {
         }
         let is_new = !self.subscriptions.contains_key(&kind);
         let subscription = self.subscriptions.entry(kind).or_default();
-        subscription.is_awaited |= is_new;
-        Ok(subscription.set_names(request.resource_names.into_iter().collect()) || is_new)
+        subscription.needs_response |= is_new;
+        let is_changed = subscription.set_names(request.resource_names.into_iter().collect());
+        if is_changed && subscription.most_names_per_service() > NAMES_PER_SERVICE_MAX {
+            let description = format!("must refer to each service at most {NAMES_PER_SERVICE_MAX} times");
+            return Err(invalid("resource_names", description));
+        }
+        Ok(is_changed || is_new)
     }
 
     /// Returns a selector that covers all subscriptions, or `None` if they name no service.
@@ -108,13 +115,10 @@ impl Session {
         &self.client_id
     }
 
-    /// Describes one of the invalid names in the subscriptions, if there are any.
-    pub(super) fn invalid_name(&self) -> Option<String> {
-        let mut names = self
-            .subscriptions
-            .values()
-            .flat_map(|subscription| subscription.names.values());
-        names.find_map(|target| target.as_ref().err().cloned())
+    /// Returns one of the invalid names in the subscriptions and the reason, if there are any.
+    pub(super) fn invalid_name(&self) -> Option<(&String, &String)> {
+        let mut names = self.subscriptions.values().flat_map(|subscription| &subscription.names);
+        names.find_map(|(name, target)| Some((name, target.as_ref().err()?)))
     }
 
     /// Returns the responses that bring the client up to date with `state`.
@@ -132,7 +136,7 @@ impl Session {
             if kind == ResourceType::Cluster {
                 changed_clusters.extend(updates.iter().map(|(name, _)| name.clone()));
             }
-            if !std::mem::take(&mut subscription.is_awaited) && updates.is_empty() {
+            if !std::mem::take(&mut subscription.needs_response) && updates.is_empty() {
                 continue;
             }
             let batches = if kind.needs_complete_responses() {
@@ -140,6 +144,7 @@ impl Session {
             } else {
                 split(updates.into_iter().filter_map(|(_, resource)| resource))
             };
+            let mut errors = subscription.errors();
             for batch in batches {
                 self.last_nonce += 1;
                 let to_any = |value| Any {
@@ -151,7 +156,7 @@ impl Session {
                     resources: batch.into_iter().map(to_any).collect(),
                     type_url: kind.url().into(),
                     nonce: self.last_nonce.to_string(),
-                    resource_errors: subscription.errors(),
+                    resource_errors: std::mem::take(&mut errors),
                 });
             }
         }
@@ -167,7 +172,7 @@ impl Subscription {
         if is_wildcard == self.is_wildcard && names.iter().eq(self.names.keys()) {
             return false;
         }
-        self.is_awaited |= is_wildcard || names.iter().any(|name| !self.names.contains_key(name));
+        self.needs_response |= is_wildcard || names.iter().any(|name| !self.names.contains_key(name));
         self.sent
             .retain(|name, _| names.contains(name) || (is_wildcard && !self.names.contains_key(name)));
         self.is_wildcard = is_wildcard;
@@ -176,6 +181,14 @@ impl Subscription {
             .map(|name| (name.clone(), Target::parse(&name)))
             .collect();
         true
+    }
+
+    fn most_names_per_service(&self) -> usize {
+        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+        for target in self.names.values().flatten() {
+            *counts.entry(&target.service).or_default() += 1;
+        }
+        counts.into_values().max().unwrap_or_default()
     }
 
     /// Rebuilds the resources that may have changed, and records them as sent. Returns those that did change, with
@@ -221,7 +234,7 @@ impl Subscription {
         let mut candidates: BTreeMap<_, _> = named.map(|(name, target)| (name.clone(), target.clone())).collect();
         match changed {
             _ if !self.is_wildcard || kind != ResourceType::Cluster => {}
-            Changed::Services(services) if !self.is_awaited => {
+            Changed::Services(services) if !self.needs_response => {
                 candidates.extend(services.iter().cloned().map(Target::of_service));
             }
             Changed::All | Changed::Services(_) => {

@@ -9,6 +9,7 @@ use crate::{
 
 /// The name of the port that a target without a port prefers.
 const DEFAULT_PORT_NAME: &str = "grpc";
+const PORT_MAX_BYTES: usize = 64;
 
 /// The service and the port that a resource name refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,9 +21,10 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn parse(name: &str) -> Result<Self, String> {
-        let invalid = |reason: String| format!("invalid name {name:?}: {reason}; expected [NAMESPACE/]SERVICE[:PORT]");
+        let invalid = |reason: String| format!("{reason}; expected [NAMESPACE/]SERVICE[:PORT]");
         let (path, port) = match name.split_once(':') {
             Some((_, "")) => return Err(invalid("the port is empty".into())),
+            Some((_, port)) if port.len() > PORT_MAX_BYTES => return Err(invalid("the port is too long".into())),
             Some((path, port)) => (path, Some(port.to_owned())),
             None => (name, None),
         };

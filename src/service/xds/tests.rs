@@ -7,13 +7,16 @@ use prost::Message;
 use prost_types::{Struct, value::Kind};
 
 use super::{
+    changed_services,
     resources::ResourceType::{self, Cluster, Endpoints, Listener},
     session::{Changed, Session},
     target::Target,
+    unread,
 };
 use crate::{
-    model::LeaseTime,
-    registry::Registry,
+    model::{LeaseTime, LogIndex, Scope, Selector, ServiceKey},
+    registry::{Change, Registry},
+    watch::{Hub, HubLimits, Start},
     wire::{
         command::{Write, WriteRequest},
         log::Proposal,
@@ -26,7 +29,8 @@ use crate::{
 struct Fixture {
     registry: Registry,
     session: Session,
-    changed: BTreeSet<crate::model::ServiceKey>,
+    changed: BTreeSet<ServiceKey>,
+    history: Vec<Change>,
 }
 
 impl Fixture {
@@ -35,6 +39,7 @@ impl Fixture {
             registry: Registry::new(),
             session: Session::default(),
             changed: BTreeSet::new(),
+            history: Vec::new(),
         }
     }
 
@@ -44,6 +49,7 @@ impl Fixture {
         for change in self.registry.apply(&proposal.entry).changes {
             self.changed
                 .insert((change.key().namespace.clone(), change.key().service.clone()));
+            self.history.push(change);
         }
     }
 
@@ -283,10 +289,7 @@ fn invalid_name_does_not_affect_the_others() {
     let responses = Fixture::new().request(Listener, &["a", "no spaces"]);
     assert_eq!(summary(&responses), ["Listener: a"]);
     let error = responses[0].resource_errors[0].error_detail.as_ref().unwrap();
-    assert!(
-        error.message.starts_with("invalid name \"no spaces\": the service"),
-        "{error:?}"
-    );
+    assert!(error.message.starts_with("the service"), "{error:?}");
 }
 
 #[test]
@@ -296,6 +299,32 @@ fn unknown_type_and_too_many_names_are_rejected() {
     assert!(error.to_string().starts_with("type_url: must be one of"), "{error}");
     let error = session.subscribe(request(Listener, &vec!["a"; 10_001])).unwrap_err();
     assert_eq!(error.to_string(), "resource_names: must have at most 10000 elements");
+}
+
+#[test]
+fn names_for_one_service_are_limited() {
+    let names: Vec<_> = (0..33).map(|port| format!("web:{port}")).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    assert!(Session::default().subscribe(request(Endpoints, &names[1..])).is_ok());
+    assert!(Session::default().subscribe(request(Endpoints, &names)).is_err());
+}
+
+#[test]
+fn lagged_stream_notices_a_short_lived_instance() {
+    let hub = Hub::new(HubLimits {
+        queue_changes: 1,
+        ..HubLimits::default()
+    });
+    let watch = hub.watch(Selector::new(None, Scope::All), Start::Now).unwrap();
+    let (mut watch, mut fixture) = (Some(watch.without_coalescing()), Fixture::new());
+    fixture.put("web/a 10.0.0.1 grpc up 1 z");
+    assert_eq!(fixture.localities(), ["priority 0 weight 1: 10.0.0.1 HEALTHY"]);
+    fixture.remove("web/a");
+    hub.publish(fixture.registry.state().clone(), LogIndex(2), fixture.history);
+    let responses = fixture
+        .session
+        .responses(fixture.registry.state(), &changed_services(unread(&mut watch)));
+    assert_eq!(summary(&responses), ["Endpoints: web"]);
 }
 
 proptest! {
