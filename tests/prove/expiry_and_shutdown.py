@@ -9,7 +9,7 @@ import time
 import grpc
 
 from .checks import CheckFailed, assert_equal, check, poll, require
-from .client import NodeClient, list_all, new_instance, parse_error, parse_status, register, select_all, select_services
+from .client import NodeClient, list_all, new_instance, parse_error, parse_status, register, select_services
 from .failures import TIMING_SLACK_S, fault_cluster
 from .load import BackgroundWriter, LeaseRenewer, register_many
 from .stubs import pb
@@ -144,7 +144,8 @@ def sigterm_ends_watches_and_transfers_leadership(harness):
     clients = [NodeClient(leader.name, leader.client_address) for _ in range(4)]
 
     def watch(client):
-        call = client.registry.Watch(pb.WatchRequest(selector=select_all()))
+        # Don't watch the writers' service. Otherwise, 100 busy threads would keep the writers waiting for the GIL.
+        call = client.registry.Watch(pb.WatchRequest(selector=select_services("idle")))
         first = True
         try:
             for message in call:
