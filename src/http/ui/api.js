@@ -27,7 +27,7 @@ async function request(path, params, options) {
   const response = await fetch(query ? `${path}?${query}` : path, { cache: "no-store", ...options });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
-  throw new ApiError(body?.error ?? { message: `HTTP status ${response.status}` });
+  throw new ApiError(body ?? { message: `HTTP status ${response.status}` });
 }
 
 /** Returns the JSON at `path`. */
@@ -59,9 +59,12 @@ export class Sources {
     this.#onChange = onChange;
   }
 
-  /** Returns a source that calls `load` repeatedly, with the previous data as its argument. */
+  /** Returns a source that calls `load` repeatedly, with the previous data, which `load` may return unchanged. */
   poll(intervalMs, load) {
-    return this.#add(intervalMs, async (publish, previous) => publish(await load(previous)));
+    return this.#add(intervalMs, async (publish, previous) => {
+      const data = await load(previous);
+      publish(data, data !== previous);
+    });
   }
 
   /**
@@ -77,9 +80,9 @@ export class Sources {
         if (data.more) continue;
         if (step[0]?.kind === "SNAPSHOT") map = new Map();
         for (const event of step) apply(map, event);
+        publish(map, step.length > 0);
         step = [];
         position = id ?? position;
-        publish(map);
       }
     });
   }
@@ -101,11 +104,11 @@ export class Sources {
   }
 
   async #keepUpdated(source, delayMs, update) {
-    const change = (fields) => {
-      Object.assign(source, fields);
-      this.#onChange();
+    const publish = (data, hasChanged) => {
+      const hasRecovered = source.error !== null;
+      Object.assign(source, { data, error: null, updatedAt: Date.now() });
+      if (hasChanged || hasRecovered) this.#onChange();
     };
-    const publish = (data) => change({ data, error: null, updatedAt: Date.now() });
     while (!this.#closed.signal.aborted) {
       await untilVisible();
       const signal = AbortSignal.any([this.#closed.signal, tabHidden.signal]);
@@ -113,7 +116,8 @@ export class Sources {
         await update(publish, source.data, signal);
       } catch (error) {
         if (signal.aborted) continue;
-        change({ error });
+        source.error = error;
+        this.#onChange();
       }
       await sleep(source.data?.nextPageToken ? PARTIAL_LIST_INTERVAL_MS : delayMs);
     }
@@ -166,6 +170,6 @@ async function* stream(path, params, lastEventId, signal) {
 function parseEvent(block) {
   const fields = Object.fromEntries(block.split("\n").map((line) => line.match(/^([^:]*):? ?(.*)$/s).slice(1)));
   const data = fields.data && JSON.parse(fields.data);
-  if (fields.event === "failed") throw new ApiError(data.error);
+  if (fields.event === "failed") throw new ApiError(data);
   return { id: fields.id, data };
 }

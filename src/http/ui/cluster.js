@@ -57,7 +57,7 @@ function hrefOn(member) {
 export function nodeList(cluster) {
   return cluster.members.length > 0 && h("a.nodes", { href: "#/cluster" }, cluster.members.map((entry) => {
     const { tone, word } = roleOf(entry, cluster);
-    const isNotable = word === "Leader" || tone === "down";
+    const isNotable = word === "Leader" || tone === "down" || tone === "draining";
     return h("span.node", { key: entry.member.name, title: word },
       status(tone, entry.member.name), " ",
       h(isNotable ? "span.role" : "span.visually-hidden", word.toLowerCase()), " ");
@@ -82,8 +82,8 @@ function problemOf({ node, error, updatedAt, hasQuorum }, failed) {
   }
   if (node && !hasQuorum) {
     const period = node.sinceQuorum ? `for ${duration(seconds(node.sinceQuorum))}` : "since it started";
-    const text = `${name} hasn't heard from a majority of the cluster ${period}. You are seeing its last known state. ` +
-      "Without a quorum, writes fail and no lease expires.";
+    const text = `${name} hasn't heard from a majority of the cluster ${period}. ` +
+      "You are seeing its last known state. Without a quorum, writes fail and no lease expires.";
     return { tone: "down", title: "No quorum.", text, tryOthers: true };
   }
   if (failed) {
@@ -119,13 +119,14 @@ function view(cluster, settings) {
   if (!cluster.node || cluster.members.length === 0) return [heading({ title: "Cluster" }), loading()];
   const voters = cluster.members.filter(({ member }) => member.role === "VOTER");
   const healthy = voters.filter((entry) => roleOf(entry, cluster).tone === "up").length;
+  const reachable = cluster.error ? "?" : voters.filter((entry) => entry.status).length;
   const quorum = Math.floor(voters.length / 2) + 1;
   const { header } = cluster.node;
   return [
     heading({ title: "Cluster", ...healthOf(cluster, healthy === voters.length, healthy - quorum) }),
     figures(
-      { label: "Leader", value: cluster.leader || "–", note: `term ${number(header.term)}` },
-      { label: "Healthy voters", value: `${healthy} of ${voters.length}`, note: `a quorum needs ${quorum}` },
+      { label: "Leader", value: cluster.leader || (cluster.error ? "?" : "None"), note: `term ${number(header.term)}` },
+      { label: "Reachable voters", value: `${reachable} of ${voters.length}`, note: `a quorum needs ${quorum}` },
       { label: "Revision", value: number(header.revision), note: "of the registry" },
       leaseClock(cluster)),
     h("div.members", cluster.members.map((entry) => memberCard(entry, cluster))),

@@ -2,11 +2,15 @@
 //
 // A view is a function that describes elements with `h`. `render` compares the description with the previous one and
 // changes only what differs, so focus, selection and scroll position survive an update. Strings only ever become text
-// nodes or attribute values; nothing is parsed as HTML.
+// nodes or attribute values; nothing is parsed as HTML. To skip an unchanged part, a view can return the same
+// description again.
 
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 const SVG_TAGS = new Set(["svg", "path"]);
+const TEXT = "#text";
 const NO_PROPS = {};
+
+const templates = new Map();
 
 /**
  * Describes an element: `h("a.button", { href }, "Open")`. The props are optional, and `key` identifies an element in a
@@ -15,18 +19,16 @@ const NO_PROPS = {};
 export function h(selector, ...children) {
   const hasProps = children[0]?.constructor === Object && !children[0].selector;
   const props = hasProps ? children.shift() : NO_PROPS;
-  return { selector, props, children: describeChildren(children), key: null, node: null };
+  return { selector, props, children: describeChildren(children), node: null };
 }
 
-/** Assigns keys before it drops the gaps, so that an optional child doesn't change the keys of its siblings. */
-function describeChildren(children) {
-  const described = [];
-  children.flat(Infinity).forEach((child, index) => {
-    if (!child && child !== 0) return;
-    const description = child.selector ? child : { selector: "#text", text: String(child), key: null, node: null };
-    description.key = `${description.selector} ${description.props?.key ?? index}`;
-    described.push(description);
-  });
+/** Flattens the children. A gap becomes an empty text, so that an optional child doesn't shift its siblings. */
+function describeChildren(children, described = []) {
+  for (const child of children) {
+    if (Array.isArray(child)) describeChildren(child, described);
+    else if (child?.selector) described.push(child);
+    else described.push({ selector: TEXT, text: child || child === 0 ? String(child) : "", node: null });
+  }
   return described;
 }
 
@@ -44,15 +46,19 @@ export function renderer(root) {
 }
 
 function updateChildren(parent, previous, next) {
-  if (previous.length === next.length && next.every((child, index) => child.key === previous[index].key)) {
+  const isSame = (a, b) => a.selector === b.selector && a.props?.key === b.props?.key;
+  if (previous.length === next.length && next.every((child, index) => isSame(child, previous[index]))) {
     next.forEach((child, index) => update(previous[index], child));
     return;
   }
-  const unused = new Map(previous.map((child) => [child.key, child]));
-  for (const child of next) {
-    update(unused.get(child.key), child);
-    unused.delete(child.key);
-  }
+  const identify = (child, index) => `${child.selector} ${child.props?.key ?? index}`;
+  const unused = new Map(previous.map((child, index) => [identify(child, index), child]));
+  next.forEach((child, index) => {
+    const id = identify(child, index);
+    if (unused.has(id)) update(unused.get(id), child);
+    else create(child);
+    unused.delete(id);
+  });
   for (const child of unused.values()) child.node.remove();
   arrange(parent, next);
 }
@@ -67,21 +73,36 @@ function arrange(parent, children) {
 }
 
 function update(previous, next) {
-  next.node = previous?.node ?? createNode(next.selector);
-  if (next.selector === "#text") {
-    if (next.text !== previous?.text) next.node.data = next.text;
-  } else {
-    updateChildren(next.node, previous?.children ?? [], next.children);
-    updateProps(next.node, previous?.props ?? NO_PROPS, next.props);
+  if (previous === next) return;
+  next.node = previous.node;
+  if (next.selector !== TEXT) {
+    updateChildren(next.node, previous.children, next.children);
+    updateProps(next.node, previous.props, next.props);
+  } else if (next.text !== previous.text) {
+    next.node.data = next.text;
   }
 }
 
-function createNode(selector) {
-  if (selector === "#text") return document.createTextNode("");
-  const [tag, ...classes] = selector.split(".");
-  const element = SVG_TAGS.has(tag) ? document.createElementNS(SVG_NAMESPACE, tag) : document.createElement(tag);
-  if (classes.length > 0) element.classList.add(...classes);
-  return element;
+function create(description) {
+  const { selector, text, props, children } = description;
+  const node = selector === TEXT ? document.createTextNode(text) : template(selector).cloneNode();
+  if (selector !== TEXT) {
+    for (const child of children) node.appendChild(create(child));
+    updateProps(node, NO_PROPS, props);
+  }
+  description.node = node;
+  return node;
+}
+
+/** Returns an empty element for a selector. Cloning it is much faster than setting the classes of a new one. */
+function template(selector) {
+  if (!templates.has(selector)) {
+    const [tag, ...classes] = selector.split(".");
+    const element = SVG_TAGS.has(tag) ? document.createElementNS(SVG_NAMESPACE, tag) : document.createElement(tag);
+    if (classes.length > 0) element.classList.add(...classes);
+    templates.set(selector, element);
+  }
+  return templates.get(selector);
 }
 
 function updateProps(element, previous, next) {

@@ -5,7 +5,8 @@ const TIME_UNITS = [["d", 86400], ["h", 3600], ["min", 60]];
 
 /** Formats 12345 as "12,345". */
 export function number(value) {
-  return NUMBERS.format(value);
+  // Most numbers in a large table are small, and the formatter is slow.
+  return value < 1000 ? String(value) : NUMBERS.format(value);
 }
 
 /** Formats a number with a noun: "1 instance", "2 instances". */

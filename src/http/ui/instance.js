@@ -49,8 +49,9 @@ function view(key, details, lease) {
 }
 
 function trafficSummary(instance) {
-  if (instance.status !== "UP") return "Receives no new traffic, because it isn't up.";
-  return instance.weight > 0 ? "Receives traffic." : "Receives no traffic, because its weight is 0.";
+  if (instance.status !== "UP") return "This instance gets no new traffic, because it isn't up.";
+  if (instance.weight === 0) return "This instance gets no traffic, because its weight is 0.";
+  return "This instance can receive traffic.";
 }
 
 function recordCard(instance) {
@@ -62,7 +63,7 @@ function recordCard(instance) {
     ["Zone", instance.zone],
     ["Version", instance.version],
     ["Weight", number(instance.weight)],
-    ["Tags", instance.tags.length > 0 && h("span.tags", tags(instance.tags))],
+    ["Tags", tags(instance.tags)],
     ["Incarnation", instance.incarnation !== "0" && h("code", instance.incarnation)],
     ["Registered", when(instance.registeredAt, instance.createRevision)],
     ["Last changed", when(instance.updatedAt, instance.modRevision)],

@@ -14,13 +14,20 @@ const LOOKUPS_PER_BATCH = 25;
 const LOOKUP_INTERVAL_MS = 300;
 const SUMMARY = "A lease keeps instances registered. It is late when less than 60% of its TTL is left.";
 
+const COLUMNS = [
+  { label: "Lease", cell: (lease) => rowLink(leaseHref(lease.leaseId), lease.leaseId) },
+  { label: "Renewal", cell: leaseStatus },
+  { label: "Holds", cell: holdsCell },
+  { label: "Expires in", cell: leaseMeter },
+  { label: "TTL", cell: (lease) => duration(seconds(lease.ttl)), numeric: true },
+];
+
 export function openLeases(sources) {
-  const owners = new Map();
   const all = sources.poll(INTERVAL_MS, () => loadLeases({}));
   const late = sources.poll(INTERVAL_MS, () => loadLeases({ late: true }));
   const listed = () => [late, all].flatMap((list) => list.data?.leases ?? []);
-  sources.poll(LOOKUP_INTERVAL_MS, () => findOwners(owners, listed()));
-  return { title: "Leases", view: () => listView(all.data, late.data, owners) };
+  const owners = sources.poll(LOOKUP_INTERVAL_MS, (known) => findOwners(listed(), known));
+  return { title: "Leases", view: () => listView(all.data, late.data, owners.data) };
 }
 
 export function openLease(sources, id) {
@@ -42,14 +49,16 @@ async function loadLeases(params) {
   return { leases, nextPageToken: token };
 }
 
-/** Updates `owners`, which maps each dedicated lease to the key of its instance. That key never changes. */
-async function findOwners(owners, leases) {
-  const ids = new Set(leases.filter((lease) => lease.own).map((lease) => lease.leaseId));
-  for (const id of owners.keys()) if (!ids.has(id)) owners.delete(id);
-  const missing = [...ids].filter((id) => !owners.has(id)).slice(0, LOOKUPS_PER_BATCH);
+/** Returns a map from dedicated leases to the key of their instance, which never changes. It builds on `known`. */
+async function findOwners(leases, known) {
+  const ids = [...new Set(leases.filter((lease) => lease.own).map((lease) => lease.leaseId))];
+  const missing = ids.filter((id) => !known?.has(id)).slice(0, LOOKUPS_PER_BATCH);
+  if (missing.length === 0) return known;
+  const owners = new Map(ids.filter((id) => known?.has(id)).map((id) => [id, known.get(id)]));
   await Promise.all(missing.map(async (id) => {
     owners.set(id, (await find(apiPath("leases", id), { stale: true }))?.instances[0]);
   }));
+  return owners;
 }
 
 const instanceName = (key) => `${qualifiedName(key)}/${key.id}`;
@@ -72,19 +81,13 @@ function listView(all, late, owners) {
 
 function leaseTable({ leases, nextPageToken }, owners) {
   if (leases.length === 0) return emptyState("check", "No late leases", "Every lease is being renewed on time.");
-  const ownerName = ({ leaseId }) => (owners.get(leaseId) ? instanceName(owners.get(leaseId)) : "");
-  const items = search(leases, (lease) => `${lease.leaseId} ${ownerName(lease)}`)
+  const withOwners = leases.map((lease) => ({ ...lease, owner: owners?.get(lease.leaseId) }));
+  const items = search(withOwners, ({ leaseId, owner }) => `${leaseId} ${owner ? instanceName(owner) : ""}`)
     .toSorted((a, b) => isLate(b) - isLate(a));
-  const columns = [
-    { label: "Lease", cell: (lease) => rowLink(leaseHref(lease.leaseId), lease.leaseId) },
-    { label: "Renewal", cell: leaseStatus },
-    { label: "Holds", cell: (lease) => holdsCell(lease, owners.get(lease.leaseId)) },
-    { label: "Expires in", cell: leaseMeter },
-    { label: "TTL", cell: (lease) => duration(seconds(lease.ttl)), numeric: true },
-  ];
+  const keyOf = (lease) => lease.leaseId;
   return [
     nextPageToken && truncationNotice(),
-    items.length > 0 ? table({ name: "leases", columns, items, keyOf: (lease) => lease.leaseId }) : noMatches("leases"),
+    items.length > 0 ? table({ name: "leases", columns: COLUMNS, items, keyOf }) : noMatches("leases"),
   ];
 }
 
@@ -96,9 +99,9 @@ function truncationNotice() {
   ]);
 }
 
-function holdsCell(lease, owner) {
+function holdsCell({ owner, own, instances }) {
   if (owner) return h("a", { href: instanceHref(owner) }, instanceName(owner));
-  return [h("span", count(lease.instances, "instance")), !lease.own && h("span.tag", "shared")];
+  return [h("span", count(instances, "instance")), !own && h("span.tag", "shared")];
 }
 
 function noLeases() {

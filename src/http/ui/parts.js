@@ -14,6 +14,7 @@ const COPIED_NOTICE_MS = 1500;
 const ICONS = {
   alert: "M8 2 1.5 13.5h13zM8 6.5v3M8 11.5v.01",
   check: "m3 8.5 3.5 3.5L13 4.5",
+  chevron: "m4.5 6.5 3.5 3.5 3.5-3.5",
   copy: "M6 6h7.5v7.5H6zM10 3.5v-1H2.5V10h1",
   list: "M6 4h8M6 8h8M6 12h5M2.5 4h.01M2.5 8h.01M2.5 12h.01",
   search: "M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9zM10.5 10.5l3 3",
@@ -108,7 +109,7 @@ export function leaseMeter(lease) {
 }
 
 export function tags(names) {
-  return names.map((name) => h("span.tag", name));
+  return names.length > 0 && h("span.tags", names.map((name) => h("span.tag", name)));
 }
 
 export function time(timestamp) {
@@ -145,21 +146,30 @@ export function filter(name, description, options) {
 
 // Tables
 
+/** The row of each item. Items are replaced rather than modified, so only the rows of new items need any work. */
+const rows = new WeakMap();
+
 /**
  * Returns a table of the first MAX_ROWS items. A column is `{ label, cell, numeric }`, where `cell(item)` returns its
- * content. `name` selects the column widths in style.css.
+ * content and depends only on the item. `name` selects the column widths in style.css.
  */
 export function table({ name, columns, items, keyOf }) {
-  const selector = (tag, { numeric }) => (numeric ? `${tag}.numeric` : tag);
-  const row = (item) => h("tr", { key: keyOf(item), onclick: openRow },
-    columns.map((column) => h(selector("td", column), { "data-label": column.label }, column.cell(item))));
+  const row = (item) => {
+    if (!rows.has(item)) rows.set(item, h("tr", { key: keyOf(item), onclick: openRow }, cells(columns, item)));
+    return rows.get(item);
+  };
   return [
     items.length > MAX_ROWS &&
       notice(`Showing the first ${number(MAX_ROWS)} of ${number(items.length)} ${name}. Search to narrow the list.`),
     h(`table.${name}`, { "aria-label": capitalize(name) },
-      h("thead", h("tr", columns.map((column) => h(selector("th", column), { scope: "col" }, column.label)))),
+      h("thead", h("tr", columns.map(({ label, numeric }) => h(numeric ? "th.numeric" : "th", label)))),
       h("tbody", items.slice(0, MAX_ROWS).map(row))),
   ];
+}
+
+function cells(columns, item) {
+  return columns.map(({ label, cell, numeric }) =>
+    h(numeric ? "td.numeric" : "td", { "data-label": label }, cell(item)));
 }
 
 /** Opens a row on a click anywhere in it, unless the user clicked another link or selected text. */

@@ -10,15 +10,15 @@ import {
 import { healthStatus } from "./services.js";
 
 const CHANGES_INTERVAL_MS = 1000;
-const CHANGES_SHOWN = 6;
+const CHANGES_SHOWN = 4;
 const RANKS = { down: 0, draining: 1, starting: 2, up: 3 };
 
 const COLUMNS = [
   { label: "Instance", cell: nameCell },
   { label: "Status", cell: instanceStatus },
   { label: "Address", cell: addressCell },
-  { label: "Zone", cell: (instance) => h("span", orDash(instance.zone)) },
-  { label: "Version", cell: (instance) => h("span", orDash(instance.version)) },
+  { label: "Zone", cell: (instance) => textCell(instance.zone) },
+  { label: "Version", cell: (instance) => textCell(instance.version) },
   { label: "Weight", cell: (instance) => number(instance.weight), numeric: true },
 ];
 
@@ -78,7 +78,7 @@ function instanceList(all, counts) {
   const items = problemsFirst(search(withStatus, searchText));
   const keyOf = (instance) => instance.key.id;
   return [
-    h("div.toolbar", searchBox("Search ids, addresses, tags, metadata"), statusFilter(all.length, counts)),
+    h("div.toolbar", searchBox("Search ids, tags, metadata…"), statusFilter(all.length, counts)),
     items.length > 0 ? table({ name: "instances", columns: COLUMNS, items, keyOf }) : noMatches("instances"),
   ];
 }
@@ -104,6 +104,10 @@ function statusFilter(total, counts) {
 
 function nameCell(instance) {
   return [rowLink(instanceHref(instance.key), instance.key.id), tags(instance.tags)];
+}
+
+function textCell(text) {
+  return h("span", { title: text }, orDash(text));
 }
 
 function addressCell(instance) {

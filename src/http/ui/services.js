@@ -3,8 +3,8 @@
 import { h, param, setParam } from "./dom.js";
 import { compareText, count, number } from "./format.js";
 import {
-  emptyState, figures, heading, loading, noMatches, registerCommand, rowLink, search, searchBox, serviceHref, status,
-  statusBar, table,
+  emptyState, figures, heading, icon, loading, noMatches, registerCommand, rowLink, search, searchBox, serviceHref,
+  status, statusBar, table,
 } from "./parts.js";
 
 /** The conditions of a service, from worst to best. The first that applies counts. */
@@ -83,17 +83,19 @@ function overview(services) {
   return figures(
     { label: "Services", value: number(services.length), note: `in ${count(namespaces.size, "namespace")}` },
     { label: "Instances", value: number(sum(totalOf)), note: `${number(sum((service) => service.up))} up` },
-    problem(0, "no instance is up"),
-    problem(1, "some instances are down"));
+    problem(0, "no instance up"),
+    problem(1, "some instances down"));
 }
 
 function namespacePicker(services, selected) {
   const names = new Set(services.map((service) => service.namespace));
   if (selected) names.add(selected);
   const onchange = (event) => setParam("namespace", event.target.value);
-  return h("select", { "aria-label": "Namespace", value: selected, onchange },
-    h("option", { value: "" }, "All namespaces"),
-    [...names].sort().map((name) => h("option", { key: name, value: name }, name)));
+  return h("div.select",
+    h("select", { "aria-label": "Namespace", value: selected, onchange },
+      h("option", { value: "" }, "All namespaces"),
+      [...names].sort().map((name) => h("option", { key: name, value: name }, name))),
+    icon("chevron"));
 }
 
 function nameCell(service) {

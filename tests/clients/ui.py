@@ -1,0 +1,395 @@
+"""Tests the web UI in Chromium.
+
+    scripts/test-clients ui                  runs the checks
+    scripts/test-clients ui --screenshots    replaces the screenshots in docs/images instead
+
+A busy machine can only make the UI slower. A check with a time limit therefore passes if any of several attempts is
+fast enough, and prints the times of all that it made. If none is, and other work has overloaded the machine, the check
+is skipped, because the times say nothing about the UI.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect
+
+from prove.checks import CheckSkipped, assert_equal, check, poll, require
+from prove.client import batch_register, new_instance
+
+from .support import request, run_suite, url
+from .ui_browser import PHONE, frame_watcher, new_page, painted_at, set_hidden, visit
+from .ui_sample import SCREENS, register_sample, write_screenshots
+
+ATTEMPTS = 8
+# The load average per core above which the machine counts as overloaded. These tests alone stay well below it.
+MAX_LOAD_PER_CORE = 2.5
+MAX_ROWS = 1000
+RECORD = {"address": "10.0.0.1"}
+SERVICES_STREAM = re.compile(r"/v1/services\?")
+
+
+def sample_node(harness):
+    """Returns a node of the cluster with the sample data. Checks add their own data in the namespace "test"."""
+    cluster = harness.healthy_cluster()
+
+    def fill():
+        register_sample(cluster["n1"])
+        return cluster
+
+    return harness.fixture("sample", fill)["n1"]
+
+
+def scratch_cluster(harness):
+    """Returns a cluster that checks may fill and damage."""
+    cluster = harness.fixture("scratch", lambda: harness.new_cluster("scratch").start())
+    cluster.heal()
+    return cluster
+
+
+def within(limit_s: float, description: str, attempt) -> str:
+    """Calls `attempt` until it returns a duration within the limit. Returns a summary with all durations."""
+    durations = []
+    while len(durations) < ATTEMPTS and not (durations and durations[-1] <= limit_s):
+        durations.append(attempt())
+    summary = f"{description} after {', '.join(f'{duration * 1000:.0f}' for duration in durations)} ms"
+    load = os.getloadavg()[0]
+    if durations[-1] > limit_s and load > MAX_LOAD_PER_CORE * os.cpu_count():
+        raise CheckSkipped(f"{summary}, but the load average is {load:.1f}")
+    require(durations[-1] <= limit_s, f"{summary}, want at most {limit_s * 1000:.0f} ms")
+    return summary
+
+
+def require_accessible(page, description: str) -> None:
+    """Asserts that axe finds no violations, in the light and in the dark theme."""
+    for color_scheme in ("light", "dark"):
+        page.emulate_media(color_scheme=color_scheme)
+        violations = Axe().run(page).response["violations"]
+        found = [(violation["id"], violation["nodes"][0]["html"]) for violation in violations]
+        assert_equal(found, [], f"violations on {description}, {color_scheme}")
+
+
+def rows(page):
+    """Returns a locator for the names in the table."""
+    return page.locator(".row-link")
+
+
+# The screens
+
+
+@check("screens")
+def screens(harness):
+    server = sample_node(harness)
+    with new_page(harness) as page:
+        page.goto(url(server))
+        expect(rows(page).nth(3)).to_have_text("checkout")
+        assert_equal(rows(page).all_inner_texts()[:3], ["thumbnails", "search", "api-gateway"], "first services")
+        page.get_by_label("Namespace", exact=True).select_option("staging")
+        expect(rows(page)).to_have_text(["checkout"])
+        rows(page).click()
+        expect(rows(page)).to_have_text(["checkout-1", "checkout-2"])
+
+        visit(page, server, *SCREENS["service"])
+        page.get_by_role("button", name="Draining").click()
+        expect(rows(page)).to_have_text(["checkout-3"])
+        page.get_by_role("cell", name="eu-west-1c").click()
+        expect(page.locator(".timeline li")).to_contain_text(["Status UP → DRAINING", "Registered as UP"])
+        page.locator("a[href^='#/leases/']").click()
+        expect(rows(page)).to_have_text(["checkout-3"])
+
+        visit(page, server, *SCREENS["cluster"])
+        expect(page.locator(".member[data-role=leader] h2")).to_have_text(harness.healthy_cluster().leader().name)
+        visit(page, server, "/services/default/a';b", "Page not found")
+
+
+@check("accessibility")
+def accessibility(harness):
+    server = sample_node(harness)
+    with new_page(harness, bypass_csp=True) as page:
+        for name, (route, text) in SCREENS.items():
+            visit(page, server, route, text)
+            require_accessible(page, name)
+    return f"no violations on {len(SCREENS)} screens, light and dark"
+
+
+@check("theme")
+def theme(harness):
+    with new_page(harness, color_scheme="light") as page:
+        visit(page, sample_node(harness), *SCREENS["services"])
+        light_text = page.evaluate("getComputedStyle(document.body).color")
+        page.get_by_role("button", name="Switch between light and dark").click()
+        page.reload()
+        expect(page.locator("body")).not_to_have_css("color", light_text)
+        page.get_by_role("button", name="Switch between light and dark").click()
+        expect(page.locator("body")).to_have_css("color", light_text)
+
+
+@check("phone")
+def phone(harness):
+    server = sample_node(harness)
+    with new_page(harness, viewport=PHONE) as page:
+        for name, (route, text) in SCREENS.items():
+            visit(page, server, route, text)
+            width = page.evaluate("document.documentElement.scrollWidth")
+            require(width <= PHONE["width"], f"the screen {name} is {width} px wide")
+        label = page.locator("td").last.evaluate("cell => getComputedStyle(cell, '::before').content")
+        assert_equal(label, '"TTL"', "label of the last cell")
+
+
+@check("keyboard")
+def keyboard(harness):
+    server = sample_node(harness)
+    with new_page(harness) as page:
+        visit(page, server, *SCREENS["services"])
+        page.keyboard.type("/check")
+        expect(rows(page)).to_have_text(["checkout", "checkout"])
+        page.keyboard.press("Enter")
+        expect(rows(page)).to_have_count(9)
+        for key in ("ArrowDown", "ArrowDown", "ArrowDown", "ArrowUp"):
+            page.keyboard.press(key)
+        expect(page.locator(":focus")).to_have_text("checkout-2")
+        page.keyboard.press("Enter")
+        expect(page.locator("h1")).to_have_text("checkout-2")
+        page.keyboard.press("Escape")
+        expect(rows(page)).to_have_count(9)
+        page.keyboard.type("/canary")
+        expect(rows(page)).to_have_text(["checkout-1"])
+        page.keyboard.press("Escape")
+        expect(rows(page)).to_have_count(9)
+
+
+@check("updates-keep-focus")
+def updates_keep_focus(harness):
+    server = sample_node(harness)
+    for id in "abcd":
+        request(server, "PUT", f"/v1/services/focus/{id}?namespace=test&permanent", RECORD).ok()
+    with new_page(harness) as page:
+        visit(page, server, "/services/test/focus", "4 of 4 instances up")
+        rows(page).last.focus()
+        request(server, "PATCH", "/v1/services/focus/d?namespace=test", {"status": "DOWN"}).ok()
+        request(server, "DELETE", "/v1/services/focus/a?namespace=test").ok()
+        expect(rows(page)).to_have_text(["d", "b", "c"])
+        expect(page.locator(":focus")).to_have_text("d")
+
+
+@check("html-is-text")
+def html_is_text(harness):
+    server = sample_node(harness)
+    markup = '"><img id=injected src=x onerror=alert(1)>'
+    record = {**RECORD, "version": markup, "tags": [markup], "metadata": {"note": markup}}
+    request(server, "PUT", "/v1/services/markup/a?namespace=test&permanent", record).ok()
+    with new_page(harness) as page:
+        for route, occurrences in (("/services/test/markup", 2), ("/services/test/markup/a", 3)):
+            visit(page, server, route, "Registered as UP")
+            expect(page.get_by_text(markup, exact=True)).to_have_count(occurrences)
+            expect(page.locator("#injected")).to_have_count(0)
+
+
+@check("late-lease")
+def late_lease(harness):
+    server = sample_node(harness)
+    with new_page(harness, requests_may_fail=True) as page:
+        visit(page, server, "/leases?status=late", "No late leases")
+        request(server, "PUT", "/v1/services/silent/a?namespace=test&ttl=10s", RECORD).ok()
+        expect(page.locator("tbody tr")).to_contain_text([re.compile("Late.*test/silent/a")])
+        expect(rows(page)).to_have_count(1)
+        page.get_by_role("link", name="test/silent/a").click()
+        expect(page.locator(".timeline li").first).to_contain_text("Lease expired")
+        expect(page.locator("main")).to_contain_text("This instance isn't registered")
+
+
+@check("hidden-tab")
+def hidden_tab(harness):
+    server = sample_node(harness)
+
+    def is_stream(sent):
+        return sent.headers.get("accept") == "text/event-stream"
+
+    header = request(server, "PUT", "/v1/services/hidden/a?namespace=test&permanent", RECORD).ok()["header"]
+    with new_page(harness) as page:
+        visit(page, server, "/services/test/hidden", "1 of 1 instance up")
+        with page.expect_event("requestfailed", is_stream):
+            set_hidden(page, True)
+        request(server, "PUT", "/v1/services/hidden/b?namespace=test&permanent", RECORD).ok()
+        with page.expect_request(is_stream) as resumed:
+            set_hidden(page, False)
+        position = f"{header['clusterId']}:{header['revision']}"
+        assert_equal(resumed.value.headers.get("last-event-id"), position, "Last-Event-ID")
+        expect(rows(page)).to_have_text(["a", "b"])
+
+
+@check("loading-and-empty")
+def loading_and_empty(harness):
+    server = scratch_cluster(harness)["n1"]
+    with new_page(harness, requests_may_fail=True) as page:
+        held: list = []
+        page.route(SERVICES_STREAM, lambda route: held.append(route))
+        visit(page, server, "/services", "Loading")
+        page.route(SERVICES_STREAM, lambda route: route.abort())
+        for route in held:
+            route.abort()
+        expect(page.get_by_role("alert")).to_have_text("This page failed to load.")
+        page.unroute(SERVICES_STREAM)
+        expect(page.locator("main")).to_contain_text("No services yet")
+        expect(page.get_by_role("alert")).to_have_count(0)
+
+        page.context.grant_permissions(["clipboard-read"])
+        page.get_by_role("button", name="Copy").click()
+        shell = harness.new_process("copied-command")
+        shell.spawn(["sh", "-c", page.evaluate("navigator.clipboard.readText()")])
+        assert_equal(shell.wait(15), 0, "exit code of the copied command")
+        expect(rows(page)).to_have_text(["hello"])
+        request(server, "DELETE", "/v1/services/hello/a").ok()
+        expect(page.locator("main")).to_contain_text("No services yet")
+        require_accessible(page, "the empty screen")
+
+
+# Failures
+
+
+@check("outdated")
+def outdated(harness):
+    server = sample_node(harness)
+    with new_page(harness, requests_may_fail=True) as page:
+        visit(page, server, *SCREENS["services"])
+        page.route(SERVICES_STREAM, lambda route: route.abort())
+        # This makes the page open a new stream.
+        set_hidden(page, True)
+        set_hidden(page, False)
+        expect(page.locator(".warning")).to_contain_text(re.compile(r"outdated\. The last update was \d+\ss ago"))
+        expect(rows(page).first).to_have_text("thumbnails")
+        page.unroute(SERVICES_STREAM)
+        expect(page.get_by_role("alert")).to_have_count(0)
+
+
+@check("new-leader")
+def new_leader(harness):
+    since_kill = []
+
+    def attempt():
+        cluster = scratch_cluster(harness)
+        old, observer = cluster.leader(), cluster.follower()
+        shown = "document.querySelector('.member[data-role=leader] h2')?.textContent"
+        with new_page(harness) as page:
+            visit(page, observer, *SCREENS["cluster"])
+            expect(page.locator(".member[data-role=leader] h2")).to_have_text(old.name)
+            page.evaluate(frame_watcher(f"![undefined, '{old.name}'].includes({shown})"))
+            killed_at = time.time()
+            old.kill()
+            poll("a new leader is elected", lambda: observer.node.status().leader not in ("", old.name), 15, 0.01)
+            elected_at = time.time()
+            shown_at = painted_at(page, "a new leader")
+            expect(page.locator(".member[data-role=leader] h2")).to_have_text(cluster.leader().name)
+            expect(page.locator(".member[data-role=unreachable] h2")).to_have_text(old.name)
+        since_kill.append(shown_at - killed_at)
+        return shown_at - elected_at
+
+    return f"{within(1, 'shown', attempt)} from the election, {since_kill[-1] * 1000:.0f} ms from the kill"
+
+
+@check("no-quorum")
+def no_quorum(harness):
+    def attempt():
+        cluster = scratch_cluster(harness)
+        survivor = cluster.leader()
+        request(survivor, "PUT", "/v1/services/web/a?ttl=600s", RECORD).ok()
+        with new_page(harness) as page:
+            visit(page, survivor, "/services", "web")
+            expect(page.get_by_role("alert")).to_have_count(0)
+            page.evaluate(frame_watcher("document.querySelector('[role=alert]')?.textContent === 'No quorum.'"))
+            killed_at = time.time()
+            for server in cluster.others(survivor.name):
+                server.kill()
+            duration = painted_at(page, "that there is no quorum") - killed_at
+            page.reload()
+            expect(rows(page)).to_have_text(["web"])
+            visit(page, survivor, "/services/default/web", "1 of 1 instance up")
+            visit(page, survivor, "/services/default/web/a", "On time")
+            visit(page, survivor, "/leases", "web/a")
+            visit(page, survivor, *SCREENS["cluster"])
+            expect(page.locator(".warning")).to_contain_text(re.compile(r"No quorum.* for \d+\ss"))
+            require_accessible(page, "the cluster without a quorum")
+            cluster.heal()
+            expect(page.get_by_role("alert")).to_have_count(0)
+        return duration
+
+    return within(5, "shown", attempt) + "; all screens still load"
+
+
+@check("unreachable-node")
+def unreachable_node(harness):
+    cluster = scratch_cluster(harness)
+    server = cluster.follower()
+    other = cluster.others(server.name)[0]
+    route = "/services/default/cache"
+    request(server, "PUT", "/v1/services/cache/a?permanent", RECORD).ok()
+    with new_page(harness, requests_may_fail=True) as page:
+        visit(page, server, route, "1 of 1 instance up")
+        server.kill()
+        expect(page.get_by_role("alert")).to_have_text(f"{server.name} is unreachable.")
+        expect(page.locator(".warning")).to_contain_text(re.compile(r"The last update was \d+\ss ago"))
+        link = page.get_by_role("link", name=f"Try {other.name}")
+        expect(link).to_have_attribute("href", url(other, f"/ui/#{route}"))
+        expect(rows(page)).to_have_text(["a"])
+
+        request(other, "PUT", "/v1/services/cache/b?permanent", RECORD).ok()
+        cluster.heal()
+        expect(rows(page)).to_have_text(["a", "b"])
+        expect(page.get_by_role("alert")).to_have_count(0)
+
+
+# Large registries
+
+
+def register_all(server, instances: list) -> None:
+    """Registers any number of permanent instances."""
+    for start in range(0, len(instances), 1000):
+        batch_register(server.node, instances[start : start + 1000], timeout=30)
+
+
+@check("many-services")
+def many_services(harness):
+    server = scratch_cluster(harness).leader()
+    register_all(server, [new_instance(f"service-{number:04}", "a") for number in range(1000)])
+
+    def attempt():
+        with new_page(harness) as page:
+            page.add_init_script(frame_watcher(f"document.querySelectorAll('tbody tr').length === {MAX_ROWS}"))
+            page.goto(url(server, "/ui/"), wait_until="commit")
+            return painted_at(page, "1,000 services") - page.evaluate("performance.timeOrigin") / 1000
+
+    return within(1, "1,000 services shown", attempt)
+
+
+@check("many-instances")
+def many_instances(harness):
+    server = scratch_cluster(harness).leader()
+    register_all(server, [new_instance("large", f"i-{number:05}") for number in range(10_000)])
+    # Each of these is beyond the rows that are drawn, and moves to the top when it goes down.
+    ids = (f"i-{number:05}" for number in range(9_999, 0, -1))
+    with new_page(harness) as page:
+        visit(page, server, "/services/default/large", "Showing the first 1,000 of 10,000 instances")
+        page.get_by_role("searchbox").fill("i-05000")
+        expect(rows(page)).to_have_text(["i-05000"])
+        page.keyboard.press("Escape")
+        expect(rows(page)).to_have_count(MAX_ROWS)
+
+        def attempt():
+            id = next(ids)
+            page.evaluate(frame_watcher(f"document.querySelector('.row-link').textContent === '{id}'"))
+            sent_at = time.time()
+            request(server, "PATCH", f"/v1/services/large/{id}", {"status": "DOWN"}).ok()
+            return painted_at(page, f"{id} in the first row") - sent_at
+
+        return within(0.2, "a change among 10,000 instances shown", attempt)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:] == ["--screenshots"]:
+        write_screenshots()
+    else:
+        run_suite()

@@ -1,0 +1,92 @@
+"""Drives Chromium with Playwright for the tests and screenshots of the web UI."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import contextmanager
+
+from playwright.sync_api import Page, expect, sync_playwright
+
+from prove.checks import assert_equal, require
+from prove.cluster import Server
+
+from .support import url
+
+DESKTOP = {"width": 1280, "height": 800}
+PHONE = {"width": 390, "height": 844}
+TIMEOUT_MS = 15_000
+# Chromium logs this for every request that fails, even if the page handles the failure.
+FAILED_REQUEST = "Failed to load resource"
+
+# Resolves `window.paintedAt` to the time at which the first frame that satisfies a condition has been drawn.
+_WATCH_FRAMES = """
+window.paintedAt = new Promise((resolve) => {
+  const onFrame = () => (CONDITION) ? setTimeout(() => resolve(Date.now())) : requestAnimationFrame(onFrame);
+  requestAnimationFrame(onFrame);
+  setTimeout(resolve, TIMEOUT_MS, null);
+}); undefined
+"""
+
+
+class Browser:
+    """A headless Chromium, which all checks share."""
+
+    def __init__(self):
+        executable = shutil.which("chromium")
+        require(executable, "chromium not found; run scripts/setup --clients")
+        expect.set_options(timeout=TIMEOUT_MS)
+        self._playwright = sync_playwright().start()
+        arguments = ["--no-proxy-server", "--disable-gpu", "--disable-lcd-text", "--font-render-hinting=none"]
+        self.chromium = self._playwright.chromium.launch(executable_path=executable, args=arguments)
+
+    def close(self) -> None:
+        """Stops the browser."""
+        self.chromium.close()
+        self._playwright.stop()
+
+
+@contextmanager
+def new_page(harness, requests_may_fail: bool = False, **options):
+    """Yields a page with an empty cache. Afterwards, fails the check if the page threw an exception or logged an
+    error, which includes violations of the content security policy."""
+    context = harness.fixture("browser", Browser).chromium.new_context(**{"viewport": DESKTOP, **options})
+    context.set_default_timeout(TIMEOUT_MS)
+    errors: list = []
+    page = context.new_page()
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    page.on("console", lambda message: message.type in ("error", "warning") and errors.append(message.text))
+    try:
+        yield page
+        unexpected = [error for error in errors if not (requests_may_fail and error.startswith(FAILED_REQUEST))]
+        assert_equal(unexpected, [], "errors in the browser's console")
+    finally:
+        context.close()
+
+
+def visit(page: Page, server: Server, route: str, text: str) -> None:
+    """Opens a route such as "/leases", and waits until the screen contains `text` and the nodes are listed."""
+    page.goto(url(server, f"/ui/#{route}"))
+    expect(page.locator("main")).to_contain_text(text)
+    expect(page.locator(".nodes")).to_be_visible()
+
+
+def set_hidden(page: Page, hidden: bool) -> None:
+    """Makes the page believe that its tab was hidden or shown. Pages in a headless browser are always visible."""
+    script = """value => {
+        Object.defineProperty(document, "hidden", { value, configurable: true });
+        document.dispatchEvent(new Event("visibilitychange"));
+    }"""
+    page.evaluate(script, hidden)
+
+
+def frame_watcher(condition: str) -> str:
+    """Returns a script that waits for a frame in which the JavaScript `condition` holds. See `painted_at`."""
+    return _WATCH_FRAMES.replace("CONDITION", condition).replace("TIMEOUT_MS", str(TIMEOUT_MS))
+
+
+def painted_at(page: Page, description: str) -> float:
+    """Waits for the page's `frame_watcher`, and returns the `time.time` of the frame. The page takes the time itself,
+    so that the delays of Playwright don't count."""
+    milliseconds = page.evaluate("window.paintedAt")
+    require(milliseconds, f"timed out after {TIMEOUT_MS / 1000:g} s: the page shows {description}")
+    return milliseconds / 1000

@@ -1,0 +1,92 @@
+"""Sample data for the web UI, which resembles a small online shop, and the screenshots of it in docs/images."""
+
+from __future__ import annotations
+
+import shutil
+
+from playwright.sync_api import expect
+
+from prove.checks import require
+from prove.client import grant_lease
+from prove.cluster import Server
+
+from .support import new_harness, request
+from .ui_browser import new_page, visit
+
+SCREENSHOT_MAX_BYTES = 150_000
+# The namespace, name, number of instances and version of each service.
+SERVICES = [
+    ("default", "api-gateway", 6, "3.2.0"),
+    ("default", "cart", 4, "1.18.2"),
+    ("default", "catalog", 8, "5.0.1"),
+    ("default", "checkout", 9, "2.13.4"),
+    ("default", "inventory", 3, "1.4.0"),
+    ("default", "payments", 6, "4.7.1"),
+    ("default", "search", 12, "7.1.0"),
+    ("default", "thumbnails", 2, "0.9.3"),
+    ("analytics", "clickstream", 16, "2.0.0"),
+    ("staging", "checkout", 2, "2.14.0"),
+]
+# A rolling upgrade of checkout, and a few failures elsewhere.
+UPDATES = [
+    ("thumbnails", 1, {"status": "DOWN", "setMetadata": {"check": "connection refused"}}),
+    ("thumbnails", 2, {"status": "DOWN", "setMetadata": {"check": "connection refused"}}),
+    ("search", 4, {"status": "DOWN", "setMetadata": {"check": "http 503"}}),
+    ("search", 9, {"status": "DOWN", "setMetadata": {"check": "timeout"}}),
+    ("api-gateway", 6, {"status": "STARTING"}),
+    ("checkout", 1, {"status": "DRAINING"}),
+    ("checkout", 1, {"status": "STARTING", "version": "2.14.0", "weight": 10, "addTags": ["canary"]}),
+    ("checkout", 1, {"status": "UP"}),
+    ("checkout", 2, {"status": "STARTING", "version": "2.14.0"}),
+    ("checkout", 3, {"status": "DRAINING"}),
+]
+# The route of each screen, and a text that appears once all of its data has arrived.
+SCREENS = {
+    "services": ("/services", "thumbnails"),
+    "service": ("/services/default/checkout", "Status UP → DRAINING"),
+    "instance": ("/services/default/checkout/checkout-1", "On time"),
+    "cluster": ("/cluster", "Cluster id"),
+    "leases": ("/leases", "api-gateway/api-gateway-1"),
+}
+
+
+def register_sample(server: Server) -> None:
+    """Registers the sample. Nothing renews its leases, but they last much longer than the tests."""
+    shared_lease = grant_lease(server.node, ttl=3600).lease.lease_id
+    for subnet, (namespace, service, size, version) in enumerate(SERVICES, 1):
+        hold = f"lease={shared_lease}" if namespace == "analytics" else "ttl=1800s"
+        for number in range(1, size + 1):
+            path = f"/v1/services/{service}/{service}-{number}?namespace={namespace}&{hold}"
+            request(server, "PUT", path, _instance(subnet, number, version)).ok()
+    for service, number, update in UPDATES:
+        request(server, "PATCH", f"/v1/services/{service}/{service}-{number}", update).ok()
+
+
+def _instance(subnet: int, number: int, version: str) -> dict:
+    return {
+        "address": f"10.0.{subnet}.{10 + number}",
+        "ports": [{"name": "grpc", "number": 9090}, {"name": "metrics", "number": 9100, "protocol": "http"}],
+        "region": "eu-west",
+        "zone": f"eu-west-1{'abc'[(number - 1) % 3]}",
+        "version": version,
+        "metadata": {"commit": "9f3c2e1", "host": f"node-{subnet}{number:02}", "team": "storefront"},
+    }
+
+
+def write_screenshots() -> None:
+    """Replaces the screenshots in docs/images. Install fonts-inter and fonts-jetbrains-mono first."""
+    harness = new_harness()
+    server = harness.healthy_cluster()["n1"]
+    register_sample(server)
+    shots = [(name, name, "light") for name in ("services", "service", "instance", "cluster")]
+    for name, screen, color_scheme in [*shots, ("services-dark", "services", "dark")]:
+        path = harness.repo_root / "docs" / "images" / f"{name}.png"
+        with new_page(harness, color_scheme=color_scheme) as page:
+            visit(page, server, *SCREENS[screen])
+            expect(page.locator(".nodes")).to_contain_text("leader")
+            page.screenshot(path=path, full_page=True)
+        size = path.stat().st_size
+        require(size < SCREENSHOT_MAX_BYTES, f"{path} has {size} bytes, want less than {SCREENSHOT_MAX_BYTES}")
+        print(f"wrote {path} ({size // 1000} kB)")
+    harness.close()
+    shutil.rmtree(harness.root)
