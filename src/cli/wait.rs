@@ -60,7 +60,8 @@ impl WaitArgs {
             };
             return session.output.print_json(&response);
         }
-        let line = format!("{} serving instances of {}", view.len(), self.service);
+        let noun = if view.len() == 1 { "instance" } else { "instances" };
+        let line = format!("{} serving {noun} of {}", view.len(), self.service);
         session.output.print_line(&line)
     }
 

@@ -48,7 +48,7 @@ impl FromStr for ProbeSpec {
             ("exec", command) if !command.trim().is_empty() => Ok(Self::Exec {
                 command: command.into(),
             }),
-            ("http", _) => parse_url(text).ok_or_else(invalid),
+            ("http", rest) if rest.starts_with("//") => parse_url(text).ok_or_else(invalid),
             ("https", _) => Err("HTTPS checks are not supported: use 'exec:curl -fs https://…'".into()),
             _ => Err(invalid()),
         }

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     blocking::SerialQueue,
-    node::{CALL_TIMEOUT, Node, NodeError},
+    node::{Node, NodeError},
     watch::{ChangeKind, Delivery, Watch},
     wire::{
         request::ReadOptions,
@@ -35,6 +35,8 @@ use crate::{
     },
 };
 
+/// The time for which a new stream waits for a quorum before it serves the last known state.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after an update, so that a burst of changes results in few responses.
 const UPDATE_PAUSE: Duration = Duration::from_millis(10);
 /// The minimum interval between two warnings of the same kind, so that clients can't flood the log.
@@ -79,7 +81,7 @@ async fn serve(
 ) -> Result<(), Status> {
     // Catch up first, so that a client that comes from another node doesn't receive an older state.
     let is_caught_up = node
-        .read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT)
+        .read(ReadOptions::default(), Instant::now() + CATCH_UP_TIMEOUT)
         .await
         .is_ok();
     let mut session = Session::default();

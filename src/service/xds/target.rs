@@ -24,7 +24,9 @@ impl Target {
         let invalid = |reason: String| format!("{reason}; expected [NAMESPACE/]SERVICE[:PORT]");
         let (path, port) = match name.split_once(':') {
             Some((_, "")) => return Err(invalid("the port is empty".into())),
-            Some((_, port)) if port.len() > PORT_MAX_BYTES => return Err(invalid("the port is too long".into())),
+            Some((_, port)) if port.len() > PORT_MAX_BYTES || port.contains('/') => {
+                return Err(invalid("the port is invalid".into()));
+            }
             Some((path, port)) => (path, Some(port.to_owned())),
             None => (name, None),
         };
