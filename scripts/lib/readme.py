@@ -2,18 +2,17 @@
 
 An example is a fenced block after a comment `<!-- example: NAME -->`:
 
-  tour            shell commands, which must all succeed
-  stubs           shell commands that generate the gRPC stubs
-  client          a Python program that uses the stubs
-  client-output   the expected output of the program
+  run, curl, tour   terminal sessions: lines that start with `$ ` are commands, and the others their standard output
+  lookup, client    Python programs, whose output is in the example NAME-output
+  stubs             shell commands that generate the gRPC stubs
 
-The README uses the ports of scripts/up. To avoid conflicts with other programs, these are replaced with the test
-cluster's ports. The examples otherwise run verbatim.
+In expected output, `…` matches anything. Ages, revisions and the widths of columns may differ. To avoid conflicts with
+other programs, the README's ports are replaced with free ones. The examples otherwise run verbatim.
 """
 
-import difflib
 import pathlib
 import re
+import socket
 import subprocess
 import sys
 
@@ -43,33 +42,61 @@ def run(name, command, work_dir):
     return result.stdout
 
 
+def check_output(name, expected, actual):
+    """Exits unless the output matches."""
+
+    def normalize(text):
+        text = re.sub(r"(?m) [0-9.]+m?s *$", " AGE", text)
+        return re.sub(" +", " ", re.sub(r"revision [0-9]+", "revision N", text)).strip()
+
+    pattern = ".*".join(re.escape(part) for part in normalize(expected).split("…"))
+    if not re.fullmatch(pattern, normalize(actual)):
+        sys.exit(f"FAIL readme_{name}: the README shows\n{expected}\nbut the output is\n{actual}")
+
+
+def run_session(name, block, work_dir, background):
+    """Runs the commands of a terminal session. Adds those that end with `&` to `background`."""
+    for command, expected in re.findall(r"(?m)^\$ (.*)\n((?:[^$].*\n)*)", block):
+        if command.endswith("&"):
+            background.append(subprocess.Popen(["bash", "-c", f"exec {command[:-1]}"], cwd=work_dir))
+        else:
+            check_output(name, expected, run(name, ["bash", "-euo", "pipefail", "-c", command], work_dir))
+    print(f"PASS readme_{name} prints what the README shows")
+
+
+def run_program(name, blocks, work_dir):
+    (work_dir / f"{name}.py").write_text(blocks[name])
+    check_output(name, blocks[f"{name}-output"], run(name, [sys.executable, f"{name}.py"], work_dir))
+    print(f"PASS readme_{name} prints what the README shows")
+
+
+def free_port():
+    with socket.socket() as listener:
+        listener.bind(("", 0))
+        return listener.getsockname()[1]
+
+
 def main():
     checkout, work_dir, endpoints = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3].split(",")
-    text = (checkout / "README.md").read_text()
+    text = (checkout / "README.md").read_text().replace("8080", str(free_port()))
     for documented, actual in zip(README_ENDPOINTS, endpoints):
         text = text.replace(documented, actual)
     blocks = parse_examples(text)
-    for required in ("tour", "stubs", "client", "client-output"):
-        if required not in blocks:
-            sys.exit(f"FAIL readme: the README has no example `{required}`")
-
     # The examples refer to proto/ by a relative path. Link it into the work directory to keep the checkout clean.
     (work_dir / "proto").symlink_to(checkout / "proto")
 
-    run("tour", ["bash", "-euo", "pipefail", "-c", blocks["tour"]], work_dir)
-    print("PASS readme_tour every command succeeds")
-
+    background = []
+    try:
+        run_session("run", blocks["run"], work_dir, background)
+        run_program("lookup", blocks, work_dir)
+    finally:
+        for process in background:
+            process.terminate()
+            process.wait(EXAMPLE_TIMEOUT_S)
+    run_session("curl", blocks["curl"], work_dir, [])
+    run_session("tour", blocks["tour"], work_dir, [])
     run("stubs", ["bash", "-euo", "pipefail", "-c", blocks["stubs"]], work_dir)
-    print("PASS readme_stubs all commands succeed")
-
-    (work_dir / "client.py").write_text(blocks["client"])
-    output = run("client", [sys.executable, "client.py"], work_dir)
-    if output != blocks["client-output"]:
-        difference = difflib.unified_diff(
-            blocks["client-output"].splitlines(), output.splitlines(), "README.md", "output", lineterm=""
-        )
-        sys.exit("FAIL readme_client: unexpected output\n" + "\n".join(difference))
-    print("PASS readme_client prints what the README shows")
+    run_program("client", blocks, work_dir)
 
 
 if __name__ == "__main__":
