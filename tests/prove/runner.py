@@ -105,7 +105,7 @@ class TimeLimitExceeded(Exception):
     """Raised when a check exceeds its timeout."""
 
 
-def _raise_time_limit_exceeded(*_):
+def raise_time_limit_exceeded(*_):
     raise TimeLimitExceeded
 
 
@@ -118,7 +118,7 @@ def main() -> int:
     if arguments.list:
         print("\n".join(check.name for check in CHECKS))
         return 0
-    selected = _select_checks(arguments.only)
+    selected = select_checks(arguments.only)
     if selected is None:
         return 2
     if arguments.self_test:
@@ -137,12 +137,12 @@ def main() -> int:
     harness = Harness(os.path.realpath(binary), root, seed)
     atexit.register(harness.close)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    signal.signal(signal.SIGALRM, _raise_time_limit_exceeded)
+    signal.signal(signal.SIGALRM, raise_time_limit_exceeded)
     print(f"# seed {seed}, binary {binary}", flush=True)
-    return _run_all(harness, selected, arguments)
+    return run_all(harness, selected, arguments)
 
 
-def _run_all(harness: Harness, selected, arguments) -> int:
+def run_all(harness: Harness, selected, arguments) -> int:
     started_at = time.monotonic()
     passed = failed = skipped = 0
     try:
@@ -216,7 +216,7 @@ def _save_traceback(harness: Harness, name: str) -> None:
     (directory / f"{name}.txt").write_text(traceback.format_exc())
 
 
-def _select_checks(only) -> list | None:
+def select_checks(only) -> list | None:
     if not only:
         return list(CHECKS)
     selected = []

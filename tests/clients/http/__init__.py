@@ -1,0 +1,1 @@
+"""Checks the HTTP API: short URLs, Connect calls and event streams."""

@@ -1,0 +1,1 @@
+"""Checks Roster's xDS control plane with grpcio and Envoy."""

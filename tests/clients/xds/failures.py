@@ -1,0 +1,137 @@
+"""Checks that calls continue while greeters and nodes stop, hang or crash."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import closing
+
+from prove.checks import CheckSkipped, assert_equal, check, require
+from prove.cluster import Cluster, Server, free_port
+
+from ..mesh import TIMEOUT_S, Mesh, can_replace_hosts_file
+from .support import (
+    add_instance,
+    assert_no_failures,
+    new_mesh,
+    shared_greeters,
+    start_callers,
+    update,
+    wait_for_greeters,
+)
+
+
+@check("drain")
+def drain_and_stop_fail_no_call(harness):
+    with new_mesh(harness) as mesh:
+        greeters = [mesh.start_greeter("drained", name) for name in "abc"]
+        mesh.wait_for_statuses("drained", a="UP", b="UP", c="UP")
+        callers = start_callers(mesh, "drained")
+        wait_for_greeters(callers, "a", "b", "c")
+        # Drain most instances, because Envoy by default ignores health if less than half of a cluster is healthy.
+        for name in "ab":
+            update(mesh, "drained", name, status="DRAINING")
+        wait_for_greeters(callers, "c")
+        for greeter in greeters[:2]:
+            greeter.process.signal(signal.SIGTERM)
+            assert_equal(greeter.process.wait(TIMEOUT_S), 0, f"exit code of {greeter.name}")
+        mesh.wait_for_statuses("drained", c="UP")
+        wait_for_greeters(callers, "c")
+        assert_no_failures(callers)
+        return f"two of three greeters drained and stopped; 0 of {sum(len(c.calls()) for c in callers)} calls failed"
+
+
+@check("hung-server")
+def hung_server_gets_no_more_calls(harness):
+    with new_mesh(harness) as mesh:
+        hung = mesh.start_greeter("hanging", "a", "--check-timeout", "500ms")
+        mesh.start_greeter("hanging", "b")
+        mesh.wait_for_statuses("hanging", a="UP", b="UP")
+        callers = start_callers(mesh, "hanging", timeout_s=2)
+        wait_for_greeters(callers, "a", "b")
+
+        stopped_at = time.monotonic()
+        os.kill(hung.server_pid, signal.SIGSTOP)
+        reason = mesh.wait_for_statuses("hanging", a="DOWN", b="UP")["a"]["metadata"].get("check")
+        down_after_s = time.monotonic() - stopped_at
+        require(reason, "the instance is DOWN, but its metadata has no reason")
+        wait_for_greeters(callers, "b")
+        settled_at = time.monotonic()
+
+        os.kill(hung.server_pid, signal.SIGCONT)
+        wait_for_greeters(callers, "a", "b")
+        assert_no_failures(callers, since=settled_at)
+    return f"DOWN ({reason}) {down_after_s:.1f} s after SIGSTOP, and called again after SIGCONT"
+
+
+class ServerWithOwnHost(Server):
+    """A node with its own IP address. Nodes behind one DNS name need that, because they share a port number."""
+
+    def __init__(self, cluster: Cluster, name: str, host: str, port: int):
+        super().__init__(cluster, name)
+        self.host, self.client_port = host, port
+
+    @property
+    def client_address(self) -> str:
+        return f"{self.host}:{self.client_port}"
+
+
+def new_mesh_with_dns_name(harness) -> Mesh:
+    """Starts a cluster, and returns a mesh whose clients resolve `roster.internal` to all of its nodes."""
+    cluster, port = harness.new_cluster("dns-name"), free_port()
+    for number, name in enumerate(list(cluster.servers), start=1):
+        cluster.servers[name] = ServerWithOwnHost(cluster, name, f"127.0.21.{number}", port)
+    cluster.initial_cluster = ",".join(f"{server.name}=127.0.0.1:{server.peer_port}" for server in cluster)
+    hosts_file = cluster.root / "hosts"
+    hosts_file.write_text("".join(f"{server.host} roster.internal\n" for server in cluster))
+    if not can_replace_hosts_file(hosts_file):
+        raise CheckSkipped("needs permission to create a mount namespace with unshare")
+    return Mesh(harness, cluster.start(), f"roster.internal:{port}", hosts_file)
+
+
+@check("node-and-server-killed")
+def clients_survive_losing_their_node_and_a_server(harness):
+    with new_mesh_with_dns_name(harness) as mesh, closing(mesh.cluster) as cluster:
+        greeters = [mesh.start_greeter("crashing", name) for name in ("g1", "g2", "g3", "g4", "steady")]
+        mesh.wait_for_statuses("crashing", **{greeter.name: "UP" for greeter in greeters})
+        for name in ("g2", "g3", "g4"):
+            update(mesh, "crashing", name, status="DRAINING")
+        callers = start_callers(mesh, "crashing")
+        wait_for_greeters(callers, "g1", "steady")
+
+        # The clients choose their nodes, so kill each node in turn.
+        slowest_s = 0.0
+        for server, victim, successor in zip(cluster, greeters, greeters[1:]):
+            # No client can save a call that is in flight when its server dies, so kill between two calls.
+            with mesh.between_calls():
+                server.kill()
+                victim.kill()
+            killed_at = time.monotonic()
+            cluster.wait_ready([other.name for other in cluster.others(server.name)])
+            update(mesh, "crashing", successor.name, status="UP")
+            wait_for_greeters(callers, successor.name, "steady")
+            slowest_s = max(slowest_s, time.monotonic() - killed_at)
+            cluster.heal()
+        assert_no_failures(callers)
+        calls = sum(len(caller.calls()) for caller in callers)
+    return f"0 of {calls} calls failed; both clients followed the next change within {slowest_s:.1f} s of each kill"
+
+
+@check("no-quorum")
+def clients_start_without_a_quorum(harness):
+    a, *_ = shared_greeters(harness)
+    cluster = harness.new_cluster("no-quorum").start()
+    survivor = cluster.follower()
+    with closing(cluster), Mesh(harness, cluster, survivor.client_address) as mesh:
+        add_instance(mesh, "last-known", "a", a)
+        cluster.assert_same_lists()
+        for server in cluster.others(survivor.name):
+            server.kill()
+        callers = start_callers(mesh, "last-known")
+        wait_for_greeters(callers, "a")
+        survivor.kill()
+        for caller in callers:
+            caller.next_calls(100)
+        assert_no_failures(callers)
+    return "new clients get the last known state, and keep using it when no node is left"
