@@ -26,8 +26,8 @@ from .ui_browser import PHONE, frame_watcher, new_page, painted_at, set_hidden, 
 from .ui_sample import SCREENS, register_sample, write_screenshots
 
 ATTEMPTS = 8
-# The load average per core above which the machine counts as overloaded. These tests alone stay well below it.
-MAX_LOAD_PER_CORE = 2.5
+# The load average per core above which the machine counts as overloaded.
+MAX_LOAD_PER_CORE = 1.5
 MAX_ROWS = 1000
 RECORD = {"address": "10.0.0.1"}
 SERVICES_STREAM = re.compile(r"/v1/services\?")
@@ -355,14 +355,15 @@ def register_all(server, instances: list) -> None:
 def many_services(harness):
     server = scratch_cluster(harness).leader()
     register_all(server, [new_instance(f"service-{number:04}", "a") for number in range(1000)])
+    # The attempts share a tab, so only the first one includes the time that Chromium takes to start a process for it.
+    with new_page(harness) as page:
+        page.add_init_script(frame_watcher(f"document.querySelectorAll('tbody tr').length === {MAX_ROWS}"))
 
-    def attempt():
-        with new_page(harness) as page:
-            page.add_init_script(frame_watcher(f"document.querySelectorAll('tbody tr').length === {MAX_ROWS}"))
+        def attempt():
             page.goto(url(server, "/ui/"), wait_until="commit")
             return painted_at(page, "1,000 services") - page.evaluate("performance.timeOrigin") / 1000
 
-    return within(1, "1,000 services shown", attempt)
+        return within(1, "1,000 services shown", attempt)
 
 
 @check("many-instances")
