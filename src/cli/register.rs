@@ -187,8 +187,16 @@ impl RegistrationReporter {
             return self.report(output, state);
         };
         let status = response.instance.as_ref().map(v1::Instance::status).unwrap_or_default();
-        output.print_note(&format!("{name} is registered, {}", status.as_str_name()));
-        *self = Self::default();
+        if self
+            .last_response
+            .as_ref()
+            .is_some_and(|last| Arc::ptr_eq(last, response))
+        {
+            output.print_note(&format!("{name} is still registered"));
+        } else {
+            output.print_note(&format!("{name} is registered, {}", status.as_str_name()));
+        }
+        *self = Self::new(Arc::clone(response));
     }
 
     /// Creates a reporter for a registration whose `response` has already been printed.
@@ -216,7 +224,7 @@ impl RegistrationReporter {
             }
             RegistrationState::Lost => {
                 if !std::mem::replace(&mut self.is_lost, true) {
-                    output.print_note("the lease was not renewed in time and may have expired; registering again");
+                    output.print_note("the lease was not renewed in time and may have expired; trying again");
                 }
             }
             RegistrationState::Registering { last_error: None } => {

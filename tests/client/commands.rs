@@ -479,7 +479,7 @@ fn register_hold_renews_until_interrupted() {
 
 #[test]
 fn suspended_process_registers_again_after_lease_expiry() {
-    let (_registry, node, address) = start_single_node();
+    let (registry, node, address) = start_single_node();
     let args = ["register", "web/1", "--address", "10.0.0.7", "--ttl", "1s", "--hold"];
     let child = RunningCommand::start(&address, &args);
     child.wait_for_output("press Ctrl-C to deregister");
@@ -491,8 +491,14 @@ fn suspended_process_registers_again_after_lease_expiry() {
         node.call_count("renewal") <= renewals + 1,
         "the suspended process kept sending renewals"
     );
+    registry.expire(
+        registry
+            .instance("web", "1")
+            .expect("the instance is registered")
+            .lease_id,
+    );
     child.send_signal(Signal::CONT);
-    child.wait_for_output("may have expired; registering again");
+    child.wait_for_output("expired");
     child.wait_for_output("default/web/1 is registered");
     child.send_signal(Signal::INT);
     child.wait().assert_success();

@@ -146,8 +146,8 @@ async fn lost_registration_is_reported_before_lease_expires() {
     assert!(!registration.is_registered());
 
     second.serve();
-    wait_until("the new registration", || registration.is_registered()).await;
-    assert!(second.call_count("register") >= 1);
+    wait_until("a later renewal", || registration.is_registered()).await;
+    assert_eq!(second.call_count("register"), 0, "registering again would undo a drain");
 }
 
 #[tokio::test]

@@ -192,6 +192,21 @@ async fn probes_continue_while_the_cluster_is_unreachable() {
     fixture.wait_for_record(Status::Down, Some("exit 1")).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_survives_an_outage_longer_than_the_ttl() {
+    let fixture = Fixture::start().await;
+    fixture.set_healthy(true);
+    fixture.wait_for_record(Status::Up, None).await;
+    fixture.roster(&["update", "web/a", "--status=draining"]);
+    let drained = fixture.wait_for_record(Status::Draining, None).await;
+    let run = fixture.run.as_ref().expect("the command is running");
+    fixture.cluster.nodes[0].pause();
+    run.wait_for_output("may have expired");
+    fixture.cluster.nodes[0].resume();
+    run.wait_for_output("is still registered");
+    assert_eq!(fixture.wait_for_record(Status::Draining, None).await, drained);
+}
+
 #[test]
 fn invalid_check_does_not_start_the_command() {
     for flags in [

@@ -5,8 +5,8 @@
 //! Registering ──► Registered    a Register call succeeded
 //! Registered  ──► Registering   the lease or the instance no longer exists
 //! Registered  ──► Lost          no renewal was acknowledged in time
-//! Lost        ──► Registered    re-registration succeeded
-//! Lost        ──► Registering   re-registration failed and will be retried
+//! Lost        ──► Registered    a later renewal succeeded
+//! Lost        ──► Registering   the lease or the instance no longer exists
 //! any state   ──► Failed        the cluster rejected a request permanently
 //! ```
 //!
@@ -16,7 +16,10 @@
 use std::{
     convert::Infallible,
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -56,8 +59,8 @@ pub enum RegistrationState {
         /// The lease is guaranteed to be valid until this time, even without further renewals.
         valid_until: ClockInstant,
     },
-    /// No renewal was acknowledged in time, so the lease can expire at any moment. The client re-registers the instance
-    /// as soon as possible.
+    /// No renewal was acknowledged in time, so the lease can expire at any moment. The client keeps renewing,
+    /// and registers the instance again if the lease turns out to be gone.
     Lost,
     /// A node rejected the instance, and a retry can't succeed, for example because a later incarnation is registered.
     /// This state is terminal.
@@ -215,6 +218,13 @@ fn new_incarnation() -> i64 {
     i64::try_from(since_epoch.as_nanos()).unwrap_or(i64::MAX)
 }
 
+enum RenewalEnd {
+    /// The lease or the instance no longer exists.
+    Gone,
+    /// The application has changed the record.
+    RecordChanged,
+}
+
 struct RegistrationTask {
     client: Client,
     ttl: Duration,
@@ -241,18 +251,17 @@ impl RegistrationTask {
         let mut lease_deadline = None;
         loop {
             let registration = self.register(lease_deadline.take()).await?;
-            let state = match self.renew(registration).await? {
-                Some(StopReason::Gone) => RegistrationState::Registering { last_error: None },
-                Some(StopReason::Overdue) => RegistrationState::Lost,
-                Some(StopReason::Rejected(error)) => return Err(error),
-                None => {
+            match self.renew(registration).await? {
+                RenewalEnd::Gone => {
+                    self.state
+                        .send_replace(RegistrationState::Registering { last_error: None });
+                }
+                RenewalEnd::RecordChanged => {
                     if let RegistrationState::Registered { valid_until, .. } = *self.state.borrow() {
                         lease_deadline = Some(valid_until);
                     }
-                    continue;
                 }
-            };
-            self.state.send_replace(state);
+            }
         }
     }
 
@@ -313,21 +322,20 @@ impl RegistrationTask {
         }
     }
 
-    /// Sets the state to `Registered` and keeps renewing the lease. Returns the reason why renewals stopped, or `None`
-    /// if the application has changed the record, which must then be re-registered.
-    async fn renew(&mut self, registration: TimedResponse<v1::RegisterResponse>) -> Result<Option<StopReason>, Error> {
+    /// Sets the state to `Registered` and keeps renewing the lease. Returns when the instance must be registered again.
+    async fn renew(&mut self, registration: TimedResponse<v1::RegisterResponse>) -> Result<RenewalEnd, Error> {
         let response = Arc::new(registration.response);
         let Some(instance) = &response.instance else {
             return Err(self.client.nodes.current().error(ErrorKind::Incomplete("the instance")));
         };
         let ttl = instance.ttl.and_then(duration_from_proto).unwrap_or(self.ttl);
-        let mut is_first = true;
-        let mut publish_registered = |valid_until| {
+        let is_announced = AtomicBool::new(false);
+        let publish_registered = |valid_until| {
             let response = Arc::clone(&response);
             self.state.send_if_modified(|state| {
                 *state = RegistrationState::Registered { response, valid_until };
-                // Notify `changed()` once per successful Register, not each time a renewal extends `valid_until`.
-                std::mem::take(&mut is_first)
+                // Notify `changed()` when the state is entered, not each time a renewal extends `valid_until`.
+                !is_announced.swap(true, Ordering::Relaxed)
             });
         };
         let renew_after = if registration.is_retry {
@@ -350,9 +358,24 @@ impl RegistrationTask {
             KeepAliveEvent::Renewed { valid_until, .. } => publish_registered(valid_until),
             event => tracing::debug!(?event, "renewal failed, trying another node"),
         };
+        // An overdue lease often still exists, because leases don't expire without a quorum. Registering again would
+        // then undo the changes of an operator, such as a drain, so keep renewing until a node has the answer.
+        let renew_until_gone = async {
+            loop {
+                match renewer.run(&on_event).await {
+                    StopReason::Overdue => {
+                        self.state.send_replace(RegistrationState::Lost);
+                        is_announced.store(false, Ordering::Relaxed);
+                        (renewer.sent_at, renewer.renew_after) = (self.client.now(), Duration::ZERO);
+                    }
+                    StopReason::Gone => return Ok(RenewalEnd::Gone),
+                    StopReason::Rejected(error) => return Err(error),
+                }
+            }
+        };
         tokio::select! {
-            Ok(()) = self.record.changed() => Ok(None),
-            reason = renewer.run(on_event) => Ok(Some(reason)),
+            Ok(()) = self.record.changed() => Ok(RenewalEnd::RecordChanged),
+            result = renew_until_gone => result,
         }
     }
 
