@@ -54,6 +54,10 @@ pub(super) fn require_json(head: &Parts) -> Result<()> {
     if media_type(&head.headers).eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
-    let description = "must be application/json; with curl, use --json instead of -d (gRPC needs HTTP/2)";
+    let description = if media_type(&head.headers).starts_with("application/grpc") {
+        "must be application/json, because gRPC needs HTTP/2"
+    } else {
+        "must be application/json; with curl, use --json BODY, or --json '{}' if there is no body"
+    };
     Err(Error::invalid("Content-Type", description).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE))
 }

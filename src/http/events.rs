@@ -14,6 +14,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tonic::Streaming;
 
 use super::{
+    budget,
     call::Call,
     error::{Error, Result},
     grpc, params,
@@ -73,7 +74,7 @@ async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
             let mut messages = messages?;
             match next_event(&mut messages, descriptor).await.transpose()? {
                 Ok(event) => Some((event, Some(messages))),
-                Err(error) => Some((event("event: failed\n", &error.to_object()), None)),
+                Err(error) => Some((event("event: failed\n", &error.to_object()).into(), None)),
             }
         }
     });
@@ -81,7 +82,7 @@ async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
     Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
 }
 
-async fn next_event(messages: &mut Streaming<Bytes>, descriptor: MessageDescriptor) -> Result<Option<Vec<u8>>> {
+async fn next_event(messages: &mut Streaming<Bytes>, descriptor: MessageDescriptor) -> Result<Option<Bytes>> {
     let Some(encoded) = messages.message().await? else {
         return Ok(None);
     };
@@ -90,7 +91,7 @@ async fn next_event(messages: &mut Streaming<Bytes>, descriptor: MessageDescript
         let id = position(&message).map(|position| format!("id: {}\n", format_position(&position)));
         event(&id.unwrap_or_default(), &Json::from(message))
     });
-    conversion.await.map(Some)
+    budget::charge(conversion.await?).map(Some)
 }
 
 /// Returns the position of a message that completes a step of a watch.

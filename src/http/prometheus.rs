@@ -1,23 +1,19 @@
 //! Lists instances in the format of Prometheus' HTTP service discovery.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use axum::response::Response;
-use bytes::Bytes;
 use prost::Message as _;
 use roster_client::host_port;
 use serde::Serialize;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{
+    budget,
     call::Call,
     error::{Error, Result},
     grpc, params,
 };
-use crate::{
-    model::limits::PAGE_SIZE_MAX,
-    wire::{ApiError, Reason, v1},
-};
+use crate::{model::limits::PAGE_SIZE_MAX, wire::v1};
 
 const DEFAULT_PORT_NAME: &str = "metrics";
 const LABEL_PREFIX: &str = "__meta_roster_";
@@ -25,22 +21,6 @@ const LABEL_PREFIX: &str = "__meta_roster_";
 const RESPONSE_MAX_BYTES: usize = 32 << 20;
 
 const PORT_NAME_MAX_BYTES: usize = 64;
-/// The time for which a large response waits for one of the [`LARGE_RESPONSES`].
-const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Limits the number of responses with several pages that are in memory, until their clients have read them.
-static LARGE_RESPONSES: Semaphore = Semaphore::const_new(4);
-
-struct ResponseBody {
-    json: Vec<u8>,
-    _slot: Option<SemaphorePermit<'static>>,
-}
-
-impl AsRef<[u8]> for ResponseBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.json
-    }
-}
 
 #[derive(Serialize)]
 struct TargetGroup {
@@ -56,7 +36,7 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
         page_token: String::new(),
     };
     let port_name = call.query.parse_one(params::PORT, parse_port_name)?;
-    let (mut groups, mut bytes, mut slot) = (Vec::new(), 0, None);
+    let (mut groups, mut bytes, mut reservations) = (Vec::new(), 0, Vec::new());
     loop {
         let encoded = grpc::call_encoded(&call.api, call.rpc, request.encode_to_vec().into(), None).await?;
         let port_name = port_name.clone();
@@ -72,7 +52,9 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
             )
         });
         let (page, next_page_token) = conversion.await?;
-        bytes += page.iter().map(Vec::len).sum::<usize>();
+        let page_bytes = page.iter().map(Vec::len).sum();
+        reservations.push(budget::reserve(page_bytes)?);
+        bytes += page_bytes;
         if bytes > RESPONSE_MAX_BYTES {
             let description = format!(
                 "selects more than {} MiB of targets; use several jobs",
@@ -83,13 +65,8 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
         groups.extend(page);
         if next_page_token.is_empty() {
             let json = [b"[", groups.join(&b',').as_slice(), b"]\n"].concat();
-            return Ok(grpc::json_response(Bytes::from_owner(ResponseBody {
-                json,
-                _slot: slot,
-            })));
-        }
-        if slot.is_none() {
-            slot = Some(acquire_slot().await?);
+            drop((groups, reservations));
+            return budget::charge(json).map(grpc::json_response);
         }
         request.page_token = next_page_token;
     }
@@ -102,19 +79,6 @@ fn parse_port_name(text: &str) -> Result<String, String> {
         ));
     }
     Ok(text.into())
-}
-
-async fn acquire_slot() -> Result<SemaphorePermit<'static>> {
-    let slot = tokio::time::timeout(SLOT_TIMEOUT, LARGE_RESPONSES.acquire()).await;
-    let overloaded = || {
-        ApiError::new(
-            Reason::Overloaded,
-            "this node is already sending too many large target lists",
-        )
-    };
-    slot.ok()
-        .and_then(Result::ok)
-        .ok_or_else(|| overloaded().into_status().into())
 }
 
 /// Returns the target and labels of an instance, or `None` if it doesn't have the port.

@@ -2,7 +2,11 @@
 
 use axum::response::Response;
 
-use super::{call::Call, error::Result, params};
+use super::{
+    call::Call,
+    error::{Error, Result},
+    params,
+};
 use crate::wire::v1;
 
 pub(super) async fn list_namespaces(call: Call) -> Result<Response> {
@@ -44,6 +48,9 @@ pub(super) async fn instance(call: Call) -> Result<Response> {
 }
 
 pub(super) async fn changes(call: Call) -> Result<Response> {
+    if call.query.get(params::CHANGED_SERVICE).is_none() {
+        return Err(Error::invalid("service", "is required, as in /v1/changes?service=web"));
+    }
     let request = v1::ExplainInstanceRequest {
         key: Some(v1::InstanceKey {
             namespace: call.query.text(params::NAMESPACE),

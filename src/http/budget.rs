@@ -1,0 +1,59 @@
+//! Limits the memory of large responses that clients haven't read yet.
+
+use bytes::Bytes;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::error::Result;
+use crate::wire::{ApiError, Reason};
+
+const BUDGET_BYTES: usize = 128 << 20;
+/// Smaller responses don't count. This includes all responses to writes, which must not fail after they were applied.
+const EXEMPT_MAX_BYTES: usize = 320 << 10;
+
+static BUDGET: Semaphore = Semaphore::const_new(BUDGET_BYTES);
+
+/// A part of the budget, which is returned when this is dropped.
+pub(super) struct Reservation {
+    _permit: SemaphorePermit<'static>,
+}
+
+/// Reserves memory for `bytes` of a response. Fails with `OVERLOADED` if the budget is used up.
+pub(super) fn reserve(bytes: usize) -> Result<Reservation> {
+    let counted = if bytes > EXEMPT_MAX_BYTES { bytes } else { 0 };
+    let permit = BUDGET
+        .try_acquire_many(u32::try_from(counted).unwrap_or(u32::MAX))
+        .map_err(|_| {
+            let message = "too many large responses are waiting to be read; try again, or request smaller pages";
+            ApiError::new(Reason::Overloaded, message).into_status()
+        })?;
+    Ok(Reservation { _permit: permit })
+}
+
+/// Returns `body` as bytes that count towards the budget until they have been sent.
+pub(super) fn charge(body: Vec<u8>) -> Result<Bytes> {
+    struct Charged {
+        body: Vec<u8>,
+        _reservation: Reservation,
+    }
+    impl AsRef<[u8]> for Charged {
+        fn as_ref(&self) -> &[u8] {
+            &self.body
+        }
+    }
+    let _reservation = reserve(body.len())?;
+    Ok(Bytes::from_owner(Charged { body, _reservation }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_responses_fail_when_the_budget_is_used_up() {
+        let unsent = charge(vec![0; BUDGET_BYTES]).unwrap();
+        assert!(charge(vec![0; EXEMPT_MAX_BYTES]).is_ok());
+        assert!(charge(vec![0; EXEMPT_MAX_BYTES + 1]).is_err());
+        drop(unsent);
+        assert!(charge(vec![0; EXEMPT_MAX_BYTES + 1]).is_ok());
+    }
+}
