@@ -58,7 +58,8 @@ def run_session(name, block, work_dir, background):
     """Runs the commands of a terminal session. Adds those that end with `&` to `background`."""
     for command, expected in re.findall(r"(?m)^\$ (.*)\n((?:[^$].*\n)*)", block):
         if command.endswith("&"):
-            background.append(subprocess.Popen(["bash", "-c", f"exec {command[:-1]}"], cwd=work_dir))
+            shell = ["bash", "-c", f"exec {command[:-1]} >background.log 2>&1"]
+            background.append(subprocess.Popen(shell, cwd=work_dir))
         else:
             check_output(name, expected, run(name, ["bash", "-euo", "pipefail", "-c", command], work_dir))
     print(f"PASS readme_{name} prints what the README shows")

@@ -11,7 +11,7 @@ use tokio::{
     net::TcpStream,
     process::{Child, Command},
 };
-use tonic::transport::Endpoint;
+use tonic::{Code, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
@@ -171,7 +171,10 @@ async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
             service: service.into(),
         })
         .await;
-    let response = response.map_err(|status| format!("grpc {}", roster_client::code_name(status.code())))?;
+    let response = response.map_err(|status| match status.code() {
+        Code::Unimplemented => "no grpc.health.v1 service".into(),
+        code => format!("grpc {}", roster_client::code_name(code)),
+    })?;
     match response.get_ref().status() {
         ServingStatus::Serving => Ok(()),
         status => Err(format!("grpc {}", status.as_str_name())),

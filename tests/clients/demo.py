@@ -160,7 +160,7 @@ class Demo:
             Observer("Envoy", lambda: len(envoy.healthy_ports(SERVICE))),
         ]
         self.wait_for_observers(len(GREETERS))
-        print(f"   web UI   {styled(url(self.node, '/ui/'), 1)}   <- open this in a browser")
+        print(f"   web UI   {styled(url(self.node, '/ui/'), 1)}   <- run with --keep to have time for it")
         print(f"   curl     curl -N -H 'accept: text/event-stream' {url(self.node, f'/v1/services/{SERVICE}')}")
         print(f'   gRPC     grpc.insecure_channel("xds:///{SERVICE}"), calling in a loop')
         print(f"   Envoy    forwarding a second loop of calls; see http://127.0.0.1:{envoy.admin_port}/clusters\n")
