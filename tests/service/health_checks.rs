@@ -207,6 +207,31 @@ async fn drain_survives_an_outage_longer_than_the_ttl() {
     assert_eq!(fixture.wait_for_record(Status::Draining, None).await, drained);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_of_a_new_cluster_is_not_mistaken_for_the_old_one() {
+    let mut fixture = Fixture::start().await;
+    fixture.set_healthy(true);
+    let lease_id = fixture.wait_for_record(Status::Up, None).await.lease_id;
+    fixture
+        .run
+        .as_ref()
+        .expect("the command is running")
+        .send_signal(Signal::STOP);
+    let node = &mut fixture.cluster.nodes[0];
+    node.terminate().await;
+    fs::remove_dir_all(&node.data_dir).expect("the data directory exists");
+    node.start();
+    node.wait_ready().await;
+    let other = run_roster(&fixture.endpoint, &["register", "other/a", "--ttl=1h"]).assert_success();
+    fixture
+        .run
+        .as_ref()
+        .expect("the command is running")
+        .send_signal(Signal::CONT);
+    assert!(other.out.contains(&format!("lease {lease_id},")), "{other:?}");
+    fixture.wait_for_record(Status::Up, None).await;
+}
+
 #[test]
 fn invalid_check_does_not_start_the_command() {
     for flags in [

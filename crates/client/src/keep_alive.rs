@@ -58,6 +58,8 @@ pub(crate) enum StopReason {
 pub(crate) struct LeaseRenewer {
     pub(crate) client: Client,
     pub(crate) lease_id: i64,
+    /// The cluster that granted the lease, if it is known. A cluster that replaces it reuses the lease ids.
+    pub(crate) cluster_id: Option<String>,
     pub(crate) ttl: Duration,
     /// The send time of the last acknowledged grant or renewal.
     pub(crate) sent_at: ClockInstant,
@@ -168,6 +170,11 @@ impl LeaseRenewer {
 
     /// Records the response to a renewal. Returns true if the lease and its instances still exist.
     fn on_response(&mut self, response: &v1::RenewResponse, sent_at: ClockInstant) -> Result<bool, ErrorKind> {
+        if let Some(header) = &response.header
+            && *self.cluster_id.get_or_insert_with(|| header.cluster_id.clone()) != header.cluster_id
+        {
+            return Ok(false);
+        }
         let result = response.results.iter().find(|result| result.lease_id == self.lease_id);
         let result = result.ok_or(ErrorKind::Incomplete("the renewal result"))?;
         match result.outcome() {
@@ -250,6 +257,7 @@ impl KeepAlive {
             ttl,
             renew_after: Duration::ZERO,
             min_instances: 0,
+            cluster_id: None,
         };
         let task = AbortOnDropHandle::new(tokio::spawn(keep_alive(renewer, tx)));
         Self { events, _task: task }

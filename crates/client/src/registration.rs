@@ -119,25 +119,30 @@ impl Registration {
         instance: v1::Instance,
         ttl: Option<Duration>,
     ) -> Result<(Self, Arc<v1::RegisterResponse>), Error> {
-        let mut registration = Self::spawn(client, instance, ttl);
-        loop {
+        let mut registration = Self::spawn(client.clone(), instance, ttl);
+        let error = loop {
             match registration.state() {
                 RegistrationState::Registered { response, .. } => return Ok((registration, response)),
                 RegistrationState::Failed(error)
                 | RegistrationState::Registering {
                     last_error: Some(error),
-                } => {
-                    let error = Error::clone(&error);
-                    // The request may have been applied despite the error, so try to deregister the instance.
-                    if let Err(error) = registration.close().await {
-                        tracing::debug!(error = %error, "cannot clean up after a failed registration");
+                } => break Error::clone(&error),
+                RegistrationState::Registering { last_error: None } => drop(registration.changed().await),
+                // Register succeeded, but no node has confirmed that the lease still exists.
+                RegistrationState::Lost => {
+                    let timeout = client.options().timeout;
+                    if tokio::time::timeout(timeout, registration.changed()).await.is_err() {
+                        let error = client.nodes.current().error(ErrorKind::Timeout(timeout));
+                        break error.with_outcome(WriteOutcome::Unknown);
                     }
-                    return Err(error);
                 }
-                RegistrationState::Registering { last_error: None } | RegistrationState::Lost => {}
             }
-            registration.changed().await;
+        };
+        // The request may have been applied despite the error, so try to deregister the instance.
+        if let Err(error) = registration.close().await {
+            tracing::debug!(error = %error, "cannot clean up after a failed registration");
         }
+        Err(error)
     }
 
     /// Returns the key of the instance.
@@ -349,6 +354,7 @@ impl RegistrationTask {
         let mut renewer = LeaseRenewer {
             client: self.client.clone(),
             lease_id: instance.lease_id,
+            cluster_id: response.header.as_ref().map(|header| header.cluster_id.clone()),
             ttl,
             sent_at: registration.sent_at,
             renew_after,
@@ -364,7 +370,12 @@ impl RegistrationTask {
             loop {
                 match renewer.run(&on_event).await {
                     StopReason::Overdue => {
-                        self.state.send_replace(RegistrationState::Lost);
+                        self.state.send_if_modified(|state| {
+                            !matches!(
+                                std::mem::replace(state, RegistrationState::Lost),
+                                RegistrationState::Lost
+                            )
+                        });
                         is_announced.store(false, Ordering::Relaxed);
                         (renewer.sent_at, renewer.renew_after) = (self.client.now(), Duration::ZERO);
                     }
