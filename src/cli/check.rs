@@ -48,7 +48,7 @@ impl CheckArgs {
         if instance.metadata.len() >= METADATA_ENTRIES_MAX || instance.metadata.iter().any(|(key, _)| key == REASON_KEY)
         {
             return Err(Failure::Usage(format!(
-                "--check needs the metadata entry {REASON_KEY:?}: use other keys, and fewer than {METADATA_ENTRIES_MAX}"
+                "--check reserves the metadata key {REASON_KEY:?}: pass fewer than {METADATA_ENTRIES_MAX} other keys"
             )));
         }
         let no_port = || Failure::Usage("this --check needs a TCP port: add --port".into());
@@ -106,7 +106,7 @@ pub(super) async fn monitor(check: &HealthCheck, registration: &mut Registration
         if last_reason.replace(error.reason()) != Some(error.reason()) {
             output
                 .borrow_mut()
-                .print_recoverable_error("cannot store the result of the check, trying again", error);
+                .print_recoverable_error("cannot update the instance's status, trying again", error);
         }
     };
     tokio::select! {

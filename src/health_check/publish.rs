@@ -15,7 +15,7 @@ use super::Health;
 pub(crate) const REASON_KEY: &str = "check";
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Changes a record to reflect `health`. Never changes DRAINING, or a DOWN that someone else has set.
+/// Sets the status from `health`. Leaves it alone if it is DRAINING, or if another client has set it to DOWN.
 pub(crate) fn apply_health(health: &Health, instance: &mut v1::Instance) {
     let status = match health {
         Health::Starting(_) => return,
@@ -98,6 +98,7 @@ impl Publisher {
         let mut current = self.client.get(request).await?.instance.unwrap_or_default();
         self.unsettled_revision
             .take_if(|revision| *revision != current.mod_revision);
+        self.is_down_without_reason &= current.status() == Status::Down || self.unsettled_revision.is_some();
         if self.is_down_without_reason && current.status() == Status::Down {
             let reason = if let Health::Down(reason) = health {
                 reason.clone()
@@ -115,7 +116,7 @@ impl Publisher {
         let reason = wanted.metadata.remove(REASON_KEY);
         match self.update(&wanted, reason).await {
             Err(error) if error.reason() == Some(Reason::InvalidField) => {
-                self.is_down_without_reason = true;
+                self.is_down_without_reason = wanted.status() == Status::Down;
                 self.update(&wanted, None).await
             }
             result => {

@@ -55,7 +55,7 @@ pub(super) fn require_json(head: &Parts) -> Result<()> {
         return Ok(());
     }
     let description = if media_type(&head.headers).starts_with("application/grpc") {
-        "must be application/json, because gRPC needs HTTP/2"
+        "must be application/json over HTTP/1.1; gRPC requires HTTP/2"
     } else {
         "must be application/json; with curl, use --json BODY, or --json '{}' if there is no body"
     };

@@ -75,7 +75,7 @@ impl Call {
         if max_age.is_some() && !is_stale {
             return Err(Error::invalid(
                 "max-age",
-                "requires stale, because other reads are always up to date",
+                "requires the stale parameter; other reads are always up to date",
             ));
         }
         Ok(Some(v1::ReadOptions {

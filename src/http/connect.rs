@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::{
     body::read_body,
-    browser,
+    browser, budget,
     call::REQUEST_ID_HEADER,
     error::{Error, Result},
     grpc, media_type,
@@ -35,7 +35,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
         browser::require_json(&head)?;
     }
     if method.is_server_streaming() {
-        let message = "streaming calls need gRPC; over HTTP, GET a list with `Accept: text/event-stream`";
+        let message = "streaming calls need gRPC; to watch over HTTP, request a list with `Accept: text/event-stream`";
         return Err(Status::unimplemented(message).into());
     }
     if head.uri.query().is_some() {
@@ -59,7 +59,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
     if is_json {
         return grpc::to_json(method.output(), response).await.map(grpc::json_response);
     }
-    Ok(([(header::CONTENT_TYPE, PROTOBUF)], response).into_response())
+    Ok(([(header::CONTENT_TYPE, PROTOBUF)], budget::charge(response.into())?).into_response())
 }
 
 fn timeout(head: &Parts) -> Result<Option<Duration>> {

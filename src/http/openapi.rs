@@ -178,8 +178,8 @@ fn error_schema() -> Value {
         "required": ["code", "reason", "message", "outcome", "details"],
         "properties": {
             "code": { "type": "string", "description": "The gRPC code, such as NOT_FOUND." },
-            "reason": { "type": ["string", "null"], "description": "The reason for programs, such as FENCED." },
-            "message": { "type": "string", "description": "The description for people." },
+            "reason": { "type": ["string", "null"], "description": "A machine-readable reason, such as FENCED." },
+            "message": { "type": "string", "description": "A human-readable error message." },
             "outcome": { "enum": ["not_applied", "unknown", null], "description": "The effect of a failed write." },
             "details": { "type": "object", "description": "Invalid fields, the retry delay and other details." },
         },

@@ -42,7 +42,7 @@ params! {
     ALL_NAMESPACES = "all-namespaces", Flag, "Include all namespaces.";
     STALE = "stale", Flag, "Read the node's local state, which may be stale. Works without a quorum.";
     MAX_AGE = "max-age", Duration,
-        "Fail if the state may be older than this. Needs `stale`, except for a stream, where 0s means no limit.";
+        "Fail if the state may be older than this. Reads also need `stale`. For streams, 0s means no limit.";
     MIN_REVISION = "min-revision", Integer, "Wait until the node has reached this revision.";
     PAGE_SIZE = "page-size", Integer, "The maximum number of results: up to 5,000. The default is 500.";
     PAGE_TOKEN = "page-token", Text, "The `nextPageToken` of the previous page.";
@@ -58,7 +58,7 @@ params! {
     PROGRESS_INTERVAL = "progress-interval", Duration,
         "The interval between events on an idle stream. The default is 2s.";
     TTL = "ttl", Duration, "The time after which the lease expires unless it is renewed: 1s to 24h.";
-    LEASE = "lease", Integer, "The id of the lease that holds the instance.";
+    LEASE = "lease", Integer, "The id of the lease that the instance is attached to.";
     PERMANENT = "permanent", Flag, "Register the instance without a lease.";
     EXPECT = "expect", Integer,
         "Fail unless the instance was last modified at this revision. 0 means that it must not exist.";

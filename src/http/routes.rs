@@ -94,7 +94,7 @@ pub(super) static ROUTES: [Route; 19] = [
         action!("Leases/GrantLease", writes::grant_lease, [&[TTL, NEW_LEASE_ID]])),
     route(Method::GET, "/v1/leases/{lease}", "getLease", "Get a lease and the keys of its instances",
         action!("Leases/GetLease", reads::lease, [READ, PAGE])),
-    route(Method::PUT, "/v1/leases/{lease}", "renewLease", "Renew a lease; 404 if it has ended",
+    route(Method::PUT, "/v1/leases/{lease}", "renewLease", "Renew a lease; 404 if it no longer exists",
         action!("Leases/Renew", writes::renew_lease, [])),
     route(Method::DELETE, "/v1/leases/{lease}", "revokeLease", "Revoke a lease and remove its instances",
         action!("Leases/RevokeLease", writes::revoke_lease, [])),
@@ -218,11 +218,7 @@ pub(super) fn index() -> String {
             .iter()
             .map(|route| line(route.method.as_str(), route.path, route.summary)),
     );
-    text += &line(
-        "GET",
-        "/v1/openapi.json",
-        "The parameters and messages of all these URLs",
-    );
+    text += &line("GET", "/v1/openapi.json", "The OpenAPI specification");
     text += &line("POST", "/roster.v1.SERVICE/METHOD", "Any unary gRPC call, as JSON");
     text += &line(
         "GET",

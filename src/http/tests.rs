@@ -81,80 +81,32 @@ fn openapi_document_has_comments_and_no_dangling_references() {
 
 #[tokio::test]
 async fn errors_name_the_invalid_part() {
-    for (request, body, status, message) in [
+    #[rustfmt::skip] // a table is easier to read with one case per row
+    let cases = [
         ("GET /v1/service", "", 404, "path: no such URL"),
         ("GET /ui/../Cargo.toml", "", 404, "path: no such URL"),
         ("POST /v1/node", "", 405, "method: not allowed for this URL; use GET"),
-        (
-            "GET /v1/services/web?zome=a",
-            "",
-            400,
-            "zome: unknown parameter; expected namespace",
-        ),
-        (
-            "GET /v1/services/web?serving=yes",
-            "",
-            400,
-            "serving: must be true or false",
-        ),
+        ("GET /v1/services/web?zome=a", "", 400, "zome: unknown parameter; expected namespace"),
+        ("GET /v1/services/web?serving=yes", "", 400, "serving: must be true or false"),
         ("GET /v1/services/web?status=fine", "", 400, "status: invalid status"),
-        ("GET /v1/services/web?max-age=1s", "", 400, "max-age: requires stale"),
-        (
-            "GET /v1/services/web?page-size=1&page-size=2",
-            "",
-            400,
-            "page-size: must not be given more than once",
-        ),
+        ("GET /v1/services/web?max-age=1s", "", 400, "max-age: requires the stale parameter"),
+        ("GET /v1/services/web?page-size=1&page-size=2", "", 400, "page-size: must not be given more than once"),
         ("GET /v1/services/%ff", "", 400, "path: must be UTF-8"),
-        (
-            "GET /v1/instances?service=a&prefix=a",
-            "",
-            400,
-            "prefix: cannot be used with service",
-        ),
-        (
-            "GET /v1/services?stale&max-age=18446744073709551615s1000ms",
-            "",
-            400,
-            "max-age: invalid duration",
-        ),
+        ("GET /v1/instances?service=a&prefix=a", "", 400, "prefix: cannot be used with service"),
+        ("GET /v1/services?stale&max-age=18446744073709551615s1000ms", "", 400, "max-age: invalid duration"),
         ("GET /v1/prometheus?port=%00", "", 400, "port: must be"),
         ("GET /v1/leases/x", "", 400, "lease: invalid lease id"),
         ("PUT /v1/services/web/a?ttl=30", "{}", 400, "ttl: invalid duration"),
-        (
-            "PUT /v1/services/web/a?ttl=3s&permanent",
-            "{}",
-            400,
-            "query: must have at most one of",
-        ),
-        (
-            "PUT /v1/services/web/a",
-            r#"{"ports":[{"number":"x"}]}"#,
-            400,
-            "ports[0].number: ",
-        ),
-        (
-            "PUT /v1/services/web/a",
-            r#"{"adress":"x"}"#,
-            400,
-            "body: unrecognized field name 'adress'",
-        ),
-        (
-            "PUT /v1/services/web/a",
-            r#"{"key":{"id":"b"}}"#,
-            400,
-            "key: must match the URL",
-        ),
+        ("PUT /v1/services/web/a?ttl=3s&permanent", "{}", 400, "query: must have at most one of"),
+        ("PUT /v1/services/web/a", r#"{"ports":[{"number":"x"}]}"#, 400, "ports[0].number: "),
+        ("PUT /v1/services/web/a", r#"{"adress":"x"}"#, 400, "body: unrecognized field name 'adress'"),
+        ("PUT /v1/services/web/a", r#"{"key":{"id":"b"}}"#, 400, "key: must match the URL"),
         ("PUT /v1/services/web/a", "{} {}", 400, "body: trailing characters"),
-        (
-            "DELETE /v1/services/web/a",
-            r#"{"incarnation":1}"#,
-            400,
-            "body: must be empty",
-        ),
+        ("DELETE /v1/services/web/a", r#"{"incarnation":1}"#, 400, "body: must be empty"),
         ("POST /roster.v1.Registry/Nothing", "", 404, "path: no such URL"),
         ("POST /roster.v1.Registry/Watch", "", 501, "streaming calls need gRPC"),
-    ] {
+    ];
+    for (request, body, status, message) in cases {
         let response = send(request, &[JSON], body).await;
         assert!(
             response.0 == status && response.1.starts_with(message),

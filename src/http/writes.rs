@@ -116,7 +116,10 @@ pub(super) async fn update(call: Call) -> Result<Response> {
     if let Some(revision) = call.query.integer(params::EXPECT)?
         && request.expected_mod_revision.replace(revision).is_some()
     {
-        return Err(Error::invalid("expectedModRevision", "cannot be used with expect"));
+        return Err(Error::invalid(
+            "expectedModRevision",
+            "cannot be used with the expect parameter",
+        ));
     }
     call.respond(&request).await
 }

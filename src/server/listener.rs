@@ -83,7 +83,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 pub(super) async fn serve(listener: TcpListener, service: ClientPort, stop: CancellationToken) {
     // HTTP/1 has no pings, so let the kernel close connections whose clients don't read. They inherit this option.
     if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&listener, UNREAD_TIMEOUT_MS) {
-        tracing::warn!(%error, "cannot set a timeout for clients that don't read");
+        tracing::warn!(%error, "cannot set TCP_USER_TIMEOUT on the client port");
     }
     let options = AcceptOptions {
         max_connections: file_limit::max_clients(CLIENT_CONNECTIONS_MAX),

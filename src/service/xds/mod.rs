@@ -139,7 +139,7 @@ fn handle_request(session: &mut Session, mut request: DiscoveryRequest) -> Resul
     Ok(is_changed)
 }
 
-/// The time at which a warning was last logged.
+/// A rate limit for one kind of warning. Holds the time of the last one.
 struct WarningLimiter(Mutex<Option<Instant>>);
 
 impl WarningLimiter {

@@ -1,7 +1,7 @@
 //! The four types of xDS resources, and how each is built from the registry.
 //!
-//! A gRPC client follows a listener to its route, a cluster and its endpoints. All four have the same name. Every valid
-//! name has all four, even without instances, because a client would otherwise wait 15 s before it fails.
+//! A gRPC client resolves a listener, a route, a cluster and its endpoints, all under one name. All four are served
+//! even if the service has no instances, because a client waits 15 s for a missing resource.
 
 use prost::Message;
 use prost_types::Any;

@@ -88,7 +88,7 @@ impl Session {
         subscription.needs_response |= is_new;
         let is_changed = subscription.set_names(request.resource_names.into_iter().collect());
         if is_changed && subscription.most_names_per_service() > NAMES_PER_SERVICE_MAX {
-            let description = format!("must refer to each service at most {NAMES_PER_SERVICE_MAX} times");
+            let description = format!("must have at most {NAMES_PER_SERVICE_MAX} names per service");
             return Err(invalid("resource_names", description));
         }
         Ok(is_changed || is_new)

@@ -42,7 +42,7 @@ pub struct WatchBench {
     /// Number of watchers
     #[arg(long, value_name = "W", default_value_t = 1_000, value_parser = parse_watcher_count)]
     watchers: usize,
-    /// Number of streams to spread the watchers across, at most 1,000 per stream [default: one per connection]
+    /// Number of streams to spread the watchers across, each with at most 1,000 watchers [default: one per connection]
     #[arg(long, value_name = "N", value_parser = parse_task_count)]
     streams: Option<usize>,
     /// Number of writers, each with one write in flight

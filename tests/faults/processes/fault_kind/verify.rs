@@ -22,7 +22,7 @@ const SPACE_RECOVERED_MESSAGE: &str = "disk space recovered";
 const DISK_FULL_REASON: &str = "DISK_FULL";
 /// The metric that counts log lines dropped because the node's output was blocked.
 const LINES_DROPPED_METRIC: &str = "roster_log_lines_dropped_total";
-/// The timeout for the dropped lines counter to increase while a node's output isn't being read.
+/// The time to wait for the dropped-lines metric to increase while a node's output isn't being read.
 const METRIC_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time that a disk must stay full after the node has detected the condition. Shorter faults aren't
