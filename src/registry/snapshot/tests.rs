@@ -137,7 +137,7 @@ fn format_item_comes_first_in_snapshot() {
         vec![first.clone(), first, state.clone()],
         "expected the snapshot header",
     );
-    assert_restore_result(vec![SnapshotItem::Format(Format::default()), state], "expected 2");
+    assert_restore_result(vec![SnapshotItem::Format(Format::default()), state], "2 and higher");
 }
 
 #[test]
