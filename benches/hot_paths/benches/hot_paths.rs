@@ -35,8 +35,8 @@ const INSTANCES_PER_SERVICE: usize = 100;
 const WATCHER_COUNT: usize = 1_000;
 /// The number of renewals in one message.
 const RENEWALS_PER_MESSAGE: usize = 100;
-/// The number of entries that a write benchmark applies. The instruction count for a single entry varies by a third,
-/// depending on whether the allocator happens to prepare a new page.
+/// The number of entries that a write benchmark applies, so that occasional work, such as that of the allocator, is
+/// averaged out.
 const ENTRY_COUNT: usize = 100;
 
 fn instance(index: usize) -> v1::Instance {
