@@ -47,7 +47,7 @@ pub struct MemoryBench {
     /// Number of instances
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = parse_instance_count)]
     instances: usize,
-    /// Whether each instance has its own lease or shares one with other instances
+    /// Type of lease: one per instance, or shared by several instances
     #[arg(long, value_enum, value_name = "MODE", default_value = "own")]
     lease_mode: LeaseKind,
     /// Number of clients that register the instances
