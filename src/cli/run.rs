@@ -2,7 +2,7 @@
 //!
 //! The child process and its registration run concurrently, so an unavailable cluster never delays the child.
 
-use std::{convert::Infallible, ffi::OsString, process::ExitCode, time::Duration};
+use std::{convert::Infallible, ffi::OsString, io, net::Ipv4Addr, process::ExitCode, time::Duration};
 
 use clap::Args;
 use futures_util::future::OptionFuture;
@@ -11,7 +11,10 @@ use roster_api::{
     v1::{self, instance::Status},
 };
 use roster_client::{DEFAULT_TTL, Registration};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    time::timeout,
+};
 
 use super::{
     check::{self, CheckArgs},
@@ -37,7 +40,7 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// The instance is STARTING until its first port accepts connections, then UP, and is deregistered when the command
 /// exits. The signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The exit code is that of the
-/// command, or 128 + N if signal N killed it.
+/// command, or 128 + N if signal N killed it. If another program already listens on the port, the command isn't started.
 ///
 /// With --check, the instance is UP once a probe succeeds, and DOWN while the probes fail. The metadata entry "check"
 /// then holds the reason. The check never changes DRAINING. An instance that changes more than 5 times in a minute
@@ -68,6 +71,9 @@ pub(super) struct RunArgs {
     /// Don't start the command unless the instance can be registered
     #[arg(long)]
     require: bool,
+    /// Start the command even if the first port is already open, as with socket activation or a proxy
+    #[arg(long)]
+    allow_open_port: bool,
     /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -81,6 +87,9 @@ impl RunArgs {
         // Validate the key and the check now, so that a usage error is reported before the child process starts.
         self.instance.key(session)?;
         self.check.health_check("", &self.instance)?;
+        if !self.allow_open_port {
+            self.check_port_is_free().await?;
+        }
         let mut registrar = Registrar {
             args: &self,
             session,
@@ -94,11 +103,10 @@ impl RunArgs {
                 signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
             }
         } else if self.instance.address.is_some() {
-            // Set `pending_port` for `warn_if_port_is_open` below. Without `--address`, skip this step: detecting the
-            // local address may block on DNS, which would delay the child process.
+            // Validate the record before the child starts. Without `--address`, skip this step: detecting the local
+            // address may block on DNS, which would delay the child process.
             registrar.prepare_record().await?;
         }
-        registrar.warn_if_port_is_open().await;
         let result = match process::spawn(&self.command) {
             Ok(mut child) => tokio::select! {
                 result = process::supervise(&mut child, &mut signals) => result,
@@ -112,6 +120,30 @@ impl RunArgs {
             _ = signals.next_termination_signal() => {}
         }
         result.map(process::exit_code)
+    }
+
+    /// Fails if another program listens on the instance's first TCP port. That program would make the instance UP. If it
+    /// is registered under the default id, this process would also take over its record and then remove it.
+    async fn check_port_is_free(&self) -> Result<(), Failure> {
+        let instance = v1::Instance {
+            address: self.instance.address.clone().unwrap_or_default(),
+            ports: self.instance.ports.clone(),
+            ..Default::default()
+        };
+        let Some(tcp_port @ (host, port)) = &tcp_port(&instance) else {
+            return Ok(());
+        };
+        let is_in_use = match host.as_str() {
+            "" => has_local_listener(*port),
+            _ => accepts_connections(tcp_port).await,
+        };
+        if is_in_use {
+            return Err(Failure::Other(format!(
+                "port {port} is already in use: stop the other program, choose another --port, or pass \
+                 --allow-open-port if this is expected"
+            )));
+        }
+        Ok(())
     }
 }
 
@@ -164,16 +196,6 @@ impl Registrar<'_> {
         }
     }
 
-    async fn warn_if_port_is_open(&mut self) {
-        if let Some(address @ (host, port)) = &self.pending_port
-            && accepts_connections(address).await
-        {
-            self.session.output.print_note(&format!(
-                "{host}:{port} is already in use; the instance may be marked UP before the command is ready"
-            ));
-        }
-    }
-
     /// Registers the instance if necessary, prints its state changes, and moves it out of STARTING once its port
     /// accepts connections or its check succeeds.
     async fn keep_registered(&mut self) -> Infallible {
@@ -220,6 +242,16 @@ fn tcp_port(instance: &v1::Instance) -> Option<(String, u16)> {
         .iter()
         .find(|port| !port.protocol.eq_ignore_ascii_case("udp"))?;
     Some((port_host(instance, port).into(), port.number.try_into().ok()?))
+}
+
+/// Returns true if a program listens on `port` at any IPv4 address of this host.
+fn has_local_listener(port: u16) -> bool {
+    let result = TcpSocket::new_v4().and_then(|socket| {
+        // Ignore the connections of an earlier process that are still in TIME_WAIT.
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::UNSPECIFIED, port).into())
+    });
+    result.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 async fn accepts_connections((host, port): &(String, u16)) -> bool {

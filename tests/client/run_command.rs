@@ -50,6 +50,27 @@ fn instance_is_starting_until_port_accepts_connections() {
 }
 
 #[test]
+fn open_port_prevents_start_and_registration() {
+    let (_registry, node, endpoint) = start_single_node();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let port = listener.local_addr().expect("the socket is bound").port().to_string();
+    for address in [&["--address", "127.0.0.1"][..], &[]] {
+        let args = [
+            &["run", "web", "--require", "--port", &port],
+            address,
+            &["--", "echo", "started"],
+        ]
+        .concat();
+        let output = run_roster(&endpoint, &args);
+        assert_eq!((output.code, output.out.as_str()), (Some(1), ""), "{output:?}");
+        assert!(output.err.contains("is already in use"), "{output:?}");
+    }
+    assert_eq!(node.call_count("register"), 0);
+    let args = run_args(&["--port", &port, "--allow-open-port"], "echo started");
+    assert_eq!(start(&endpoint, &args).wait().out, "started\n");
+}
+
+#[test]
 fn no_wait_flag_registers_instance_as_up() {
     let (registry, _node, endpoint) = start_single_node();
     let child = start(&endpoint, &run_args(&["--port", "1", "--no-wait"], "exec sleep 60"));
