@@ -17,6 +17,8 @@ pub mod node;
 #[cfg(feature = "server")]
 pub mod peer;
 #[cfg(feature = "server")]
+pub mod quota;
+#[cfg(feature = "server")]
 pub mod raft;
 pub mod registry;
 #[cfg(feature = "server")]

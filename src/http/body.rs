@@ -27,7 +27,10 @@ pub(super) async fn read_body(head: &Parts, body: Body) -> Result<Bytes> {
     match head.headers.get(header::CONTENT_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(bytes.into()),
         // Some Connect clients compress all requests by default.
-        Some(b"gzip") => grpc::convert(bytes.len() * GZIP_RATIO_MAX, move || decompress(&bytes)).await?,
+        Some(b"gzip") => {
+            let size_max = (bytes.len() * GZIP_RATIO_MAX).min(MESSAGE_MAX_BYTES);
+            grpc::convert(size_max, move || decompress(&bytes)).await?
+        }
         Some(_) => Err(Status::unimplemented("Content-Encoding: must be gzip or identity").into()),
     }
 }

@@ -1,4 +1,4 @@
-//! Limits the memory of large responses that clients haven't read yet.
+//! Limits the memory of large messages that wait for their conversion, or for their client to read them.
 
 use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -18,13 +18,13 @@ pub(super) struct Reservation {
     _permit: SemaphorePermit<'static>,
 }
 
-/// Reserves memory for `bytes` of a response. Fails with `OVERLOADED` if the budget is used up.
+/// Reserves memory for `bytes` of a message. Fails with `OVERLOADED` if the budget is used up.
 pub(super) fn reserve(bytes: usize) -> Result<Reservation> {
     let counted = if bytes > EXEMPT_MAX_BYTES { bytes } else { 0 };
     let permit = BUDGET
         .try_acquire_many(u32::try_from(counted).unwrap_or(u32::MAX))
         .map_err(|_| {
-            let message = "too many large responses are waiting to be read; try again, or request smaller pages";
+            let message = "too many large requests or responses are pending; try again, or request smaller pages";
             ApiError::new(Reason::Overloaded, message).into_status()
         })?;
     Ok(Reservation { _permit: permit })

@@ -11,6 +11,7 @@ use super::{
     params::{self, Query},
 };
 use crate::{
+    quota::Quota,
     service::Api,
     wire::{
         message_descriptor,
@@ -23,6 +24,7 @@ pub(super) const REQUEST_ID_HEADER: &str = "Idempotency-Key";
 
 pub(super) struct Call {
     pub(super) api: Api,
+    pub(super) event_streams: Quota,
     /// The gRPC method behind the URL, such as `Registry/List`.
     pub(super) rpc: &'static str,
     /// The values of the placeholders in the URL's path, in order.

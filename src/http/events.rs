@@ -20,6 +20,7 @@ use super::{
     grpc, params,
 };
 use crate::wire::{
+    ApiError, Reason,
     json::Json,
     text::{PositionArg, format_position},
     v1::{self, watch_request::Start},
@@ -66,14 +67,19 @@ fn parse_position(text: &str) -> Result<v1::Position, String> {
 }
 
 async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
+    let permit = call.event_streams.try_acquire().ok_or_else(|| {
+        let limit = call.event_streams.limit();
+        let message = format!("this node has reached its limit of {limit} event streams; try another node");
+        ApiError::new(Reason::TooManyWatches, message).into_status()
+    })?;
     let messages = grpc::open_stream(&call.api, call.rpc, request).await?;
     let descriptor = grpc::method(call.rpc).output();
-    let events = stream::unfold(Some(messages), move |messages| {
+    let events = stream::unfold(Some((messages, permit)), move |state| {
         let descriptor = descriptor.clone();
         async move {
-            let mut messages = messages?;
+            let (mut messages, permit) = state?;
             match next_event(&mut messages, descriptor).await.transpose()? {
-                Ok(event) => Some((event, Some(messages))),
+                Ok(event) => Some((event, Some((messages, permit)))),
                 Err(error) => Some((event("event: failed\n", &error.to_object()).into(), None)),
             }
         }

@@ -105,7 +105,7 @@ pub(super) fn decode(descriptor: MessageDescriptor, encoded: Bytes) -> DynamicMe
     DynamicMessage::decode(descriptor, encoded).expect("the node's own response is valid")
 }
 
-/// Runs a conversion of about `size_bytes`.
+/// Runs a conversion of about `size_bytes`. Large messages count towards the budget while they wait for their turn.
 pub(super) async fn convert<T: Send + 'static>(
     size_bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
@@ -114,6 +114,7 @@ pub(super) async fn convert<T: Send + 'static>(
     if size_bytes <= INLINE_CONVERSION_MAX_BYTES {
         return Ok(work());
     }
+    let _reservation = budget::reserve(size_bytes)?;
     let shutting_down = |_| {
         ApiError::new(Reason::ShuttingDown, "this node is shutting down")
             .into_status()

@@ -52,7 +52,7 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use self::error::{Error, Result};
-use crate::service::Api;
+use crate::{quota::Quota, service::Api};
 
 /// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
 const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
@@ -63,15 +63,17 @@ pub struct ClientPort {
     api: Api,
     monitoring: Router,
     allowed_hosts: Arc<[String]>,
+    event_streams: Quota,
 }
 
 impl ClientPort {
     /// Creates the service. `monitoring` serves `/livez`, `/readyz` and `/metrics`.
-    pub fn new(api: Api, monitoring: Router, allowed_hosts: &[String]) -> Self {
+    pub fn new(api: Api, monitoring: Router, allowed_hosts: &[String], event_streams: Quota) -> Self {
         Self {
             api,
             monitoring,
             allowed_hosts: allowed_hosts.into(),
+            event_streams,
         }
     }
 
@@ -105,7 +107,7 @@ impl ClientPort {
             "/ui" if is_get => Ok(Redirect::to("/ui/").into_response()),
             path => match path.strip_prefix("/ui/") {
                 Some(name) if is_get => ui::file(name).await,
-                _ => routes::serve(self.api, head, body).await,
+                _ => routes::serve(self.api, self.event_streams, head, body).await,
             },
         }
     }

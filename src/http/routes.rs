@@ -14,7 +14,7 @@ use super::{
     params::{self, *},
     prometheus, reads, writes,
 };
-use crate::service::Api;
+use crate::{quota::Quota, service::Api};
 
 pub(super) const PROMETHEUS_PATH: &str = "/v1/prometheus";
 
@@ -151,7 +151,7 @@ impl Route {
     }
 }
 
-pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response> {
+pub(super) async fn serve(api: Api, event_streams: Quota, head: Parts, body: Body) -> Result<Response> {
     let (route, path_values) = find(&head)?;
     if route.method == Method::POST {
         browser::require_json(&head)?;
@@ -175,6 +175,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
     }
     let call = Call {
         api,
+        event_streams,
         rpc: action.rpc,
         path_values,
         query,

@@ -29,7 +29,7 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
     let request = headers
         .iter()
         .fold(request, |request, (name, value)| request.header(*name, *value));
-    let port = ClientPort::new(Api::default(), Router::new(), &["roster.example".into()]);
+    let port = ClientPort::new(Api::default(), Router::new(), &["roster.example".into()], Quota::new(1));
     let response = port.oneshot(request.body(body.into()).unwrap()).await.unwrap();
     let status = response.status();
     let body = axum::body::to_bytes(Body::new(response.into_body()), usize::MAX)

@@ -20,17 +20,16 @@ use futures_util::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
-    sync::{Notify, OwnedSemaphorePermit, Semaphore},
+    sync::{Notify, OwnedSemaphorePermit},
     time::Instant,
 };
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-const PEER_ACCEPT_OPTIONS: AcceptOptions = AcceptOptions {
-    // Each peer has one connection per `ConnectionClass`, and briefly more when it reconnects.
-    max_connections: 128,
-    preface_timeout: Duration::from_secs(5),
-    evict_pending: true,
-};
+use crate::quota::Quota;
+
+/// Each peer has one connection per `ConnectionClass`, and briefly more when it reconnects.
+const PEER_CONNECTIONS_MAX: usize = 128;
+const PEER_PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The length of the HTTP/2 preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 /// The maximum time that a new connection waits for an evicted connection to release its permit.
@@ -43,12 +42,16 @@ const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the connections on the peer port as an infinite stream.
 pub(super) fn connections(listener: TcpListener) -> impl Stream<Item = io::Result<Connection>> + Send {
     let accept = |mut acceptor: Acceptor| async move { Some((acceptor.accept().await.map(Ok), acceptor)) };
-    stream::unfold(Acceptor::new(listener, PEER_ACCEPT_OPTIONS), accept).filter_map(future::ready)
+    let options = AcceptOptions {
+        connections: Quota::new(PEER_CONNECTIONS_MAX),
+        preface_timeout: PEER_PREFACE_TIMEOUT,
+        evict_pending: true,
+    };
+    stream::unfold(Acceptor::new(listener, options), accept).filter_map(future::ready)
 }
 
-#[derive(Clone, Copy)]
 pub(crate) struct AcceptOptions {
-    pub(crate) max_connections: usize,
+    pub(crate) connections: Quota,
     pub(crate) preface_timeout: Duration,
     /// If true, a new connection that exceeds the limit evicts the oldest connection still waiting for its HTTP/2
     /// preface.
@@ -58,7 +61,6 @@ pub(crate) struct AcceptOptions {
 pub(crate) struct Acceptor {
     listener: TcpListener,
     options: AcceptOptions,
-    permits: Arc<Semaphore>,
     /// One signal per pending connection, oldest first. Notifying a signal closes its connection.
     close_signals: VecDeque<Weak<Notify>>,
     logged_at: Option<Instant>,
@@ -69,7 +71,6 @@ impl Acceptor {
         Self {
             listener,
             options,
-            permits: Arc::new(Semaphore::new(options.max_connections)),
             close_signals: VecDeque::new(),
             logged_at: None,
         }
@@ -117,14 +118,14 @@ impl Acceptor {
 
     /// Returns a permit for a connection. If there is none, tries to evict the oldest pending connection.
     async fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+        if let Some(permit) = self.options.connections.try_acquire() {
             return Some(permit);
         }
         let oldest =
             std::iter::from_fn(|| self.close_signals.pop_front()).find_map(|close_signal| close_signal.upgrade())?;
         oldest.notify_one();
-        let permit = Arc::clone(&self.permits).acquire_owned();
-        tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()?.ok()
+        let permit = self.options.connections.acquire();
+        tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()
     }
 }
 
@@ -210,7 +211,7 @@ mod tests {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut sockets = Vec::new();
-        for _ in 0..PEER_ACCEPT_OPTIONS.max_connections {
+        for _ in 0..PEER_CONNECTIONS_MAX {
             let mut client = TcpStream::connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
             client.write_all(PREFACE).await.unwrap();
@@ -234,7 +235,7 @@ mod tests {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut sockets = Vec::new();
-        for _ in 0..PEER_ACCEPT_OPTIONS.max_connections {
+        for _ in 0..PEER_CONNECTIONS_MAX {
             let client = TcpStream::connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
             // Like the real server, drop the connection when a read fails.
@@ -259,7 +260,7 @@ mod tests {
         assert_eq!(slow.read(&mut bytes).await.unwrap(), 1);
         tokio::time::pause();
         client.write_all(&PREFACE[1..2]).await.unwrap();
-        tokio::time::advance(PEER_ACCEPT_OPTIONS.preface_timeout * 2).await;
+        tokio::time::advance(PEER_PREFACE_TIMEOUT * 2).await;
         let error = slow.read(&mut bytes).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         slow.read(&mut bytes)
@@ -277,7 +278,7 @@ mod tests {
         let mut bytes = [0; PREFACE_BYTES];
         node.read_exact(&mut bytes).await.unwrap();
         tokio::time::pause();
-        tokio::time::advance(PEER_ACCEPT_OPTIONS.preface_timeout * 2).await;
+        tokio::time::advance(PEER_PREFACE_TIMEOUT * 2).await;
         assert!(node.read(&mut bytes).now_or_never().is_none());
     }
 }

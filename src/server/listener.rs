@@ -20,6 +20,7 @@ use crate::{
     config::PortConfig,
     http::ClientPort,
     peer::{AcceptOptions, Acceptor, Connection},
+    quota::Quota,
 };
 
 /// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
@@ -43,6 +44,24 @@ const UNREAD_TIMEOUT_MS: u32 = 300_000;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between two log messages about rejected connections.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The limits of the client port. Clones share their state.
+#[derive(Clone)]
+pub(super) struct ClientQuotas {
+    pub(super) connections: Quota,
+    pub(super) event_streams: Quota,
+}
+
+impl ClientQuotas {
+    pub(super) fn new() -> Self {
+        let connections = file_limit::max_clients(CLIENT_CONNECTIONS_MAX);
+        Self {
+            connections: Quota::new(connections),
+            // With HTTP/1, each stream occupies a connection. Leave the other half for renewals and probes.
+            event_streams: Quota::new(connections / 2),
+        }
+    }
+}
 
 pub(super) struct Listener {
     pub(super) socket: TcpListener,
@@ -80,13 +99,13 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves the client port until `stop` is cancelled. Returns when all connections have closed.
-pub(super) async fn serve(listener: TcpListener, service: ClientPort, stop: CancellationToken) {
+pub(super) async fn serve(listener: TcpListener, connections: Quota, service: ClientPort, stop: CancellationToken) {
     // HTTP/1 has no pings, so let the kernel close connections whose clients don't read. They inherit this option.
     if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&listener, UNREAD_TIMEOUT_MS) {
         tracing::warn!(%error, "cannot set TCP_USER_TIMEOUT on the client port");
     }
     let options = AcceptOptions {
-        max_connections: file_limit::max_clients(CLIENT_CONNECTIONS_MAX),
+        connections: connections.clone(),
         preface_timeout: HEADER_TIMEOUT,
         // At the connection limit, close new connections immediately, so that their clients fail over to another node.
         evict_pending: false,
@@ -101,7 +120,7 @@ pub(super) async fn serve(listener: TcpListener, service: ClientPort, stop: Canc
         } else if logged_at.is_none_or(|time| time.elapsed() > REJECTION_LOG_INTERVAL) {
             logged_at = Some(Instant::now());
             tracing::warn!(
-                connections = options.max_connections,
+                connections = connections.limit(),
                 "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
             );
         }

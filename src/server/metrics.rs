@@ -8,14 +8,14 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::node_storage::NodeStorage;
+use super::{listener::ClientQuotas, node_storage::NodeStorage};
 use crate::{
     node::Node,
     raft::{DiskSpace, Role},
     telemetry,
 };
 
-pub(super) fn render(node: &Node, storage: &NodeStorage) -> String {
+pub(super) fn render(node: &Node, storage: &NodeStorage, quotas: &ClientQuotas) -> String {
     let (log, usable_disk_bytes) = (storage.log.stats(), storage.usable_bytes.load(Ordering::Relaxed));
     let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
     let disk_full = node.raft().disk_space() >= DiskSpace::Full;
@@ -32,6 +32,9 @@ pub(super) fn render(node: &Node, storage: &NodeStorage) -> String {
         ("revision", "The registry's revision on this node", state.revision().0),
         ("instances", "Registered instances", state.instance_count() as u64),
         ("leases", "Active leases", state.lease_count() as u64),
+        ("client_connections", "Open connections on the client port", quotas.connections.used() as u64),
+        ("client_connections_limit", "The maximum number of client connections", quotas.connections.limit() as u64),
+        ("event_streams", "Open HTTP event streams", quotas.event_streams.used() as u64),
         ("watches", "Open watches on this node", hub.watches as u64),
         ("watch_queued_bytes", "The total size of all watch queues in bytes", hub.queued_bytes),
         ("watch_history_changes", "The number of changes in the watch history", hub.history_changes as u64),

@@ -14,7 +14,7 @@ use super::{
     ServerError,
     bootstrap::{self, Bootstrap},
     disk,
-    listener::{self, Listener},
+    listener::{self, ClientQuotas, Listener},
     monitoring,
     node_storage::NodeStorage,
     watchdog,
@@ -75,9 +75,11 @@ impl RunningNode {
         let monitored_node = Arc::new(OnceLock::new());
         let api = Api::default();
         api.set_readiness(Readiness::NotReady).await;
-        let monitoring = monitoring::router(monitored_node.clone(), storage.clone());
-        let client_port = ClientPort::new(api.clone(), monitoring, &config.allowed_hosts);
-        tasks.spawn(listener::serve(client.socket, client_port, stop_client_port.clone()));
+        let quotas = ClientQuotas::new();
+        let monitoring = monitoring::router(monitored_node.clone(), storage.clone(), quotas.clone());
+        let client_port = ClientPort::new(api.clone(), monitoring, &config.allowed_hosts, quotas.event_streams);
+        let stop = stop_client_port.clone();
+        tasks.spawn(listener::serve(client.socket, quotas.connections, client_port, stop));
         let bootstrap = Bootstrap::new(config.name.clone(), client.address.clone(), data_dir, has_log);
         let peer_service = PeerService::new(Arc::new(bootstrap.clone()));
         let shutdown = stop_peer_port.clone().cancelled_owned();

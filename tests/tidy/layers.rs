@@ -35,6 +35,7 @@ const NONDETERMINISTIC_ITEMS: &[&str] = &[
 pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "model", imports: &[], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "blocking", imports: &[], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
+    Layer { name: "quota", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "registry", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "lease_clock", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer {
@@ -44,7 +45,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer { name: "storage", imports: &["model"], banned: &["tonic", "openraft", "tokio::net"] },
     Layer { name: "watch", imports: &["model", "registry"], banned: &["tonic", "openraft", "rocksdb", "tokio::net"] },
-    Layer { name: "peer", imports: &["model", "wire"], banned: &["openraft", "rocksdb"] },
+    Layer { name: "peer", imports: &["model", "quota", "wire"], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "raft",
         imports: &["blocking", "model", "registry", "wire", "storage", "watch", "peer"],
@@ -61,7 +62,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         banned: &["openraft", "rocksdb"],
     },
     // The HTTP API only reaches the node through the gRPC services.
-    Layer { name: "http", imports: &["blocking", "model", "wire", "service"], banned: &["openraft", "rocksdb"] },
+    Layer { name: "http", imports: &["blocking", "model", "quota", "wire", "service"], banned: &["openraft", "rocksdb"] },
     // `config` imports `raft` to convert settings into Raft options.
     Layer { name: "config", imports: &["model", "wire", "raft"], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
@@ -69,7 +70,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
-            "service", "http", "config", "telemetry",
+            "quota", "service", "http", "config", "telemetry",
         ],
         banned: &["openraft", "rocksdb"],
     },

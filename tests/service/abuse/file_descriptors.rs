@@ -4,7 +4,11 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpStream,
+    time::Instant,
+};
 
 use super::{canary::Canary, frames::RawConnection};
 use crate::harness::processes::{Cluster, TIMEOUT};
@@ -100,4 +104,47 @@ async fn node_rejoins_during_flood_of_silent_connections() {
     cluster.nodes[other].wait_ready().await;
     assert!(!flood_task.is_finished(), "the node was ready only after the flood");
     flood_task.await.expect("the task doesn't panic");
+}
+
+/// Sends an HTTP/1 request, and returns the status line and the open connection.
+async fn http_get(address: SocketAddr, path: &str, accept: &str) -> (String, BufReader<TcpStream>) {
+    let mut stream = BufReader::new(TcpStream::connect(address).await.expect("the port is open"));
+    let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\naccept: {accept}\r\n\r\n");
+    stream
+        .write_all(request.as_bytes())
+        .await
+        .expect("the connection is open");
+    let mut status = String::new();
+    stream.read_line(&mut status).await.expect("the node responds");
+    (status.trim().to_owned(), stream)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_leave_connections_for_probes() {
+    let mut cluster = Cluster::stopped(1);
+    cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
+    cluster.nodes[0].wait_ready().await;
+    let address = cluster.nodes[0].addresses.client;
+    let open_stream = async || http_get(address, "/v1/services/web", "text/event-stream").await;
+    let mut streams = Vec::new();
+    let rejection = loop {
+        match open_stream().await {
+            (status, stream) if status == "HTTP/1.1 200 OK" => streams.push(stream),
+            (status, _) => break status,
+        }
+    };
+    assert_eq!(
+        (rejection.as_str(), streams.len()),
+        ("HTTP/1.1 429 Too Many Requests", 64)
+    );
+    assert_eq!(http_get(address, "/livez", "*/*").await.0, "HTTP/1.1 200 OK");
+
+    streams.pop();
+    let deadline = Instant::now() + TIMEOUT;
+    while open_stream().await.0 != "HTTP/1.1 200 OK" {
+        assert!(
+            Instant::now() < deadline,
+            "a closed stream still counts towards the limit"
+        );
+    }
 }
