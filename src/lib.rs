@@ -29,5 +29,9 @@ pub mod service;
 pub mod storage;
 #[cfg(feature = "server")]
 pub mod telemetry;
+#[cfg(feature = "server")]
+mod throttle;
+#[cfg(feature = "server")]
+pub mod transport;
 pub mod watch;
 pub mod wire;

@@ -1,14 +1,15 @@
-//! `roster cluster status` and `roster cluster members`.
+//! The `roster cluster` commands, and the implementation of `roster cluster status`.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Subcommand;
 use futures_util::future::join_all;
 use roster_api::{time::duration_from_proto, v1};
-use roster_client::{Client, Endpoint, Error, ErrorKind, Options};
+use roster_client::{Client, Endpoint, Error, ErrorKind};
 
 use super::{
     failure::{Failure, error_object},
+    members::{PromoteArgs, RemoveArgs, TransferArgs, print_members},
     session::Session,
     settings::SettingsArgs,
     table::{Table, format_age, or_dash},
@@ -30,8 +31,14 @@ Examples:
   roster cluster status -o json | jq -r 'select(.role == \"leader\") | .header.node'")]
     Status,
     /// Lists the members of the cluster
+    ///
+    /// LAG is the number of log entries that a member is behind the leader. A learner receives the log, but has no
+    /// vote.
     #[command(after_help = "Examples:\n  roster cluster members")]
     Members,
+    Promote(PromoteArgs),
+    Remove(RemoveArgs),
+    Transfer(TransferArgs),
     Settings(SettingsArgs),
 }
 
@@ -40,20 +47,12 @@ impl ClusterCommand {
         match self {
             Self::Status => print_status(session).await,
             Self::Members => print_members(session).await,
+            Self::Promote(args) => args.run(session).await,
+            Self::Remove(args) => args.run(session).await,
+            Self::Transfer(args) => args.run(session).await,
             Self::Settings(args) => args.run(session).await,
         }
     }
-}
-
-async fn print_members(session: &mut Session) -> Result<(), Failure> {
-    let response = session.client.members().await?;
-    let table = Table::new(&response.members)
-        .column("NODE", |member| &member.name)
-        .column("ID", |member| member.member_id)
-        .column("ROLE", |member| member.role().as_str_name().to_ascii_lowercase())
-        .column("CLIENT", |member| &member.client_address)
-        .column("PEER", |member| &member.peer_address);
-    session.output.print_response(&response, || table.lines())
 }
 
 /// The status of one node, or the error if it can't be reached.
@@ -69,7 +68,11 @@ async fn print_status(session: &mut Session) -> Result<(), Failure> {
     let client = session
         .client
         .with_timeout(session.timeout.unwrap_or(NODE_STATUS_TIMEOUT));
-    let nodes = query_all_nodes(&client).await;
+    let nodes = if client.endpoints().first().is_unix() {
+        query_through_node(&client).await?
+    } else {
+        query_all_nodes(&client).await
+    };
     if session.output.is_json() {
         for node in &nodes {
             session.output.print_line(&to_json(node)?)?;
@@ -96,14 +99,35 @@ fn lacks_quorum(nodes: &[NodeStatusResult]) -> bool {
     !statuses.is_empty() && statuses.iter().all(|status| !status.lease_clock_running)
 }
 
+/// Has one node query the others. The user of an admin socket may lack the CA to query them directly.
+async fn query_through_node(client: &Client) -> Result<Vec<NodeStatusResult>, Error> {
+    let convert = |v1::MemberStatus { member, status, error }| {
+        let v1::Member {
+            name,
+            client_address: address,
+            ..
+        } = member.unwrap_or_default();
+        let result = status.ok_or_else(|| Error::new(&address, ErrorKind::Unreachable(error)));
+        NodeStatusResult { name, address, result }
+    };
+    Ok(client
+        .cluster_status()
+        .await?
+        .members
+        .into_iter()
+        .map(convert)
+        .collect())
+}
+
 /// Queries the status of all configured endpoints, and then of any members that aren't among them.
 async fn query_all_nodes(client: &Client) -> Vec<NodeStatusResult> {
-    let (endpoints, options) = (client.endpoints().as_slice(), client.options());
+    let endpoints = client.endpoints().as_slice();
     let addresses = endpoints.iter().map(Endpoint::to_string);
-    let mut nodes = join_all(addresses.map(|address| query_node(options, address, None))).await;
+    let mut nodes = join_all(addresses.map(|address| query_node(client, address, None))).await;
     let members = list_members(client, &nodes).await;
-    for node in nodes.iter_mut().filter(|node| node.result.is_err()) {
-        if let Some(member) = members.iter().find(|member| member.client_address == node.address) {
+    for (node, endpoint) in nodes.iter_mut().zip(endpoints).filter(|(node, _)| node.result.is_err()) {
+        let is_at_endpoint = |member: &&v1::Member| endpoint.sibling(&member.client_address).as_ref() == Ok(endpoint);
+        if let Some(member) = members.iter().find(is_at_endpoint) {
             node.name.clone_from(&member.name);
         }
     }
@@ -113,16 +137,31 @@ async fn query_all_nodes(client: &Client) -> Vec<NodeStatusResult> {
     nodes.retain(|node| node.name.is_empty() || names.insert(node.name.clone()));
     let other_members = members.into_iter().filter(|member| !names.contains(&member.name));
     nodes.extend(
-        join_all(other_members.map(|member| query_node(options, member.client_address, Some(member.name)))).await,
+        join_all(other_members.map(|member| query_node(client, member.client_address, Some(member.name)))).await,
     );
     nodes.sort_by_key(|node| (node.name.is_empty(), node.name.clone()));
     nodes
 }
 
 /// Requests the status of one node. `name` defaults to the name in the response.
-async fn query_node(options: &Options, address: String, name: Option<String>) -> NodeStatusResult {
-    let result = match address.parse::<Endpoint>() {
-        Ok(endpoint) => Client::for_node(endpoint, options.clone()).node_status().await,
+async fn query_node(client: &Client, mut address: String, name: Option<String>) -> NodeStatusResult {
+    // Members advertise their addresses without a scheme.
+    let endpoint = match name {
+        Some(_) => client.endpoints().first().sibling(&address),
+        None => address.parse(),
+    };
+    let result = match endpoint {
+        Ok(endpoint) => {
+            address = endpoint.to_string();
+            let result = Client::for_node(endpoint, client.options().clone()).node_status().await;
+            result.and_then(|status| match header(&status).node {
+                other if name.as_ref().is_some_and(|name| *name != other) => {
+                    let cause = format!("{other} responds at this address: check --client-advertise-addr");
+                    Err(Error::new(&address, ErrorKind::Unreachable(cause)))
+                }
+                _ => Ok(status),
+            })
+        }
         Err(error) => Err(Error::new(&address, ErrorKind::Unreachable(error.to_string()))),
     };
     let name = name.unwrap_or_else(|| result.as_ref().map(header).unwrap_or_default().node);

@@ -2,7 +2,10 @@
 
 use std::io;
 
-use roster_api::error::{Reason, WriteOutcome};
+use roster_api::{
+    error::{Reason, WriteOutcome},
+    transport::HANDSHAKE_FAILED,
+};
 use roster_client::{Error, ErrorKind};
 use tonic::Code;
 
@@ -91,6 +94,13 @@ fn format_call_error(error: &Error) -> String {
 
 fn advice(error: &Error) -> Option<&'static str> {
     match &error.kind {
+        ErrorKind::Unreachable(cause) if cause.starts_with(HANDSHAKE_FAILED) => {
+            Some("check the scheme and the host name in --endpoints, and --ca or ROSTER_CA")
+        }
+        ErrorKind::Unreachable(..) if error.endpoint.starts_with("unix:") => {
+            Some("check that the node is running, and that this user can open its data directory")
+        }
+        ErrorKind::Grpc(Code::Unauthenticated, _) => Some("pass the cluster's CA with --ca or ROSTER_CA"),
         ErrorKind::Unreachable(..) => {
             Some("check that the cluster is running, and set its address with --endpoints or ROSTER_ENDPOINTS")
         }
@@ -120,15 +130,17 @@ fn advice(error: &Error) -> Option<&'static str> {
             }
             Reason::DiskFull => Some("free up disk space on the nodes, or deregister instances"),
             Reason::TokenInvalid | Reason::NotAllowed => Some("contact the cluster administrator"),
-            Reason::MemberNotFound => Some("`roster cluster members` shows the members"),
+            Reason::MemberNotFound | Reason::MembershipInProgress | Reason::NotCaughtUp => {
+                Some("`roster cluster members` shows the state of the members")
+            }
+            Reason::QuorumAtRisk => Some("repair or remove the other voters first; see `roster cluster members`"),
+            Reason::TooManyMembers => Some("remove a member first"),
             Reason::FormatNotActive => {
                 Some("upgrade all nodes, then wait a minute; `roster cluster status -o wide` shows their versions")
             }
             Reason::InvalidField
             | Reason::PageExpired
             | Reason::LastVoter
-            | Reason::MembershipInProgress
-            | Reason::NotCaughtUp
             | Reason::TooManyWatches
             | Reason::OutcomeUnknown => None,
         },

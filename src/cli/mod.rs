@@ -6,6 +6,8 @@
 //! The `failure` module defines the exit codes, and `roster --help` documents them.
 
 mod bench;
+#[cfg(feature = "server")]
+mod cert;
 mod check;
 mod cluster;
 mod edit;
@@ -14,6 +16,7 @@ mod health;
 mod instance;
 mod lease;
 mod list;
+mod members;
 mod output;
 mod process;
 mod register;
@@ -25,6 +28,8 @@ mod server;
 mod session;
 mod settings;
 mod signals;
+#[cfg(feature = "server")]
+mod snapshot;
 mod table;
 mod values;
 mod wait;
@@ -99,9 +104,17 @@ enum Command {
     /// Manages leases
     #[command(subcommand)]
     Lease(LeaseCommand),
-    /// Inspects the cluster and manages its settings
+    /// Inspects the cluster, and manages its members and settings
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Saves and inspects backups
+    ///
+    /// To restore a backup, start a new cluster with empty data directories and `roster server --restore FILE`.
+    #[cfg(feature = "server")]
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    #[cfg(feature = "server")]
+    Cert(cert::CertArgs),
     Health(HealthArgs),
     /// Measures the performance of a cluster
     #[command(subcommand)]
@@ -142,8 +155,24 @@ pub fn main() -> ExitCode {
 }
 
 impl Command {
-    fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
+    fn calls_cluster(&self) -> bool {
         match self {
+            #[cfg(feature = "server")]
+            Self::Server(_) | Self::Dev(_) | Self::Cert(_) => false,
+            Self::Completion { .. } => false,
+            _ => true,
+        }
+    }
+
+    fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
+        if self.calls_cluster() {
+            session.load_ca()?;
+        }
+        match self {
+            #[cfg(feature = "server")]
+            Self::Cert(args) => args.run(&mut session.output),
+            #[cfg(feature = "server")]
+            Self::Snapshot(command) => block_on(command.run(session)),
             #[cfg(feature = "server")]
             Self::Server(options) => server::run(*options, &mut session.output),
             #[cfg(feature = "server")]

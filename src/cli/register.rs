@@ -7,6 +7,7 @@ use std::{
 
 use clap::Args;
 use roster_api::{
+    error::Reason,
     time::{duration_from_proto, duration_to_proto, format_duration},
     v1::{self, register_request::Hold, register_response::Outcome},
 };
@@ -238,6 +239,11 @@ impl RegistrationReporter {
                 if !std::mem::replace(&mut self.is_retrying, true) {
                     output.print_recoverable_error("trying again", error);
                 }
+            }
+            RegistrationState::Failed(error) if error.reason() == Some(Reason::Fenced) => {
+                let consequence = "another process has taken over or removed the instance, so it is no longer \
+                                   registered; restart this process, with its own --id if both should run";
+                output.print_recoverable_error(consequence, error);
             }
             RegistrationState::Failed(error) => {
                 output.print_recoverable_error("the instance is no longer registered", error);

@@ -2,7 +2,18 @@
 //!
 //! The child process and its registration run concurrently, so an unavailable cluster never delays the child.
 
-use std::{convert::Infallible, ffi::OsString, io, net::Ipv4Addr, process::ExitCode, time::Duration};
+use std::{
+    convert::Infallible,
+    ffi::OsString,
+    io,
+    net::Ipv4Addr,
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
+    process::ExitCode,
+    time::Duration,
+};
 
 use clap::Args;
 use futures_util::future::OptionFuture;
@@ -10,7 +21,7 @@ use roster_api::{
     time::format_duration,
     v1::{self, instance::Status},
 };
-use roster_client::{DEFAULT_TTL, Registration};
+use roster_client::{Client, DEFAULT_TTL, Registration};
 use tokio::{
     net::{TcpSocket, TcpStream},
     time::timeout,
@@ -40,7 +51,8 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// The instance is STARTING until its first port accepts connections, then UP, and is deregistered when the command
 /// exits. The signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The exit code is that of the
-/// command, or 128 + N if signal N killed it. If another program already listens on the port, the command isn't started.
+/// command, or 128 + N if signal N killed it. If another program already listens on the port, the command isn't
+/// started.
 ///
 /// With --check, the instance is UP once a probe succeeds, and DOWN while the probes fail. The metadata entry "check"
 /// then holds the reason. The check never changes DRAINING. An instance that changes more than 5 times in a minute
@@ -48,7 +60,7 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// If the cluster is unavailable, the command starts anyway, and the instance is registered later. It is also
 /// registered again if its lease is lost. If roster itself is killed with SIGKILL, the instance remains until its
-/// lease expires.
+/// lease expires. If a newer process registers the same id, the command keeps running without a registration.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -87,9 +99,7 @@ impl RunArgs {
         // Validate the key and the check now, so that a usage error is reported before the child process starts.
         self.instance.key(session)?;
         self.check.health_check("", &self.instance)?;
-        if !self.allow_open_port {
-            self.check_port_is_free().await?;
-        }
+        let _port_lock = self.claim_port().await?;
         let mut registrar = Registrar {
             args: &self,
             session,
@@ -122,28 +132,37 @@ impl RunArgs {
         result.map(process::exit_code)
     }
 
-    /// Fails if another program listens on the instance's first TCP port. That program would make the instance UP. If it
-    /// is registered under the default id, this process would also take over its record and then remove it.
-    async fn check_port_is_free(&self) -> Result<(), Failure> {
+    /// Fails if another program listens on the instance's first TCP port. That program would make the instance UP. If
+    /// it is registered under the default id, this process would also take over its record and then remove it.
+    ///
+    /// Returns a lock that makes another `roster run` fail likewise, even before the command has opened the port.
+    async fn claim_port(&self) -> Result<Option<UnixDatagram>, Failure> {
         let instance = v1::Instance {
             address: self.instance.address.clone().unwrap_or_default(),
             ports: self.instance.ports.clone(),
             ..Default::default()
         };
-        let Some(tcp_port @ (host, port)) = &tcp_port(&instance) else {
-            return Ok(());
+        let Some(tcp_port @ (host, port)) = &tcp_port(&instance).filter(|_| !self.allow_open_port) else {
+            return Ok(None);
         };
         let is_in_use = match host.as_str() {
             "" => has_local_listener(*port),
             _ => accepts_connections(tcp_port).await,
         };
-        if is_in_use {
+        // The kernel releases the name of an abstract socket when its process exits, however that happens.
+        let name = SocketAddr::from_abstract_name(format!("roster-run/{host}:{port}"));
+        let lock = name.and_then(|name| UnixDatagram::bind_addr(&name));
+        if is_in_use
+            || lock
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        {
             return Err(Failure::Other(format!(
                 "port {port} is already in use: stop the other program, choose another --port, or pass \
                  --allow-open-port if this is expected"
             )));
         }
-        Ok(())
+        Ok(lock.ok())
     }
 }
 
@@ -213,7 +232,8 @@ impl Registrar<'_> {
             tokio::select! {
                 Some(()) = OptionFuture::from(self.pending_port.as_ref().map(wait_until_open)) => {
                     self.pending_port = None;
-                    let status = self.args.instance.status.unwrap_or(Status::Up);
+                    let status = status_set_by_operator(&self.session.client, registration).await;
+                    let status = status.or(self.args.instance.status).unwrap_or(Status::Up);
                     registration.update(|instance| instance.set_status(status));
                 }
                 state = registration.changed() => reporter.report_with_status(&mut self.session.output, &key, &state),
@@ -233,6 +253,17 @@ impl Registrar<'_> {
         let note = format!("cannot deregister {key}: {error}; its lease expires within {ttl}");
         self.session.output.print_note(&note);
     }
+}
+
+/// Returns the status of a starting instance if another client has changed it, such as by draining it.
+async fn status_set_by_operator(client: &Client, registration: &Registration) -> Option<Status> {
+    let request = v1::GetRequest {
+        key: Some(registration.is_registered().then(|| registration.key().clone())?),
+        read: None,
+    };
+    let record = client.with_timeout(CONNECT_TIMEOUT).get(request).await.ok()?.instance?;
+    let is_own = record.incarnation == registration.incarnation();
+    (is_own && record.status() != Status::Starting).then(|| record.status())
 }
 
 /// Returns the host and number of the first port that isn't UDP.

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{failure::Failure, output::Output};
-use crate::server::{self, DevOptions, ServerError, ServerOptions};
+use crate::server::{self, DevCluster, DevOptions, ServerError, ServerOptions};
 
 impl From<ServerError> for Failure {
     fn from(error: ServerError) -> Self {
@@ -25,17 +25,26 @@ pub(super) fn run(options: ServerOptions, output: &mut Output) -> Result<(), Fai
 
 pub(super) fn run_dev(options: &DevOptions, output: &mut Output) -> Result<(), Failure> {
     let mut print_result = Ok(());
-    server::run_dev(options, |endpoints| print_result = print_endpoints(output, endpoints))?;
+    server::run_dev(options, |cluster| print_result = print_endpoints(output, cluster))?;
     print_result
 }
 
-fn print_endpoints(output: &mut Output, endpoints: &[String]) -> Result<(), Failure> {
+fn print_endpoints(output: &mut Output, DevCluster { endpoints, ca }: &DevCluster) -> Result<(), Failure> {
+    let ca = ca.as_ref().map(|path| path.to_string_lossy());
     if output.is_json() {
-        output.print_line(&json!({ "endpoints": endpoints }).to_string())?;
+        let mut object = json!({ "endpoints": endpoints });
+        if let Some(ca) = ca {
+            object["ca"] = ca.into();
+        }
+        output.print_line(&object.to_string())?;
     } else {
         output.print_line(&format!("export ROSTER_ENDPOINTS={}", endpoints.join(",")))?;
+        if let Some(ca) = &ca {
+            output.print_line(&format!("export ROSTER_CA='{}'", ca.replace('\'', r"'\''")))?;
+        }
         if let Some(endpoint) = endpoints.first() {
-            output.print_note(&format!("the web UI is at http://{endpoint}/ui/"));
+            let scheme = if ca.is_some() { "" } else { "http://" };
+            output.print_note(&format!("the web UI is at {scheme}{endpoint}/ui/"));
         }
         output.print_note("the cluster is ready; press Ctrl-C to stop it");
     }

@@ -9,8 +9,12 @@ use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 use serde::Deserialize;
 
 use crate::{
-    model::{NodeName, limits::INITIAL_MEMBERS_MAX},
+    model::{
+        NodeName,
+        limits::{MEMBERS_MAX, VOTERS_MAX},
+    },
     raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
+    transport::TlsConfig,
     wire::text::parse_duration,
 };
 
@@ -23,7 +27,7 @@ const COMPACTION_SETTING_MIN: u64 = 100;
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Settings {
-    /// This node's name, as listed in --initial-cluster
+    /// This node's name, which must be unique in the cluster
     #[arg(long, env = "ROSTER_NAME")]
     pub name: Option<String>,
     /// Directory for the log and the snapshots; created if missing
@@ -44,7 +48,22 @@ pub struct Settings {
     /// Names and peer addresses of all initial nodes, in the same order on each; ignored once the node has data
     #[arg(long, env = "ROSTER_INITIAL_CLUSTER", value_name = "NAME=HOST:PORT,…")]
     pub initial_cluster: Option<String>,
-    /// Allow non-loopback addresses; traffic is neither encrypted nor authenticated
+    /// Peer addresses of running nodes; a node without data joins their cluster as a learner
+    #[arg(long, env = "ROSTER_JOIN", value_name = "HOST:PORT,…")]
+    pub join: Option<String>,
+    /// Backup to start a new cluster from, on the first node of --initial-cluster; ignored once the node has data
+    #[arg(long, env = "ROSTER_RESTORE", value_name = "FILE")]
+    pub restore: Option<PathBuf>,
+    /// Use TLS on both ports, with tls.crt, tls.key and ca.crt from this directory; see `roster cert`
+    #[arg(long, env = "ROSTER_TLS", value_name = "DIR")]
+    pub tls: Option<PathBuf>,
+    /// Directory with another tls.crt and tls.key for the client port
+    #[arg(long, env = "ROSTER_CLIENT_TLS", value_name = "DIR")]
+    pub client_tls: Option<PathBuf>,
+    /// Also allow plain text on both ports, while a running cluster switches to TLS; keep --insecure meanwhile
+    #[arg(long, env = "ROSTER_TLS_OPTIONAL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub tls_optional: Option<bool>,
+    /// Allow non-loopback addresses without TLS; traffic is neither encrypted nor authenticated
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub insecure: Option<bool>,
     /// Host names under which browsers and HTTP clients may reach this node, besides localhost and the client addresses
@@ -111,10 +130,17 @@ pub struct Config {
     pub data_dir: PathBuf,
     pub client: PortConfig,
     pub peer: PortConfig,
-    /// The names and peer addresses of the initial nodes. An empty list means a single-node cluster.
+    /// The names and peer addresses of the initial nodes. Without `join`, an empty list means a single-node cluster.
     pub initial_cluster: Vec<(NodeName, String)>,
+    /// The peer addresses of nodes whose cluster this node joins if it has no data.
+    pub join: Vec<String>,
+    /// The time for which an empty node listens for calls from an existing cluster before it founds one alone.
+    pub founding_delay: Duration,
+    /// The backup that a new cluster starts from.
+    pub restore: Option<PathBuf>,
+    pub tls: Option<TlsConfig>,
     /// True if the node may listen on addresses other than loopback.
-    pub insecure: bool,
+    pub allows_remote: bool,
     /// The additional host names that HTTP requests may use, in lower case.
     pub allowed_hosts: Vec<String>,
     pub timings: Timings,
@@ -145,6 +171,11 @@ impl Settings {
             client_advertise_addr: self.client_advertise_addr.or(fallback.client_advertise_addr),
             peer_advertise_addr: self.peer_advertise_addr.or(fallback.peer_advertise_addr),
             initial_cluster: self.initial_cluster.or(fallback.initial_cluster),
+            join: self.join.or(fallback.join),
+            restore: self.restore.or(fallback.restore),
+            tls: self.tls.or(fallback.tls),
+            client_tls: self.client_tls.or(fallback.client_tls),
+            tls_optional: self.tls_optional.or(fallback.tls_optional),
             insecure: self.insecure.or(fallback.insecure),
             allowed_host: self.allowed_host.or(fallback.allowed_host),
             heartbeat: self.heartbeat.or(fallback.heartbeat),
@@ -176,9 +207,11 @@ impl Settings {
             listen: self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT).to_owned(),
             advertise: self.peer_advertise_addr.clone(),
         };
-        let insecure = self.insecure.unwrap_or(false);
-        client.validate("client-advertise-addr", insecure)?;
-        peer.validate("peer-advertise-addr", insecure)?;
+        let tls = self.tls_config()?;
+        // With `--tls-optional`, the peer port still accepts anyone.
+        let allows_remote = tls.as_ref().is_some_and(|tls| !tls.is_optional) || self.insecure == Some(true);
+        client.validate("client-advertise-addr", allows_remote)?;
+        peer.validate("peer-advertise-addr", allows_remote)?;
         let limit = |setting, value: Option<u64>, default| match value.unwrap_or(default) {
             ..COMPACTION_SETTING_MIN => invalid(setting, format!("must be at least {COMPACTION_SETTING_MIN}")),
             value => Ok(value),
@@ -190,7 +223,11 @@ impl Settings {
             client,
             peer,
             initial_cluster: initial_cluster.transpose()?.unwrap_or_default(),
-            insecure,
+            join: self.join.as_deref().map(parse_join).transpose()?.unwrap_or_default(),
+            founding_delay: self.timings()?.election_max,
+            restore: self.restore.clone(),
+            tls,
+            allows_remote,
             allowed_hosts: self
                 .allowed_host
                 .iter()
@@ -201,6 +238,20 @@ impl Settings {
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
             log_kept_entries: limit("log-kept-entries", self.log_kept_entries, LOG_KEPT_ENTRIES)?,
         })
+    }
+
+    fn tls_config(&self) -> Result<Option<TlsConfig>, ConfigError> {
+        let is_optional = self.tls_optional == Some(true);
+        match &self.tls {
+            Some(directory) => Ok(Some(TlsConfig {
+                directory: directory.clone(),
+                client_directory: self.client_tls.as_ref().unwrap_or(directory).clone(),
+                is_optional,
+            })),
+            None if self.client_tls.is_some() => invalid("client-tls", "requires --tls"),
+            None if is_optional => invalid("tls-optional", "requires --tls"),
+            None => Ok(None),
+        }
     }
 
     fn timings(&self) -> Result<Timings, ConfigError> {
@@ -229,10 +280,36 @@ impl Settings {
 }
 
 impl Config {
-    /// Checks that the initial cluster lists this node with its own address. Only needed on first start, because the
-    /// list is ignored once the node has data.
+    /// Returns true if this node can only join a running cluster, and takes no part in forming a new one.
+    pub(crate) fn only_joins(&self) -> bool {
+        !self.join.is_empty() && self.initial_cluster.iter().all(|(name, _)| *name != self.name)
+    }
+
+    /// Returns the peer addresses in `--join` and `--initial-cluster`.
+    pub(crate) fn seeds(&self) -> Vec<String> {
+        let initial = self.initial_cluster.iter().map(|(_, address)| address);
+        let initial = initial.filter(|address| !self.join.contains(address));
+        self.join.iter().chain(initial).cloned().collect()
+    }
+
+    /// Checks the settings that only matter on first start: the initial cluster must list this node with its own
+    /// address, and only its first node can restore a backup.
     pub fn check_initial_cluster(&self) -> Result<(), ConfigError> {
+        let is_first = self.initial_cluster.first().is_none_or(|(name, _)| *name == self.name);
+        if self.restore.is_some() && (self.only_joins() || !is_first) {
+            let reason = "is only allowed on the first node of --initial-cluster, which sends the data to the others";
+            return invalid("restore", reason);
+        }
         let (name, address) = (&self.name, self.peer.advertise.as_ref().unwrap_or(&self.peer.listen));
+        if self.only_joins() {
+            if self.seeds().iter().all(|seed| seed == address) {
+                return invalid(
+                    "join",
+                    "lists only this node's own address: expected a running node of the cluster",
+                );
+            }
+            return Ok(());
+        }
         let reason = match self.initial_cluster.iter().find(|entry| entry.0 == *name) {
             None if !self.initial_cluster.is_empty() => format!("does not list this node: add {name}={address}"),
             Some((_, listed_address)) if listed_address != address && !address.ends_with(":0") => format!(
@@ -247,7 +324,7 @@ impl Config {
 }
 
 impl PortConfig {
-    fn validate(&self, advertise_setting: &'static str, insecure: bool) -> Result<(), ConfigError> {
+    fn validate(&self, advertise_setting: &'static str, allows_remote: bool) -> Result<(), ConfigError> {
         let (setting, listen) = (self.setting, &self.listen);
         check_host_port(setting, listen)?;
         if let Some(address) = &self.advertise {
@@ -258,17 +335,17 @@ impl PortConfig {
         // Only IP literals can be checked for loopback here. Host names are checked after DNS resolution.
         listen
             .parse()
-            .map_or(Ok(()), |address| self.check_loopback(address, insecure))
+            .map_or(Ok(()), |address| self.check_loopback(address, allows_remote))
     }
 
-    /// Rejects an address that isn't loopback, unless `insecure` is set.
-    pub(crate) fn check_loopback(&self, address: SocketAddr, insecure: bool) -> Result<(), ConfigError> {
-        if insecure || address.ip().to_canonical().is_loopback() {
+    /// Rejects an address that isn't loopback, unless `allows_remote` is set.
+    pub(crate) fn check_loopback(&self, address: SocketAddr, allows_remote: bool) -> Result<(), ConfigError> {
+        if allows_remote || address.ip().to_canonical().is_loopback() {
             return Ok(());
         }
         let reason = format!(
-            "{address} is not a loopback address, and this version has neither encryption nor authentication: \
-             anyone who can reach the port controls the registry. Use 127.0.0.1, or allow this with --insecure"
+            "{address} is not a loopback address, and traffic would be neither encrypted nor authenticated. Use \
+             127.0.0.1, set up --tls (see `roster cert`), or allow this with --insecure"
         );
         invalid(self.setting, reason)
     }
@@ -304,11 +381,26 @@ fn parse_initial_cluster(text: &str) -> Result<Vec<(NodeName, String)>, ConfigEr
         }
         nodes.push((name, address.to_owned()));
     }
-    if !(1..=INITIAL_MEMBERS_MAX).contains(&nodes.len()) {
-        let reason = format!("lists {} nodes: expected 1 to {INITIAL_MEMBERS_MAX}", nodes.len());
+    if !(1..=VOTERS_MAX).contains(&nodes.len()) {
+        let reason = format!("lists {} nodes: expected 1 to {VOTERS_MAX}", nodes.len());
         return invalid(SETTING, reason);
     }
     Ok(nodes)
+}
+
+fn parse_join(text: &str) -> Result<Vec<String>, ConfigError> {
+    let addresses = text.split(',').map(str::trim).filter(|address| !address.is_empty());
+    let check = |address: &str| match address.contains(['=', '/']) {
+        true => invalid("join", format!("invalid address {address:?}: expected HOST:PORT")),
+        false => check_host_port("join", address).map(|()| address.to_owned()),
+    };
+    let addresses: Vec<String> = addresses.map(check).collect::<Result<_, _>>()?;
+    // An empty list must not turn a node that was meant to join into a cluster of its own.
+    if !(1..=MEMBERS_MAX).contains(&addresses.len()) {
+        let reason = format!("lists {} addresses: expected 1 to {MEMBERS_MAX}", addresses.len());
+        return invalid("join", reason);
+    }
+    Ok(addresses)
 }
 
 fn check_host_port(setting: &'static str, address: &str) -> Result<(), ConfigError> {
@@ -334,6 +426,35 @@ fn is_unspecified(text: &str) -> bool {
 mod tests {
     use super::*;
 
+    /// Returns the setting that is rejected at the first start of a node with these additional settings, if any.
+    fn rejected_setting(toml: &str) -> Option<&'static str> {
+        let settings: Settings = toml::from_str(&format!("name = 'n2'\ndata-dir = 'd'\n{toml}")).unwrap();
+        let result = settings.validate().and_then(|config| config.check_initial_cluster());
+        result.err().map(|error| error.setting)
+    }
+
+    #[test]
+    fn only_required_tls_replaces_insecure() {
+        let remote = "peer-addr = '10.0.0.2:7500'\ntls = 'certs'";
+        assert_eq!(rejected_setting(remote), None);
+        assert_eq!(
+            rejected_setting(&format!("{remote}\ntls-optional = true")),
+            Some("peer-addr")
+        );
+        assert_eq!(rejected_setting("tls-optional = true"), Some("tls-optional"));
+    }
+
+    #[test]
+    fn join_and_restore_are_checked_on_first_start() {
+        assert_eq!(rejected_setting("join = 'a:7500'\ninitial-cluster = 'n1=a:7500'"), None);
+        for join in ["", "a", "n1=a:7500", "127.0.0.1:7500"] {
+            assert_eq!(rejected_setting(&format!("join = '{join}'")), Some("join"), "{join}");
+        }
+        for other in ["join = 'a:7500'", "initial-cluster = 'n1=a:7500,n2=127.0.0.1:7500'"] {
+            assert_eq!(rejected_setting(&format!("restore = 'file'\n{other}")), Some("restore"));
+        }
+    }
+
     fn settings(name: &str, list: &str) -> Settings {
         Settings {
             name: Some(name.into()),
@@ -348,7 +469,7 @@ mod tests {
         let config = settings("n1", "n1=127.0.0.1:7500").validate().unwrap();
         assert_eq!(config.client.listen, "127.0.0.1:7400");
         assert_eq!(config.timings, Timings::default());
-        assert!(!config.insecure);
+        assert!(!config.allows_remote);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use http::{HeaderValue, StatusCode, header, request::Parts};
 use tonic::Status;
 
 use super::{
+    budget,
     error::{Error, Result},
     grpc,
 };
@@ -28,8 +29,8 @@ pub(super) async fn read_body(head: &Parts, body: Body) -> Result<Bytes> {
         None | Some(b"identity") => Ok(bytes.into()),
         // Some Connect clients compress all requests by default.
         Some(b"gzip") => {
-            let size_max = (bytes.len() * GZIP_RATIO_MAX).min(MESSAGE_MAX_BYTES);
-            grpc::convert(size_max, move || decompress(&bytes)).await?
+            let _reservation = budget::reserve(bytes.len())?;
+            grpc::run_conversion(bytes.len() * GZIP_RATIO_MAX, move || decompress(&bytes)).await?
         }
         Some(_) => Err(Status::unimplemented("Content-Encoding: must be gzip or identity").into()),
     }

@@ -29,7 +29,7 @@ pub(super) async fn check_host(head: &Parts, allowed_hosts: &[String], api: &Api
     if host.parse::<IpAddr>().is_ok() || host == "localhost" || allowed_hosts.contains(&host) {
         return Ok(());
     }
-    let request = v1::ListMembersRequest {};
+    let request = v1::ListMembersRequest { local: true };
     let response: v1::ListMembersResponse = grpc::call(api, "Cluster/ListMembers", &request).await?;
     let mut member_hosts = response
         .members

@@ -105,8 +105,17 @@ pub(super) fn decode(descriptor: MessageDescriptor, encoded: Bytes) -> DynamicMe
     DynamicMessage::decode(descriptor, encoded).expect("the node's own response is valid")
 }
 
-/// Runs a conversion of about `size_bytes`. Large messages count towards the budget while they wait for their turn.
+/// Converts a message of `size_bytes`. A large message counts towards the budget while it waits for its turn.
 pub(super) async fn convert<T: Send + 'static>(
+    size_bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
+    let _reservation = budget::reserve(size_bytes)?;
+    run_conversion(size_bytes, work).await
+}
+
+/// Runs a conversion that processes about `size_bytes`.
+pub(super) async fn run_conversion<T: Send + 'static>(
     size_bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
@@ -114,7 +123,6 @@ pub(super) async fn convert<T: Send + 'static>(
     if size_bytes <= INLINE_CONVERSION_MAX_BYTES {
         return Ok(work());
     }
-    let _reservation = budget::reserve(size_bytes)?;
     let shutting_down = |_| {
         ApiError::new(Reason::ShuttingDown, "this node is shutting down")
             .into_status()

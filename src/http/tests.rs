@@ -15,7 +15,10 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
 /// The unary calls without a short URL.
-const ONLY_AT_GRPC_PATH: [&str; 4] = [
+const ONLY_AT_GRPC_PATH: [&str; 7] = [
+    "Cluster/PromoteMembers", // for operators, who have `roster cluster`
+    "Cluster/RemoveMember",
+    "Cluster/TransferLeadership",
     "Cluster/ChangeSettings", // for operators, who have `roster cluster settings`
     "Cluster/GetStateHash",   // for tests
     "Cluster/ListMembers",    // `/v1/cluster` includes the members

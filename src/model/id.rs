@@ -1,6 +1,9 @@
 //! Ids and counters, each with its own type so that they can't be confused.
 
-use std::{fmt, num::NonZeroU64};
+use std::{
+    fmt,
+    num::{NonZeroU32, NonZeroU64},
+};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -87,6 +90,13 @@ impl ClusterId {
     pub fn parse(text: &str) -> Option<Self> {
         let well_formed = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
         Self::new(u64::from_str_radix(text, 16).ok().filter(|_| well_formed)?)
+    }
+
+    /// Returns the id of a cluster that is restored from this one. It has the same upper half, and a different lower
+    /// half that depends on `random`.
+    #[must_use]
+    pub fn descendant(self, random: NonZeroU32) -> Self {
+        Self::new(self.0.get() ^ u64::from(random.get())).unwrap_or(Self(NonZeroU64::MAX))
     }
 
     pub fn as_u64(self) -> u64 {

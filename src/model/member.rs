@@ -2,6 +2,9 @@
 
 use super::{ClusterId, NodeId, NodeName, Revision};
 
+/// The name of the Unix socket in a node's data directory, which serves the API without TLS.
+pub const ADMIN_SOCKET_FILE: &str = "admin.sock";
+
 /// A node in the cluster's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {

@@ -16,7 +16,7 @@ pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revis
 pub use instance::{Instance, InstanceSpec, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
 pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
-pub use member::{Member, Position};
+pub use member::{ADMIN_SOCKET_FILE, Member, Position};
 pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName};
 pub use roster_api::limits;
 pub use selector::{Match, MatchField, MatchOp, Scope, Selector};

@@ -131,10 +131,12 @@ impl Barrier {
         self.node.0.barrier.progress.is_behind.store(true, Ordering::Relaxed);
         let hub = self.node.hub().clone();
         let deadline = latest_deadline.unwrap_or_else(|| Instant::now() + READ_INDEX_TIMEOUT);
-        tokio::spawn(tokio::time::timeout_at(deadline, async move {
+        let wait = tokio::time::timeout_at(deadline, async move {
             hub.wait_applied(index).await;
             complete();
-        }));
+        });
+        // A removed node receives no more entries, so don't keep its clients waiting while it stops.
+        tokio::spawn(self.node.stopping().run_until_cancelled_owned(wait));
     }
 }
 

@@ -63,7 +63,11 @@ async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandida
     if since.elapsed() < node.0.parts.format_delay {
         return Some((format, since));
     }
-    propose(node, format, term).await;
+    // Block membership changes until the upgrade is applied, so that no outdated node can join unnoticed.
+    let change = node.raft().begin_change(Instant::now() + PROPOSE_TIMEOUT).await.ok()?;
+    if change.members() == members {
+        propose(node, format, term).await;
+    }
     None
 }
 

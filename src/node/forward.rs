@@ -148,7 +148,7 @@ impl Node {
     }
 
     /// Waits for a leadership change, for at most [`RETRY_DELAY`] and not beyond `deadline`.
-    async fn wait_before_retry(&self, deadline: Instant) {
+    pub(crate) async fn wait_before_retry(&self, deadline: Instant) {
         let mut leadership = self.0.leadership.clone();
         leadership.mark_unchanged();
         let retry_at = deadline.min(Instant::now() + RETRY_DELAY);

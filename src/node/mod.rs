@@ -16,6 +16,7 @@ mod clock;
 mod error;
 mod format;
 mod forward;
+mod membership;
 mod pins;
 mod proposer;
 mod renewals;
@@ -23,7 +24,10 @@ mod status;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::forward::CALL_TIMEOUT;
@@ -40,8 +44,10 @@ pub use self::{
     clock::{Clock, SystemClock},
     error::NodeError,
     format::FORMAT_UPGRADE_DELAY,
+    membership::{Departure, JoinReply},
     pins::Pins,
 };
+pub use crate::raft::{Configuration, MembershipError};
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName, Position, Revision, Selector, Term},
     peer::Peers,
@@ -80,6 +86,7 @@ struct Inner {
     renewals: Sender<ClientRenewals>,
     barrier: BarrierHandle,
     pins: Arc<Pins>,
+    check_in_requested: Notify,
     started_at: Duration,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -107,6 +114,7 @@ impl Node {
             renewals,
             barrier,
             pins: Arc::default(),
+            check_in_requested: Notify::new(),
             started_at: parts.clock.now(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -238,7 +246,7 @@ impl Node {
         self.0.leadership.borrow().leader_member.clone()
     }
 
-    fn leader_id(&self) -> Option<NodeId> {
+    pub(crate) fn leader_id(&self) -> Option<NodeId> {
         self.0.leadership.borrow().leader
     }
 

@@ -2,6 +2,8 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
+    error::Error,
+    iter,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -10,20 +12,23 @@ use parking_lot::Mutex;
 use roster_api::transport::Connector;
 use tokio::runtime::Handle;
 use tonic::{
-    Code, Request, Response, Status,
+    Code, ConnectError, Request, Response, Status,
     transport::{Channel, Endpoint},
 };
 
 use super::{ForwardReply, PEER_MESSAGE_MAX_BYTES, forward::ForwardConnection, metadata};
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName, Term},
+    transport::{Tls, peer_connector},
     wire::internal::{
-        BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, HelloRequest, HelloResponse,
-        forward_request, peer_client::PeerClient,
+        BootstrapRequest, BootstrapResponse, ClusterRequest, ClusterResponse, ForwardPageRequest, ForwardPageResponse,
+        HelloRequest, HelloResponse, forward_request, peer_client::PeerClient,
     },
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The additional time for the TLS handshake, which takes two round trips.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The HTTP/2 keepalive interval. Idle connections are pinged too.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,36 +71,65 @@ pub enum PeerError {
 /// The address of another node, and the connections to that address.
 #[derive(Debug, Default)]
 struct Peer {
+    /// The address in this node's configuration.
+    configured_address: String,
+    /// The address in use. It differs if the node has moved, and the configuration doesn't say so yet.
     address: String,
     clients: BTreeMap<ConnectionClass, PeerClient<Channel>>,
     forward_connection: Option<ForwardConnection>,
+}
+
+impl Peer {
+    /// Makes further calls use new connections. The old ones close once their calls have finished.
+    fn reconnect(&mut self) {
+        self.clients.clear();
+        self.forward_connection = None;
+    }
 }
 
 /// The other nodes of the cluster, and this node's connections to them.
 #[derive(Debug)]
 pub struct Peers {
     /// The name of this node.
-    name: NodeName,
+    pub(super) name: NodeName,
+    nonce: u64,
     /// The runtime that drives the connections.
     runtime: Handle,
     connector: Connector,
-    identity: OnceLock<(ClusterId, NodeId)>,
+    connect_timeout: Duration,
+    pub(super) identity: OnceLock<(ClusterId, NodeId)>,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
 }
 
 impl Peers {
     pub fn new(name: NodeName, runtime: Handle, connector: Connector) -> Arc<Self> {
+        Self::with_timeout(name, runtime, connector, CONNECT_TIMEOUT)
+    }
+
+    pub(crate) fn with_tls(name: NodeName, runtime: Handle, tls: Tls) -> Arc<Self> {
+        let connector = peer_connector(tls, CONNECT_TIMEOUT);
+        Self::with_timeout(name, runtime, connector, CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT)
+    }
+
+    fn with_timeout(name: NodeName, runtime: Handle, connector: Connector, connect_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             name,
+            nonce: rand::random(),
             runtime,
             connector,
+            connect_timeout,
             identity: OnceLock::new(),
             peers: Mutex::default(),
         })
     }
 
-    /// Sets this node's identity, which all RPCs except `Hello` and `Bootstrap` require. A node's identity never
-    /// changes, so calling this again is a no-op.
+    /// Returns the random number that identifies this process. The node's Hello responses must contain it.
+    pub fn nonce(&self) -> u64 {
+        self.nonce
+    }
+
+    /// Sets this node's identity, which all RPCs except `Hello`, `Bootstrap` and `Join` require. A node's identity
+    /// never changes, so calling this again is a no-op.
     pub fn set_identity(&self, cluster_id: ClusterId, node_id: NodeId) {
         self.identity.get_or_init(|| (cluster_id, node_id));
     }
@@ -113,12 +147,32 @@ impl Peers {
     pub(crate) fn set_address(&self, node_id: NodeId, address: &str) {
         let mut peers = self.peers.lock();
         let peer = peers.entry(node_id).or_default();
-        if peer.address != address {
-            *peer = Peer {
-                address: address.to_owned(),
-                ..Peer::default()
-            };
+        if peer.configured_address != address {
+            peer.configured_address = address.to_owned();
+            drop(peers);
+            self.override_address(node_id, address);
         }
+    }
+
+    /// Uses `address` for a member until its address in the configuration changes. Returns true if that is a change.
+    pub(crate) fn override_address(&self, node_id: NodeId, address: &str) -> bool {
+        let mut peers = self.peers.lock();
+        let Some(peer) = peers.get_mut(&node_id).filter(|peer| peer.address != address) else {
+            return false;
+        };
+        peer.address = address.to_owned();
+        peer.reconnect();
+        true
+    }
+
+    /// Returns the address in use for a member.
+    pub(crate) fn address(&self, node_id: NodeId) -> Option<String> {
+        Some(self.peers.lock().get(&node_id)?.address.clone())
+    }
+
+    /// Replaces all connections without failing the calls on them, so that new certificates take effect.
+    pub(crate) fn reconnect(&self) {
+        self.peers.lock().values_mut().for_each(Peer::reconnect);
     }
 
     /// Returns a client for a member. All calls with the same `class` share a connection.
@@ -164,8 +218,28 @@ impl Peers {
         async move { response?.await }
     }
 
-    /// Requests a page of a paginated list from the node that holds the list's pinned state, or that node's
-    /// status. Idempotent.
+    /// Sends a call of the Cluster service to another node. Errors of the API are returned as [`PeerError::Remote`].
+    ///
+    /// The call is sent when the future is polled, even if the node is no longer a member by then.
+    pub(crate) fn forward_cluster_call(
+        &self,
+        to: NodeId,
+        request: ClusterRequest,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<ClusterResponse, PeerError>> + Send + use<> {
+        let (client, request) = (self.client(to, ConnectionClass::Forward), self.request(to, request));
+        async move {
+            let result = tokio::time::timeout(timeout, client?.forward_cluster_call(request?)).await;
+            match result.map_err(|_| PeerError::TimedOut)? {
+                Ok(response) => Ok(response.into_inner()),
+                Err(status) if !status.details().is_empty() => Err(PeerError::Remote(status)),
+                Err(status) if is_connect_error(&status) => Err(PeerError::NotSent(describe(&status))),
+                Err(_) => Err(PeerError::Broken),
+            }
+        }
+    }
+
+    /// Requests a page of a paginated list from the node that holds the list's pinned state. Idempotent.
     pub async fn forward_page(
         &self,
         to: NodeId,
@@ -222,11 +296,19 @@ impl Peers {
         }
     }
 
+    /// Returns a client for the node at `address`. Reuses the connection if a member has that address.
+    pub(super) fn client_at(&self, address: &str) -> Result<PeerClient<Channel>, PeerError> {
+        match self.peers.lock().values_mut().find(|peer| peer.address == address) {
+            Some(peer) => self.cached_client(peer, ConnectionClass::Forward),
+            None => self.dial(address),
+        }
+    }
+
     fn dial(&self, address: &str) -> Result<PeerClient<Channel>, PeerError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint.map_err(|error| PeerError::NotSent(format!("invalid address {address}: {error}")))?;
         let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(self.connect_timeout)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
@@ -248,9 +330,23 @@ async fn call<T>(timeout: Duration, rpc: impl Future<Output = Result<Response<T>
     result.map(Response::into_inner).map_err(|status| match status.code() {
         // `Unavailable` usually means that the request had no effect, but tonic also returns it after a keepalive
         // timeout. This function is therefore only for idempotent calls.
-        Code::Unavailable => PeerError::NotSent(status.message().to_owned()),
+        Code::Unavailable => PeerError::NotSent(describe(&status)),
         Code::DeadlineExceeded => PeerError::TimedOut,
         Code::Unknown | Code::Cancelled | Code::Internal => PeerError::Broken,
         _ => PeerError::Remote(status),
     })
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    iter::successors(status.source(), |&error| error.source())
+}
+
+fn is_connect_error(status: &Status) -> bool {
+    causes(status).any(<dyn Error>::is::<ConnectError>)
+}
+
+/// Returns the root cause of a transport error, or the message of the other node.
+pub(super) fn describe(status: &Status) -> String {
+    let cause = causes(status).last();
+    cause.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }

@@ -103,7 +103,10 @@ impl ForwardConnection {
             mpsc::error::TrySendError::Full(_) => PeerError::QueueFull,
             mpsc::error::TrySendError::Closed(_) => PeerError::NotSent("the connection is closed".to_owned()),
         })?;
+        // Keep the stream open for this request, even if the node switches to a new connection.
+        let connection = self.clone();
         Ok(async move {
+            let _connection = connection;
             match tokio::time::timeout(timeout, response_rx).await {
                 Ok(Ok(result)) => result,
                 _ if !is_claimed.swap(true, Ordering::AcqRel) => Err(PeerError::NotSent("not connected".to_owned())),

@@ -7,6 +7,7 @@
 //! roster-to           node id, decimal
 //! ```
 
+use roster_api::CLUSTER_ID_KEY;
 use tonic::{
     Status,
     metadata::{Ascii, MetadataMap, MetadataValue},
@@ -14,7 +15,6 @@ use tonic::{
 
 use crate::model::{ClusterId, NodeId};
 
-const CLUSTER_ID_KEY: &str = "roster-cluster-id";
 const SENDER_ID_KEY: &str = "roster-from";
 const RECIPIENT_ID_KEY: &str = "roster-to";
 
@@ -23,6 +23,11 @@ pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: No
     metadata.insert(CLUSTER_ID_KEY, cluster_id);
     metadata.insert(SENDER_ID_KEY, MetadataValue::from(from.0));
     metadata.insert(RECIPIENT_ID_KEY, MetadataValue::from(to.0));
+}
+
+/// Returns the cluster that a call is addressed to.
+pub(super) fn cluster_id(metadata: &MetadataMap) -> Option<ClusterId> {
+    ClusterId::parse(metadata.get(CLUSTER_ID_KEY)?.to_str().ok()?)
 }
 
 /// Checks that a call is addressed to this cluster and node, and returns its sender. Must run before the message is

@@ -9,16 +9,16 @@
 //! If a connection becomes unresponsive, the dialing node closes it within 2.5 s, and the accepting node within 5 s.
 //! Every queue is bounded. This module doesn't interpret messages and doesn't know the leader.
 
-mod accept;
 mod dial;
 mod forward;
+mod join;
 mod metadata;
 mod serve;
 
-pub(crate) use accept::{AcceptOptions, Acceptor, Connection};
 pub(crate) use dial::ConnectionClass;
 pub use dial::{PeerError, Peers};
 pub use forward::ForwardReply;
+pub use join::{Addresses, JoinError};
 pub use serve::{
     BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, ResponseFuture, serve,
     serve_connections,

@@ -21,21 +21,26 @@ use tonic::{
 };
 
 use super::{
-    PEER_MESSAGE_MAX_BYTES, accept,
+    PEER_MESSAGE_MAX_BYTES,
     dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     forward::IN_FLIGHT_MAX,
-    metadata::check_metadata,
+    metadata::{check_metadata, cluster_id},
 };
 use crate::{
     model::{ClusterId, NodeId},
+    quota::Quota,
+    transport::{Acceptor, Port, Tls},
     wire::internal::{
-        AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse,
-        ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, SnapshotChunk, SnapshotResponse,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ClusterRequest, ClusterResponse,
+        ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, HelloRequest, HelloResponse,
+        JoinRequest, JoinResponse, SnapshotChunk, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+        VoteRequest, VoteResponse,
         peer_server::{Peer, PeerServer},
     },
 };
 
+/// Each peer has one connection per `ConnectionClass`, and briefly more when it reconnects.
+const CONNECTIONS_MAX: usize = 128;
 /// The maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 64;
 /// The maximum number of streams that a peer may reset before they are accepted. Mitigates HTTP/2 rapid reset attacks.
@@ -72,7 +77,7 @@ pub trait Consensus: Send + Sync + 'static {
     fn transfer_leader(&self, from: NodeId, request: TransferLeaderRequest) -> ResponseFuture<TransferLeaderResponse>;
 }
 
-/// Handles the requests that other nodes forward on behalf of their clients.
+/// Handles the requests that other nodes forward on behalf of their clients, and their requests to join.
 ///
 /// `Node` implements this trait in `service/forward_handler.rs`.
 pub trait ForwardHandler: Send + Sync + 'static {
@@ -82,6 +87,11 @@ pub trait ForwardHandler: Send + Sync + 'static {
 
     /// Serves a page of a paginated list from a state pinned on this node.
     fn handle_page_request(&self, request: ForwardPageRequest) -> ResponseFuture<ForwardPageResponse>;
+
+    /// Returns this node's status, or lists or changes the members on the leader.
+    fn handle_cluster_request(&self, request: ClusterRequest) -> ResponseFuture<ClusterResponse>;
+
+    fn handle_join(&self, request: JoinRequest) -> ResponseFuture<JoinResponse>;
 }
 
 /// The identity of this node in its cluster, and the handlers for calls from other members.
@@ -99,6 +109,7 @@ pub struct PeerHandlers {
 pub struct PeerService {
     bootstrap: Arc<dyn BootstrapHandler>,
     handlers: Arc<OnceLock<PeerHandlers>>,
+    early_caller: Arc<OnceLock<ClusterId>>,
 }
 
 impl PeerService {
@@ -106,6 +117,7 @@ impl PeerService {
         Self {
             bootstrap,
             handlers: Arc::default(),
+            early_caller: Arc::default(),
         }
     }
 
@@ -114,12 +126,25 @@ impl PeerService {
         self.handlers.get_or_init(|| handlers);
     }
 
+    /// Returns the cluster whose members have called this node before it had handlers, if any. They take it for a
+    /// member.
+    pub(crate) fn early_caller(&self) -> Option<ClusterId> {
+        self.early_caller.get().copied()
+    }
+
+    /// Returns the handlers for a call from a member of the cluster that `caller` returns.
+    fn handlers(&self, caller: impl FnOnce() -> Option<ClusterId>) -> Result<&PeerHandlers, Status> {
+        self.handlers.get().ok_or_else(|| {
+            if let Some(cluster_id) = caller() {
+                self.early_caller.get_or_init(|| cluster_id);
+            }
+            Status::unavailable("this node has not joined the cluster yet")
+        })
+    }
+
     /// Returns the handlers and the calling node. Rejects calls that are addressed to another cluster or node.
     fn check_call(&self, metadata: &MetadataMap) -> Result<(&PeerHandlers, NodeId), Status> {
-        let handlers = self
-            .handlers
-            .get()
-            .ok_or_else(|| Status::unavailable("this node has not joined the cluster yet"))?;
+        let handlers = self.handlers(|| cluster_id(metadata))?;
         let from = check_metadata(metadata, handlers.cluster_id, handlers.node_id)?;
         Ok((handlers, from))
     }
@@ -129,10 +154,12 @@ impl PeerService {
 /// connections aren't drained, and close when that runtime shuts down.
 pub async fn serve(
     listener: TcpListener,
+    tls: Option<Tls>,
     service: PeerService,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
-    serve_connections(accept::connections(listener), service, shutdown).await
+    let acceptor = Acceptor::new(listener, Port::Peer, Quota::new(CONNECTIONS_MAX), tls);
+    serve_connections(acceptor.into_stream(), service, shutdown).await
 }
 
 /// Like [`serve`], for connections that don't come from a TCP listener.
@@ -176,6 +203,12 @@ impl Peer for PeerService {
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Result<Response<BootstrapResponse>, Status> {
         self.bootstrap.bootstrap(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        let handlers = self.handlers(|| ClusterId::parse(&request.get_ref().cluster_id))?;
+        let response = handlers.forwards.handle_join(request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteResponse>, Status> {
@@ -225,6 +258,15 @@ impl Peer for PeerService {
     ) -> Result<Response<ForwardPageResponse>, Status> {
         let (handlers, _from) = self.check_call(request.metadata())?;
         let response = handlers.forwards.handle_page_request(request.into_inner()).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn forward_cluster_call(
+        &self,
+        request: Request<ClusterRequest>,
+    ) -> Result<Response<ClusterResponse>, Status> {
+        let (handlers, _from) = self.check_call(request.metadata())?;
+        let response = handlers.forwards.handle_cluster_request(request.into_inner()).await?;
         Ok(Response::new(response))
     }
 }

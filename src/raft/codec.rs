@@ -204,6 +204,8 @@ pub(super) fn meta_to_proto(meta: &SnapshotMeta) -> internal::SnapshotMeta {
         membership: Some(membership_to_proto(meta.last_membership.membership())),
         // Part of the file format, but never read.
         snapshot_id: format!("term-{term}"),
+        cluster_id: String::new(),
+        version: String::new(),
     }
 }
 
@@ -213,6 +215,8 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
         membership_log_id,
         membership,
         snapshot_id: _,
+        cluster_id: _,
+        version: _,
     } = meta;
     let last_log_id = optional_log_id_from_proto(last_log_id.as_ref())?;
     let membership_log_id = optional_log_id_from_proto(membership_log_id.as_ref())?;

@@ -26,6 +26,8 @@ use super::{Metrics, handle::SharedState};
 const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(5);
 /// The delay between the election attempts of successive voters. It is about as long as one election takes.
 const ELECTION_STAGGER: Duration = Duration::from_millis(60);
+/// Voters beyond this position in the election order don't wait any longer.
+const ELECTION_RANK_MAX: u32 = 4;
 /// The range of the random delay between two attempts, in milliseconds.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 20..=35;
 /// The initial backoff between election attempts after a member has started.
@@ -114,7 +116,7 @@ async fn request_elections(raft: &SharedState, leader: Leader) {
         if has_live_leader || term_changed || Instant::now() >= deadline {
             return;
         }
-        let attempt_at = at + lease + LEASE_EXPIRY_MARGIN + ELECTION_STAGGER * rank;
+        let attempt_at = at + lease + LEASE_EXPIRY_MARGIN + ELECTION_STAGGER * rank.min(ELECTION_RANK_MAX);
         if Instant::now() < attempt_at {
             tokio::time::sleep_until(attempt_at).await;
             continue;
@@ -149,7 +151,7 @@ pub(super) async fn handle_started_members(raft: Arc<SharedState>) {
 async fn elect_while_leaderless(raft: &SharedState) {
     let current_term = || raft.metrics(|metrics| metrics.current_term);
     // Even the voter with the lowest id waits, because an append from a leader may be about to arrive.
-    let mut delay = ELECTION_STAGGER * (1 + raft.metrics(count_voters_with_lower_id));
+    let mut delay = ELECTION_STAGGER * (1 + raft.metrics(count_voters_with_lower_id).min(ELECTION_RANK_MAX));
     let mut backoff = STARTUP_BACKOFF;
     loop {
         let term = current_term();

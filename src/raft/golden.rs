@@ -50,7 +50,10 @@ use crate::{
 const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 
 /// Fields that no node writes to its log or snapshots.
-const UNUSED_FIELDS: [&str; 10] = [
+const UNUSED_FIELDS: [&str; 12] = [
+    // Only backups have these two.
+    "roster.internal.v1.SnapshotMeta.cluster_id",
+    "roster.internal.v1.SnapshotMeta.version",
     "roster.internal.v1.CommandReply.log_index",
     "roster.internal.v1.Granted.own",
     // Snapshots store the following fields in a more compact form.

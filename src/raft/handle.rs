@@ -27,6 +27,7 @@ use super::{
     failover::{self, LeaderContact},
     leadership::{self, Leadership},
     log::Log,
+    membership::{self, ChangeState},
     network::Network,
     options::{self, RaftOptions},
     quarantine::Acknowledgements,
@@ -45,7 +46,7 @@ use crate::{
 };
 
 const ACK_PERSIST_INTERVAL: Duration = Duration::from_secs(1);
-const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum time that a shutdown waits for the tasks that call into openraft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -80,6 +81,8 @@ pub(super) struct SharedState {
     pub(super) progress: Arc<ApplyProgress>,
     pub(super) read_sender: mpsc::Sender<read_index::ReadIndexSender>,
     pub(super) leadership: watch::Receiver<Leadership>,
+    /// Held for the whole of a membership change, so that only one runs at a time.
+    pub(super) change_lock: Arc<tokio::sync::Mutex<ChangeState>>,
 }
 
 impl SharedState {
@@ -87,6 +90,25 @@ impl SharedState {
     /// while it runs.
     pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
         read(&self.core.metrics().borrow_watched())
+    }
+
+    /// Asks `target` to take over the leadership, and returns the next leader if one is elected within `timeout`. This
+    /// node accepts no more proposals in its term, so the target should be responsive and up to date.
+    pub(super) async fn transfer_leadership(&self, target: u64, timeout: Duration) -> Option<NodeId> {
+        self.core.trigger().transfer_leader(target).await.ok()?;
+        let new_leader = |metrics: &Metrics| metrics.current_leader.filter(|leader| *leader != metrics.id);
+        self.wait_for(Instant::now() + timeout, new_leader).await.map(NodeId)
+    }
+
+    /// Polls the metrics until `check` returns a value, or until `deadline`.
+    pub(super) async fn wait_for<T>(&self, deadline: Instant, check: impl Fn(&Metrics) -> Option<T>) -> Option<T> {
+        loop {
+            let result = self.metrics(&check);
+            if result.is_some() || Instant::now() >= deadline {
+                return result;
+            }
+            tokio::time::sleep(METRICS_POLL_INTERVAL).await;
+        }
     }
 }
 
@@ -197,6 +219,7 @@ impl Raft {
             progress,
             read_sender,
             leadership,
+            change_lock: Arc::default(),
         });
         let tasks = [
             failover::handle_started_members(shared.clone()).boxed(),
@@ -205,6 +228,7 @@ impl Raft {
             disk_space::handle_low_space(shared.clone()).boxed(),
             shared.clone().serve_read_indexes(read_receiver).boxed(),
             persist_acknowledgements(shared.clone()).boxed(),
+            membership::complete_interrupted_changes(shared.clone()).boxed(),
         ];
         let tasks = tasks.map(|task| shared.stopping.clone().run_until_cancelled_owned(task).map(drop));
         let mut tasks = Vec::from(tasks.map(|task| shared.core_tasks.spawn(task)));
@@ -317,7 +341,7 @@ impl Raft {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters_with_space = disks.voters_with_space(self.shared.node_id, membership.voter_ids());
-        voters_with_space.is_none_or(|voters_with_space| is_quorum(membership, &voters_with_space))
+        voters_with_space.is_none_or(|voters_with_space| is_quorum(membership.get_joint_config(), &voters_with_space))
     }
 
     /// Returns the next expiry deadline in the applied state, on the replicated clock that expires leases.
@@ -348,19 +372,10 @@ impl Raft {
     /// Transfers leadership to the best successor, if this node is the leader and another voter is reachable. Returns
     /// true if another node becomes the leader within `timeout`.
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
-        let Some(target) = leadership::best_successor(&self.shared) else {
-            return false;
-        };
-        if self.shared.core.trigger().transfer_leader(target).await.is_err() {
-            return false;
+        match leadership::best_successor(&self.shared) {
+            Some(target) => self.shared.transfer_leadership(target, timeout).await.is_some(),
+            None => false,
         }
-        let has_new_leader = |metrics: &Metrics| metrics.current_leader.is_some_and(|leader| leader != metrics.id);
-        let wait_for_new_leader = async {
-            while !self.shared.metrics(has_new_leader) {
-                tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(timeout, wait_for_new_leader).await.is_ok()
     }
 
     /// Returns a receiver for the first fatal error. See [`RaftOptions::fatal`].
@@ -430,6 +445,18 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
 async fn persist_acknowledgements(raft: Arc<SharedState>) {
     loop {
         tokio::time::sleep(ACK_PERSIST_INTERVAL).await;
+        let (effective, committed) = raft.metrics(|metrics| {
+            (
+                metrics.membership_config.clone(),
+                metrics.committed_membership_config.clone(),
+            )
+        });
+        let is_member = |id| {
+            [&effective, &committed]
+                .iter()
+                .any(|config| config.membership().get_node(&id).is_some())
+        };
+        raft.acknowledgements.retain(is_member);
         if let Some(bytes) = raft.acknowledgements.encode_if_changed() {
             raft.log.store.set_marker(Marker::Acknowledged, bytes, None);
         }

@@ -49,6 +49,13 @@ pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::
         publish_if_changed(&leadership, current);
         if !current_members.is_empty() && members != current_members {
             raft.peers.set_members(&current_members);
+            if !members.is_empty() {
+                let names = |is_voter| {
+                    let members = current_members.iter().filter(|member| member.voter == is_voter);
+                    members.map(|member| member.name.as_str()).collect::<Vec<_>>().join(",")
+                };
+                tracing::info!(voters = names(true), learners = names(false), "configuration changed");
+            }
             members = current_members;
         }
         tokio::select! {
@@ -138,8 +145,12 @@ pub(super) fn best_successor(raft: &SharedState) -> Option<u64> {
     };
     let matched = |id: &u64| matched.get(id).copied().flatten().map_or(0, |matched| matched.index());
     let min_index = metrics.last_log_index.unwrap_or(0).saturating_sub(SUCCESSOR_LAG_MAX);
-    let voters = metrics.membership_config.voter_ids();
-    let others = voters.filter(|id| *id != metrics.id && is_responsive(id));
+    // During a membership change, only consider the voters that stay.
+    let voters = metrics.membership_config.membership().get_joint_config().last()?;
+    let others = voters
+        .iter()
+        .copied()
+        .filter(|id| *id != metrics.id && is_responsive(id));
     others.max_by_key(|id| {
         let space = raft.disks.reported_space(*id);
         let has_space = space.is_some_and(|space| space < DiskSpace::Full);

@@ -141,7 +141,7 @@ impl Log {
 
     /// Returns the id of the entry at `index`. The payload isn't validated, because a newer version may have written
     /// it.
-    async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
+    pub(super) async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         let store = self.store.clone();
         let entries = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES)).await??;
         let id = entries.first().map(|entry| codec::entry_id(&entry.bytes));

@@ -32,8 +32,10 @@
 //! The module doesn't manage TTLs, assign lease time to entries or retry proposals.
 
 mod apply_progress;
+mod backup;
 mod codec;
 mod commit_notice;
+mod configuration;
 mod disk_space;
 mod entry_cache;
 mod failover;
@@ -41,6 +43,7 @@ mod fatal;
 mod handle;
 mod leadership;
 mod log;
+mod membership;
 mod network;
 mod options;
 mod quarantine;
@@ -52,10 +55,13 @@ mod status;
 mod timings;
 mod types;
 
+pub use backup::{Backup, BackupError};
+pub use configuration::{Configuration, MemberProgress};
 pub use disk_space::DiskSpace;
 pub use fatal::FatalErrorSlot;
 pub use handle::{CommittedEntry, ProposeError, Raft, StartError};
 pub use leadership::{Leadership, TermStart};
+pub use membership::{MembershipChange, MembershipError};
 pub use options::RaftOptions;
 pub use read_index::ReadIndexError;
 pub use status::{RaftStatus, Role};

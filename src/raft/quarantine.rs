@@ -73,6 +73,14 @@ impl Acknowledgements {
         Some(internal::Acknowledged { peers }.encode_to_vec().into())
     }
 
+    /// Forgets the nodes that are no longer members.
+    pub(super) fn retain(&self, is_member: impl Fn(u64) -> bool) {
+        let mut inner = self.0.lock();
+        inner.matched.retain(|id, _| is_member(*id));
+        inner.quarantined.retain(|id| is_member(*id));
+        inner.committed_acks.retain(|id, _| is_member(*id));
+    }
+
     /// Records that this node is the leader in `term`, and that all entries up to and including `committed` are
     /// committed.
     pub(super) fn record_leadership(&self, term: u64, committed: Option<LogId>) {
@@ -121,7 +129,7 @@ impl Acknowledgements {
                 acknowledged = %last_ack,
                 differs_at = %conflict,
                 "peer lost acknowledged log entries and is now quarantined (excluded from replication and \
-                 quorums); stop the peer, or restart it with its original data directory"
+                 quorums); replace the peer, or restart it with its original data directory"
             );
         }
         true
@@ -159,7 +167,7 @@ impl Acknowledgements {
             acknowledged = ?committed_ack,
             last = ?last,
             "peer lost acknowledged log entries: ignoring its vote; \
-             stop the peer, or restart it with its original data directory"
+             replace the peer, or restart it with its original data directory"
         );
         false
     }

@@ -118,14 +118,14 @@ impl SharedState {
         let mut confirmations = BTreeSet::from([self.node_id.0]);
         let mut contacted_voters = confirmations.clone();
         let mut responses = FuturesUnordered::new();
-        while !is_quorum(&membership, &contacted_voters) {
+        while !is_quorum(membership.get_joint_config(), &contacted_voters) {
             let Some(voter) = others.pop() else { break };
             contacted_voters.insert(voter.0);
             responses.push(self.request_confirmation(term, voter));
         }
         let hedge_timer = tokio::time::sleep(HEDGE_DELAY);
         tokio::pin!(hedge_timer);
-        while !is_quorum(&membership, &confirmations) {
+        while !is_quorum(membership.get_joint_config(), &confirmations) {
             tokio::select! {
                 Some((voter, is_follower)) = responses.next(), if !responses.is_empty() => {
                     if is_follower {
@@ -207,15 +207,17 @@ impl CoreState<'_> {
         let is_leader = *self.vote == Vote::new_committed(term.0, local_id.0);
         let committed = self.committed?;
         let in_current_term = committed.committed_leader_id().term == term.0;
-        (is_leader && in_current_term && is_quorum(self.membership, confirmations)).then(|| LogIndex(committed.index()))
+        (is_leader && in_current_term && is_quorum(self.membership.get_joint_config(), confirmations))
+            .then(|| LogIndex(committed.index()))
     }
 }
 
 /// Returns true if `nodes` contains a majority of the voters. A joint configuration requires a majority of both the old
 /// and the new voters.
-pub(super) fn is_quorum(membership: &Membership, nodes: &BTreeSet<u64>) -> bool {
-    let mut configs = membership.get_joint_config().iter();
-    configs.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
+pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
+    voter_sets
+        .iter()
+        .all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
 }
 
 #[cfg(test)]
@@ -259,7 +261,7 @@ mod tests {
         let has_quorum = |configs: &[&[u64]], nodes: &[u64]| {
             let configs = configs.iter().map(|voters| voters.iter().copied().collect());
             let membership = Membership::new_with_defaults(configs.collect(), []);
-            is_quorum(&membership, &nodes.iter().copied().collect())
+            is_quorum(membership.get_joint_config(), &nodes.iter().copied().collect())
         };
         assert!(has_quorum(&[&[1]], &[1]));
         assert!(has_quorum(&[&[1, 2]], &[1, 2]));

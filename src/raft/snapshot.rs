@@ -83,7 +83,7 @@ pub(super) fn read(file: &SnapshotFile, fatal: &FatalErrorSlot) -> Result<(Snaps
     read_body(file).map_err(|error| fatal.report_if_newer_version(error))
 }
 
-fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
+pub(super) fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     let mut bodies = [(); DECODER_THREADS].map(|()| file.read());
     let mut meta = SnapshotMeta::default();
     for body in &mut bodies {
@@ -137,6 +137,10 @@ fn decode(body: impl Read, first: usize, batches: &mpsc::SyncSender<Vec<Result<S
 
 /// Reads the metadata at the start of a snapshot's body, without verifying the checksum.
 pub(super) fn read_meta(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {
+    codec::meta_from_proto(read_meta_message(body)?)
+}
+
+pub(super) fn read_meta_message(body: &mut impl Read) -> Result<internal::SnapshotMeta, CodecError> {
     let mut length = [0; 4];
     body.read_exact(&mut length).map_err(DecodeError::from)?;
     let length = u32::from_le_bytes(length);
@@ -147,16 +151,20 @@ pub(super) fn read_meta(body: &mut impl Read) -> Result<SnapshotMeta, CodecError
     };
     let mut meta = vec![0; length];
     body.read_exact(&mut meta).map_err(DecodeError::from)?;
-    codec::meta_from_proto(internal::SnapshotMeta::decode(meta.as_slice())?)
+    Ok(internal::SnapshotMeta::decode(meta.as_slice())?)
+}
+
+pub(super) fn write_meta(body: &mut impl io::Write, meta: &internal::SnapshotMeta) -> io::Result<()> {
+    let meta = meta.encode_to_vec();
+    let length = u32::try_from(meta.len()).map_err(io::Error::other)?;
+    body.write_all(&length.to_le_bytes())?;
+    body.write_all(&meta)
 }
 
 /// Writes a snapshot and makes it durable. Performs blocking I/O.
 pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -> io::Result<SnapshotFile> {
     let mut file = store.create(meta.last_log_id.map_or(0, |last| last.index()))?;
-    let meta = codec::meta_to_proto(meta).encode_to_vec();
-    let length = u32::try_from(meta.len()).map_err(io::Error::other)?;
-    file.write_all(&length.to_le_bytes())?;
-    file.write_all(&meta)?;
+    write_meta(&mut file, &codec::meta_to_proto(meta))?;
     let mut chunk_start = Instant::now();
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     for item in state.items() {

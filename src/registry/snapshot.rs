@@ -42,6 +42,9 @@ macro_rules! ensure {
 /// than 100,000 years to reach it. The limit leaves headroom below the API's `int64` maximum.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
+/// The number of revisions and lease ids that a restored cluster skips.
+const RESTORE_GAP: u64 = 1_000_000_000;
+
 /// An item of a snapshot. The variants are in the canonical order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotItem {
@@ -100,6 +103,31 @@ impl State {
                 .chain(self.tombstones.iter().map(tombstone))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
         )
+    }
+
+    /// Returns the state with which a cluster starts when it is restored from a backup of this state.
+    ///
+    /// The old cluster went on after the backup. Revisions and lease ids skip ahead, so that its clients can't mistake
+    /// new ones for those that they know. Every lease gets its full TTL, so that its owner has time to reconnect.
+    ///
+    /// The next lease id is at least the wall clock in microseconds, `wall_us`. Otherwise, restoring the same backup
+    /// twice would reuse ids.
+    pub fn for_new_cluster(&self, wall_us: u64) -> Result<Self, InvalidSnapshot> {
+        Self::from_items(self.items().map(|mut item| {
+            match &mut item {
+                SnapshotItem::State {
+                    revision,
+                    next_lease_id,
+                    ..
+                } => {
+                    revision.0 += RESTORE_GAP;
+                    next_lease_id.0 = (next_lease_id.0 + RESTORE_GAP).max(wall_us);
+                }
+                SnapshotItem::Lease { ttl, deadline, .. } => *deadline = self.clock.after(ttl.as_duration()),
+                _ => {}
+            }
+            Ok(item)
+        }))
     }
 
     /// Restores a state from items in canonical order. Fails with [`InvalidSnapshot`] if they are inconsistent.

@@ -54,6 +54,11 @@ impl State {
         self.leases.len()
     }
 
+    /// Returns all instances, ordered by key.
+    pub fn instances(&self) -> impl Iterator<Item = &Instance> {
+        self.instances.values().map(AsRef::as_ref)
+    }
+
     pub fn instance(&self, key: &InstanceKey) -> Option<&Arc<Instance>> {
         self.instances.get(key)
     }

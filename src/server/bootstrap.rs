@@ -1,12 +1,12 @@
-//! Bootstraps a new cluster from the nodes in `--initial-cluster`.
+//! Gives a node its identity: bootstraps a new cluster from the nodes in `--initial-cluster`, or joins a running one.
 //!
-//! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty. The first
-//! node generates and persists a cluster id, and sends the id to the other nodes, which persist it before responding.
-//! When all have responded, the first node initializes the Raft log. A node neither votes nor appends until it has a
-//! cluster id.
+//! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty,
+//! and those in `--join` have reported that no cluster is running. The first node generates and persists a cluster id,
+//! and sends the id to the other nodes, which persist it before responding. When all have responded, the first node
+//! initializes the Raft log. A node neither votes nor appends until it has a cluster id.
 //!
 //! If a node has no data but its peers already have a running cluster, the node has lost its disk or was never a
-//! member. It must not rejoin under its old id, so it exits.
+//! member. It must not rejoin under its old id. With `--join`, it joins as a new learner; otherwise, it exits.
 
 use std::{
     sync::{
@@ -16,15 +16,16 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::{sync::Notify, time::Instant};
 use tonic::Status;
 
 use super::ServerError;
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName},
-    peer::{BootstrapHandler, Peers},
+    peer::{Addresses, BootstrapHandler, Peers},
     storage::{DataDir, Identity, StorageError},
+    throttle::Throttle,
     wire::{
         FORMAT,
         internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse, NodeInfo},
@@ -51,6 +52,9 @@ fn bootstrap_error<T>(reason: String) -> Result<T, ServerError> {
 pub(super) struct Bootstrap {
     name: NodeName,
     client_address: String,
+    nonce: u64,
+    /// The cluster of the backup that this node is to restore, if any.
+    ancestor: Option<ClusterId>,
     data_dir: DataDir,
     /// True once this node knows that the cluster's Raft log has been initialized.
     is_complete: Arc<AtomicBool>,
@@ -58,14 +62,25 @@ pub(super) struct Bootstrap {
 }
 
 impl Bootstrap {
-    pub(super) fn new(name: NodeName, client_address: String, data_dir: DataDir, has_log: bool) -> Self {
+    pub(super) fn new(name: NodeName, client_address: String, nonce: u64, data_dir: DataDir, has_log: bool) -> Self {
         Self {
             name,
             client_address,
+            nonce,
+            ancestor: None,
             data_dir,
             is_complete: Arc::new(has_log.into()),
             identity_saved: Arc::default(),
         }
+    }
+
+    /// Makes the cluster that this node creates a descendant of `ancestor`.
+    pub(super) fn with_ancestor(self, ancestor: Option<ClusterId>) -> Self {
+        Self { ancestor, ..self }
+    }
+
+    pub(super) fn has_identity(&self) -> bool {
+        self.data_dir.identity().is_some()
     }
 
     /// Makes all further Hello responses report that the cluster is running.
@@ -73,11 +88,33 @@ impl Bootstrap {
         self.is_complete.store(true, Ordering::SeqCst);
     }
 
+    /// Joins the running cluster at `seeds` as a learner, and persists the identity that its leader assigns.
+    pub(super) async fn join_as_learner(
+        &self,
+        seeds: &[String],
+        own: &Addresses,
+        peers: &Peers,
+    ) -> Result<Identity, ServerError> {
+        let result = peers.join(seeds, own, FORMAT).await;
+        let (cluster_id, node_id) = result.or_else(|error| bootstrap_error(format!("cannot join: {error}")))?;
+        self.mark_complete();
+        let identity = self.save_identity(cluster_id, node_id);
+        let identity =
+            identity.or_else(|error| bootstrap_error(format!("cannot store this node's identity: {error}")))?;
+        let next_step = format!("roster cluster promote {}", self.name);
+        tracing::info!(id = %node_id, next_step, "joined the cluster as a learner");
+        Ok(identity)
+    }
+
     /// Waits until this node has persisted its identity (cluster id and node id), and returns that identity. The node
     /// that creates the cluster also gets the initial members, which the caller must write to the Raft log.
-    pub(super) async fn join(
+    ///
+    /// Fails with [`ServerError::AlreadyRunning`] if this node has no data, and one of `nodes` or `others` is part of a
+    /// running cluster.
+    pub(super) async fn form_cluster(
         &self,
         nodes: &NodeList,
+        others: &[String],
         peers: &Peers,
     ) -> Result<(Identity, Option<Vec<Member>>), ServerError> {
         let is_first = match self.data_dir.identity() {
@@ -89,7 +126,13 @@ impl Bootstrap {
         let cluster_id = self.data_dir.identity().map(|identity| identity.cluster_id);
         let mut logged_at = Instant::now();
         loop {
-            let result = self.probe(nodes, peers, is_first, cluster_id).await;
+            let result = async {
+                let silent = check_not_running(others, peers).await?;
+                let (infos, missing) = self.probe(nodes, peers, is_first, cluster_id).await?;
+                let missing = missing.into_iter().map(NodeName::as_str).chain(silent);
+                Ok::<_, ServerError>((infos, missing.collect::<Vec<_>>()))
+            };
+            let result = result.await;
             // Check for an identity before handling the probe result. During the probe, the first node may have
             // assigned this node its identity and started the cluster. The probe then reports that the cluster is
             // already running, which isn't an error because this node is a valid member.
@@ -138,15 +181,22 @@ impl Bootstrap {
             };
             check_name(&hello, name, address)?;
             if hello.bootstrapped || cluster_id.is_some_and(|id| check_cluster_id(&hello, address, id).is_err()) {
-                return bootstrap_error(format!(
-                    "cannot join cluster {}: it is already running on {}, and this node has no data. Restore this \
-                     node's original data directory. If the directory is lost, leave the node stopped, because \
-                     this version can't replace a member",
-                    hello.cluster_id, hello.name
-                ));
+                return Err(already_running(hello));
             }
             if is_first {
                 check_node_id(&hello, node_id)?;
+                if hello.restoring && *name != self.name {
+                    return bootstrap_error(format!(
+                        "{name} is waiting to restore a backup, but --initial-cluster lists this node first: use the \
+                         same order on all nodes"
+                    ));
+                }
+                if !hello.empty && cluster_id.is_none() && *name != self.name {
+                    return bootstrap_error(format!(
+                        "{name} is left over from an unfinished attempt to form a cluster: stop all nodes, empty their \
+                         data directories, and start them again"
+                    ));
+                }
             }
             infos.push(NodeInfo {
                 node_id,
@@ -166,7 +216,8 @@ impl Bootstrap {
         peers: &Peers,
     ) -> Result<Identity, ServerError> {
         let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the random id is at least 1");
-        let cluster_id = cluster_id.unwrap_or_else(random_id);
+        let descendant = self.ancestor.map(|ancestor| ancestor.descendant(rand::random()));
+        let cluster_id = cluster_id.or(descendant).unwrap_or_else(random_id);
         let result = self.save_identity(cluster_id, FIRST_NODE_ID);
         // Check this node's id again. If `--initial-cluster` differs between nodes, another node may also be
         // bootstrapping the cluster, and may have assigned this node a different id in the meantime.
@@ -178,9 +229,12 @@ impl Bootstrap {
             cluster_id: cluster_id.to_string(),
             members: members.iter().map(member_to_node_info).collect(),
         };
+        let (started_at, waiting_log) = (Instant::now(), Throttle::new(WAITING_LOG_INTERVAL));
         for member in members.iter().filter(|member| member.name != self.name) {
             while let Err(error) = peers.bootstrap(&member.peer_address, request.clone()).await {
-                tracing::debug!(member = %member.name, %error, "cannot send the cluster identity to a member");
+                if started_at.elapsed() >= WAITING_LOG_INTERVAL && waiting_log.allow() {
+                    tracing::warn!(member = %member.name, %error, "waiting for a node to store the cluster's identity");
+                }
                 if let Ok(hello) = peers.hello(&member.peer_address).await {
                     check_name(&hello, &member.name, &member.peer_address)?;
                     check_cluster_id(&hello, &member.peer_address, cluster_id)?;
@@ -232,6 +286,8 @@ impl BootstrapHandler for Bootstrap {
             empty: identity.is_none(),
             client_address: self.client_address.clone(),
             bootstrapped: self.is_complete.load(Ordering::SeqCst),
+            nonce: self.nonce,
+            restoring: self.ancestor.is_some(),
             format: FORMAT,
         }
     }
@@ -248,8 +304,29 @@ impl BootstrapHandler for Bootstrap {
     }
 }
 
-/// After a restart, checks that all known members and all nodes in `--initial-cluster` belong to this node's cluster.
-/// If they don't, this node was started with the wrong data directory.
+fn already_running(hello: HelloResponse) -> ServerError {
+    ServerError::AlreadyRunning {
+        cluster_id: hello.cluster_id,
+        node: hello.name,
+    }
+}
+
+/// Fails if a cluster is running at one of `addresses`. Returns those that don't respond, where one might be.
+async fn check_not_running<'a>(addresses: &'a [String], peers: &Peers) -> Result<Vec<&'a str>, ServerError> {
+    let responses = join_all(addresses.iter().map(|address| peers.hello(address))).await;
+    let mut silent = Vec::new();
+    for (address, response) in addresses.iter().zip(responses) {
+        match response {
+            Ok(hello) if hello.bootstrapped => return Err(already_running(hello)),
+            Ok(_) => {}
+            Err(_) => silent.push(address.as_str()),
+        }
+    }
+    Ok(silent)
+}
+
+/// After a restart, asks the known members and the nodes in `--initial-cluster` for their cluster. If all that respond
+/// belong to another one, this node was started with the wrong data directory.
 pub(super) async fn check_members(
     identity: &Identity,
     members: Vec<Member>,
@@ -259,17 +336,22 @@ pub(super) async fn check_members(
     let is_member = |address| members.iter().any(|member| member.peer_address == address);
     let others = initial_cluster.iter().filter(|node| !is_member(node.1.as_str()));
     let nodes = members.iter().map(|member| (&member.name, &member.peer_address));
+    let mut result = Ok(());
     for (name, address) in nodes.chain(others.map(|(name, address)| (name, address))) {
         // Skipping unreachable nodes is safe, because every later peer call carries the cluster id. Also skip a node
         // that responds with a different name: it has merely reused a member's old address.
         if *name != identity.name
             && let Ok(hello) = peers.hello(address).await
             && hello.name == name.as_str()
+            && !hello.empty
         {
-            check_cluster_id(&hello, address, identity.cluster_id)?;
+            match check_cluster_id(&hello, address, identity.cluster_id) {
+                Ok(()) => return Ok(()),
+                error => result = result.and(error),
+            }
         }
     }
-    Ok(())
+    result
 }
 
 fn check_name(hello: &HelloResponse, expected: &NodeName, address: &str) -> Result<(), ServerError> {
@@ -362,7 +444,7 @@ mod tests {
     fn empty_node(name: &str) -> (Bootstrap, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
         let (name, data_dir) = (NodeName::parse(name).unwrap(), DataDir::open(directory.path()).unwrap());
-        (Bootstrap::new(name, String::new(), data_dir, false), directory)
+        (Bootstrap::new(name, String::new(), 0, data_dir, false), directory)
     }
 
     fn accept(bootstrap: &Bootstrap, members: Vec<NodeInfo>) -> Result<(), String> {
@@ -393,7 +475,10 @@ mod tests {
         let (bootstrap, _directory) = empty_node("n1");
         accept(&bootstrap, vec![node_info(1, "n1")]).unwrap();
         let nodes = ["n2", "n1"].map(|name| (NodeName::parse(name).unwrap(), "127.0.0.1:1".to_owned()));
-        let error = bootstrap.join(&nodes, &peers(&bootstrap)).await.unwrap_err();
+        let error = bootstrap
+            .form_cluster(&nodes, &[], &peers(&bootstrap))
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("n1 at position 2, but it was at position 1"));
     }
 

@@ -5,17 +5,22 @@ use std::{
     io::{self, Write as _},
     net::TcpListener,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use futures_util::future::{join_all, select_all, try_join_all};
+use futures_util::future::{join_all, try_join_all};
+use tokio_util::sync::CancellationToken;
 
 use super::{RunningNode, ServerError, parse_log_filter, run_process};
 use crate::{
     config::{Config, ConfigError, Settings},
-    model::limits::INITIAL_MEMBERS_MAX,
+    model::limits::VOTERS_MAX,
+    storage::DataDir,
+    transport::{Authority, CA_FILE, NODE_VALIDITY, TlsConfig},
 };
 
 const PEER_PORTS_FILE: &str = "peer-ports";
+const CERTIFICATES_DIR: &str = "certs";
 
 /// Runs a whole cluster in one process, for development
 ///
@@ -24,7 +29,8 @@ const PEER_PORTS_FILE: &str = "peer-ports";
 #[command(after_help = "\
 Examples:
   roster dev
-  roster dev --nodes 3 --data-dir ./roster-data")]
+  roster dev --nodes 3 --data-dir ./roster-data
+  roster dev --nodes 3 --tls")]
 pub struct DevOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 1, value_parser = parse_node_count)]
@@ -35,6 +41,9 @@ pub struct DevOptions {
     /// Client port of the first node; the others use consecutive ports; 0 = pick free ports
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     port: u16,
+    /// Use TLS, with a CA that is created in the data directory
+    #[arg(long)]
+    tls: bool,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     log: Option<String>,
@@ -43,17 +52,22 @@ pub struct DevOptions {
     log_json: bool,
 }
 
-fn parse_node_count(text: &str) -> Result<usize, String> {
-    let count = text
-        .parse()
-        .ok()
-        .filter(|count| (1..=INITIAL_MEMBERS_MAX).contains(count));
-    count.ok_or_else(|| format!("invalid number of nodes {text:?}: expected 1 to {INITIAL_MEMBERS_MAX}"))
+/// The settings with which clients reach a running development cluster.
+#[derive(Clone, Debug)]
+pub struct DevCluster {
+    /// The client addresses, with `https://` if the cluster uses TLS.
+    pub endpoints: Vec<String>,
+    /// The certificate of the CA, if the cluster uses TLS.
+    pub ca: Option<PathBuf>,
 }
 
-/// Runs a cluster, blocking until the process receives SIGTERM or SIGINT. Calls `on_ready` with the client endpoints
-/// once all nodes are ready.
-pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result<(), ServerError> {
+fn parse_node_count(text: &str) -> Result<usize, String> {
+    let count = text.parse().ok().filter(|count| (1..=VOTERS_MAX).contains(count));
+    count.ok_or_else(|| format!("invalid number of nodes {text:?}: expected 1 to {VOTERS_MAX}"))
+}
+
+/// Runs a cluster, blocking until the process receives SIGTERM or SIGINT. Calls `on_ready` once all nodes are ready.
+pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Result<(), ServerError> {
     let log_filter = parse_log_filter(options.log.as_deref().or(Some("warn")))?;
     let temp_dir;
     let root = match &options.data_dir {
@@ -65,7 +79,10 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result
         }
     };
     run_process(log_filter, options.log_json, async |raft_runtime, mut signals| {
-        let configs = node_configs(root, options.nodes, options.port)?;
+        let root = &std::path::absolute(root).map_err(ServerError::system("cannot resolve --data-dir"))?;
+        let mut configs = node_configs(root, options.nodes, options.port)?;
+        configs.retain(|config| !DataDir::is_removed(&config.data_dir));
+        let ca = options.tls.then(|| enable_tls(root, &mut configs)).transpose()?;
         let startup = try_join_all(configs.iter().map(async |config| {
             let node = RunningNode::start(config, raft_runtime).await?;
             node.wait_ready().await;
@@ -75,15 +92,49 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result
             result = startup => result?,
             _ = signals.next() => return Ok(()),
         };
-        on_ready(&nodes.iter().map(|node| node.client_address.clone()).collect::<Vec<_>>());
-        let fatal = select_all(nodes.iter().map(|node| Box::pin(node.wait_for_fatal_error())));
-        let result = tokio::select! {
-            _ = signals.next() => Ok(()),
-            (reason, ..) = fatal => Err(ServerError::Fatal(reason)),
+        let scheme = if options.tls { "https://" } else { "" };
+        let endpoints = nodes.iter().map(|node| format!("{scheme}{}", node.addresses.client));
+        on_ready(&DevCluster {
+            endpoints: endpoints.collect(),
+            ca,
+        });
+        let stop = CancellationToken::new();
+        let mut running = Box::pin(join_all(nodes.into_iter().map(|node| run_until(node, &stop))));
+        let results = tokio::select! {
+            results = &mut running => results,
+            _ = signals.next() => {
+                stop.cancel();
+                running.await
+            }
         };
-        join_all(nodes.into_iter().map(|node| node.shut_down(false))).await;
-        result
+        results.into_iter().collect()
     })
+}
+
+/// Runs a node until it is removed or `stop` is cancelled. If it fails, stops the other nodes too.
+async fn run_until(node: RunningNode, stop: &CancellationToken) -> Result<(), ServerError> {
+    let end = stop.run_until_cancelled(node.run_until_stopped()).await;
+    let error = end.filter(|error| !matches!(error, ServerError::Removed));
+    if error.is_some() {
+        stop.cancel();
+    }
+    node.shut_down(false).await;
+    error.map_or(Ok(()), Err)
+}
+
+/// Issues a certificate for each node, and returns the path of the CA's certificate.
+fn enable_tls(root: &Path, configs: &mut [Config]) -> Result<PathBuf, ServerError> {
+    let directory = root.join(CERTIFICATES_DIR);
+    let authority = Authority::open(&directory)?;
+    for config in configs {
+        let directory = authority.issue(&config.name, &[], NODE_VALIDITY)?;
+        config.tls = Some(TlsConfig {
+            client_directory: directory.clone(),
+            directory,
+            is_optional: false,
+        });
+    }
+    Ok(directory.join(CA_FILE))
 }
 
 fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config>, ServerError> {
@@ -110,7 +161,10 @@ fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config
             initial_cluster: Some(initial_cluster.clone()),
             ..Settings::default()
         };
-        Ok(settings.validate()?)
+        Ok(Config {
+            founding_delay: Duration::ZERO,
+            ..settings.validate()?
+        })
     });
     configs.collect()
 }

@@ -2,25 +2,28 @@
 //!
 //! The server closes a connection that doesn't start a request in time, and detects dead clients with HTTP/2 pings.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, time::Duration};
 
+use http::{Request, Response, StatusCode, header};
+use hyper::body::Incoming;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto::Builder,
     service::TowerToHyperService,
 };
-use tokio::{
-    net::{TcpListener, TcpSocket},
-    time::Instant,
-};
+use roster_api::transport::ByteStream;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::{Status, body::Body};
+use tower::{Service, service_fn};
 
 use super::{ServerError, file_limit};
 use crate::{
     config::PortConfig,
     http::ClientPort,
-    peer::{AcceptOptions, Acceptor, Connection},
     quota::Quota,
+    throttle::Throttle,
+    transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, Tls},
 };
 
 /// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
@@ -36,7 +39,7 @@ const HTTP1_BUFFER_MAX_BYTES: usize = 64 << 10;
 /// The maximum number of streams that a client may reset before they are accepted. Mitigates HTTP/2 rapid reset
 /// attacks.
 const PENDING_RESETS_MAX: usize = 20;
-/// The timeout for receiving the HTTP/2 preface or the headers of an HTTP/1 request.
+/// The timeout for receiving the headers of an HTTP/1 request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,12 +73,12 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Binds a port. Rejects non-loopback addresses unless `insecure` is set.
-    pub(super) async fn bind(config: &PortConfig, insecure: bool) -> Result<Self, ServerError> {
+    /// Binds a port. Rejects non-loopback addresses unless `allows_remote` is set.
+    pub(super) async fn bind(config: &PortConfig, allows_remote: bool) -> Result<Self, ServerError> {
         let to_error = || ServerError::system(format!("cannot listen on --{} {}", config.setting, config.listen));
         let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in tokio::net::lookup_host(&config.listen).await.map_err(to_error())? {
-            config.check_loopback(address, insecure)?;
+            config.check_loopback(address, allows_remote)?;
             result = result.or_else(|_| listen(address));
         }
         let socket = result.map_err(add_bind_hint).map_err(to_error())?;
@@ -99,26 +102,25 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves the client port until `stop` is cancelled. Returns when all connections have closed.
-pub(super) async fn serve(listener: TcpListener, connections: Quota, service: ClientPort, stop: CancellationToken) {
+pub(super) async fn serve(
+    listener: TcpListener,
+    connections: Quota,
+    tls: Option<Tls>,
+    service: ClientPort,
+    stop: CancellationToken,
+) {
     // HTTP/1 has no pings, so let the kernel close connections whose clients don't read. They inherit this option.
     if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&listener, UNREAD_TIMEOUT_MS) {
         tracing::warn!(%error, "cannot set TCP_USER_TIMEOUT on the client port");
     }
-    let options = AcceptOptions {
-        connections: connections.clone(),
-        preface_timeout: HEADER_TIMEOUT,
-        // At the connection limit, close new connections immediately, so that their clients fail over to another node.
-        evict_pending: false,
-    };
-    let mut acceptor = Acceptor::new(listener, options);
+    let mut acceptor = Acceptor::new(listener, Port::Client, connections.clone(), tls);
     let tasks = TaskTracker::new();
-    let mut logged_at: Option<Instant> = None;
+    let rejection_log = Throttle::new(REJECTION_LOG_INTERVAL);
     while let Some(connection) = stop.run_until_cancelled(acceptor.accept()).await {
         if let Some(connection) = connection {
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
-            tasks.spawn(serve_connection(connection, service.clone(), stop.child_token()));
-        } else if logged_at.is_none_or(|time| time.elapsed() > REJECTION_LOG_INTERVAL) {
-            logged_at = Some(Instant::now());
+            tasks.spawn(serve_client(connection, service.clone(), stop.child_token()));
+        } else if rejection_log.allow() {
             tracing::warn!(
                 connections = connections.limit(),
                 "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
@@ -130,7 +132,34 @@ pub(super) async fn serve(listener: TcpListener, connections: Quota, service: Cl
     tasks.wait().await;
 }
 
-async fn serve_connection(connection: Connection, service: ClientPort, stop: CancellationToken) {
+async fn serve_client(mut connection: Connection, service: ClientPort, stop: CancellationToken) {
+    match stop.run_until_cancelled(connection.is_refused()).await {
+        Some(Ok(false)) => serve_connection(connection, service, stop).await,
+        Some(Ok(true)) => {
+            let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
+            // The connection is of no use, so don't let the client keep it open.
+            let _ = tokio::time::timeout(HEADER_TIMEOUT, serve_connection(connection, refuse, stop)).await;
+        }
+        Some(Err(error)) => tracing::debug!(%error, "client handshake failed"),
+        None => {}
+    }
+}
+
+fn refuse_plain_text(request: &Request<Incoming>) -> Response<Body> {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        return Status::unauthenticated(PLAIN_TEXT_REFUSED).into_http();
+    }
+    let mut response = Response::new(Body::new(format!("{PLAIN_TEXT_REFUSED}\n")));
+    *response.status_mut() = StatusCode::BAD_REQUEST;
+    response
+}
+
+/// Serves HTTP/1 or HTTP/2 on a connection, until it closes or `stop` is cancelled.
+pub(super) async fn serve_connection<S>(connection: impl ByteStream, service: S, stop: CancellationToken)
+where
+    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
+{
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()

@@ -13,17 +13,31 @@ use crate::{
     node::Node,
     raft::{DiskSpace, Role},
     telemetry,
+    transport::Tls,
 };
 
-pub(super) fn render(node: &Node, storage: &NodeStorage, quotas: &ClientQuotas) -> String {
+/// The parts of a server that have metrics, apart from the node itself.
+#[derive(Clone)]
+pub(super) struct Sources {
+    pub(super) storage: NodeStorage,
+    pub(super) quotas: ClientQuotas,
+    pub(super) tls: Option<Tls>,
+}
+
+pub(super) fn render(node: &Node, Sources { storage, quotas, tls }: &Sources) -> String {
     let (log, usable_disk_bytes) = (storage.log.stats(), storage.usable_bytes.load(Ordering::Relaxed));
     let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
     let disk_full = node.raft().disk_space() >= DiskSpace::Full;
+    let members = node.raft().members();
+    let voters = || members.iter().filter(|member| member.voter);
+    let is_voter = voters().any(|member| member.node_id == node.node_id());
     let age = node.age().map_or(-1.0, |age| age.as_secs_f64());
     #[rustfmt::skip] // a table is easiest to read with one row per line
     let (gauges, seconds, counters) = ([
         ("is_leader", "1 while this node is the leader", u64::from(status.role == Role::Leader)),
         ("has_leader", "1 while this node has a known leader", status.leader.is_some().into()),
+        ("is_voter", "1 if this node is a voter, 0 if it is a learner", is_voter.into()),
+        ("voters", "The number of voters in the cluster", voters().count() as u64),
         ("term", "The current Raft term of this node", node.term().0),
         ("log_index", "The index of the last log entry", status.log_index.0),
         ("log_durable_index", "The index of the last synced log entry", log.durable_index.unwrap_or(0)),
@@ -62,6 +76,14 @@ pub(super) fn render(node: &Node, storage: &NodeStorage, quotas: &ClientQuotas) 
     }
     for (name, help, value) in counters {
         registry.register(name, help, ConstCounter::new(value));
+    }
+    if let Some(tls) = tls {
+        let help = "The time until the first of this node's certificates expires";
+        let time_left = ConstGauge::new(tls.time_until_expiry().as_secs_f64());
+        registry.register("certificate_expiry_seconds", help, time_left);
+        let help = "1 while the certificate files are invalid, so that the previous certificates stay in use";
+        let is_failing = ConstGauge::new(i64::from(tls.is_reload_failing()));
+        registry.register("certificate_reload_failing", help, is_failing);
     }
     let mut page = String::new();
     encode(&mut page, &registry).expect("writing to a string can't fail");

@@ -2,6 +2,7 @@
 //!
 //! Raft has its own runtime, so that API load can't delay heartbeats.
 
+mod admin_socket;
 mod bootstrap;
 mod dev;
 mod disk;
@@ -21,12 +22,14 @@ use tokio::{
 };
 use tracing_subscriber::EnvFilter;
 
-pub use self::dev::{DevOptions, run_dev};
+pub use self::dev::{DevCluster, DevOptions, run_dev};
 use self::running_node::RunningNode;
 use crate::{
-    config::{ConfigError, Settings},
+    config::{Config, ConfigError, Settings},
+    raft::{Backup, BackupError},
     storage::{DataDir, Identity},
     telemetry,
+    transport::{Tls, TlsError},
 };
 
 /// The maximum number of threads for Raft and the peer port. Raft does most of its work sequentially, so more threads
@@ -41,14 +44,19 @@ const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Each setting can be given as a flag, as an environment variable (ROSTER_*), or in the TOML file passed to --config.
 /// Flags take precedence over environment variables, which take precedence over the file.
 ///
-/// On SIGTERM, the node transfers its leadership to another node, closes its watches, and exits.
+/// On SIGTERM, the node transfers its leadership to another node, closes its watches, and exits. A node that
+/// has been removed from its cluster exits with 0.
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(after_help = "\
 Examples:
   roster server --name n1 --data-dir /var/lib/roster \\
       --client-addr 127.0.0.1:7400 --peer-addr 127.0.0.1:7500 \\
       --initial-cluster n1=127.0.0.1:7500,n2=127.0.0.1:7501,n3=127.0.0.1:7502
-  roster server --config /etc/roster.toml --check")]
+  roster server --config /etc/roster.toml --check
+
+  # Add a node to a running cluster. Then give it a vote with `roster cluster promote n4`.
+  roster server --name n4 --data-dir /var/lib/roster \\
+      --client-addr 127.0.0.1:7403 --peer-addr 127.0.0.1:7503 --join 127.0.0.1:7500")]
 pub struct ServerOptions {
     /// The settings from flags and environment variables.
     #[command(flatten)]
@@ -81,6 +89,19 @@ pub enum ServerError {
     /// The node can't join its cluster.
     #[error("{0}")]
     Bootstrap(String),
+    #[error(
+        "cluster {cluster_id} is already running on {node}, and this node has no data. Restore its data directory. If \
+         that is lost, remove the node with `roster cluster remove`, and start it with --join"
+    )]
+    AlreadyRunning { cluster_id: String, node: String },
+    #[error(
+        "this node was removed from its cluster; to add it again, start it with --join and an empty data directory"
+    )]
+    Removed,
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("--restore: {0}")]
+    Restore(#[from] BackupError),
     #[error(transparent)]
     Raft(#[from] crate::raft::StartError),
     #[error("the node stopped: {0}")]
@@ -105,32 +126,47 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     if options.check {
         if !DataDir::has_identity(&config.data_dir) {
             config.check_initial_cluster()?;
+            config.restore.as_deref().map(Backup::read).transpose()?;
         }
+        config.tls.as_ref().map(Tls::load).transpose()?;
         return Ok(());
     }
     let log_json = settings.log_json.unwrap_or(false);
-    run_process(log_filter, log_json, async |raft_runtime, mut signals| {
-        let node = tokio::select! {
-            result = RunningNode::start(&config, raft_runtime) => result?,
-            signal = signals.next() => {
-                tracing::info!(signal, "stopped before joining the cluster");
-                return Ok(());
-            }
-        };
-        let result = tokio::select! {
-            signal = signals.next() => {
-                tracing::info!(signal, "shutting down");
-                node.shut_down(true).await;
-                Ok(())
-            }
-            reason = node.wait_for_fatal_error() => {
-                tracing::error!(reason, "stopping after a fatal error");
-                Err(ServerError::Fatal(reason))
-            }
-        };
-        tracing::info!("stopped");
-        result
+    run_process(log_filter, log_json, async |raft_runtime, signals| {
+        match run_node(&config, raft_runtime, signals).await {
+            // Exit with 0, so that supervisors don't restart the node.
+            Err(error @ ServerError::Removed) => tracing::warn!(reason = %error, "stopped"),
+            result => result?,
+        }
+        Ok(())
     })
+}
+
+async fn run_node(config: &Config, raft_runtime: &Handle, mut signals: Signals) -> Result<(), ServerError> {
+    let node = tokio::select! {
+        result = RunningNode::start(config, raft_runtime) => result?,
+        signal = signals.next() => {
+            tracing::info!(signal, "stopped before joining the cluster");
+            return Ok(());
+        }
+    };
+    let result = tokio::select! {
+        signal = signals.next() => {
+            tracing::info!(signal, "shutting down");
+            Ok(())
+        }
+        error = node.run_until_stopped() => Err(error),
+    };
+    match &result {
+        Ok(()) => node.shut_down(true).await,
+        Err(ServerError::Removed) => node.shut_down(false).await,
+        Err(ServerError::Fatal(reason)) => tracing::error!(reason, "stopping after a fatal error"),
+        Err(_) => {}
+    }
+    if !matches!(result, Err(ServerError::Removed)) {
+        tracing::info!("stopped");
+    }
+    result
 }
 
 fn parse_log_filter(text: Option<&str>) -> Result<EnvFilter, ConfigError> {

@@ -14,7 +14,7 @@ use axum::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::{listener::ClientQuotas, metrics, node_storage::NodeStorage};
+use super::metrics::{self, Sources};
 use crate::{
     node::Node,
     service::{Api, Readiness},
@@ -32,16 +32,16 @@ const NOT_JOINED_RESPONSE: (StatusCode, &str) = (
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-type HttpState = State<(Arc<OnceLock<Node>>, NodeStorage, ClientQuotas)>;
+type HttpState = State<(Arc<OnceLock<Node>>, Sources)>;
 
 /// Builds the HTTP router. `node` is empty until the node has joined its cluster. Until then, `/livez` succeeds but
 /// `/readyz` fails.
-pub(super) fn router(node: Arc<OnceLock<Node>>, storage: NodeStorage, quotas: ClientQuotas) -> Router {
+pub(super) fn router(node: Arc<OnceLock<Node>>, sources: Sources) -> Router {
     Router::new()
         .route("/livez", get("ok\n"))
         .route("/readyz", get(handle_readyz))
         .route("/metrics", get(handle_metrics))
-        .with_state((node, storage, quotas))
+        .with_state((node, sources))
 }
 
 /// Handles `/readyz`. The node is ready if it can serve a linearizable read.
@@ -53,8 +53,8 @@ async fn handle_readyz(State((node, ..)): HttpState) -> Result<&'static str> {
     }
 }
 
-async fn handle_metrics(State((node, storage, quotas)): HttpState) -> Result<impl IntoResponse> {
-    let page = metrics::render(node.get().ok_or(NOT_JOINED_RESPONSE)?, &storage, &quotas);
+async fn handle_metrics(State((node, sources)): HttpState) -> Result<impl IntoResponse> {
+    let page = metrics::render(node.get().ok_or(NOT_JOINED_RESPONSE)?, &sources);
     Ok(([(http::header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], page))
 }
 

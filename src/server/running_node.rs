@@ -1,32 +1,36 @@
 //! Starts one node from its configuration, and shuts it down.
 
 use std::{
+    net::SocketAddr,
+    path::Path,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use futures_util::TryFutureExt as _;
-use roster_api::transport::Connector;
+use roster_api::{is_same_lineage, transport::Connector};
 use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    ServerError,
+    ServerError, admin_socket,
     bootstrap::{self, Bootstrap},
     disk,
     listener::{self, ClientQuotas, Listener},
-    monitoring,
+    metrics, monitoring,
     node_storage::NodeStorage,
     watchdog,
 };
 use crate::{
     config::Config,
     http::ClientPort,
-    node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, SystemClock},
-    peer::{self, PeerHandlers, PeerService, Peers},
-    raft::{Raft, RaftOptions},
+    model::Member,
+    node::{Departure, FORMAT_UPGRADE_DELAY, Node, NodeParts, SystemClock},
+    peer::{self, Addresses, PeerHandlers, PeerService, Peers},
+    raft::{Backup, Raft, RaftOptions},
     service::{Api, Readiness},
-    storage::{Identity, LogStore},
+    storage::{DataDir, Identity},
+    transport::Tls,
     watch::{Hub, HubLimits},
 };
 
@@ -38,67 +42,114 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(7);
 
 pub(super) struct RunningNode {
-    /// The address that clients connect to.
-    pub(super) client_address: String,
+    pub(super) addresses: Addresses,
+    /// The peer addresses in the node's settings.
+    seeds: Vec<String>,
     node: Node,
-    log: LogStore,
+    storage: NodeStorage,
     is_ready: watch::Sender<bool>,
+    ports: Ports,
+}
+
+/// The ports of a node, which are served from before it has joined its cluster.
+struct Ports {
+    api: Api,
+    /// The node that `/readyz` and `/metrics` report on, once it has started.
+    monitored_node: Arc<OnceLock<Node>>,
+    peer_service: PeerService,
     /// Tracks the background tasks, including the client listener.
     tasks: TaskTracker,
     stop_client_port: CancellationToken,
     stop_peer_port: CancellationToken,
 }
 
-impl RunningNode {
-    /// Opens the data directory, joins the cluster and serves both ports. Until the node has joined, calls on the
-    /// client port fail with `NOT_READY`, and the peer port serves only the bootstrap RPCs.
-    pub(super) async fn start(config: &Config, raft_runtime: &Handle) -> Result<Self, ServerError> {
-        let client = Listener::bind(&config.client, config.insecure).await?;
-        let peer = Listener::bind(&config.peer, config.insecure).await?;
-        tracing::info!(
-            node = %config.name,
-            client_addr = %client.address,
-            peer_addr = %peer.address,
-            data_dir = %config.data_dir.display(),
-            version = env!("CARGO_PKG_VERSION"),
-            "starting"
+impl Ports {
+    /// Serves the client port, the admin socket and the peer port. Until the node has joined, API calls fail with
+    /// `NOT_READY`, and the peer port serves only the bootstrap RPCs.
+    async fn serve(
+        config: &Config,
+        [client, peer]: [Listener; 2],
+        sources: metrics::Sources,
+        bootstrap: Bootstrap,
+        raft_runtime: &Handle,
+    ) -> Self {
+        let ports = Self {
+            api: Api::default(),
+            monitored_node: Arc::default(),
+            peer_service: PeerService::new(Arc::new(bootstrap)),
+            tasks: TaskTracker::new(),
+            stop_client_port: CancellationToken::new(),
+            stop_peer_port: CancellationToken::new(),
+        };
+        ports.api.set_readiness(Readiness::NotReady).await;
+        let monitoring = monitoring::router(ports.monitored_node.clone(), sources.clone());
+        let metrics::Sources { storage, quotas, tls } = sources;
+        let service = ClientPort::new(
+            ports.api.clone(),
+            monitoring,
+            &config.allowed_hosts,
+            quotas.event_streams,
         );
+        let stop = ports.stop_client_port.clone();
+        let admin_server = admin_socket::serve(storage.data_dir, service.clone(), stop.clone());
+        ports.tasks.spawn(admin_server);
+        let client_server = listener::serve(client.socket, quotas.connections, tls.clone(), service, stop);
+        ports.tasks.spawn(client_server);
+        let shutdown = ports.stop_peer_port.clone().cancelled_owned();
+        let peer_server = peer::serve(peer.socket, tls, ports.peer_service.clone(), shutdown);
+        raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer listener failed")));
+        ports
+    }
+}
+
+impl RunningNode {
+    /// Opens the data directory, serves the ports and joins the cluster.
+    pub(super) async fn start(config: &Config, raft_runtime: &Handle) -> Result<Self, ServerError> {
+        if DataDir::is_removed(&config.data_dir) {
+            return Err(ServerError::Removed);
+        }
+        let tls = config.tls.as_ref().map(Tls::load).transpose()?;
+        let (listeners, addresses) = bind(config).await?;
         let storage = NodeStorage::open(config).await?;
         let (data_dir, has_log) = (storage.data_dir.clone(), storage.has_log);
-        if data_dir.identity().is_none() {
-            config.check_initial_cluster()?;
+        let backup = check_first_start(config, &storage)?;
+
+        let peers = new_peers(config, raft_runtime, tls.clone());
+        let bootstrap = Bootstrap::new(
+            config.name.clone(),
+            addresses.client.clone(),
+            peers.nonce(),
+            data_dir,
+            has_log,
+        );
+        let bootstrap = bootstrap.with_ancestor(backup.as_ref().map(|backup| backup.cluster_id));
+        let sources = metrics::Sources {
+            storage: storage.clone(),
+            quotas: ClientQuotas::new(),
+            tls: tls.clone(),
+        };
+        let ports = Ports::serve(config, listeners, sources, bootstrap.clone(), raft_runtime).await;
+        if let Some(tls) = tls {
+            let peers = peers.clone();
+            let reload = tls.reload_periodically(move || peers.reconnect());
+            ports
+                .tasks
+                .spawn(ports.stop_client_port.clone().run_until_cancelled_owned(reload));
         }
 
-        // Serve both ports.
-        let tasks = TaskTracker::new();
-        let (stop_client_port, stop_peer_port) = (CancellationToken::new(), CancellationToken::new());
-        let monitored_node = Arc::new(OnceLock::new());
-        let api = Api::default();
-        api.set_readiness(Readiness::NotReady).await;
-        let quotas = ClientQuotas::new();
-        let monitoring = monitoring::router(monitored_node.clone(), storage.clone(), quotas.clone());
-        let client_port = ClientPort::new(api.clone(), monitoring, &config.allowed_hosts, quotas.event_streams);
-        let stop = stop_client_port.clone();
-        tasks.spawn(listener::serve(client.socket, quotas.connections, client_port, stop));
-        let bootstrap = Bootstrap::new(config.name.clone(), client.address.clone(), data_dir, has_log);
-        let peer_service = PeerService::new(Arc::new(bootstrap.clone()));
-        let shutdown = stop_peer_port.clone().cancelled_owned();
-        let peer_server = peer::serve(peer.socket, peer_service.clone(), shutdown);
-        raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer listener failed")));
-
         // Join the cluster.
-        let peers = Peers::new(config.name.clone(), raft_runtime.clone(), Connector::default());
-        let initial_cluster = match config.initial_cluster.as_slice() {
-            [] => &[(config.name.clone(), peer.address)],
-            nodes => nodes,
-        };
-        let (identity, initial_members) = bootstrap.join(initial_cluster, &peers).await?;
+        let (identity, mut initial_members) = obtain_identity(config, &bootstrap, &ports, &addresses, &peers).await?;
+        if let Some(backup) = backup
+            && let Some(members) = initial_members.take()
+        {
+            restore(backup, &members, &storage)?;
+        }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         if has_log {
             let check = bootstrap::check_members(&identity, raft.members(), &config.initial_cluster, &peers);
             timeout(CLUSTER_ID_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
         }
-        peer_service.set_handlers(PeerHandlers {
+        ports.peer_service.set_handlers(PeerHandlers {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
             consensus: Arc::new(raft.clone()),
@@ -109,29 +160,32 @@ impl RunningNode {
         }
 
         // Start the background tasks, and open the API to clients.
-        let stop = node.stopping();
+        let (tasks, stop) = (&ports.tasks, node.stopping());
         if has_log {
             tasks.spawn(stop.run_until_cancelled_owned(announce_restart(raft, peers)));
         } else {
             tasks.spawn(stop.run_until_cancelled_owned(complete_bootstrap(raft, bootstrap)));
         }
         let is_ready = watch::Sender::new(false);
-        api.start(node.clone());
-        monitored_node.get_or_init(|| node.clone());
-        tasks.spawn(monitoring::update_health(node.clone(), api, is_ready.clone()));
+        ports.api.start(node.clone());
+        ports.monitored_node.get_or_init(|| node.clone());
+        tasks.spawn(monitoring::update_health(
+            node.clone(),
+            ports.api.clone(),
+            is_ready.clone(),
+        ));
         tasks.spawn_on(watchdog::monitor(node.clone(), storage.fatal.clone()), raft_runtime);
         tasks.spawn(disk::monitor(node.clone(), storage.clone()));
         tasks.close();
         let cluster_id = identity.cluster_id;
-        tracing::info!(node = %config.name, %cluster_id, client_addr = %client.address, "serving");
+        tracing::info!(node = %config.name, %cluster_id, client_addr = %addresses.client, "serving");
         Ok(Self {
-            client_address: client.address,
+            addresses,
+            seeds: config.seeds(),
             node,
-            log: storage.log,
+            storage,
             is_ready,
-            tasks,
-            stop_client_port,
-            stop_peer_port,
+            ports,
         })
     }
 
@@ -141,12 +195,23 @@ impl RunningNode {
         let _ = self.is_ready.subscribe().wait_for(|is_ready| *is_ready).await;
     }
 
-    /// Waits for a fatal error, and returns its message.
-    pub(super) async fn wait_for_fatal_error(&self) -> String {
+    /// Keeps the node's membership up to date until the node has to stop, and returns the reason.
+    pub(super) async fn run_until_stopped(&self) -> ServerError {
         let mut fatal = self.node.raft().fatal();
-        let reason = fatal.wait_for(Option::is_some).await;
-        let reason = reason.ok().and_then(|reason| reason.clone());
-        reason.unwrap_or_else(|| "Raft stopped".to_owned())
+        let departure = tokio::select! {
+            departure = self.node.maintain_membership(&self.addresses, &self.seeds) => departure,
+            reason = fatal.wait_for(Option::is_some) => {
+                let reason = reason.ok().and_then(|reason| reason.clone());
+                return ServerError::Fatal(reason.unwrap_or_else(|| "Raft stopped".to_owned()));
+            }
+        };
+        if let Departure::Duplicate(reason) = departure {
+            return ServerError::Fatal(reason);
+        }
+        if let Err(error) = self.storage.data_dir.mark_removed() {
+            tracing::warn!(%error, "cannot record the removal in the data directory");
+        }
+        ServerError::Removed
     }
 
     /// Closes streams and connections, stops Raft and closes the Raft log. If `transfer_leadership` is true, first
@@ -157,16 +222,17 @@ impl RunningNode {
                 self.node.transfer_leadership().await;
             }
             self.node.shut_down().await;
-            self.stop_client_port.cancel();
-            self.tasks.wait().await;
+            self.ports.stop_client_port.cancel();
+            self.ports.tasks.wait().await;
         };
         let shutdown = async {
             if timeout(DRAIN_TIMEOUT, drain).await.is_err() {
                 tracing::warn!("timed out waiting for client connections to close");
             }
             self.node.raft().shutdown().await;
-            self.stop_peer_port.cancel();
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || self.log.flush_and_close()).await {
+            self.ports.stop_peer_port.cancel();
+            let log = self.storage.log.clone();
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || log.flush_and_close()).await {
                 tracing::error!(%error, "cannot close the log");
             }
         };
@@ -174,6 +240,110 @@ impl RunningNode {
             tracing::warn!("shutdown timed out");
         }
     }
+}
+
+fn new_peers(config: &Config, raft_runtime: &Handle, tls: Option<Tls>) -> Arc<Peers> {
+    let (name, runtime) = (config.name.clone(), raft_runtime.clone());
+    match tls {
+        Some(tls) => Peers::with_tls(name, runtime, tls),
+        None => Peers::new(name, runtime, Connector::default()),
+    }
+}
+
+/// Binds the client port and the peer port.
+async fn bind(config: &Config) -> Result<([Listener; 2], Addresses), ServerError> {
+    let client = Listener::bind(&config.client, config.allows_remote).await?;
+    let peer = Listener::bind(&config.peer, config.allows_remote).await?;
+    tracing::info!(
+        node = %config.name,
+        client_addr = %client.address,
+        peer_addr = %peer.address,
+        tls = config.tls.as_ref().map_or("off", |tls| if tls.is_optional { "optional" } else { "required" }),
+        data_dir = %config.data_dir.display(),
+        version = env!("CARGO_PKG_VERSION"),
+        "starting"
+    );
+    let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
+    if config.tls.is_some() && client.socket.local_addr().is_ok_and(is_remote) {
+        tracing::warn!("TLS doesn't authenticate clients: anyone who can reach the client port controls the cluster");
+    }
+    let addresses = Addresses {
+        peer: peer.address.clone(),
+        client: client.address.clone(),
+    };
+    Ok(([client, peer], addresses))
+}
+
+/// Checks the settings that only matter for a node without data, and reads the backup that it is to restore. An invalid
+/// backup thus fails before the other nodes are involved. Blocks on disk I/O.
+fn check_first_start(config: &Config, storage: &NodeStorage) -> Result<Option<Backup>, ServerError> {
+    if storage.data_dir.identity().is_none() {
+        config.check_initial_cluster()?;
+    }
+    match &config.restore {
+        Some(path) if storage.has_log => log_ignored_backup(path, storage),
+        Some(path) => return Ok(Some(Backup::read(path)?.0)),
+        None => {}
+    }
+    Ok(None)
+}
+
+/// Logs that `--restore` has no effect. That is normal after the restore, but deserves a warning before it.
+fn log_ignored_backup(path: &Path, storage: &NodeStorage) {
+    let own = storage.data_dir.identity().map(|identity| identity.cluster_id);
+    match own.zip(Backup::read_cluster_id(path)) {
+        Some((own, backup)) if own == backup || !is_same_lineage(&own.to_string(), &backup.to_string()) => {
+            tracing::warn!("the backup was not restored: this node already has data; stop and empty all nodes first");
+        }
+        _ => tracing::info!("ignoring --restore: this node already has data"),
+    }
+}
+
+/// Returns the node's identity, which it gets by forming or joining a cluster if it has none. The node that creates a
+/// cluster also gets the initial members.
+async fn obtain_identity(
+    config: &Config,
+    bootstrap: &Bootstrap,
+    ports: &Ports,
+    own: &Addresses,
+    peers: &Peers,
+) -> Result<(Identity, Option<Vec<Member>>), ServerError> {
+    let is_new = || !bootstrap.has_identity();
+    // A node that starts alone has nobody to ask whether its cluster exists, and has grown since it was founded. If so,
+    // the other members will call it soon.
+    if is_new() && config.initial_cluster.len() <= 1 && config.join.is_empty() {
+        tokio::time::sleep(config.founding_delay).await;
+        if let Some(cluster_id) = ports.peer_service.early_caller() {
+            return Err(ServerError::AlreadyRunning {
+                cluster_id: cluster_id.to_string(),
+                node: "nodes that call this address".into(),
+            });
+        }
+    }
+    if !(is_new() && config.only_joins()) {
+        let initial_cluster = match config.initial_cluster.as_slice() {
+            [] => &[(config.name.clone(), own.peer.clone())],
+            nodes => nodes,
+        };
+        match bootstrap.form_cluster(initial_cluster, &config.join, peers).await {
+            Err(ServerError::AlreadyRunning { .. }) if is_new() && !config.join.is_empty() => {}
+            result => return result,
+        }
+    }
+    if config.restore.is_some() {
+        tracing::warn!("ignoring --restore: the cluster is already running");
+    }
+    Ok((bootstrap.join_as_learner(&config.seeds(), own, peers).await?, None))
+}
+
+/// Stores a backup as the first snapshot of a new cluster. Blocks on disk I/O.
+fn restore(backup: Backup, members: &[Member], storage: &NodeStorage) -> Result<(), ServerError> {
+    let (from_cluster, revision) = (backup.cluster_id, backup.state.revision());
+    let instances = backup.state.instance_count();
+    let result = backup.restore(members, &storage.snapshots);
+    result.map_err(ServerError::system("cannot store the restored state"))?;
+    tracing::info!(%from_cluster, %revision, instances, "backup restored");
+    Ok(())
 }
 
 /// Restores the state machine, then starts Raft and the node.

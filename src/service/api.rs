@@ -13,6 +13,7 @@ use axum::{BoxError, Router};
 use bytes::Bytes;
 use futures_util::future::{self, BoxFuture, TryFutureExt as _};
 use http::{Request, Response};
+use roster_api::{CLUSTER_ID_KEY, is_same_lineage};
 use tonic::{Code, Status, body::Body, server::NamedService as _, service::Routes};
 use tonic_health::{
     ServingStatus::{NotServing, Serving},
@@ -62,6 +63,7 @@ struct Inner {
 }
 
 struct Services {
+    cluster_id: String,
     registry: RegistryServer<RegistryService>,
     leases: LeasesServer<LeasesService>,
     cluster: ClusterServer<ClusterService>,
@@ -94,6 +96,7 @@ impl Api {
     /// Starts serving API calls with `node`, including calls on connections that are already open.
     pub fn start(&self, node: Node) {
         self.0.services.get_or_init(|| Services {
+            cluster_id: node.cluster_id().to_string(),
             registry: RegistryServer::new(RegistryService { node: node.clone() })
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
@@ -101,7 +104,7 @@ impl Api {
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
             xds: XdsServer::new(XdsService { node: node.clone() }).max_decoding_message_size(MESSAGE_MAX_BYTES),
-            cluster: ClusterServer::new(ClusterService { node })
+            cluster: ClusterServer::new(ClusterService::new(node))
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
         });
@@ -142,6 +145,9 @@ where
         let span = tracing::debug_span!("call", path = request.uri().path());
         let request = with_read_timeout(request);
         let response: Self::Future = match (service_name(request.uri().path()), self.0.services.get()) {
+            (_, Some(services)) if is_for_other_cluster(&request, &services.cluster_id) => {
+                Box::pin(future::ok(wrong_cluster(&services.cluster_id)))
+            }
             (REGISTRY_SERVICE, Some(services)) => services.registry.clone().call(request),
             (LEASES_SERVICE, Some(services)) => services.leases.clone().call(request),
             (CLUSTER_SERVICE, Some(services)) => services.cluster.clone().call(request),
@@ -156,6 +162,19 @@ where
         };
         Box::pin(response.map_ok(add_error_details).instrument(span))
     }
+}
+
+fn is_for_other_cluster<B>(request: &Request<B>, cluster_id: &str) -> bool {
+    request
+        .headers()
+        .get(CLUSTER_ID_KEY)
+        .is_some_and(|expected| !is_same_lineage(expected.to_str().unwrap_or_default(), cluster_id))
+}
+
+/// Returns an error that makes clients try another node.
+fn wrong_cluster(cluster_id: &str) -> Response<Body> {
+    let description = format!("this node belongs to another cluster: {cluster_id}");
+    status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied).into_http()
 }
 
 fn not_ready() -> Response<Body> {

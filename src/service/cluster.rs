@@ -1,14 +1,12 @@
-//! The `roster.v1.Cluster` service. Only GetSettings and ChangeSettings need a quorum; the other calls return the
-//! local state of one node or of each.
-
-use std::time::Duration;
+//! The `roster.v1.Cluster` service. The calls for statuses, hashes and the list of members work without a quorum.
 
 use futures_util::future::join_all;
-use prost::Message as _;
 use tonic::{Request, Response};
 
 use super::{
-    call::{RpcResult, deadline, read, stale_header},
+    backup,
+    call::{ResponseStream, RpcResult, deadline, read, stale_header},
+    members,
     registry::{unexpected_outcome, write},
     status::read_error,
 };
@@ -16,47 +14,53 @@ use crate::{
     model::Member,
     node::Node,
     peer::PeerError,
+    quota::Quota,
     registry::Outcome,
     wire::{
-        FieldErrors, Path, command::WriteRequest, internal::ForwardPageRequest, member::member_to_proto, request,
-        server_stubs::cluster_server::Cluster, settings::settings_to_proto, time::duration_to_proto, v1,
+        FieldErrors, Path, command::WriteRequest, internal::cluster_request::Request as ClusterCall,
+        member::member_to_proto, request, server_stubs::cluster_server::Cluster, settings::settings_to_proto,
+        time::duration_to_proto, v1,
     },
 };
 
-/// The method name with which one node requests the status of another.
-pub(super) const NODE_STATUS_METHOD: &str = "GetNodeStatus";
-const MEMBER_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-
 pub(super) struct ClusterService {
-    pub(super) node: Node,
+    node: Node,
+    /// Allows one backup at a time, because each keeps an old state in memory.
+    backups: Quota,
+}
+
+pub(super) fn own_status(node: &Node) -> v1::GetNodeStatusResponse {
+    let header = Some(stale_header(node));
+    let status = node.status();
+    v1::GetNodeStatusResponse {
+        header,
+        version: env!("CARGO_PKG_VERSION").into(),
+        role: status.role.name().into(),
+        leader: status.leader.map(|leader| leader.name.to_string()).unwrap_or_default(),
+        log_index: status.log_index.as_i64(),
+        applied_index: status.applied_index.as_i64(),
+        since_quorum: status.since_quorum.map(duration_to_proto),
+        lease_clock_running: status.lease_clock_running,
+        uptime: Some(duration_to_proto(status.uptime)),
+    }
 }
 
 impl ClusterService {
-    pub(super) fn own_status(&self) -> v1::GetNodeStatusResponse {
-        let header = Some(stale_header(&self.node));
-        let status = self.node.status();
-        v1::GetNodeStatusResponse {
-            header,
-            version: env!("CARGO_PKG_VERSION").into(),
-            role: status.role.name().into(),
-            leader: status.leader.map(|leader| leader.name.to_string()).unwrap_or_default(),
-            log_index: status.log_index.as_i64(),
-            applied_index: status.applied_index.as_i64(),
-            since_quorum: status.since_quorum.map(duration_to_proto),
-            lease_clock_running: status.lease_clock_running,
-            uptime: Some(duration_to_proto(status.uptime)),
+    pub(super) fn new(node: Node) -> Self {
+        Self {
+            node,
+            backups: Quota::new(1),
         }
     }
 
-    fn members(&self) -> Vec<Member> {
-        let mut members = self.node.raft().members();
-        members.sort_by_key(|member| member.node_id);
-        members
+    async fn member_statuses(&self) -> Vec<v1::MemberStatus> {
+        let members = self.node.raft().members();
+        join_all(members.into_iter().map(|member| self.member_status(member))).await
     }
 
     async fn member_status(&self, member: Member) -> v1::MemberStatus {
         let result = if member.node_id == self.node.node_id() {
-            Ok(self.own_status())
+            Ok(own_status(&self.node))
         } else {
             self.remote_status(&member).await
         };
@@ -69,49 +73,87 @@ impl ClusterService {
 
     /// Asks a member over the peer port, because its client address may only be reachable from outside the cluster.
     async fn remote_status(&self, member: &Member) -> Result<v1::GetNodeStatusResponse, String> {
-        let request = ForwardPageRequest {
-            method: NODE_STATUS_METHOD.into(),
-            request: Vec::new(),
-        };
-        let reply = self
-            .node
-            .peers()
-            .forward_page(member.node_id, request, MEMBER_STATUS_TIMEOUT)
-            .await;
-        let reply = reply.map_err(|error| {
-            let (name, address) = (self.node.name(), &member.peer_address);
-            match error {
-                PeerError::Remote(status) => format!("{name} cannot query {address}: {}", status.message()),
-                _ => format!("{name} cannot reach {address}"),
-            }
-        })?;
-        let status = v1::GetNodeStatusResponse::decode(reply.response.as_slice());
-        status.map_err(|error| format!("invalid response: {error}"))
+        let call = ClusterCall::NodeStatus(v1::GetNodeStatusRequest {});
+        let (name, address) = (self.node.name(), &member.peer_address);
+        match members::query(&self.node, member.node_id, call).await {
+            Ok(response) => Ok(response.node_status.unwrap_or_default()),
+            Err(PeerError::Remote(status)) => Err(format!("{name} cannot query {address}: {}", status.message())),
+            Err(_) => Err(format!("{name} cannot reach {address}")),
+        }
+    }
+
+    /// Runs a membership change, and returns the members after it.
+    async fn change_members<T>(
+        &self,
+        request: Request<T>,
+        call: fn(T) -> ClusterCall,
+    ) -> RpcResult<v1::ListMembersResponse> {
+        let deadline = deadline(request.metadata());
+        let response = members::change(&self.node, call(request.into_inner()), deadline).await?;
+        Ok(Response::new(v1::ListMembersResponse {
+            header: Some(stale_header(&self.node)),
+            ..response.members.unwrap_or_default()
+        }))
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
+    type SaveSnapshotStream = ResponseStream<v1::SaveSnapshotResponse>;
+
     async fn get_node_status(&self, _: Request<v1::GetNodeStatusRequest>) -> RpcResult<v1::GetNodeStatusResponse> {
-        Ok(Response::new(self.own_status()))
+        Ok(Response::new(own_status(&self.node)))
     }
 
     async fn get_cluster_status(
         &self,
         _: Request<v1::GetClusterStatusRequest>,
     ) -> RpcResult<v1::GetClusterStatusResponse> {
-        let members = join_all(self.members().into_iter().map(|member| self.member_status(member))).await;
+        let members = self.member_statuses().await;
         Ok(Response::new(v1::GetClusterStatusResponse {
             header: Some(stale_header(&self.node)),
             members,
         }))
     }
 
-    async fn list_members(&self, _: Request<v1::ListMembersRequest>) -> RpcResult<v1::ListMembersResponse> {
-        Ok(Response::new(v1::ListMembersResponse {
-            header: Some(stale_header(&self.node)),
-            members: self.members().iter().map(member_to_proto).collect(),
-        }))
+    async fn list_members(&self, request: Request<v1::ListMembersRequest>) -> RpcResult<v1::ListMembersResponse> {
+        let (mut response, statuses) = if request.get_ref().local {
+            (members::list_locally(&self.node), Vec::new())
+        } else {
+            tokio::join!(members::list_on_leader(&self.node), self.member_statuses())
+        };
+        for v1::MemberStatus { member, status, .. } in statuses {
+            let id = member.unwrap_or_default().member_id;
+            if let Some(member) = response.members.iter_mut().find(|member| member.member_id == id) {
+                member.version = status.unwrap_or_default().version;
+            }
+        }
+        response.header = Some(stale_header(&self.node));
+        Ok(Response::new(response))
+    }
+
+    async fn promote_members(&self, request: Request<v1::PromoteMembersRequest>) -> RpcResult<v1::ListMembersResponse> {
+        self.change_members(request, ClusterCall::PromoteMembers).await
+    }
+
+    async fn remove_member(&self, request: Request<v1::RemoveMemberRequest>) -> RpcResult<v1::ListMembersResponse> {
+        self.change_members(request, ClusterCall::RemoveMember).await
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<v1::TransferLeadershipRequest>,
+    ) -> RpcResult<v1::TransferLeadershipResponse> {
+        let deadline = deadline(request.metadata());
+        let call = ClusterCall::TransferLeadership(request.into_inner());
+        let leader = members::change(&self.node, call, deadline).await?.leader;
+        let header = Some(stale_header(&self.node));
+        Ok(Response::new(v1::TransferLeadershipResponse { header, leader }))
+    }
+
+    async fn save_snapshot(&self, request: Request<v1::SaveSnapshotRequest>) -> RpcResult<Self::SaveSnapshotStream> {
+        let stream = backup::save(&self.node, &self.backups, deadline(request.metadata())).await?;
+        Ok(Response::new(stream))
     }
 
     async fn get_settings(&self, request: Request<v1::GetSettingsRequest>) -> RpcResult<v1::GetSettingsResponse> {

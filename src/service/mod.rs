@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
+//! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `explain` | the recent changes of an instance |
 //! | `xds` | the xDS control plane for gRPC clients and Envoy |
@@ -26,12 +27,14 @@
 //! | `read_timeout` | the timeout for receiving a request message |
 
 mod api;
+mod backup;
 mod call;
 mod cluster;
 mod explain;
 mod forward_handler;
 mod keep_alive;
 mod leases;
+mod members;
 mod paging;
 mod read_timeout;
 mod registry;

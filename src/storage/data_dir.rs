@@ -20,14 +20,18 @@ use super::{
     error::{Context as _, OpenError, StorageError},
     identity::Identity,
 };
+use crate::model::ADMIN_SOCKET_FILE;
 
-const LOCK_FILE: &str = "lock";
-const IDENTITY_FILE: &str = "identity";
+const REMOVED_FILE: &str = "removed";
+pub(super) const LOCK_FILE: &str = "lock";
+pub(super) const IDENTITY_FILE: &str = "identity";
 const RESERVE_FILE: &str = "reserve";
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const LOG_FORMAT_FILE: &str = "log-format";
 pub(super) const SNAPSHOT_DIR: &str = "snapshots";
-const KNOWN_FILE_NAMES: [&str; 6] = [
+const KNOWN_FILE_NAMES: [&str; 8] = [
+    ADMIN_SOCKET_FILE,
+    REMOVED_FILE,
     LOCK_FILE,
     IDENTITY_FILE,
     RESERVE_FILE,
@@ -124,6 +128,18 @@ impl DataDir {
         Ok(())
     }
 
+    /// Returns true if the node in the directory at `path` has been removed from its cluster.
+    pub(crate) fn is_removed(path: &Path) -> bool {
+        path.join(REMOVED_FILE).exists()
+    }
+
+    /// Records that the node has been removed from its cluster. Blocks on disk I/O.
+    pub(crate) fn mark_removed(&self) -> io::Result<()> {
+        let text =
+            "This node was removed from its cluster. To add it again, start it with --join and an empty directory.\n";
+        durable::write_atomically(self.path(), REMOVED_FILE, text.as_bytes())
+    }
+
     /// Returns the free space that this process can use, in bytes, excluding reserved space.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(&self.0.path)?;
@@ -174,7 +190,17 @@ fn lock(directory: &Path) -> Result<File, OpenError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let mut file = options.open(&path).context("write to", &path)?;
-    let result = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive);
+    try_lock(&file, directory)?;
+    match file.set_len(0).and_then(|()| write!(file, "{}", std::process::id())) {
+        // The pid is only used in error messages, so start without it if the disk is full.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(file),
+        result => result.map(|()| file).context("write to", &path),
+    }
+}
+
+/// Locks the lock file of `directory`, unless another process has.
+pub(super) fn try_lock(file: &File, directory: &Path) -> Result<(), OpenError> {
+    let result = rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
     if result == Err(rustix::io::Errno::WOULDBLOCK) {
         let pid = io::read_to_string(file.take(PID_MAX_BYTES)).unwrap_or_default();
         return Err(OpenError::InUse {
@@ -182,12 +208,7 @@ fn lock(directory: &Path) -> Result<File, OpenError> {
             pid: pid.parse().ok(),
         });
     }
-    result.context("lock", &path)?;
-    match file.set_len(0).and_then(|()| write!(file, "{}", std::process::id())) {
-        // The pid is only used in error messages, so start without it if the disk is full.
-        Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(file),
-        result => result.map(|()| file).context("write to", &path),
-    }
+    result.context("lock", &directory.join(LOCK_FILE))
 }
 
 /// Removes group and world permissions. Skips a directory that contains unknown files, since it may have other uses,

@@ -5,8 +5,8 @@ use std::{error::Error, fmt, io, path::Path, path::PathBuf, sync::Arc};
 /// An error that describes corrupt data on disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{location} is corrupt: {reason}. No files were modified. Keep this node stopped, and \
-     keep its data directory for analysis; this version cannot replace a member"
+    "{location} is corrupt: {reason}. No files were modified. Keep this node's data directory for analysis, and \
+     replace the node: remove it from the cluster, and let it join with an empty directory"
 )]
 pub struct Corruption {
     /// The file and, if known, the byte offset or log index.
@@ -32,6 +32,10 @@ pub enum OpenError {
     AccessDenied(String, #[source] io::Error),
     #[error("{} is not a directory: choose a directory, or a path that doesn't exist yet", .0.display())]
     NotADirectory(PathBuf),
+    #[error("{} is not the data directory of a node that has joined a cluster", .0.display())]
+    NoIdentity(PathBuf),
+    #[error("cannot read {} through a temporary copy in TMPDIR: {}", .0.display(), .1)]
+    InCopy(PathBuf, #[source] Box<OpenError>),
     #[error("no space left on the disk for {}", .0.display())]
     DiskFull(PathBuf, #[source] Box<dyn Error + Send + Sync>),
     #[error("{} is in use by {}: stop that process, or choose another data directory",

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //! DIR/                 mode 0700, used by one process at a time
+//!   admin.sock         a Unix socket that serves the API without TLS, while the node runs
 //!   lock               locked with flock while a process uses the directory; contains its process id
 //!   identity           the node and cluster that the directory belongs to (identity.rs)
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
 //!   log/               RocksDB database with the log entries and Raft metadata (database.rs, encoding.rs)
+//!   removed            exists once the node has been removed from its cluster
 //!   reserve            space that is released for the log when the disk is full (data_dir.rs)
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
 //! ```
@@ -35,6 +37,7 @@ mod log_store;
 mod log_writer;
 mod snapshot_file;
 mod snapshot_store;
+mod stopped_node;
 mod wal;
 
 pub use data_dir::DataDir;
@@ -43,8 +46,9 @@ pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;
 pub use log_store::{LogLimits, LogStats, LogStorage, LogStore};
 pub use log_writer::WriteCallback;
-pub use snapshot_file::SnapshotFile;
+pub use snapshot_file::{SnapshotEncoder, SnapshotFile};
 pub use snapshot_store::{InsufficientSpace, ReceivedSnapshot, SnapshotStore, SnapshotWriter};
+pub use stopped_node::StoppedNode;
 
 /// Checks that the latest snapshot covers all purged log entries, so that no part of the history is missing. Must be
 /// called once at startup, before the log or the snapshots are used.

@@ -12,9 +12,9 @@
 
 use std::{
     fs::File,
-    io::{self, BufReader, Read},
+    io::{self, BufReader, Read, Write},
     os::unix::fs::FileExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -91,6 +91,39 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
+    /// Opens a file and checks its footer. The inner error describes an invalid footer.
+    pub(super) fn open(index: u64, path: &Path) -> io::Result<Result<Self, String>> {
+        let file = File::open(path)?;
+        let size_bytes = file.metadata()?.len();
+        let mut footer = [0; FOOTER_BYTES];
+        if let Some(position) = size_bytes.checked_sub(FOOTER_BYTES as u64) {
+            file.read_exact_at(&mut footer, position)?;
+        }
+        Ok(Footer::from_bytes(&footer, size_bytes).map(|footer| Self {
+            index,
+            path: path.to_owned(),
+            size_bytes,
+            footer,
+            file: Arc::new(file),
+        }))
+    }
+
+    /// Opens a file outside of a data directory, and verifies its checksum. Its `index` is 0.
+    pub fn open_backup(path: &Path) -> io::Result<Self> {
+        let invalid = |reason| io::Error::other(format!("the file is incomplete, or not a backup: {reason}"));
+        let file = Self::open(0, path)?.map_err(invalid)?;
+        match io::copy(&mut file.read(), &mut io::sink()) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Err(io::Error::other("the file is damaged: checksum mismatch"))
+            }
+            result => result.map(|_| file),
+        }
+    }
+
+    pub fn checksum(&self) -> u32 {
+        self.footer.checksum
+    }
+
     /// Returns a blocking reader for the body. The checksum is verified only at the end, so after an error, the caller
     /// must discard everything that it has read.
     pub fn read(&self) -> impl Read + Send + use<> {
@@ -109,6 +142,43 @@ impl SnapshotFile {
             file: Arc::clone(&self.file),
             position: 0,
         }
+    }
+}
+
+/// Writes a snapshot file to any destination: passes the body through, and appends the footer.
+pub struct SnapshotEncoder<W> {
+    out: W,
+    body_bytes: u64,
+    checksum: u32,
+}
+
+impl<W: Write> SnapshotEncoder<W> {
+    pub fn new(out: W) -> Self {
+        Self {
+            out,
+            body_bytes: 0,
+            checksum: 0,
+        }
+    }
+
+    /// Writes the footer, and flushes the destination.
+    pub fn finish(mut self) -> io::Result<()> {
+        let footer = Footer::new(self.body_bytes, self.checksum);
+        self.out.write_all(&footer.to_bytes())?;
+        self.out.flush()
+    }
+}
+
+impl<W: Write> Write for SnapshotEncoder<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let length = self.out.write(bytes)?;
+        self.checksum = crc32c::crc32c_append(self.checksum, &bytes[..length]);
+        self.body_bytes += length as u64;
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
     }
 }
 

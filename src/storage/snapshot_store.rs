@@ -82,7 +82,7 @@ impl SnapshotStore {
         snapshots.sort();
         let latest = snapshots
             .pop()
-            .map(|(index, path)| open_file(index, path))
+            .map(|(index, path)| open_file(index, &path))
             .transpose()?;
         for (_, path) in snapshots {
             durable::remove_if_exists(&path).context("remove", &path)?;
@@ -364,19 +364,7 @@ fn parse_index(path: &Path) -> Option<u64> {
     index.parse().ok()
 }
 
-fn open_file(index: u64, path: PathBuf) -> Result<SnapshotFile, OpenError> {
-    let file = File::open(&path).context("read", &path)?;
-    let size_bytes = file.metadata().context("read", &path)?.len();
-    let mut footer = [0; FOOTER_BYTES];
-    if let Some(position) = size_bytes.checked_sub(FOOTER_BYTES as u64) {
-        file.read_exact_at(&mut footer, position).context("read", &path)?;
-    }
-    let footer = Footer::from_bytes(&footer, size_bytes).map_err(|error| OpenError::corrupt(path.display(), error))?;
-    Ok(SnapshotFile {
-        index,
-        path,
-        size_bytes,
-        footer,
-        file: Arc::new(file),
-    })
+fn open_file(index: u64, path: &Path) -> Result<SnapshotFile, OpenError> {
+    let file = SnapshotFile::open(index, path).context("read", path)?;
+    file.map_err(|reason| OpenError::corrupt(path.display(), reason))
 }

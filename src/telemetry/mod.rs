@@ -20,8 +20,10 @@ use self::output::LogOutput;
 
 /// The default log filter, which suppresses noise from dependencies. For example, openraft warns about an unreachable
 /// node many times per second, and h2 warns about every invalid frame from a client. The heartbeat module of openraft
-/// is disabled entirely, because it logs spurious errors during shutdown.
-const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::core::heartbeat=off";
+/// is disabled entirely, because it logs spurious errors during shutdown. Its management module logs an error for each
+/// interrupted membership change, which Roster completes by itself.
+const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::core::heartbeat=off,\
+                              openraft::raft::api::management=off";
 
 /// The process-wide log writer. Set by [`start`].
 static OUTPUT: OnceLock<LogOutput> = OnceLock::new();

@@ -7,7 +7,7 @@ use super::{
     field::{Path, Validator},
     internal, v1,
 };
-use crate::model::{ClusterId, Member, NodeId, NodeName, Position, Revision, limits::INITIAL_MEMBERS_MAX};
+use crate::model::{ClusterId, Member, NodeId, NodeName, Position, Revision, limits::VOTERS_MAX};
 
 /// The maximum length of `host:port`: a host name, a colon and five digits.
 const HOST_PORT_MAX_BYTES: usize = 253 + 1 + 5;
@@ -24,6 +24,7 @@ pub fn member_to_proto(member: &Member) -> v1::Member {
         peer_address: member.peer_address.clone(),
         client_address: member.client_address.clone(),
         role: role.into(),
+        ..Default::default()
     }
 }
 
@@ -41,9 +42,9 @@ pub fn member_to_node_info(member: &Member) -> internal::NodeInfo {
 pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<Member>, FieldErrors> {
     Validator::run(|validator| {
         let path = Path::Root.field("members");
-        if infos.len() > INITIAL_MEMBERS_MAX {
+        if infos.len() > VOTERS_MAX {
             let description = format!(
-                "has {} members; a new cluster can have at most {INITIAL_MEMBERS_MAX}",
+                "has {} members; a new cluster can have at most {VOTERS_MAX}",
                 infos.len()
             );
             return validator.reject(&path, description);
@@ -65,6 +66,15 @@ pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<
             members.extend(validator.member(&path, info));
         }
         Some(members)
+    })
+}
+
+/// Decodes the caller of a Join request. Its id is 0 if it is new.
+pub fn joining_member_from_proto(info: Option<internal::NodeInfo>) -> Result<Member, FieldErrors> {
+    Validator::run(|validator| {
+        let path = Path::Root.field("node");
+        let info = validator.required(&path, info)?;
+        validator.member(&path, info)
     })
 }
 

@@ -664,6 +664,8 @@ impl Leases for NodeService {
 
 #[tonic::async_trait]
 impl Cluster for NodeService {
+    type SaveSnapshotStream = futures_util::stream::Empty<Result<v1::SaveSnapshotResponse, Status>>;
+
     async fn get_node_status(
         &self,
         request: Request<v1::GetNodeStatusRequest>,
@@ -694,7 +696,36 @@ impl Cluster for NodeService {
         Ok(Response::new(v1::ListMembersResponse {
             header: self.header(),
             members: lock(&self.members).clone(),
+            change_in_progress: false,
         }))
+    }
+
+    async fn promote_members(
+        &self,
+        _: Request<v1::PromoteMembersRequest>,
+    ) -> Result<Response<v1::ListMembersResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn remove_member(
+        &self,
+        _: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<v1::ListMembersResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn transfer_leadership(
+        &self,
+        _: Request<v1::TransferLeadershipRequest>,
+    ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn save_snapshot(
+        &self,
+        _: Request<v1::SaveSnapshotRequest>,
+    ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
     }
 
     async fn get_settings(

@@ -71,6 +71,24 @@ fn open_port_prevents_start_and_registration() {
 }
 
 #[test]
+fn second_run_fails_before_the_port_is_open() {
+    let (registry, _node, endpoint) = start_single_node();
+    let address = free_address();
+    let mut args = run_args(&["--port", &address.port().to_string()], "exec sleep 60");
+    args[3] = address.ip().to_string();
+    let first = start(&endpoint, &args);
+    block_until("the registration", || instance_status(&registry).is_some());
+    let second = start(&endpoint, &args).wait();
+    assert!(
+        second.code == Some(1) && second.err.contains("is already in use"),
+        "{second:?}"
+    );
+    assert_eq!(instance_status(&registry), Some(Status::Starting));
+    first.send_signal(Signal::TERM);
+    first.wait();
+}
+
+#[test]
 fn no_wait_flag_registers_instance_as_up() {
     let (registry, _node, endpoint) = start_single_node();
     let child = start(&endpoint, &run_args(&["--port", "1", "--no-wait"], "exec sleep 60"));

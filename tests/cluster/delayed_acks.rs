@@ -13,12 +13,13 @@ use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::Bo
 use prost::Message as _;
 use roster::{
     model::{Member, NodeId},
-    peer::{self, Consensus, ForwardHandler, MessageStream, PeerHandlers},
+    peer::{self, Consensus, ForwardHandler, MessageStream, PeerHandlers, ResponseFuture},
     raft::ReadIndexError,
     wire::internal::{
-        AppendRequest, AppendResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse,
-        HelloResponse, LogId, LogRecord, SnapshotChunk, SnapshotResponse, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse, append_response, forward_response,
+        AppendRequest, AppendResponse, ClusterRequest, ClusterResponse, ForwardPageRequest, ForwardPageResponse,
+        ForwardRequest, ForwardResponse, HelloResponse, JoinRequest, JoinResponse, LogId, LogRecord, SnapshotChunk,
+        SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse, append_response,
+        forward_response,
     },
 };
 use tokio::{net::TcpListener, sync::Notify};
@@ -102,7 +103,7 @@ impl FakeVoter {
             forwards: Arc::new(voter.clone()),
         });
         let listener = TcpListener::bind(&member.peer_address).await.unwrap();
-        tokio::spawn(peer::serve(listener, service, pending()));
+        tokio::spawn(peer::serve(listener, None, service, pending()));
         voter
     }
 
@@ -168,6 +169,14 @@ impl Consensus for FakeVoter {
 }
 
 impl ForwardHandler for FakeVoter {
+    fn handle_cluster_request(&self, _: ClusterRequest) -> ResponseFuture<ClusterResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
+    fn handle_join(&self, _: JoinRequest) -> ResponseFuture<JoinResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
     fn handle_request(&self, _from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
         if self.is_partitioned() {
             return pending().boxed();

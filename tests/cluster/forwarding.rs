@@ -19,12 +19,14 @@ use roster::{
     model::{ClusterId, Member, NodeId, NodeName, Term},
     peer::{
         self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers,
+        ResponseFuture,
     },
     wire::internal::{
-        AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse,
-        ForwardRenewals, ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, ReadIndexRequest, SnapshotChunk,
-        SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
-        forward_request::Request, forward_response::Response,
+        AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ClusterRequest, ClusterResponse,
+        ForwardPageRequest, ForwardPageResponse, ForwardRenewals, ForwardRequest, ForwardResponse, HelloRequest,
+        HelloResponse, JoinRequest, JoinResponse, ReadIndexRequest, SnapshotChunk, SnapshotResponse,
+        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse, forward_request::Request,
+        forward_response::Response,
     },
 };
 use roster_api::transport::Connector;
@@ -60,6 +62,14 @@ impl FakeLeader {
 }
 
 impl ForwardHandler for FakeLeader {
+    fn handle_cluster_request(&self, _: ClusterRequest) -> ResponseFuture<ClusterResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
+    fn handle_join(&self, _: JoinRequest) -> ResponseFuture<JoinResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
     fn handle_request(&self, _from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
         let number = match &request.request {
             Some(Request::Renewals(renewals)) => renewals.lease_id_deltas[0],
@@ -178,7 +188,9 @@ impl PeerServer {
         }
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            peer::serve(listener, service, std::future::pending()).await.unwrap();
+            peer::serve(listener, None, service, std::future::pending())
+                .await
+                .unwrap();
         });
         Self {
             address,

@@ -8,6 +8,7 @@ mod format_upgrade;
 mod forwarding;
 #[path = "../harness/mod.rs"]
 mod harness;
+mod membership;
 mod nodes;
 mod regressions;
 mod replication;

@@ -6,7 +6,7 @@ use std::{fs, io, path::Path};
 
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
 use roster::{model, registry, wire};
-use targets::raft;
+use targets::{config::transport, raft};
 
 /// Runs a target with an input. Panics if it finds a bug.
 pub fn run(target: &str, bytes: &[u8]) {

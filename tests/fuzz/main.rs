@@ -16,7 +16,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
 use roster::{model, registry, wire};
 
-use targets::{TARGETS, Target, Verdict, raft};
+use targets::{TARGETS, Target, Verdict, config::transport, raft};
 
 /// The maximum number of mutations for each target.
 const MUTATIONS_MAX: usize = 4_000;

@@ -14,6 +14,7 @@ pub(crate) mod writes;
 
 use std::{
     fs, io,
+    os::unix::fs::FileTypeExt as _,
     path::Path,
     time::{Duration, Instant},
 };
@@ -43,7 +44,8 @@ pub(crate) fn seeded_rng() -> rand::rngs::StdRng {
     rand::SeedableRng::seed_from_u64(seed)
 }
 
-/// Copies a directory recursively. The copy includes data that was written but not synced, as after `kill -9`.
+/// Copies a directory recursively, except for sockets. The copy includes data that was written but not synced, as after
+/// `kill -9`.
 pub(crate) fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -51,7 +53,7 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_dir(&entry.path(), &target)?;
-        } else {
+        } else if !entry.file_type()?.is_socket() {
             fs::copy(entry.path(), target)?;
         }
     }

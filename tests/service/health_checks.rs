@@ -252,3 +252,20 @@ fn invalid_check_does_not_start_the_command() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_port_does_not_undo_a_drain() {
+    let cluster = Cluster::start(1).await;
+    let (endpoint, address) = (cluster.endpoints(), crate::harness::loopback::free_address());
+    let (host, port) = (address.ip().to_string(), address.port().to_string());
+    let run = RunningCommand::start(
+        &endpoint,
+        &["run", "web/a", "--address", &host, "--port", &port, "--", "sleep", "60"],
+    );
+    run.wait_for_output("registered, STARTING");
+    run_roster(&endpoint, &["update", "web/a", "--status", "draining"]).assert_success();
+    let _listener = std::net::TcpListener::bind(address).expect("the port is free");
+    run.wait_for_output("registered, DRAINING");
+    run.send_signal(Signal::TERM);
+    run.wait();
+}

@@ -2,6 +2,7 @@
 #![cfg(feature = "server")]
 
 mod abuse;
+mod backups;
 mod bench;
 mod boundary_values;
 mod deposed_leaders;
@@ -11,14 +12,17 @@ mod harness;
 mod health_checks;
 mod leases;
 mod lists;
+mod members;
 mod settings;
 mod smoke;
 #[path = "../client/subprocess.rs"]
 #[allow(dead_code, reason = "the client tests use the rest")]
 mod subprocess;
 mod support;
+mod tls;
 mod unavailability;
 mod watch_many;
 mod watching;
+mod writer;
 
 use harness::processes::TIMEOUT;

@@ -41,7 +41,7 @@ fn assert_corrupt(directory: &Path, substrings: &[&str]) -> String {
         assert!(message.contains(substring), "{message:?} should contain {substring:?}");
     }
     assert!(
-        message.contains("Keep this node stopped") && message.contains("cannot replace a member"),
+        message.contains("No files were modified") && message.contains("replace the node"),
         "{message}"
     );
     message

@@ -36,6 +36,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "model", imports: &[], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "blocking", imports: &[], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
     Layer { name: "quota", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "throttle", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "registry", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "lease_clock", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer {
@@ -45,7 +46,8 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer { name: "storage", imports: &["model"], banned: &["tonic", "openraft", "tokio::net"] },
     Layer { name: "watch", imports: &["model", "registry"], banned: &["tonic", "openraft", "rocksdb", "tokio::net"] },
-    Layer { name: "peer", imports: &["model", "quota", "wire"], banned: &["openraft", "rocksdb"] },
+    Layer { name: "transport", imports: &["blocking", "model", "quota", "throttle"], banned: &["openraft", "rocksdb"] },
+    Layer { name: "peer", imports: &["model", "quota", "transport", "wire"], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "raft",
         imports: &["blocking", "model", "registry", "wire", "storage", "watch", "peer"],
@@ -53,31 +55,39 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "node",
-        imports: &["blocking", "model", "registry", "lease_clock", "wire", "watch", "peer", "raft"],
+        imports: &["blocking", "model", "registry", "lease_clock", "throttle", "wire", "watch", "peer", "raft"],
         banned: &["tonic", "openraft", "rocksdb"],
     },
     Layer {
         name: "service",
-        imports: &["blocking", "model", "registry", "wire", "watch", "peer", "node"],
+        imports: &["blocking", "model", "quota", "registry", "wire", "watch", "peer", "node"],
         banned: &["openraft", "rocksdb"],
     },
     // The HTTP API only reaches the node through the gRPC services.
-    Layer { name: "http", imports: &["blocking", "model", "quota", "wire", "service"], banned: &["openraft", "rocksdb"] },
+    Layer {
+        name: "http",
+        imports: &["blocking", "model", "quota", "wire", "service"],
+        banned: &["openraft", "rocksdb"],
+    },
     // `config` imports `raft` to convert settings into Raft options.
-    Layer { name: "config", imports: &["model", "wire", "raft"], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer {
+        name: "config",
+        imports: &["model", "wire", "transport", "raft"],
+        banned: &["tonic", "openraft", "rocksdb"],
+    },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
-            "quota", "service", "http", "config", "telemetry",
+            "quota", "throttle", "transport", "service", "http", "config", "telemetry",
         ],
         banned: &["openraft", "rocksdb"],
     },
     Layer { name: "health_check", imports: &[], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "cli",
-        imports: &["model", "wire", "health_check", "config", "telemetry", "server"],
+        imports: &["model", "wire", "health_check", "transport", "storage", "raft", "config", "telemetry", "server"],
         banned: &["openraft", "rocksdb"],
     },
 ];

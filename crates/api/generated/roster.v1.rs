@@ -2,7 +2,7 @@
 /// The header of every response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Header {
-    /// The id of the cluster: 16 hex digits.
+    /// The id of the cluster: 16 hex digits. A restored cluster inherits the first 8 from its backup.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
     /// The name of the node that responded.
@@ -144,6 +144,19 @@ pub struct Member {
     /// The role of the member in Raft.
     #[prost(enumeration = "member::Role", tag = "5")]
     pub role: i32,
+    /// The time since the leader last heard from the member. Unset if it hasn't, or if the leader can't be asked.
+    #[prost(message, optional, tag = "6")]
+    pub since_contact: ::core::option::Option<::prost_types::Duration>,
+    /// The number of the leader's log entries that the member hasn't acknowledged. Unset if the leader can't be asked.
+    #[prost(int64, optional, tag = "7")]
+    pub lag: ::core::option::Option<i64>,
+    /// True if the member has lost log entries that it had acknowledged. It doesn't count towards the quorum, and must be
+    /// replaced.
+    #[prost(bool, tag = "8")]
+    pub quarantined: bool,
+    /// The Roster version that the member runs. Only ListMembers sets it, for the members that respond.
+    #[prost(string, tag = "9")]
+    pub version: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Member`.
 pub mod member {
@@ -203,7 +216,11 @@ impl ::prost::Name for Member {
 }
 /// A request for the members of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListMembersRequest {}
+pub struct ListMembersRequest {
+    /// If true, the node responds from its own log, without asking the leader or other members.
+    #[prost(bool, tag = "1")]
+    pub local: bool,
+}
 impl ::prost::Name for ListMembersRequest {
     const NAME: &'static str = "ListMembersRequest";
     const PACKAGE: &'static str = "roster.v1";
@@ -223,6 +240,9 @@ pub struct ListMembersResponse {
     /// The members, ordered by id.
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<Member>,
+    /// True if a membership change has started and isn't complete yet.
+    #[prost(bool, tag = "3")]
+    pub change_in_progress: bool,
 }
 impl ::prost::Name for ListMembersResponse {
     const NAME: &'static str = "ListMembersResponse";
@@ -232,6 +252,117 @@ impl ::prost::Name for ListMembersResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.ListMembersResponse".into()
+    }
+}
+/// A request to turn learners into voters.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteMembersRequest {
+    /// The ids of 1 to 9 members. Members that are already voters are ignored.
+    #[prost(int64, repeated, tag = "1")]
+    pub member_ids: ::prost::alloc::vec::Vec<i64>,
+}
+impl ::prost::Name for PromoteMembersRequest {
+    const NAME: &'static str = "PromoteMembersRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.PromoteMembersRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.PromoteMembersRequest".into()
+    }
+}
+/// A request to remove a member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveMemberRequest {
+    /// The id of the member. It is an id and not a name, so that a retry can't remove a successor with the same name.
+    #[prost(int64, tag = "1")]
+    pub member_id: i64,
+    /// If true, removes a voter even if too few of the remaining voters respond. The cluster then accepts no writes,
+    /// including membership changes, until enough of them are back.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+impl ::prost::Name for RemoveMemberRequest {
+    const NAME: &'static str = "RemoveMemberRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RemoveMemberRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RemoveMemberRequest".into()
+    }
+}
+/// A request to make another voter the leader.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferLeadershipRequest {
+    /// The id of the new leader. 0 means the most up-to-date voter other than the current leader.
+    #[prost(int64, tag = "1")]
+    pub to_member_id: i64,
+}
+impl ::prost::Name for TransferLeadershipRequest {
+    const NAME: &'static str = "TransferLeadershipRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.TransferLeadershipRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.TransferLeadershipRequest".into()
+    }
+}
+/// The response to a TransferLeadershipRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferLeadershipResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The name of the new leader.
+    #[prost(string, tag = "2")]
+    pub leader: ::prost::alloc::string::String,
+}
+impl ::prost::Name for TransferLeadershipResponse {
+    const NAME: &'static str = "TransferLeadershipResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.TransferLeadershipResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.TransferLeadershipResponse".into()
+    }
+}
+/// A request for a backup of the registry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SaveSnapshotRequest {}
+impl ::prost::Name for SaveSnapshotRequest {
+    const NAME: &'static str = "SaveSnapshotRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.SaveSnapshotRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.SaveSnapshotRequest".into()
+    }
+}
+/// A part of a backup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SaveSnapshotResponse {
+    /// The response header, with the revision of the backup. Only set in the first message.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The number of instances in the backup. Only set in the first message.
+    #[prost(int64, tag = "2")]
+    pub instances: i64,
+    /// The next part of the backup file, at most 1 MiB.
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SaveSnapshotResponse {
+    const NAME: &'static str = "SaveSnapshotResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.SaveSnapshotResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.SaveSnapshotResponse".into()
     }
 }
 /// A request for the status of the node that receives it.
@@ -2923,7 +3054,7 @@ pub mod cluster_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reports node status and cluster membership, and manages the replicated settings.
+    /// Reports the status of nodes, and manages members, backups and the replicated settings.
     #[derive(Debug, Clone)]
     pub struct ClusterClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3054,7 +3185,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("roster.v1.Cluster", "GetClusterStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the members of the cluster, as known to the node that receives the call. Works without a quorum.
+        /// Lists the members of the cluster. The list comes from the leader if it responds within 500 ms, and otherwise from
+        /// the node that receives the call. Works without a quorum.
         pub async fn list_members(
             &mut self,
             request: impl tonic::IntoRequest<super::ListMembersRequest>,
@@ -3078,6 +3210,118 @@ pub mod cluster_client {
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Cluster", "ListMembers"));
             self.inner.unary(req, path, codec).await
+        }
+        /// Turns learners into voters, in one change. A node becomes a learner by starting with `--join`. Safe to retry.
+        ///
+        /// Fails with MEMBER_NOT_FOUND, NOT_CAUGHT_UP (a learner lags or doesn't respond), TOO_MANY_MEMBERS or
+        /// MEMBERSHIP_IN_PROGRESS.
+        pub async fn promote_members(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PromoteMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListMembersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Cluster/PromoteMembers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Cluster", "PromoteMembers"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a member, which then exits. If it is the leader, another voter takes over first. Succeeds if there is no
+        /// such member, so it is safe to retry.
+        ///
+        /// Fails with LAST_VOTER, QUORUM_AT_RISK (too few of the other voters are up to date) or MEMBERSHIP_IN_PROGRESS.
+        pub async fn remove_member(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveMemberRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListMembersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Cluster/RemoveMember",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Cluster", "RemoveMember"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes another voter the leader. Without a target, a retry may move the leadership again.
+        ///
+        /// Fails with MEMBER_NOT_FOUND, INVALID_FIELD (the member is a learner), NOT_CAUGHT_UP, LAST_VOTER or
+        /// MEMBERSHIP_IN_PROGRESS.
+        pub async fn transfer_leadership(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TransferLeadershipRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransferLeadershipResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Cluster/TransferLeadership",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Cluster", "TransferLeadership"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Streams a backup that includes every write acknowledged before the call. The concatenated `data` is a file for
+        /// `roster server --restore`. It is complete only if the stream ends with OK.
+        ///
+        /// Fails with OVERLOADED if the node is already sending a backup, or if the client reads nothing for 5 min.
+        pub async fn save_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SaveSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SaveSnapshotResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Cluster/SaveSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Cluster", "SaveSnapshot"));
+            self.inner.server_streaming(req, path, codec).await
         }
         /// Returns the replicated settings.
         pub async fn get_settings(

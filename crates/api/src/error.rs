@@ -106,9 +106,13 @@ reasons! {
     Fenced = "FENCED", FailedPrecondition, None, true;
     /// The last voter can't be removed.
     LastVoter = "LAST_VOTER", FailedPrecondition, None, false;
+    /// Too few of the remaining voters are running and up to date to form a quorum after the removal.
+    QuorumAtRisk = "QUORUM_AT_RISK", FailedPrecondition, None, false;
+    /// The cluster would have too many members or voters.
+    TooManyMembers = "TOO_MANY_MEMBERS", FailedPrecondition, None, false;
     /// Another membership change is in progress.
     MembershipInProgress = "MEMBERSHIP_IN_PROGRESS", FailedPrecondition, None, false;
-    /// The learner's log is too far behind.
+    /// The member's log is behind, or the member doesn't respond.
     NotCaughtUp = "NOT_CAUGHT_UP", FailedPrecondition, None, false;
     /// Not all nodes run a version that supports the request.
     FormatNotActive = "FORMAT_NOT_ACTIVE", FailedPrecondition, None, false;
@@ -331,6 +335,8 @@ mod tests {
             &[
                 "FENCED",
                 "LAST_VOTER",
+                "QUORUM_AT_RISK",
+                "TOO_MANY_MEMBERS",
                 "MEMBERSHIP_IN_PROGRESS",
                 "NOT_CAUGHT_UP",
                 "FORMAT_NOT_ACTIVE",

@@ -6,7 +6,23 @@ pub mod error;
 pub mod limits;
 pub mod raw;
 pub mod time;
+#[cfg(feature = "tls")]
+pub mod tls;
 pub mod transport;
+
+/// The metadata key that restricts a call to the cluster with the given id, and to those that are restored from it.
+pub const CLUSTER_ID_KEY: &str = "roster-cluster-id";
+
+/// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. A lease
+/// id means the same lease in both.
+#[must_use]
+pub fn is_same_lineage(cluster_id: &str, other: &str) -> bool {
+    const INHERITED_DIGITS: usize = 8;
+    cluster_id
+        .bytes()
+        .take(INHERITED_DIGITS)
+        .eq(other.bytes().take(INHERITED_DIGITS))
+}
 
 /// The messages and client stubs of `proto/roster/v1`.
 ///

@@ -39,8 +39,10 @@ pub const TTL_MIN_MS: u64 = 1_000;
 pub const TTL_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The default TTL of a lease.
 pub const TTL_DEFAULT_MS: u32 = 15_000;
-/// The maximum number of members in a new cluster.
-pub const INITIAL_MEMBERS_MAX: usize = 9;
+/// The maximum number of voters, and of members in a new cluster.
+pub const VOTERS_MAX: usize = 9;
+/// The maximum number of members, including learners.
+pub const MEMBERS_MAX: usize = 16;
 /// The maximum number of instances in a `BatchRegister` request.
 pub const BATCH_SIZE_MAX: usize = 1_000;
 /// The maximum number of lease ids in a renewal request.

@@ -5,6 +5,7 @@
 use std::{ops::Range, time::Duration};
 
 use futures_util::stream::BoxStream;
+use roster_api::transport::Connector;
 use roster_client::Endpoint;
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
@@ -24,6 +25,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// Returns the addresses of the nodes.
     fn endpoints(&self) -> &[Endpoint];
+
+    /// Returns the connector for a node's address.
+    fn connector(&self, _endpoint: &Endpoint) -> Connector {
+        Connector::default()
+    }
 
     /// Fetches a node's name and role.
     fn member(&self, endpoint: &Endpoint) -> impl Future<Output = Result<Member, Failure>> + Send;

@@ -39,8 +39,10 @@ impl<C: Connection> TargetNodes<C> {
         }
         let members = select_members(reachable, selection)?;
         let count = connections.count(members.len());
-        let channels =
-            try_join_all((0..count).map(|index| open_channel(&members[index % members.len()].endpoint))).await?;
+        let channels = try_join_all(
+            (0..count).map(|index| open_channel(&session.backend, &members[index % members.len()].endpoint)),
+        )
+        .await?;
         let connections = channels
             .into_iter()
             .map(|channel| session.backend.connection(channel, timeout));
@@ -111,16 +113,17 @@ fn select_members(reachable: Vec<Member>, selection: NodeSelection) -> Result<Ve
 }
 
 /// Opens a separate connection to a node.
-async fn open_channel(endpoint: &Endpoint) -> Result<Channel, Failure> {
+async fn open_channel(backend: &impl Backend, endpoint: &Endpoint) -> Result<Channel, Failure> {
     let to_failure = |error: tonic::transport::Error| {
         let cause = std::error::Error::source(&error)
             .map(ToString::to_string)
             .unwrap_or_default();
         Failure::Unavailable(format!("cannot connect to {endpoint}: {error} {cause}"))
     };
-    transport_endpoint(endpoint)
-        .map_err(to_failure)?
-        .connect()
+    let transport = transport_endpoint(endpoint).map_err(to_failure)?;
+    backend
+        .connector(endpoint)
+        .connect(&transport)
         .await
         .map_err(to_failure)
 }

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
     Clock, ClockInstant, Endpoint, Endpoints, Error,
-    nodes::Nodes,
+    nodes::{Node, Nodes},
     retry::{Backoff, CallKind, RetryState, WRITE_RETRY_TIMEOUT},
 };
 
@@ -30,6 +30,9 @@ pub struct Options {
     pub connect_timeout: Duration,
     /// If true, starts at a random node instead of the first, to balance clients across the cluster.
     pub random_start: bool,
+    /// If true, also fails over to members that aren't among the endpoints. The client looks for them every 30 s while
+    /// it is in use.
+    pub discover_members: bool,
     /// The connector used to dial nodes.
     pub connector: Connector,
     /// The clock for lease deadlines.
@@ -46,6 +49,7 @@ impl Default for Options {
             unreachable_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(1),
             random_start: true,
+            discover_members: true,
             connector: Connector::default(),
             clock: Clock::default(),
             jitter_seed: None,
@@ -56,6 +60,8 @@ impl Default for Options {
 /// A response, together with its request's send time and whether the request was a retry.
 pub(crate) struct TimedResponse<R> {
     pub(crate) response: R,
+    /// The node that responded.
+    pub(crate) node: Arc<Node>,
     /// The time just before the successful attempt was sent. A lease's TTL counts from this time.
     pub(crate) sent_at: ClockInstant,
     /// True if an earlier attempt may have been applied. In that case, the server may have returned that attempt's
@@ -97,6 +103,7 @@ impl Client {
     pub fn for_node(endpoint: Endpoint, mut options: Options) -> Self {
         options.unavailable_timeout = Duration::ZERO;
         options.unreachable_timeout = Duration::ZERO;
+        options.discover_members = false;
         Self::new(endpoint.into(), options)
     }
 
@@ -136,7 +143,7 @@ impl Client {
             let node = self.nodes.current();
             let timeout = attempts.next_timeout(Instant::now());
             let sent_at = self.now();
-            let mut request = Request::new(message.clone());
+            let mut request = node.request(message.clone());
             request.set_timeout(timeout);
             let attempt = async {
                 let call = send(node.channel(&self.options)?, request);
@@ -144,8 +151,10 @@ impl Client {
             };
             let error = match attempt.await {
                 Ok(response) => {
+                    self.discover_members(&node);
                     return Ok(TimedResponse {
                         response: response.into_inner(),
+                        node,
                         sent_at,
                         is_retry: attempts.maybe_applied,
                     });
@@ -154,7 +163,7 @@ impl Client {
             };
             tracing::debug!(%error, "attempt failed");
             if error.is_retryable() {
-                self.nodes.fail_over(node);
+                self.nodes.fail_over(&node);
             }
             let delay = attempts.on_failure(error.clone(), Instant::now())?;
             tokio::time::sleep(delay).await;

@@ -2,9 +2,13 @@
 //!
 //! Endpoints are separated by commas: `10.0.0.1:7400,10.0.0.2:7400`. The default port is 7400. A bare port reuses the
 //! preceding host, so `127.0.0.1:7400,7401,7402` are three nodes on one host. IPv6 addresses are written in brackets.
+//!
+//! `https://` selects TLS. An endpoint without a scheme reuses the preceding one, so `https://a,b` uses TLS for both.
+//! `unix:PATH` is a node's admin socket.
 
-use std::{fmt, net::Ipv6Addr, str::FromStr, time::Duration};
+use std::{fmt, net::Ipv6Addr, path::Path, str::FromStr, time::Duration};
 
+use roster_api::transport::Connector;
 use tonic::transport;
 
 /// The default endpoints: a three-node cluster on localhost.
@@ -38,19 +42,53 @@ pub enum EndpointError {
     /// A host that is neither a name nor an IP address.
     #[error("invalid endpoint {0:?}: expected a host name, an IPv4 address or an IPv6 address in brackets")]
     Host(String),
-    /// A scheme other than `http`.
-    #[error("unsupported scheme in {0:?}: this version has no TLS; use host:port")]
+    /// A scheme other than `http`, `https` and `unix`.
+    #[error("unsupported scheme in {0:?}: expected host:port, https://host:port or unix:PATH")]
     Scheme(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Scheme {
+    Http,
+    Https,
+    Unix,
 }
 
 /// The client address of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoint {
+    scheme: Scheme,
+    /// The host, or the path of a Unix socket.
     host: String,
     port: u16,
 }
 
 impl Endpoint {
+    /// Returns the endpoint of a Unix socket.
+    #[must_use]
+    pub fn unix(path: &Path) -> Self {
+        Self {
+            scheme: Scheme::Unix,
+            host: path.to_string_lossy().into_owned(),
+            port: 0,
+        }
+    }
+
+    /// Returns true for a Unix socket.
+    #[must_use]
+    pub fn is_unix(&self) -> bool {
+        self.scheme == Scheme::Unix
+    }
+
+    pub(crate) fn has_scheme_of(&self, other: &Self) -> bool {
+        self.scheme == other.scheme
+    }
+
+    /// Parses the address of another node of the same cluster. The result uses TLS if this endpoint does.
+    pub fn sibling(&self, address: &str) -> Result<Self, EndpointError> {
+        Self::parse(address, Some(self))
+    }
+
     /// Returns the host name or IP address, without brackets.
     #[must_use]
     pub fn host(&self) -> &str {
@@ -65,18 +103,41 @@ impl Endpoint {
 
     /// Returns the transport settings for connecting to this endpoint. Fails if the host is invalid in a URI.
     pub fn transport(&self, connect_timeout: Duration) -> Result<transport::Endpoint, transport::Error> {
-        Ok(transport::Endpoint::from_shared(format!("http://{self}"))?
+        let uri = match self.scheme {
+            Scheme::Http => format!("http://{self}"),
+            Scheme::Https => self.to_string(),
+            Scheme::Unix => "http://localhost".into(),
+        };
+        Ok(transport::Endpoint::from_shared(uri)?
             .connect_timeout(connect_timeout)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .tcp_nodelay(true))
     }
 
-    fn parse(text: &str, previous_host: Option<&str>) -> Result<Self, EndpointError> {
-        let authority = match text.split_once("://") {
+    /// Returns the connector for this endpoint: `configured`, unless this is a Unix socket.
+    #[must_use]
+    pub fn connector(&self, configured: &Connector) -> Connector {
+        match self.scheme {
+            Scheme::Unix => Connector::unix(self.host.clone().into()),
+            Scheme::Http | Scheme::Https => configured.clone(),
+        }
+    }
+
+    fn parse(text: &str, previous: Option<&Self>) -> Result<Self, EndpointError> {
+        if let Some(path) = text
+            .strip_prefix("unix:")
+            .filter(|path| !path.is_empty() && !is_number(path))
+        {
+            return Ok(Self::unix(Path::new(path.strip_prefix("//").unwrap_or(path))));
+        }
+        let previous = previous.filter(|previous| !previous.is_unix());
+        let previous_host = previous.map(Self::host);
+        let (scheme, authority) = match text.split_once("://") {
             None if text.is_empty() => return Err(EndpointError::Empty),
-            None => text,
-            Some(("http", rest)) => rest.strip_suffix('/').unwrap_or(rest),
+            None => (previous.map_or(Scheme::Http, |previous| previous.scheme), text),
+            Some(("http", rest)) => (Scheme::Http, rest.strip_suffix('/').unwrap_or(rest)),
+            Some(("https", rest)) => (Scheme::Https, rest.strip_suffix('/').unwrap_or(rest)),
             Some(_) => return Err(EndpointError::Scheme(text.into())),
         };
         let bare_port = authority.strip_prefix(':').unwrap_or(authority);
@@ -88,6 +149,7 @@ impl Endpoint {
         };
         match port.parse() {
             Ok(number @ 1..) if is_number(port) => Ok(Self {
+                scheme,
                 host: host.into(),
                 port: number,
             }),
@@ -143,7 +205,12 @@ impl FromStr for Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&host_port(&self.host, self.port.into()))
+        let address = host_port(&self.host, self.port.into());
+        match self.scheme {
+            Scheme::Http => f.write_str(&address),
+            Scheme::Https => write!(f, "https://{address}"),
+            Scheme::Unix => write!(f, "unix:{}", self.host),
+        }
     }
 }
 
@@ -163,6 +230,15 @@ impl Endpoints {
     pub fn first(&self) -> &Endpoint {
         self.0.first().expect("parsing rejects an empty list")
     }
+
+    /// Makes all TCP endpoints use TLS.
+    #[must_use]
+    pub fn with_tls(mut self) -> Self {
+        for endpoint in self.0.iter_mut().filter(|endpoint| !endpoint.is_unix()) {
+            endpoint.scheme = Scheme::Https;
+        }
+        self
+    }
 }
 
 impl From<Endpoint> for Endpoints {
@@ -181,7 +257,7 @@ impl FromStr for Endpoints {
             return Err(EndpointError::TooMany(count));
         }
         for item in text.split(',') {
-            let endpoint = Endpoint::parse(item.trim(), endpoints.last().map(Endpoint::host))?;
+            let endpoint = Endpoint::parse(item.trim(), endpoints.last())?;
             if !endpoints.contains(&endpoint) {
                 endpoints.push(endpoint);
             }
@@ -200,6 +276,14 @@ impl fmt::Display for Endpoints {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn scheme_carries_over_to_later_endpoints() {
+        let parse = |text: &str| text.parse::<Endpoints>().expect("valid endpoints").to_string();
+        assert_eq!(parse("https://a,7401,b:1"), "https://a:7400,https://a:7401,https://b:1");
+        assert_eq!(parse("https://a,http://b,c"), "https://a:7400,b:7400,c:7400");
+        assert_eq!(parse("unix:///d/admin.sock,unix:7400"), "unix:/d/admin.sock,unix:7400");
+    }
 
     fn normalize(text: &str) -> Result<String, EndpointError> {
         text.parse::<Endpoints>().map(|endpoints| endpoints.to_string())
@@ -236,7 +320,7 @@ mod tests {
             ("[::1", E::Brackets("[::1".into())),
             ("[n1]:7400", E::Host("[n1]:7400".into())),
             ("n 1:7400", E::Host("n 1:7400".into())),
-            ("https://n1:7400", E::Scheme("https://n1:7400".into())),
+            ("tcp://n1:7400", E::Scheme("tcp://n1:7400".into())),
         ] {
             assert_eq!(normalize(text), Err(expected), "{text}");
         }

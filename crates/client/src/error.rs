@@ -71,6 +71,8 @@ impl ErrorKind {
             Some(cause) if sources().any(<dyn StdError>::is::<ConnectError>) => Self::Unreachable(cause.to_string()),
             Some(cause) => Self::ConnectionLost(cause.to_string()),
             None if status.code() == Code::DeadlineExceeded => Self::Timeout(elapsed),
+            // Servers and proxies that are built with tonic report an expired deadline like this.
+            None if status.message() == TimeoutExpired(()).to_string() => Self::Timeout(elapsed),
             None => Self::Grpc(status.code(), status.message().into()),
         }
     }

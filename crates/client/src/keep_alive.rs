@@ -5,10 +5,11 @@
 //! further renewal is acknowledged within that time, for example because the process was paused or the network was
 //! down, the client treats the lease as lost, even though the lease may still exist in the cluster.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use roster_api::{
     error::{ApiError, Reason},
+    is_same_lineage,
     time::duration_from_proto,
     v1::{self, leases_client::LeasesClient, renew_result::Outcome},
 };
@@ -77,12 +78,18 @@ struct RenewalStream {
 
 impl RenewalStream {
     /// Opens a stream, sends the first renewal and waits for its response.
-    async fn open(channel: Channel, request: v1::RenewRequest) -> Result<(Self, v1::RenewResponse), Status> {
+    async fn open(
+        node: &Node,
+        channel: Channel,
+        request: v1::RenewRequest,
+    ) -> Result<(Self, v1::RenewResponse), Status> {
         let seq = request.seq;
         let (requests, rx) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         // Queue the renewal first, because a node may wait for the first request before sending the response headers.
         requests.try_send(request).map_err(|_| stream_closed())?;
-        let response = LeasesClient::new(channel).keep_alive(ReceiverStream::new(rx)).await?;
+        let response = LeasesClient::new(channel)
+            .keep_alive(node.request(ReceiverStream::new(rx)))
+            .await?;
         let responses = response.into_inner();
         let mut stream = Self { requests, responses };
         let response = stream.receive(seq).await?;
@@ -117,7 +124,7 @@ impl LeaseRenewer {
             tokio::time::sleep(delay).await;
             let node = client.nodes.current();
             let previous_sent_at = self.sent_at;
-            match self.renew_on_node(node, &mut emit).await {
+            match self.renew_on_node(&node, &mut emit).await {
                 Ok(reason) => return reason,
                 Err(error) if is_fatal_renewal_error(&error) => return StopReason::Rejected(error),
                 Err(error) => emit(KeepAliveEvent::NodeFailed(error)),
@@ -128,14 +135,18 @@ impl LeaseRenewer {
             if self.valid_until().has_passed() {
                 return StopReason::Overdue;
             }
-            client.nodes.fail_over(node);
+            client.nodes.fail_over(&node);
             delay = backoff.on_failure().unwrap_or_default();
             delay = delay.min(self.valid_until().remaining());
         }
     }
 
     /// Renews the lease on one node until that node fails. The first renewal is sent immediately.
-    async fn renew_on_node(&mut self, node: &Node, emit: &mut impl FnMut(KeepAliveEvent)) -> Result<StopReason, Error> {
+    async fn renew_on_node(
+        &mut self,
+        node: &Arc<Node>,
+        emit: &mut impl FnMut(KeepAliveEvent),
+    ) -> Result<StopReason, Error> {
         let mut open_stream: Option<RenewalStream> = None;
         let mut request = v1::RenewRequest {
             seq: 1,
@@ -148,12 +159,13 @@ impl LeaseRenewer {
                 let response = node.await_response(timeout, stream.renew(request.clone())).await?;
                 (stream, response)
             } else {
-                let call = RenewalStream::open(node.channel(&self.client.options)?, request.clone());
+                let call = RenewalStream::open(node, node.channel(&self.client.options)?, request.clone());
                 node.await_response(timeout, call).await?
             };
             if !self.on_response(&response, sent_at).map_err(|kind| node.error(kind))? {
                 return Ok(StopReason::Gone);
             }
+            self.client.discover_members(node);
             let valid_until = self.valid_until();
             emit(KeepAliveEvent::Renewed { response, valid_until });
             request.seq += 1;
@@ -171,7 +183,10 @@ impl LeaseRenewer {
     /// Records the response to a renewal. Returns true if the lease and its instances still exist.
     fn on_response(&mut self, response: &v1::RenewResponse, sent_at: ClockInstant) -> Result<bool, ErrorKind> {
         if let Some(header) = &response.header
-            && *self.cluster_id.get_or_insert_with(|| header.cluster_id.clone()) != header.cluster_id
+            && !is_same_lineage(
+                self.cluster_id.get_or_insert_with(|| header.cluster_id.clone()),
+                &header.cluster_id,
+            )
         {
             return Ok(false);
         }

@@ -8,13 +8,18 @@
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
 //! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances.
 //!
+//! Endpoints that start with `https://` use TLS. To trust your own CA, set [`Options::connector`] to the result of
+//! `Connector::with_ca`.
+//!
 //! A view never contains part of a snapshot, and a lease is considered renewed only after a node has acknowledged the
 //! renewal. The library uses the API's own messages ([`roster_api::v1`]) as its types.
 
 #![deny(missing_docs)]
 
+mod backup;
 mod client;
 mod clock;
+mod discovery;
 mod endpoints;
 mod error;
 mod keep_alive;
@@ -26,6 +31,7 @@ mod rpc;
 mod view;
 mod watcher;
 
+pub use backup::BackupDownload;
 pub use client::{Client, Options};
 pub use clock::{Clock, ClockInstant};
 pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints, host_port};

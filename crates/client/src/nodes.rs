@@ -1,27 +1,39 @@
 //! Per-node connections and round-robin failover.
 
 use std::{
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
+use roster_api::CLUSTER_ID_KEY;
 use tokio::time::Instant;
-use tonic::{Status, Streaming, transport::Channel};
+use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, random::random_u64};
+
+/// The interval at which a client looks for new members.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
+/// The delay before the first discovery, and before the one after a failover. It spares short-lived clients the calls.
+const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 
 /// A node of the cluster and the connection to it.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) endpoint: Endpoint,
-    index: usize,
+    /// For a discovered node, the id of the cluster that it was discovered in.
+    cluster_id: Option<AsciiMetadataValue>,
     channel: OnceLock<Channel>,
 }
 
 impl Node {
+    pub(crate) fn new(endpoint: Endpoint, cluster_id: Option<AsciiMetadataValue>) -> Arc<Self> {
+        Arc::new(Self {
+            endpoint,
+            cluster_id,
+            channel: OnceLock::new(),
+        })
+    }
+
     /// Returns the channel to the node. It connects on first use, and reconnects after a failure.
     pub(crate) fn channel(&self, options: &Options) -> Result<Channel, Error> {
         if let Some(channel) = self.channel.get() {
@@ -29,8 +41,17 @@ impl Node {
         }
         let transport = self.endpoint.transport(options.connect_timeout);
         let transport = transport.map_err(|error| self.error(ErrorKind::Unreachable(error.to_string())))?;
-        let channel = self.channel.get_or_init(|| options.connector.channel(&transport));
-        Ok(channel.clone())
+        let connector = self.endpoint.connector(&options.connector);
+        Ok(self.channel.get_or_init(|| connector.channel(&transport)).clone())
+    }
+
+    /// Wraps a message for this node. Another cluster that has taken over a discovered address rejects the request.
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(cluster_id) = &self.cluster_id {
+            request.metadata_mut().insert(CLUSTER_ID_KEY, cluster_id.clone());
+        }
+        request
     }
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
@@ -65,51 +86,92 @@ pub(crate) fn stream_closed() -> Status {
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) endpoints: Endpoints,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The configured endpoints, followed by the discovered members.
     nodes: Vec<Arc<Node>>,
-    current: AtomicUsize,
+    current: usize,
+    discover_at: Instant,
 }
 
 impl Nodes {
     /// Creates the node list. The initial node is the first endpoint, or a random one if `random_start` is true.
     pub(crate) fn new(endpoints: Endpoints, random_start: bool) -> Self {
-        let node = |(index, endpoint)| {
-            Arc::new(Node {
-                endpoint,
-                index,
-                channel: OnceLock::new(),
-            })
-        };
-        let nodes: Vec<_> = endpoints.as_slice().iter().cloned().enumerate().map(node).collect();
+        let node = |endpoint: &Endpoint| Node::new(endpoint.clone(), None);
+        let nodes: Vec<_> = endpoints.as_slice().iter().map(node).collect();
         let first = if random_start {
             random_u64() % nodes.len() as u64
         } else {
             0
         };
-        Self {
-            endpoints,
+        let state = Mutex::new(State {
             nodes,
-            current: usize::try_from(first).unwrap_or(0).into(),
-        }
+            current: usize::try_from(first).unwrap_or(0),
+            discover_at: Instant::now() + DISCOVERY_DELAY,
+        });
+        Self { endpoints, state }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.nodes.len()
+        self.state().nodes.len()
     }
 
     /// Returns the node for the next call.
-    pub(crate) fn current(&self) -> &Arc<Node> {
-        &self.nodes[self.current.load(Ordering::Relaxed)]
+    pub(crate) fn current(&self) -> Arc<Node> {
+        let state = self.state();
+        Arc::clone(&state.nodes[state.current])
     }
 
     /// Selects the node after `node`, unless a concurrent call has already failed over.
     pub(crate) fn fail_over(&self, node: &Node) {
-        let next = (node.index + 1) % self.count();
-        let result = self
-            .current
-            .compare_exchange(node.index, next, Ordering::Relaxed, Ordering::Relaxed);
-        if result.is_ok() {
+        let mut state = self.state();
+        if state.nodes[state.current].endpoint == node.endpoint {
+            state.current = (state.current + 1) % state.nodes.len();
+            // The node may have been replaced by a new member.
+            state.discover_at = state.discover_at.min(Instant::now() + DISCOVERY_DELAY);
             tracing::debug!(from = %node.endpoint, "failing over to the next node");
         }
+    }
+
+    /// Returns true if it is time to look for new members. The caller must then do so.
+    pub(crate) fn claim_discovery(&self) -> bool {
+        let (mut state, now) = (self.state(), Instant::now());
+        let is_due = state.discover_at <= now;
+        if is_due {
+            state.discover_at = now + DISCOVERY_INTERVAL;
+        }
+        is_due
+    }
+
+    pub(crate) fn contains(&self, endpoint: &Endpoint) -> bool {
+        self.state().nodes.iter().any(|node| node.endpoint == *endpoint)
+    }
+
+    /// Appends a discovered member.
+    pub(crate) fn add(&self, node: Arc<Node>) {
+        let mut state = self.state();
+        if state.nodes.iter().all(|other| other.endpoint != node.endpoint) {
+            state.nodes.push(node);
+        }
+    }
+
+    /// Forgets the discovered nodes that aren't among the `members` of the given cluster.
+    pub(crate) fn retain(&self, cluster_id: &AsciiMetadataValue, members: &[Endpoint]) {
+        let mut state = self.state();
+        let current = Arc::clone(&state.nodes[state.current]);
+        state.nodes.retain(|node| match &node.cluster_id {
+            Some(id) => id == cluster_id && members.contains(&node.endpoint),
+            None => true,
+        });
+        let position = state.nodes.iter().position(|node| Arc::ptr_eq(node, &current));
+        state.current = position.unwrap_or(0);
     }
 }
 
@@ -128,7 +190,7 @@ mod tests {
         for _ in 0..4 {
             let node = nodes.current();
             hosts.push(node.endpoint.host().to_owned());
-            nodes.fail_over(node);
+            nodes.fail_over(&node);
         }
         assert_eq!(hosts, ["n1", "n2", "n3", "n1"]);
     }
@@ -137,8 +199,8 @@ mod tests {
     fn concurrent_failures_cause_only_one_failover() {
         let nodes = three_nodes();
         let node = nodes.current();
-        nodes.fail_over(node);
-        nodes.fail_over(node);
+        nodes.fail_over(&node);
+        nodes.fail_over(&node);
         assert_eq!(nodes.current().endpoint.host(), "n2");
     }
 }

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use roster_api::error::{Reason, WriteOutcome};
+use roster_api::{
+    error::{Reason, WriteOutcome},
+    transport::HANDSHAKE_FAILED,
+};
 use tokio::time::Instant;
 
 use crate::{Error, ErrorKind, Options, random::random_u64};
@@ -82,8 +85,8 @@ pub(crate) struct RetryState<'a> {
     last_error_was_unavailable: bool,
     /// True if a failed attempt may have been applied.
     pub(crate) maybe_applied: bool,
-    /// The last error that a node returned. It is reported in preference to a later connection error or timeout, which
-    /// says less about the cause.
+    /// The last error that a node returned, or else a failed TLS handshake. It is reported in preference to a later
+    /// connection error or timeout, which says less about the cause.
     last_api_error: Option<Error>,
 }
 
@@ -152,7 +155,8 @@ impl<'a> RetryState<'a> {
             let last_api_error = self.last_api_error.take().filter(|_| no_response);
             return Err(self.final_error(last_api_error.unwrap_or(error), now));
         }
-        if error.detail().is_some() {
+        let is_tls_error = matches!(&error.kind, ErrorKind::Unreachable(cause) if cause.starts_with(HANDSHAKE_FAILED));
+        if error.detail().is_some() || (is_tls_error && self.last_api_error.is_none()) {
             self.last_api_error = Some(error);
         }
         Ok(delay)

@@ -164,7 +164,7 @@ impl Client {
             if !response.results.iter().any(is_unconfirmed) || started_at.elapsed() >= timeout {
                 return Ok(response);
             }
-            self.nodes.fail_over(node);
+            self.nodes.fail_over(&node);
             request.seq += 1;
             if let Some(delay) = backoff.on_failure() {
                 tokio::time::sleep(delay).await;
@@ -178,10 +178,39 @@ impl Client {
         read_rpc!(self, ClusterClient::get_node_status, request)
     }
 
-    /// Returns the cluster's members from one node's local state.
+    /// Returns the status of all members, as far as one node can reach them.
+    pub async fn cluster_status(&self) -> Result<v1::GetClusterStatusResponse, Error> {
+        let request = v1::GetClusterStatusRequest {};
+        read_rpc!(self, ClusterClient::get_cluster_status, request)
+    }
+
+    /// Returns the cluster's members. Works without a quorum, but the list may then be outdated.
     pub async fn members(&self) -> Result<v1::ListMembersResponse, Error> {
-        let request = v1::ListMembersRequest {};
+        let request = v1::ListMembersRequest::default();
         read_rpc!(self, ClusterClient::list_members, request)
+    }
+
+    /// Turns learners into voters. Fails with `NOT_CAUGHT_UP` if one of them lags or doesn't respond.
+    pub async fn promote_members(&self, member_ids: Vec<i64>) -> Result<v1::ListMembersResponse, Error> {
+        let request = v1::PromoteMembersRequest { member_ids };
+        let call = self.call(CallKind::Write, request, stub!(ClusterClient::promote_members));
+        Ok(call.await?.response)
+    }
+
+    /// Removes a member. Succeeds even if it doesn't exist. Unless `force` is set, fails with `QUORUM_AT_RISK` if too
+    /// few of the remaining voters respond.
+    pub async fn remove_member(&self, member_id: i64, force: bool) -> Result<v1::ListMembersResponse, Error> {
+        let request = v1::RemoveMemberRequest { member_id, force };
+        let call = self.call(CallKind::Write, request, stub!(ClusterClient::remove_member));
+        Ok(call.await?.response)
+    }
+
+    /// Makes a voter the leader. The default is the most up-to-date voter other than the current leader.
+    pub async fn transfer_leadership(&self, to: Option<i64>) -> Result<v1::TransferLeadershipResponse, Error> {
+        let to_member_id = to.unwrap_or_default();
+        let request = v1::TransferLeadershipRequest { to_member_id };
+        let call = self.call(CallKind::Write, request, stub!(ClusterClient::transfer_leadership));
+        Ok(call.await?.response)
     }
 
     /// Returns the cluster-wide settings.

@@ -90,7 +90,7 @@ impl Watcher {
     #[must_use]
     pub fn new(client: Client, request: v1::WatchRequest) -> Self {
         Self {
-            node: Arc::clone(client.nodes.current()),
+            node: client.nodes.current(),
             backoff: client.backoff(BACKOFF_MAX),
             client,
             request,
@@ -179,6 +179,7 @@ impl Watcher {
         self.stable_at = self
             .stable_at
             .or_else(|| Some(self.client.now().after(STABLE_STREAM_DURATION)));
+        self.client.discover_members(&self.node);
         Ok(message)
     }
 
@@ -186,13 +187,16 @@ impl Watcher {
         if let Some(retry_at) = self.retry_at {
             tokio::time::sleep(retry_at.remaining()).await;
         }
-        self.node = Arc::clone(self.client.nodes.current());
+        self.node = self.client.nodes.current();
         let mut request = self.request.clone();
         if let Some(position) = self.position() {
             request.start = Some(Start::After(position.clone()));
         }
         let mut stub = RegistryClient::new(self.node.channel(&self.client.options)?);
-        let response = self.node.await_response(timeout, stub.watch(request)).await?;
+        let response = self
+            .node
+            .await_response(timeout, stub.watch(self.node.request(request)))
+            .await?;
         Ok(response.into_inner())
     }
 

@@ -20,7 +20,8 @@ export function followCluster(sources) {
     const members = cluster.data?.members ?? [];
     // If this node is merely behind, another one can still tell us about the quorum.
     const others = members.map(({ status }) => status).filter((other) => other?.header.node !== node.data?.header.node);
-    const witness = node.error ? null : [node.data, ...others].find(isCurrent);
+    // After an error, their statuses are frozen and prove nothing.
+    const witness = node.error ? null : [node.data, ...(cluster.error ? [] : others)].find(isCurrent);
     return {
       node: node.data,
       error: node.error,
@@ -57,7 +58,7 @@ function hrefOn(member) {
 export function nodeList(cluster) {
   return cluster.members.length > 0 && h("a.nodes", { href: "#/cluster" }, cluster.members.map((entry) => {
     const { tone, word } = roleOf(entry, cluster);
-    const isNotable = word === "Leader" || tone === "down" || tone === "draining";
+    const isNotable = word === "Leader" || word === "Learner" || tone === "down" || tone === "draining";
     return h("span.node", { key: entry.member.name, title: word },
       status(tone, entry.member.name), " ",
       h(isNotable ? "span.role" : "span.visually-hidden", word.toLowerCase()), " ");
@@ -83,7 +84,7 @@ function problemOf({ node, error, updatedAt, hasQuorum }, failed) {
   if (node && !hasQuorum) {
     const period = node.sinceQuorum ? `for ${duration(seconds(node.sinceQuorum))}` : "since it started";
     const text = `${name} hasn't heard from a majority of the cluster ${period}. ` +
-      "You are seeing its last known state. Without a quorum, writes fail and no lease expires.";
+      "You are seeing its last known state, and writes through it fail. The other nodes may still have a quorum.";
     return { tone: "down", title: "No quorum.", text, tryOthers: true };
   }
   if (failed) {
@@ -150,7 +151,7 @@ function healthOf(cluster, isComplete, spareVoters) {
 function leaseClock({ node }) {
   return node.leaseClockRunning
     ? { label: "Lease clock", value: "Running", note: "leases can expire" }
-    : { label: "Lease clock", value: "Paused", note: "no lease expires", tone: "draining" };
+    : { label: "Lease clock", value: "Paused", note: "as far as this node knows", tone: "draining" };
 }
 
 function memberCard(entry, cluster) {
@@ -158,8 +159,10 @@ function memberCard(entry, cluster) {
   const { tone, word } = roleOf(entry, cluster);
   const isLocal = member.name === cluster.node.header.node;
   const address = h("code", member.clientAddress);
+  // A learner that is down or behind doesn't endanger the quorum, so its role must stay visible.
+  const learnerTag = member.role === "LEARNER" && word !== "Learner" && h("span.tag", "learner");
   return h("section.card.member", { key: member.name, "data-role": word.toLowerCase() },
-    h("div.title", h("h2", member.name), isLocal && h("span.tag", "this node"), status(tone, word)),
+    h("div.title", h("h2", member.name), isLocal && h("span.tag", "this node"), learnerTag, status(tone, word)),
     facts([
       ["Client address", member.clientAddress && (isLocal ? address : h("a", { href: hrefOn(member) }, address))],
       ["Peer address", h("code", member.peerAddress)],

@@ -1,12 +1,14 @@
-//! Validates read, watch and renewal requests. Each function converts a request to validated values, or returns all
-//! violations. Writes are validated by [`Write::new`](super::command::Write::new) instead.
+//! Validates read, watch, renewal and membership requests. Each function converts a request to validated values, or
+//! returns all violations. Writes are validated by [`Write::new`](super::command::Write::new) instead.
 //!
 //! These functions enforce the [limits](crate::model::limits) on their requests, and no later code checks them again.
 //! The registry validates anything that depends on the state, such as whether a lease exists.
 
+mod members;
 mod reads;
 mod watches;
 
+pub use members::*;
 pub use reads::*;
 pub use watches::*;
 

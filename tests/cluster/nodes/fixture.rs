@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use roster::{
     model::{LeaseId, NodeId, Revision},
     node::{FORMAT_UPGRADE_DELAY, Node},
-    peer::ForwardHandler,
+    peer::{ForwardHandler, ResponseFuture},
     raft::DiskSpace,
     registry::Outcome,
     service::Api,
@@ -22,7 +22,8 @@ use roster::{
     wire::{
         command::{Write, WriteRequest},
         internal::{
-            ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, forward_request::Request,
+            ClusterRequest, ClusterResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse,
+            JoinRequest, JoinResponse, forward_request::Request,
         },
         v1::{self, registry_client::RegistryClient},
     },
@@ -228,6 +229,14 @@ impl Interceptor {
 }
 
 impl ForwardHandler for Interceptor {
+    fn handle_cluster_request(&self, _: ClusterRequest) -> ResponseFuture<ClusterResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
+    fn handle_join(&self, _: JoinRequest) -> ResponseFuture<JoinResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
     fn handle_request(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
         // `ConfirmLeader` is part of the peer protocol rather than a client call, so it always gets through.
         let is_client_call = !matches!(request.request, Some(Request::ConfirmLeader(_)));

@@ -9,6 +9,9 @@ use super::Verdict;
 #[path = "../../../src/config/mod.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod settings;
+#[path = "../../../src/transport/config.rs"]
+#[allow(unreachable_pub, reason = "included from src/")]
+pub(crate) mod transport;
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(bytes) else {

@@ -8,7 +8,7 @@
 //! seeds, which guards against a target that rejects all input and tests nothing.
 
 mod apply;
-mod config;
+pub(crate) mod config;
 mod input;
 #[path = "../../registry/support/invariants.rs"]
 mod invariants;

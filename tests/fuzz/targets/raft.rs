@@ -263,6 +263,7 @@ fn snapshot_head_message() -> internal::SnapshotHead {
             membership_log_id: log_id(1, 0),
             membership: Some(membership()),
             snapshot_id: "term-3".into(),
+            ..Default::default()
         }),
         size_bytes: 9_000,
     }

@@ -15,13 +15,13 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use roster::{
     model::{LogIndex, Member, NodeId, Scope, Selector, Term},
     node::SystemClock,
-    peer::{self, ForwardHandler},
+    peer::{self, ForwardHandler, ResponseFuture},
     raft::{CommittedEntry, ProposeError, Raft, StartError},
     storage::{DataDir, LogStore, OpenError, SnapshotStore},
     wire::{
         internal::{
-            ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, HelloResponse, forward_request,
-            forward_response,
+            ClusterRequest, ClusterResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse,
+            HelloResponse, JoinRequest, JoinResponse, forward_request, forward_response,
         },
         log::Proposal,
         snapshot::write_item,
@@ -260,7 +260,9 @@ impl Cluster {
         listener.set_nonblocking(true).unwrap();
         handle.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            peer::serve(listener, service, std::future::pending()).await.unwrap();
+            peer::serve(listener, None, service, std::future::pending())
+                .await
+                .unwrap();
         });
         self.nodes[node_index] = Some(Node {
             node_id: member.node_id,
@@ -397,6 +399,14 @@ fn counting_connector(attempts: &Arc<AtomicUsize>) -> Connector {
 struct ConfirmLeaderHandler(Raft);
 
 impl ForwardHandler for ConfirmLeaderHandler {
+    fn handle_cluster_request(&self, _: ClusterRequest) -> ResponseFuture<ClusterResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
+    fn handle_join(&self, _: JoinRequest) -> ResponseFuture<JoinResponse> {
+        Box::pin(async { Err(tonic::Status::unimplemented("not used by these tests")) })
+    }
+
     fn handle_request(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
         let last = match request.request {
             Some(forward_request::Request::ConfirmLeader(_)) => self.0.confirm_leader(Term(request.term), from),

@@ -89,8 +89,20 @@ impl RaftNode {
         connector: Connector,
         runtime: Handle,
     ) -> Result<Self, StartError> {
-        let hub = Hub::new(settings.hub_limits);
         let peers = Peers::new(identity.name.clone(), runtime.clone(), connector);
+        Self::start_with_peers(identity, settings, log, snapshots, peers, runtime).await
+    }
+
+    /// Like [`RaftNode::start`], for a node that already has its `Peers`, for example because it has just joined.
+    pub(crate) async fn start_with_peers(
+        identity: Identity,
+        settings: Settings,
+        log: impl LogStorage,
+        snapshots: SnapshotStore,
+        peers: Arc<Peers>,
+        runtime: Handle,
+    ) -> Result<Self, StartError> {
+        let hub = Hub::new(settings.hub_limits);
         let options = RaftOptions {
             timings: settings.timings,
             format: settings.format,

@@ -29,7 +29,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     /// If true, unexpected warnings and errors in the logs fail the test.
     pub(crate) check_logs: bool,
-    _directory: TempDir,
+    pub(crate) directory: TempDir,
 }
 
 impl Cluster {
@@ -52,8 +52,37 @@ impl Cluster {
         Self {
             nodes: Node::cluster(directory.path(), addresses),
             check_logs: true,
-            _directory: directory,
+            directory,
         }
+    }
+
+    /// Adds a node that will join the others, and returns it without starting it. It gets a new data directory even if
+    /// its name has been used before.
+    pub(crate) fn add_node(&mut self, name: &str) -> &mut Node {
+        let directory = self.directory.path().join(self.nodes.len().to_string());
+        std::fs::create_dir(&directory).unwrap();
+        let mut node = Node::new(
+            &directory,
+            name.into(),
+            Addresses::direct(free_address(), free_address()),
+        );
+        let seeds: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| node.addresses.advertised.to_string())
+            .collect();
+        node.flags.push(format!("--join={}", seeds.join(",")));
+        self.nodes.push_mut(node)
+    }
+
+    /// Returns the client addresses of all nodes, as for `--endpoints`.
+    pub(crate) fn endpoints(&self) -> String {
+        let addresses: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| node.addresses.client.to_string())
+            .collect();
+        addresses.join(",")
     }
 
     /// Waits until a node reports that it is the leader, and returns its index.
@@ -173,11 +202,22 @@ impl Node {
     /// Stops the process with SIGTERM and returns its exit code.
     pub(crate) async fn terminate(&mut self) -> Option<i32> {
         assert!(self.signal(Signal::TERM), "{} is not running", self.name);
+        self.exit_code().await
+    }
+
+    /// Waits until the process exits, and returns its exit code.
+    pub(crate) async fn exit_code(&mut self) -> Option<i32> {
         let status = poll(TIMEOUT, Duration::from_millis(20), async || self.exit_status()).await;
         self.kill();
         status
-            .unwrap_or_else(|| panic!("{} didn't exit in time", self.name))
+            .unwrap_or_else(|| panic!("{} didn't exit in time\n{}", self.name, self.log()))
             .code()
+    }
+
+    /// Waits until the node has logged `text`.
+    pub(crate) async fn wait_for_log(&self, text: &str) {
+        let found = poll(TIMEOUT, POLL_INTERVAL, async || self.log().contains(text).then_some(())).await;
+        assert!(found.is_some(), "{} didn't log {text:?}\n{}", self.name, self.log());
     }
 
     pub(crate) fn pid(&self) -> u32 {

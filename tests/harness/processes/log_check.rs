@@ -2,7 +2,9 @@
 //! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const ALLOWED_WARNINGS: [(&str, &str); 4] = [
+const ALLOWED_WARNINGS: [(&str, &str); 6] = [
+    ("no contact with a quorum", "a test takes the quorum away for 10 s"),
+    ("this node was removed", "a test removes a node"),
     (
         "the disk is slow: a log write is still pending",
         "an fsync can take seconds on a busy machine",

@@ -47,7 +47,10 @@ pub(crate) struct Node {
     pub(crate) addresses: Addresses,
     pub(crate) data_dir: PathBuf,
     pub(crate) log_path: PathBuf,
-    initial_cluster: String,
+    /// The value of `--initial-cluster`, or empty to omit it.
+    pub(crate) initial_cluster: String,
+    /// More arguments for each start.
+    pub(crate) flags: Vec<String>,
     child: Option<Child>,
     /// The exit status, set once `child` has been reaped. After that the PID may be reused, so it must not be
     /// signalled.
@@ -62,16 +65,26 @@ impl Node {
             .iter()
             .map(|(name, addresses)| format!("{name}={}", addresses.advertised))
             .collect();
-        let node = |(name, addresses): (String, Addresses)| Self {
+        let node = |(name, addresses)| {
+            let mut node = Self::new(directory, name, addresses);
+            node.initial_cluster = initial_cluster.join(",");
+            node
+        };
+        members.into_iter().map(node).collect()
+    }
+
+    /// Returns a node that isn't part of an initial cluster. Doesn't start it.
+    pub(crate) fn new(directory: &Path, name: String, addresses: Addresses) -> Self {
+        Self {
             data_dir: directory.join(&name),
             log_path: directory.join(format!("{name}.log")),
-            initial_cluster: initial_cluster.join(","),
+            initial_cluster: String::new(),
+            flags: Vec::new(),
             name,
             addresses,
             child: None,
             exit_status: None,
-        };
-        members.into_iter().map(node).collect()
+        }
     }
 
     /// Returns the `roster` command-line arguments for this node.
@@ -87,8 +100,11 @@ impl Node {
             format!("--data-dir={}", self.data_dir.display()),
             format!("--client-addr={client}"),
             format!("--peer-addr={peer}"),
-            format!("--initial-cluster={}", self.initial_cluster),
         ];
+        if !self.initial_cluster.is_empty() {
+            arguments.push(format!("--initial-cluster={}", self.initial_cluster));
+        }
+        arguments.extend(self.flags.iter().cloned());
         if advertised != peer {
             arguments.push(format!("--peer-advertise-addr={advertised}"));
         }

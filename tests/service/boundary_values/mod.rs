@@ -298,6 +298,16 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
                 ..Default::default()
             },
         ),
+        "PromoteMembers" => to_dynamic(&input, &v1::PromoteMembersRequest { member_ids: vec![1] }),
+        "RemoveMember" => to_dynamic(
+            &input,
+            &v1::RemoveMemberRequest {
+                member_id: 1_000,
+                force: false,
+            },
+        ),
+        "TransferLeadership" => to_dynamic(&input, &v1::TransferLeadershipRequest { to_member_id: 1 }),
+        "SaveSnapshot" => DynamicMessage::new(input),
         other => panic!("no valid request is defined for {other}"),
     }
 }
@@ -391,6 +401,10 @@ async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> 
     let mutates_state = is_write(method.name());
     let mut count = MethodStats::default();
     for variant in variants(&valid_request(method)) {
+        // This request is valid, and would remove a node.
+        if method.name() == "RemoveMember" && variant.description == "I64(1)" {
+            continue;
+        }
         let message = replace_id_placeholder(variant.bytes.clone(), &fixture.current_id());
         let send = async |timeout| {
             raw::call(
@@ -470,7 +484,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 24, "unexpected number of API methods");
+    assert_eq!(counts.len(), 28, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"

@@ -41,6 +41,7 @@ impl CallMetadata {
 }
 
 /// Returns a valid message from a leader of term 0.
+#[allow(clippy::too_many_lines, reason = "one arm per method")]
 fn valid_request(method: &MethodDescriptor, call_metadata: &CallMetadata) -> DynamicMessage {
     let input = method.input();
     let from = call_metadata.from.parse().expect("a valid node id");
@@ -114,6 +115,31 @@ fn valid_request(method: &MethodDescriptor, call_metadata: &CallMetadata) -> Dyn
                 request: Vec::new(),
             },
         ),
+        "Join" => {
+            let node = Some(internal::NodeInfo {
+                node_id: 1_000,
+                name: "n9".into(),
+                peer_address: "127.0.0.1:1".into(),
+                client_address: "127.0.0.1:2".into(),
+            });
+            let request = internal::JoinRequest {
+                node,
+                cluster_id: call_metadata.cluster_id.clone(),
+                ..Default::default()
+            };
+            to_dynamic(&input, &request)
+        }
+        "ForwardClusterCall" => {
+            let remove = roster::wire::v1::RemoveMemberRequest {
+                member_id: 1,
+                force: true,
+            };
+            let request = internal::ClusterRequest {
+                request: Some(internal::cluster_request::Request::RemoveMember(remove)),
+                timeout_ms: 100,
+            };
+            to_dynamic(&input, &request)
+        }
         other => panic!("no valid message is defined for {other}"),
     }
 }
@@ -144,7 +170,7 @@ async fn invalid_peer_messages_change_nothing() {
         .await
         .expect("the node is running");
     let members = client
-        .list_members(ListMembersRequest {})
+        .list_members(ListMembersRequest { local: true })
         .await
         .expect("the node lists its members")
         .into_inner();
@@ -195,8 +221,12 @@ async fn invalid_peer_messages_change_nothing() {
 
 async fn send_variant(channel: &Channel, path: &str, variant: &Variant, call_metadata: &CallMetadata) {
     let context = format!("{path}, {} {}", variant.path, variant.description);
-    // Hello and Bootstrap are sent before the cluster exists, so they are accepted from anyone.
-    let requires_identity = !path.ends_with("/Hello") && !path.ends_with("/Bootstrap");
+    // The callers of these methods may not have an identity yet.
+    let requires_identity = !["/Hello", "/Bootstrap", "/Join"]
+        .iter()
+        .any(|name| path.ends_with(name));
+    // A follower tells the callers of these methods to try again elsewhere.
+    let may_be_unavailable = path.ends_with("/Join") || path.ends_with("/ForwardClusterCall");
     if requires_identity {
         let misaddressed = [
             MetadataMap::new(),
@@ -249,6 +279,9 @@ async fn send_variant(channel: &Channel, path: &str, variant: &Variant, call_met
         }
         // After a malformed message, the stream may end without a response.
         Ok(response) => assert!(variant.is_well_formed || response.is_empty(), "{context}: {response:?}"),
+        Err(status) if may_be_unavailable && status.code() == Code::Unavailable => {
+            assert!(std::error::Error::source(&status).is_none(), "{context}: {status:?}");
+        }
         Err(status) => assert_not_transport_error(&status, &context),
     }
     // The connection must still work for the next call.

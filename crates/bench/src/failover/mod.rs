@@ -127,7 +127,8 @@ impl FailoverBench {
         for endpoint in backend.endpoints() {
             let transport =
                 transport_endpoint(endpoint).map_err(|error| Failure::Usage(format!("--endpoints: {error}")))?;
-            connections.push(backend.connection(transport.connect_lazy(), timeout).await?);
+            let channel = backend.connector(endpoint).channel(&transport);
+            connections.push(backend.connection(channel, timeout).await?);
         }
         let connections: Arc<[_]> = connections.into();
         let (write_gaps, renewal_gaps) = (Arc::new(GapTracker::new()), Arc::new(GapTracker::new()));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use roster_api::{
     limits::{BATCH_SIZE_MAX, RENEWAL_IDS_MAX},
+    transport::Connector,
     v1::renew_result::Outcome,
 };
 use roster_client::{Client, Endpoint, Options};
@@ -47,6 +48,10 @@ impl Backend for Roster {
 
     fn endpoints(&self) -> &[Endpoint] {
         self.client.endpoints().as_slice()
+    }
+
+    fn connector(&self, endpoint: &Endpoint) -> Connector {
+        endpoint.connector(&self.client.options().connector)
     }
 
     async fn member(&self, endpoint: &Endpoint) -> Result<Member, Failure> {

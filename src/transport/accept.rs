@@ -1,14 +1,15 @@
 //! Accepts TCP connections on the peer and client ports, and enforces connection limits.
 //!
-//! A connection is *pending* until the HTTP/2 preface has arrived (only its length is checked), and is closed if that
-//! takes too long. If the process runs out of file descriptors, the accept loop backs off instead of spinning.
+//! A connection is *pending* until the TLS handshake is complete and the HTTP/2 preface has arrived (only its length is
+//! checked). It is closed if that takes too long. If the process runs out of file descriptors, the accept loop backs
+//! off instead of spinning.
 
 use std::{
     collections::VecDeque,
     io,
     pin::Pin,
     sync::{Arc, Weak},
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -17,19 +18,20 @@ use futures_util::{
     future::{self, BoxFuture, MaybeDone},
     stream,
 };
+use roster_api::transport::ByteStream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::{Notify, OwnedSemaphorePermit},
-    time::Instant,
 };
-use tonic::transport::server::{Connected, TcpConnectInfo};
+use tonic::transport::server::Connected;
 
-use crate::quota::Quota;
+use super::{
+    Tls,
+    handshake::{self, Accepted},
+};
+use crate::{quota::Quota, throttle::Throttle};
 
-/// Each peer has one connection per `ConnectionClass`, and briefly more when it reconnects.
-const PEER_CONNECTIONS_MAX: usize = 128;
-const PEER_PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The length of the HTTP/2 preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 /// The maximum time that a new connection waits for an evicted connection to release its permit.
@@ -39,41 +41,50 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum interval between two log messages about failed accepts.
 const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the connections on the peer port as an infinite stream.
-pub(super) fn connections(listener: TcpListener) -> impl Stream<Item = io::Result<Connection>> + Send {
-    let accept = |mut acceptor: Acceptor| async move { Some((acceptor.accept().await.map(Ok), acceptor)) };
-    let options = AcceptOptions {
-        connections: Quota::new(PEER_CONNECTIONS_MAX),
-        preface_timeout: PEER_PREFACE_TIMEOUT,
-        evict_pending: true,
-    };
-    stream::unfold(Acceptor::new(listener, options), accept).filter_map(future::ready)
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// At the limit, new connections are closed immediately, so that their clients fail over to another node.
+    Client,
+    /// At the limit, a new connection evicts the oldest pending one, so that strangers can't lock the members out.
+    Peer,
 }
 
-pub(crate) struct AcceptOptions {
-    pub(crate) connections: Quota,
-    pub(crate) preface_timeout: Duration,
-    /// If true, a new connection that exceeds the limit evicts the oldest connection still waiting for its HTTP/2
-    /// preface.
-    pub(crate) evict_pending: bool,
+impl Port {
+    /// Returns the time for which a connection may be pending.
+    fn preface_timeout(self) -> Duration {
+        match self {
+            Self::Client => Duration::from_secs(10),
+            Self::Peer => Duration::from_secs(5),
+        }
+    }
 }
 
 pub(crate) struct Acceptor {
     listener: TcpListener,
-    options: AcceptOptions,
+    port: Port,
+    connections: Quota,
+    tls: Option<Tls>,
     /// One signal per pending connection, oldest first. Notifying a signal closes its connection.
     close_signals: VecDeque<Weak<Notify>>,
-    logged_at: Option<Instant>,
+    error_log: Throttle,
 }
 
 impl Acceptor {
-    pub(crate) fn new(listener: TcpListener, options: AcceptOptions) -> Self {
+    pub(crate) fn new(listener: TcpListener, port: Port, connections: Quota, tls: Option<Tls>) -> Self {
         Self {
             listener,
-            options,
+            port,
+            connections,
+            tls,
             close_signals: VecDeque::new(),
-            logged_at: None,
+            error_log: Throttle::new(ACCEPT_ERROR_LOG_INTERVAL),
         }
+    }
+
+    /// Returns the accepted connections as an infinite stream.
+    pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> + Send {
+        let accept = |mut acceptor: Self| async move { Some((acceptor.accept().await.map(Ok), acceptor)) };
+        stream::unfold(self, accept).filter_map(future::ready)
     }
 
     /// Accepts the next connection. If it exceeds the limit, closes it and returns `None`.
@@ -84,11 +95,7 @@ impl Acceptor {
                 // The runtime is shutting down and will drop this task.
                 Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => future::pending().await,
                 Err(error) => {
-                    if self
-                        .logged_at
-                        .is_none_or(|time| time.elapsed() > ACCEPT_ERROR_LOG_INTERVAL)
-                    {
-                        self.logged_at = Some(Instant::now());
+                    if self.error_log.allow() {
                         tracing::warn!(%error, "cannot accept a connection: check the file descriptor limit");
                     }
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -99,17 +106,15 @@ impl Acceptor {
         // Ignore errors: if the connection is already broken, the first read will fail.
         let _ = stream.set_nodelay(true);
         let close_signal = Arc::new(Notify::new());
-        if self.options.evict_pending {
+        if self.port == Port::Peer {
             self.close_signals
                 .retain(|close_signal| close_signal.strong_count() > 0);
             self.close_signals.push_back(Arc::downgrade(&close_signal));
         }
-        let timeout = tokio::time::timeout(
-            self.options.preface_timeout,
-            async move { close_signal.notified().await },
-        );
+        let evicted = async move { close_signal.notified().await };
+        let timeout = tokio::time::timeout(self.port.preface_timeout(), evicted);
         Some(Connection {
-            stream,
+            stream: future::maybe_done(handshake::accept(stream, self.port, self.tls.clone()).boxed()),
             preface_timeout: Some(future::maybe_done(timeout.map(drop).boxed())),
             preface_bytes: 0,
             _permit: permit,
@@ -118,40 +123,65 @@ impl Acceptor {
 
     /// Returns a permit for a connection. If there is none, tries to evict the oldest pending connection.
     async fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
-        if let Some(permit) = self.options.connections.try_acquire() {
+        if let Some(permit) = self.connections.try_acquire() {
             return Some(permit);
         }
         let oldest =
             std::iter::from_fn(|| self.close_signals.pop_front()).find_map(|close_signal| close_signal.upgrade())?;
         oldest.notify_one();
-        let permit = self.options.connections.acquire();
+        let permit = self.connections.acquire();
         tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()
     }
 }
 
-/// An accepted connection. It counts towards the limit until it is dropped.
+/// An accepted connection. It counts towards the limit until it is dropped. The first read or write performs the
+/// handshake, so that a slow client can't delay the accept loop.
 pub(crate) struct Connection {
-    stream: TcpStream,
+    stream: MaybeDone<BoxFuture<'static, io::Result<Accepted>>>,
     /// Completes when the pending connection times out or is evicted. `None` once the preface has arrived.
     preface_timeout: Option<MaybeDone<BoxFuture<'static, ()>>>,
     preface_bytes: usize,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Some(timeout) = &mut self.preface_timeout else {
-            return Pin::new(&mut self.stream).poll_read(cx, buffer);
-        };
-        // Check the timeout before reading, so that a slow trickle of bytes can't postpone it.
-        if timeout.poll_unpin(cx).is_ready() {
+impl Connection {
+    /// Waits for the handshake. Returns true if the client uses plain text, although the port requires TLS. Its
+    /// requests must then be answered with an error.
+    pub(crate) async fn is_refused(&mut self) -> io::Result<bool> {
+        future::poll_fn(|cx| self.poll_accepted(cx).map_ok(|accepted| accepted.is_refused)).await
+    }
+
+    fn poll_accepted(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&mut Accepted>> {
+        // Check the timeout first, so that a slow trickle of bytes can't postpone it.
+        if let Some(timeout) = &mut self.preface_timeout
+            && timeout.poll_unpin(cx).is_ready()
+        {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
+        ready!(self.stream.poll_unpin(cx));
+        let result = Pin::new(&mut self.stream).output_mut().expect("the future is complete");
+        Poll::Ready(result.as_mut().map_err(|error| error.kind().into()))
+    }
+
+    fn poll_stream<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: impl FnOnce(Pin<&mut Box<dyn ByteStream>>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let accepted = ready!(self.poll_accepted(cx))?;
+        poll(Pin::new(&mut accepted.stream), cx)
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
-        let result = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        self.preface_bytes += buffer.filled().len() - start;
-        if self.preface_bytes >= PREFACE_BYTES {
-            self.preface_timeout = None;
+        let result = self.poll_stream(cx, |stream, cx| stream.poll_read(cx, buffer));
+        if self.preface_timeout.is_some() {
+            self.preface_bytes += buffer.filled().len() - start;
+            if self.preface_bytes >= PREFACE_BYTES {
+                self.preface_timeout = None;
+            }
         }
         result
     }
@@ -159,7 +189,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        self.poll_stream(cx, |stream, cx| stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -167,43 +197,47 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
+        self.poll_stream(cx, |stream, cx| stream.poll_write_vectored(cx, buffers))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        self.poll_stream(cx, AsyncWrite::poll_flush)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        self.poll_stream(cx, AsyncWrite::poll_shutdown)
     }
 }
 
 impl Connected for Connection {
-    type ConnectInfo = TcpConnectInfo;
+    type ConnectInfo = ();
 
-    fn connect_info(&self) -> TcpConnectInfo {
-        self.stream.connect_info()
-    }
+    fn connect_info(&self) {}
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
 
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
 
     use super::*;
 
+    const CONNECTIONS_MAX: usize = 8;
     const PREFACE: &[u8; PREFACE_BYTES] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
     async fn listen() -> (std::net::SocketAddr, impl Stream<Item = io::Result<Connection>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        (listener.local_addr().unwrap(), connections(listener))
+        let address = listener.local_addr().unwrap();
+        let acceptor = Acceptor::new(listener, Port::Peer, Quota::new(CONNECTIONS_MAX), None);
+        (address, acceptor.into_stream())
     }
 
     #[tokio::test]
@@ -211,7 +245,7 @@ mod tests {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut sockets = Vec::new();
-        for _ in 0..PEER_CONNECTIONS_MAX {
+        for _ in 0..CONNECTIONS_MAX {
             let mut client = TcpStream::connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
             client.write_all(PREFACE).await.unwrap();
@@ -235,7 +269,7 @@ mod tests {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut sockets = Vec::new();
-        for _ in 0..PEER_CONNECTIONS_MAX {
+        for _ in 0..CONNECTIONS_MAX {
             let client = TcpStream::connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
             // Like the real server, drop the connection when a read fails.
@@ -260,7 +294,7 @@ mod tests {
         assert_eq!(slow.read(&mut bytes).await.unwrap(), 1);
         tokio::time::pause();
         client.write_all(&PREFACE[1..2]).await.unwrap();
-        tokio::time::advance(PEER_PREFACE_TIMEOUT * 2).await;
+        tokio::time::advance(Port::Peer.preface_timeout() * 2).await;
         let error = slow.read(&mut bytes).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         slow.read(&mut bytes)
@@ -278,7 +312,7 @@ mod tests {
         let mut bytes = [0; PREFACE_BYTES];
         node.read_exact(&mut bytes).await.unwrap();
         tokio::time::pause();
-        tokio::time::advance(PEER_PREFACE_TIMEOUT * 2).await;
+        tokio::time::advance(Port::Peer.preface_timeout() * 2).await;
         assert!(node.read(&mut bytes).now_or_never().is_none());
     }
 }

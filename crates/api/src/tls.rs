@@ -1,0 +1,115 @@
+//! The client side of TLS, for connections from clients and between nodes.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
+
+use http::Uri;
+use rustls::{
+    CertificateError, ClientConfig, RootCertStore,
+    crypto::{CryptoProvider, aws_lc_rs},
+    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
+};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use crate::transport::{ByteStream, Connector, HANDSHAKE_FAILED, connect_tcp, host};
+
+/// The ALPN name of HTTP/2.
+pub const ALPN_HTTP2: &[u8] = b"h2";
+
+/// Returns the cryptographic algorithms that Roster uses.
+#[must_use]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(aws_lc_rs::default_provider())
+}
+
+/// Parses one or more certificates in PEM format.
+pub fn parse_certificates(pem: &[u8]) -> io::Result<Vec<CertificateDer<'static>>> {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match certificates {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        Ok(_) => Err(io::Error::other("no certificate in PEM format found")),
+        Err(error) => Err(io::Error::other(format!("invalid PEM data: {error}"))),
+    }
+}
+
+/// Parses the certificates of one or more CAs in PEM format.
+pub fn parse_roots(pem: &[u8]) -> io::Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    for certificate in parse_certificates(pem)? {
+        roots.add(certificate).map_err(io::Error::other)?;
+    }
+    Ok(roots)
+}
+
+/// Performs the handshake on a connection to `uri`. Fails with [`io::ErrorKind::Unsupported`] if the server responds in
+/// plain text.
+pub async fn handshake(config: Arc<ClientConfig>, uri: &Uri, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(host(uri).to_owned()).map_err(io::Error::other)?;
+    let result = TlsConnector::from(config).connect(name, stream).await;
+    result.map_err(explain_handshake_error)
+}
+
+/// Rewords an error of the TLS protocol. Returns other errors unchanged.
+#[must_use]
+pub fn explain_handshake_error(error: io::Error) -> io::Error {
+    let (kind, reason) = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        None => return error,
+        Some(rustls::Error::InvalidMessage(_)) => (io::ErrorKind::Unsupported, "the port doesn't use TLS".into()),
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            (error.kind(), "the certificate is not signed by a trusted CA".into())
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
+            (error.kind(), "the certificate has expired".into())
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { expected, .. })) => (
+            error.kind(),
+            format!("the certificate is not valid for {}", expected.to_str()),
+        ),
+        Some(rustls::Error::AlertReceived(alert)) => (
+            error.kind(),
+            format!("the other side rejected the connection ({alert:?})"),
+        ),
+        Some(other) => (error.kind(), other.to_string()),
+    };
+    io::Error::new(kind, format!("{HANDSHAKE_FAILED}: {reason}"))
+}
+
+impl Connector {
+    /// Creates a connector that verifies `https://` endpoints with the CA certificates in `pem`, instead of the
+    /// system's.
+    pub fn with_ca(pem: &[u8]) -> io::Result<Self> {
+        Ok(Self::with_roots(parse_roots(pem)?))
+    }
+
+    pub(crate) fn with_system_roots() -> &'static Self {
+        static CONNECTOR: OnceLock<Connector> = OnceLock::new();
+        CONNECTOR.get_or_init(|| {
+            // Unreadable certificates are skipped. If one of them is needed, the handshake reports an untrusted CA.
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            Self::with_roots(roots)
+        })
+    }
+
+    fn with_roots(roots: RootCertStore) -> Self {
+        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        let builder = builder.expect("the provider supports the default versions");
+        let mut config = builder.with_root_certificates(roots).with_no_client_auth();
+        config.alpn_protocols = vec![ALPN_HTTP2.into()];
+        let config = Arc::new(config);
+        Self::new(move |uri| {
+            let config = Arc::clone(&config);
+            async move {
+                let stream = connect_tcp(&uri).await?;
+                let stream: Box<dyn ByteStream> = match uri.scheme_str() {
+                    Some("https") => Box::new(handshake(config, &uri, stream).await?),
+                    _ => Box::new(stream),
+                };
+                Ok(stream)
+            }
+        })
+    }
+}

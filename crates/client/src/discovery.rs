@@ -1,0 +1,64 @@
+//! Learns the client addresses of the cluster's members, so that a client keeps working after its configured nodes have
+//! been replaced.
+//!
+//! Discovered addresses are tried after the configured endpoints, and never replace them. An address is only used once
+//! the same cluster has responded there, because an advertised name may not resolve on the client's host, or may lead
+//! to another cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use roster_api::v1::{self, cluster_client::ClusterClient};
+
+use crate::{Client, Error, nodes::Node};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// A safety limit on the number of discovered nodes, far above the size of a real cluster.
+const DISCOVERED_NODES_MAX: usize = 64;
+
+impl Client {
+    /// Starts a discovery in the background if one is due. `node` must have responded just now.
+    pub(crate) fn discover_members(&self, node: &Arc<Node>) {
+        if !self.options.discover_members || node.endpoint.is_unix() || !self.nodes.claim_discovery() {
+            return;
+        }
+        let (client, node) = (self.clone(), Arc::clone(node));
+        tokio::spawn(async move {
+            if let Err(error) = client.update_nodes(&node).await {
+                tracing::debug!(%error, "cannot discover the members");
+            }
+        });
+    }
+
+    async fn update_nodes(&self, node: &Node) -> Result<(), Error> {
+        let (cluster_id, members) = self.local_members(node).await?;
+        let addresses = members
+            .iter()
+            .take(DISCOVERED_NODES_MAX)
+            .map(|member| &member.client_address);
+        let endpoints = addresses.filter_map(|address| node.endpoint.sibling(address).ok());
+        // An address with its own scheme must not turn TLS off, or lead to a socket on this host.
+        let endpoints: Vec<_> = endpoints
+            .filter(|endpoint| endpoint.has_scheme_of(&node.endpoint))
+            .collect();
+        let Ok(cluster_id) = cluster_id.parse() else {
+            return Ok(());
+        };
+        self.nodes.retain(&cluster_id, &endpoints);
+        for endpoint in endpoints.into_iter().filter(|endpoint| !self.nodes.contains(endpoint)) {
+            let node = Node::new(endpoint, Some(cluster_id.clone()));
+            match self.local_members(&node).await {
+                Ok(_) => self.nodes.add(node),
+                Err(error) => tracing::debug!(%error, "ignoring a member: the cluster doesn't respond at its address"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the cluster id and the members according to `node`.
+    async fn local_members(&self, node: &Node) -> Result<(String, Vec<v1::Member>), Error> {
+        let mut stub = ClusterClient::new(node.channel(&self.options)?);
+        let call = stub.list_members(node.request(v1::ListMembersRequest { local: true }));
+        let response = node.await_response(TIMEOUT, call).await?.into_inner();
+        Ok((response.header.unwrap_or_default().cluster_id, response.members))
+    }
+}

@@ -1,0 +1,78 @@
+//! `roster cert`: creates a CA and certificates for nodes.
+
+use std::{net::IpAddr, path::PathBuf, time::Duration};
+
+use clap::Args;
+use rustls::pki_types::DnsName;
+use serde_json::json;
+
+use super::{failure::Failure, output::Output, values::parse_nonzero_duration};
+use crate::{
+    model::NodeName,
+    transport::{Authority, CA_FILE, NODE_VALIDITY, TlsError},
+};
+
+/// Creates TLS certificates for nodes
+///
+/// Creates a CA in DIR, unless there is one. Then writes a directory DIR/NAME for each node, which `roster server
+/// --tls` reads. Clients need DIR/ca.crt. Keep DIR/ca.key away from the nodes: it can create more of them.
+///
+/// To renew a certificate, run the command again and copy the new files to the node, which reloads them. Without hosts,
+/// the new certificate keeps the old ones.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster cert certs n1=registry-1.internal n2=registry-2.internal n3=registry-3.internal
+  roster cert certs n4=registry-4.internal,roster.internal,10.0.0.4")]
+pub(super) struct CertArgs {
+    /// Directory for the CA and the certificates
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Name of a node, and the host names and IP addresses that clients use for it besides localhost
+    #[arg(value_name = "NAME[=HOST,…]", required = true, value_parser = parse_node)]
+    nodes: Vec<(NodeName, Vec<String>)>,
+    /// Time until the nodes' certificates expire, at most 10 years [default: 365d]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
+    valid_for: Option<Duration>,
+}
+
+impl From<TlsError> for Failure {
+    fn from(error: TlsError) -> Self {
+        Self::Other(error.to_string())
+    }
+}
+
+impl CertArgs {
+    pub(super) fn run(self, output: &mut Output) -> Result<(), Failure> {
+        let authority = Authority::open(&self.directory)?;
+        let ca = self.directory.join(CA_FILE);
+        if authority.is_new {
+            output.print_note(&format!("created a CA; clients need --ca {}", ca.display()));
+        }
+        for (name, hosts) in &self.nodes {
+            let directory = authority.issue(name, hosts, self.valid_for.unwrap_or(NODE_VALIDITY))?;
+            let (directory, ca) = (directory.to_string_lossy(), ca.to_string_lossy());
+            output.print_line(&if output.is_json() {
+                json!({ "node": name.as_str(), "directory": directory, "ca": ca }).to_string()
+            } else {
+                format!("{name}: --tls {directory}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn parse_node(text: &str) -> Result<(NodeName, Vec<String>), String> {
+    let (name, hosts) = text
+        .split_once('=')
+        .map_or((text, None), |(name, hosts)| (name, Some(hosts)));
+    let name = NodeName::parse(name).map_err(|error| format!("the name {error}"))?;
+    let parse_host = |host: &str| {
+        let name = host.strip_prefix("*.").unwrap_or(host);
+        let is_valid = host.parse::<IpAddr>().is_ok() || DnsName::try_from(name).is_ok();
+        let error = || format!("invalid host {host:?}: expected a host name or an IP address, without a port");
+        is_valid.then(|| host.to_owned()).ok_or_else(error)
+    };
+    let hosts = hosts.into_iter().flat_map(|hosts| hosts.split(','));
+    Ok((name, hosts.map(parse_host).collect::<Result<_, _>>()?))
+}

@@ -1,0 +1,205 @@
+//! `roster snapshot save` and `roster snapshot inspect`.
+
+use std::{
+    fs::File,
+    io::{self, BufWriter, Write as _},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use clap::Subcommand;
+use serde_json::json;
+use tempfile::NamedTempFile;
+use tokio::time::Instant;
+
+use super::{failure::Failure, instance, session::Session, signals::Signals, table::ColumnAligner};
+use crate::{
+    raft::{Backup, BackupError},
+    storage::OpenError,
+    wire::instance::instance_to_proto,
+};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Subcommand, Debug)]
+pub(super) enum SnapshotCommand {
+    /// Saves a backup of the registry
+    ///
+    /// A backup from a running cluster includes every write that was acknowledged before the command started. With
+    /// --data-dir and a stopped node, it includes everything in that node's log, and the directory isn't changed.
+    ///
+    /// FILE is only replaced once the backup is complete and verified. To restore it, start a new cluster with `roster
+    /// server --restore FILE`.
+    #[command(after_help = "\
+Examples:
+  roster snapshot save roster.backup
+  roster snapshot save roster.backup --data-dir /var/lib/roster    # after the quorum is lost for good")]
+    Save {
+        /// File to write; only its owner can read it
+        file: PathBuf,
+    },
+    /// Verifies and describes a backup, or the data directory of a stopped node
+    ///
+    /// Of several data directories of one cluster, the one with the highest last term is the most recent. If the terms
+    /// are equal, the last index decides. Reading a data directory needs space for a copy of its log in TMPDIR.
+    #[command(after_help = "\
+Examples:
+  roster snapshot inspect roster.backup
+  roster snapshot inspect /var/lib/roster --list")]
+    Inspect {
+        /// Backup file or data directory
+        #[arg(value_name = "FILE|DIR")]
+        path: PathBuf,
+        /// List the instances instead
+        #[arg(long)]
+        list: bool,
+    },
+    /// Explains how to restore a backup
+    #[command(
+        hide = true,
+        after_help = "Examples:\n  roster server --name n1 --data-dir DIR --restore roster.backup"
+    )]
+    Restore { _files: Vec<PathBuf> },
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Open(OpenError::InUse { path, .. }) => {
+                Self::Other(format!("{} is in use: stop its node first", path.display()))
+            }
+            error => Self::Other(error.to_string()),
+        }
+    }
+}
+
+impl SnapshotCommand {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        match self {
+            Self::Save { file } => {
+                let mut interrupts = Signals::interrupts()?;
+                let interrupted = Failure::Other(format!("interrupted; {} is unchanged", file.display()));
+                tokio::select! {
+                    // Dropping `save` deletes its temporary file.
+                    biased;
+                    _ = interrupts.next() => Err(interrupted),
+                    result = save(&file, session) => result,
+                }
+            }
+            Self::Restore { .. } => Err(Failure::Usage(
+                "to restore a backup, start a new cluster with empty data directories, and pass --restore FILE to \
+                 `roster server` on the node that --initial-cluster lists first"
+                    .into(),
+            )),
+            Self::Inspect { path, list } => {
+                let (backup, checksum) = if path.is_dir() {
+                    (Backup::from_data_dir(&path)?, None)
+                } else {
+                    Backup::read(&path).map(|(backup, checksum)| (backup, Some(checksum)))?
+                };
+                if list {
+                    return print_instances(&backup, session);
+                }
+                print_summary(&backup, checksum, session)
+            }
+        }
+    }
+}
+
+async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
+    let to_failure = |error: io::Error| Failure::Other(format!("cannot write {}: {error}", path.display()));
+    // Renaming onto a device such as /dev/stdout would replace the device.
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(Failure::Usage(format!("{} is not a regular file", path.display())));
+    }
+    let directory = path.parent().filter(|parent| *parent != Path::new(""));
+    let directory = directory.unwrap_or(Path::new("."));
+    let file = NamedTempFile::with_prefix_in(".roster-backup-", directory).map_err(to_failure)?;
+    match session.data_dir.as_deref().map(Backup::from_data_dir) {
+        None | Some(Err(BackupError::Open(OpenError::InUse { .. }))) => {
+            download(file.as_file(), session, to_failure).await?;
+        }
+        Some(backup) => {
+            backup?.write(BufWriter::new(file.as_file())).map_err(to_failure)?;
+            let note = "the node is stopped, so this backup ends where its log ends";
+            session.output.print_note(note);
+        }
+    }
+    file.as_file().sync_all().map_err(to_failure)?;
+    let (backup, checksum) = Backup::read(file.path())?;
+    file.persist(path).map_err(|error| to_failure(error.error))?;
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(to_failure)?;
+    if session.output.is_json() {
+        return print_summary(&backup, Some(checksum), session);
+    }
+    let (count, revision) = (backup.state.instance_count(), backup.state.revision());
+    let noun = if count == 1 { "instance" } else { "instances" };
+    let line = format!("saved {count} {noun} at revision {revision} to {}", path.display());
+    session.output.print_line(&line)
+}
+
+async fn download(
+    mut file: &File,
+    session: &mut Session,
+    to_failure: impl Fn(io::Error) -> Failure,
+) -> Result<(), Failure> {
+    let result = session.client.save_snapshot().await;
+    if result.as_ref().is_err_and(roster_client::Error::is_unavailable) {
+        let hint = "without a quorum, stop a node and save its data with --data-dir";
+        session.output.print_note(hint);
+    }
+    let (mut download, mut bytes, mut reported_at) = (result?, 0, Instant::now());
+    while let Some(part) = download.next().await? {
+        file.write_all(&part.data).map_err(&to_failure)?;
+        bytes += part.data.len();
+        if reported_at.elapsed() >= PROGRESS_INTERVAL {
+            reported_at = Instant::now();
+            session.output.print_note(&format!("received {} MiB", bytes >> 20));
+        }
+    }
+    Ok(())
+}
+
+fn print_summary(backup: &Backup, checksum: Option<u32>, session: &mut Session) -> Result<(), Failure> {
+    let (state, (term, index)) = (&backup.state, backup.last_entry());
+    let members: Vec<_> = backup.members().iter().map(|member| member.name.to_string()).collect();
+    // A data directory has neither a version nor one checksum.
+    let version = checksum.map(|_| backup.version.clone());
+    let fields = [
+        ("cluster id", "clusterId", Some(backup.cluster_id.to_string())),
+        ("members", "members", Some(members.join(","))),
+        ("revision", "revision", Some(state.revision().to_string())),
+        ("last term", "lastTerm", Some(term.to_string())),
+        ("last index", "lastIndex", Some(index.to_string())),
+        ("instances", "instances", Some(state.instance_count().to_string())),
+        ("leases", "leases", Some(state.lease_count().to_string())),
+        ("log format", "format", Some(state.format().number.to_string())),
+        ("version", "version", version),
+        (
+            "checksum",
+            "checksum",
+            checksum.map(|checksum| format!("{checksum:08x}")),
+        ),
+    ];
+    if session.output.is_json() {
+        let object = serde_json::Map::from_iter(fields.map(|(_, key, value)| (key.to_owned(), json!(value))));
+        return session.output.print_line(&serde_json::to_string(&object)?);
+    }
+    let rows = fields
+        .into_iter()
+        .filter_map(|(label, _, value)| Some([label.to_owned(), value?]));
+    let lines = ColumnAligner::default().lines(&rows.collect::<Vec<_>>());
+    session.output.print_lines(lines)
+}
+
+fn print_instances(backup: &Backup, session: &mut Session) -> Result<(), Failure> {
+    let mut instances = backup.state.instances().map(instance_to_proto);
+    if session.output.is_json() {
+        return instances.try_for_each(|instance| session.output.print_json(&instance));
+    }
+    let instances: Vec<_> = instances.collect();
+    let table = instance::table(&instances, true, session.output.is_wide(), SystemTime::now());
+    session.output.print_lines(table.lines())
+}

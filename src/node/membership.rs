@@ -1,0 +1,241 @@
+//! Lets nodes join, and keeps a member's addresses and membership up to date (ADR 20).
+//!
+//! A member *checks in* by calling Join with its id on all nodes that it knows. It does so whenever it has lost contact
+//! with the leader, or its addresses differ from the configuration. That covers two cases in which the leader no longer
+//! calls it:
+//!
+//! - The member has moved. Each node verifies the new address and uses it at once, so that there can be an election
+//!   even if all members have moved. The leader also commits it.
+//! - The member has been removed. Each node that knows says so.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use tokio::time::Instant;
+
+use super::{MembershipError, Node};
+use crate::{
+    model::{ClusterId, LogIndex, Member, NodeId},
+    peer::{Addresses, Consensus as _, JoinError},
+    throttle::Throttle,
+    wire::{internal::JoinRequest, member::joining_member_from_proto},
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_IN_INTERVAL: Duration = Duration::from_millis(750);
+/// A member checks in once its state is older than this. The state of a healthy member is at most half as old.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A member logs a warning when it has had to check in for this long, and then at this interval.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// A successful response to Join.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JoinReply {
+    Joined(NodeId),
+    /// Holds the leader's peer address.
+    AskLeader(String),
+}
+
+/// The reason why a node must stop taking part in its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Departure {
+    Removed,
+    /// This node's data directory has been copied, and this process must not use it. Holds a description.
+    Duplicate(String),
+}
+
+impl From<MembershipError> for JoinError {
+    fn from(error: MembershipError) -> Self {
+        match error {
+            MembershipError::NameTakenByLearner(_) => Self::Conflict(error.to_string()),
+            MembershipError::NameTakenByVoter(_) | MembershipError::TooManyMembers => Self::Rejected(error.to_string()),
+            _ => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+// The calling side.
+impl Node {
+    /// Checks in whenever necessary, and returns once this node is no longer a member. `seeds` are peer addresses to
+    /// try besides those in the configuration.
+    pub async fn maintain_membership(&self, own: &Addresses, seeds: &[String]) -> Departure {
+        let warning_log = Throttle::new(WARNING_INTERVAL);
+        let mut healthy_at = Instant::now();
+        loop {
+            let request = tokio::time::timeout(CHECK_INTERVAL, self.0.check_in_requested.notified());
+            let is_requested = request.await.is_ok();
+            if self.raft().is_removed(self.node_id()) {
+                return Departure::Removed;
+            }
+            let is_in_contact = self.age().is_some_and(|age| age <= CONTACT_TIMEOUT);
+            if !is_requested && is_in_contact && self.is_configured_with(self.node_id(), &own.peer, &own.client) {
+                healthy_at = Instant::now();
+                continue;
+            }
+            let errors = match self.check_in(own, seeds).await {
+                Ok(errors) => errors.join("; "),
+                Err(departure) => return departure,
+            };
+            if healthy_at.elapsed() >= WARNING_INTERVAL && warning_log.allow() {
+                if is_in_contact {
+                    tracing::warn!(errors, "cannot update this node's addresses in the configuration");
+                } else {
+                    tracing::warn!(errors, "no contact with a quorum, or still catching up");
+                }
+            }
+            tokio::time::sleep(CHECK_IN_INTERVAL).await;
+        }
+    }
+
+    /// Makes this node check in now.
+    pub(crate) fn request_check_in(&self) {
+        self.0.check_in_requested.notify_one();
+    }
+
+    /// Calls Join on all known nodes, including this one, which may be the leader. Returns their errors.
+    async fn check_in(&self, own: &Addresses, seeds: &[String]) -> Result<Vec<String>, Departure> {
+        let others = self.raft().members().into_iter().map(|member| member.node_id);
+        let others = others.filter(|id| *id != self.node_id());
+        let mut addresses: BTreeSet<String> = others.filter_map(|id| self.peers().address(id)).collect();
+        addresses.extend(seeds.iter().chain([&own.peer]).cloned());
+        let request = JoinRequest {
+            last_log_index: self.raft().status().last_log_index.0,
+            ..self.peers().join_request(own, self.raft().newest_format())
+        };
+        let call = async |address| (address, self.peers().request_join(address, &request).await);
+        let mut responses: FuturesUnordered<_> = addresses.iter().map(String::as_str).map(call).collect();
+        let mut errors = Vec::new();
+        while let Some((address, result)) = responses.next().await {
+            match result {
+                Ok(_) => {}
+                Err(JoinError::Removed) => return Err(Departure::Removed),
+                Err(JoinError::Conflict(reason)) => return Err(Departure::Duplicate(reason)),
+                Err(error) => errors.push(format!("{address}: {error}")),
+            }
+        }
+        Ok(errors)
+    }
+
+    fn is_configured_with(&self, id: NodeId, peer_address: &str, client_address: &str) -> bool {
+        self.raft().members().iter().any(|member| {
+            member.node_id == id && member.peer_address == peer_address && member.client_address == client_address
+        })
+    }
+}
+
+// The receiving side.
+impl Node {
+    /// Serves Join for a new node, or for a member that checks in.
+    pub async fn serve_join(&self, request: JoinRequest) -> Result<JoinReply, JoinError> {
+        let caller = joining_member_from_proto(request.node.clone());
+        let caller = caller.map_err(|error| JoinError::Rejected(error.to_string()))?;
+        if caller.node_id == NodeId(0) {
+            self.admit(&caller, &request).await
+        } else {
+            self.serve_check_in(&caller, &request).await
+        }
+    }
+
+    async fn admit(&self, caller: &Member, request: &JoinRequest) -> Result<JoinReply, JoinError> {
+        if let Some(redirect) = self.redirect_to_leader()? {
+            return Ok(redirect);
+        }
+        self.verify_address(caller, request).await?;
+        let change = self.raft().begin_change(Instant::now() + CHANGE_TIMEOUT).await?;
+        let format = self.state().format().clone();
+        if request.format < format.number {
+            return Err(JoinError::Rejected(format!(
+                "the cluster uses log format {}, which requires Roster {} or newer",
+                format.number, format.version
+            )));
+        }
+        let id = change.add_learner(caller).await?;
+        tracing::info!(node = %caller.name, %id, peer_addr = caller.peer_address, "a learner has joined");
+        Ok(JoinReply::Joined(id))
+    }
+
+    async fn serve_check_in(&self, caller: &Member, request: &JoinRequest) -> Result<JoinReply, JoinError> {
+        let id = caller.node_id;
+        if ClusterId::parse(&request.cluster_id) != Some(self.cluster_id()) {
+            let reason = format!("that node belongs to cluster {}", self.cluster_id());
+            return Err(JoinError::Rejected(reason));
+        }
+        if self.raft().is_removed(id) {
+            return Err(JoinError::Removed);
+        }
+        let unknown = || JoinError::Unavailable(format!("that node doesn't know member {id}"));
+        let known_address = self.peers().address(id).ok_or_else(unknown)?;
+        if known_address != caller.peer_address {
+            if !self.raft().is_log_intact(id, LogIndex(request.last_log_index)) {
+                // This isn't final, because the request may just be older than the member's last acknowledgement.
+                return Err(JoinError::Unavailable(format!(
+                    "this data directory lacks log entries that {} has acknowledged: use the original directory, or \
+                     replace the node",
+                    caller.name
+                )));
+            }
+            let (vacated, verified) = tokio::join!(
+                self.verify_vacated(&known_address, caller, request),
+                self.verify_address(caller, request)
+            );
+            vacated.and(verified)?;
+            if self.peers().override_address(id, &caller.peer_address) {
+                tracing::info!(node = %caller.name, peer_addr = caller.peer_address, "a member has moved");
+                self.raft().peer_started(id).await;
+            }
+        }
+        if !self.is_configured_with(id, &caller.peer_address, &caller.client_address) {
+            if let Some(redirect) = self.redirect_to_leader()? {
+                return Ok(redirect);
+            }
+            // The request may have been delayed, so make sure that its sender is still running there.
+            self.verify_address(caller, request).await?;
+            let change = self.raft().begin_change(Instant::now() + CHANGE_TIMEOUT).await?;
+            change.set_addresses(caller).await?;
+        }
+        Ok(JoinReply::Joined(id))
+    }
+
+    /// Returns `None` if this node is the leader.
+    fn redirect_to_leader(&self) -> Result<Option<JoinReply>, MembershipError> {
+        match self.leader_id().ok_or(MembershipError::NotLeader)? {
+            leader if leader == self.node_id() => Ok(None),
+            leader => {
+                let address = self.peers().address(leader).ok_or(MembershipError::NotLeader)?;
+                Ok(Some(JoinReply::AskLeader(address)))
+            }
+        }
+    }
+
+    /// Checks that the caller's process responds at the peer address that it advertises.
+    async fn verify_address(&self, caller: &Member, request: &JoinRequest) -> Result<(), JoinError> {
+        let (name, address) = (self.name(), &caller.peer_address);
+        match self.peers().hello(address).await {
+            Ok(hello) if hello.nonce == request.nonce && hello.node_id == caller.node_id.0 => Ok(()),
+            Ok(hello) => Err(JoinError::Rejected(format!(
+                "{name} reaches another node ({}) at {address}: check --peer-advertise-addr",
+                hello.name
+            ))),
+            Err(error) => Err(JoinError::Unavailable(format!(
+                "{name} cannot reach this node at {address} ({error}): check --peer-advertise-addr"
+            ))),
+        }
+    }
+
+    /// Checks that no other process with the caller's id responds at its previous address. Two such processes could
+    /// vote twice in one term.
+    async fn verify_vacated(&self, address: &str, caller: &Member, request: &JoinRequest) -> Result<(), JoinError> {
+        let Ok(hello) = self.peers().hello(address).await else {
+            return Ok(());
+        };
+        if hello.nonce != request.nonce && hello.node_id == caller.node_id.0 && hello.cluster_id == request.cluster_id {
+            return Err(JoinError::Conflict(format!(
+                "{} is also running at {address}, so one of the two data directories is a copy: compare them with \
+                 `roster snapshot inspect`, and only keep the more recent one",
+                caller.name
+            )));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! Reports the cluster's configuration, and what the leader knows about each member.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use openraft::Instant as _;
+
+use super::{
+    Metrics, Raft, codec,
+    membership::{ID_OFFSET, is_joint},
+};
+use crate::model::{LogIndex, Member, NodeId};
+
+/// The newest configuration in a node's log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Configuration {
+    /// The members, ordered by id.
+    pub members: Vec<Member>,
+    /// True if the configuration is joint, or not yet committed.
+    pub is_changing: bool,
+    /// The progress of each member. Empty unless this node is the leader.
+    pub progress: BTreeMap<NodeId, MemberProgress>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberProgress {
+    /// The number of the leader's entries that the member hasn't acknowledged.
+    pub lag: u64,
+    /// The time since the member last responded, if it has in this term.
+    pub since_contact: Option<Duration>,
+    pub is_quarantined: bool,
+}
+
+impl Raft {
+    pub fn configuration(&self) -> Configuration {
+        self.shared.metrics(|metrics| {
+            let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+            let members = codec::members_of(effective.membership());
+            let progress = |id: NodeId| MemberProgress {
+                lag: lag(metrics, id.0),
+                since_contact: since_contact(metrics, id.0),
+                is_quarantined: self.shared.acknowledgements.is_quarantined(id),
+            };
+            let ids = members.iter().map(|member| member.node_id);
+            let ids = ids.filter(|_| metrics.state.is_leader());
+            Configuration {
+                is_changing: is_joint(effective) || effective.log_id() != committed.log_id(),
+                progress: ids.map(|id| (id, progress(id))).collect(),
+                members,
+            }
+        })
+    }
+
+    /// Returns false if a member whose log ends at `last` is known to have lost entries that it acknowledged.
+    pub fn is_log_intact(&self, id: NodeId, last: LogIndex) -> bool {
+        self.shared.acknowledgements.is_log_intact(id, last)
+    }
+
+    /// Returns true if this node knows that the removal of a member has been committed. Ids are never reused, so that
+    /// is final.
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.shared.metrics(|metrics| {
+            let committed = &metrics.committed_membership_config;
+            // A configuration from before the join doesn't list the member either, so that proves nothing.
+            let includes_join = committed
+                .log_id()
+                .is_some_and(|log_id| log_id.index() + ID_OFFSET > id.0);
+            includes_join && committed.membership().get_node(&id.0).is_none()
+        })
+    }
+}
+
+/// Returns the index after the last entry that a member has acknowledged to this leader.
+pub(super) fn acknowledged_end(metrics: &Metrics, id: u64) -> u64 {
+    let matched = metrics.replication.as_ref().and_then(|matched| *matched.get(&id)?);
+    matched.map_or(0, |matched| matched.index() + 1)
+}
+
+pub(super) fn log_end(metrics: &Metrics) -> u64 {
+    metrics.last_log_index.map_or(0, |index| index + 1)
+}
+
+pub(super) fn lag(metrics: &Metrics, id: u64) -> u64 {
+    if id == metrics.id {
+        return 0;
+    }
+    log_end(metrics).saturating_sub(acknowledged_end(metrics, id))
+}
+
+/// Returns the time since this leader sent the last message that a member has acknowledged.
+pub(super) fn since_contact(metrics: &Metrics, id: u64) -> Option<Duration> {
+    if id == metrics.id {
+        return Some(Duration::ZERO);
+    }
+    Some(metrics.heartbeat.as_ref()?.get(&id)?.as_ref()?.elapsed())
+}

@@ -1,0 +1,411 @@
+//! Changes the members of the cluster, on the leader (ADR 20).
+//!
+//! ```text
+//! new node ──add_learner──► learner ──promote──► voter
+//!                              └──────remove───────┴──► gone for good
+//! ```
+//!
+//! Changes run one at a time. Each starts from a committed configuration, after a quorum has confirmed the leader, and
+//! is only appended if neither has changed since. A change of the voters takes two entries: a joint configuration, and
+//! the final one. If it is interrupted between them, the next leader completes it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use openraft::{ChangeMembers, Precondition};
+use tokio::{
+    sync::{OwnedMutexGuard, oneshot},
+    time::{Instant, timeout_at},
+};
+
+use super::{
+    DiskSpace, Metrics, Raft, ReadIndexError, codec,
+    configuration::{acknowledged_end, lag, log_end, since_contact},
+    handle::SharedState,
+    leadership::best_successor,
+    read_index::is_quorum,
+    types::{CommittedLeader, LogId, NodeAddress, StoredMembership, Vote},
+};
+use crate::model::{
+    Member, NodeId, NodeName, Term,
+    limits::{MEMBERS_MAX, VOTERS_MAX},
+};
+
+/// A new member's id is the log index of the preceding configuration plus this offset, which skips the ids of the
+/// initial members. Only one configuration can be committed after another, so no id is ever used twice.
+pub(super) const ID_OFFSET: u64 = VOTERS_MAX as u64 + 1;
+/// A learner that has been silent for this long is replaced by a new node with the same name.
+const LEARNER_SILENCE_MIN: Duration = Duration::from_secs(5);
+/// The longest time that one call waits for members to catch up. The caller can try again.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const INTERRUPTION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+type Change = ChangeMembers<u64, NodeAddress>;
+type Result<T, E = MembershipError> = std::result::Result<T, E>;
+
+/// The reason why a membership change failed. Nothing has changed, except perhaps after `OutcomeUnknown`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MembershipError {
+    #[error("no leader is known; an election may be in progress")]
+    NotLeader,
+    #[error("cannot reach a quorum")]
+    NoQuorum,
+    #[error("the membership change was not confirmed in time, but may still complete")]
+    OutcomeUnknown,
+    #[error("another membership change is in progress")]
+    InProgress,
+    #[error("there is no member with id {0}")]
+    NotFound(NodeId),
+    #[error("{name} {}", if *is_responsive { format!("is {lag} entries behind") } else { "doesn't respond".into() })]
+    NotCaughtUp {
+        name: NodeName,
+        lag: u64,
+        is_responsive: bool,
+    },
+    #[error("{0} is a learner")]
+    NotVoter(NodeName),
+    #[error("{0} is the only voter")]
+    LastVoter(NodeName),
+    #[error(
+        "without {name}, only {caught_up} of {voters} voters would be running and up to date, which is not a quorum"
+    )]
+    QuorumAtRisk {
+        name: NodeName,
+        caught_up: usize,
+        voters: usize,
+    },
+    #[error("a cluster can have at most {VOTERS_MAX} voters")]
+    TooManyVoters,
+    #[error("a cluster can have at most {MEMBERS_MAX} members")]
+    TooManyMembers,
+    #[error(
+        "{0} is already a voter. If it has lost its data, run `roster cluster remove {0}`, and then start this node \
+         again; otherwise, choose another --name"
+    )]
+    NameTakenByVoter(NodeName),
+    #[error("a learner named {0} is already running; stop it, or choose another --name")]
+    NameTakenByLearner(NodeName),
+}
+
+impl From<ReadIndexError> for MembershipError {
+    fn from(error: ReadIndexError) -> Self {
+        match error {
+            ReadIndexError::NotLeader | ReadIndexError::ShuttingDown => Self::NotLeader,
+            ReadIndexError::NoQuorum => Self::NoQuorum,
+        }
+    }
+}
+
+/// The state that outlives a single change.
+#[derive(Debug, Default)]
+pub(super) struct ChangeState {
+    /// The term and configuration in which a join first found its name taken by a learner that has never responded, and
+    /// when that was.
+    first_name_conflict: Option<((Term, Option<LogId>), Instant)>,
+}
+
+/// The exclusive right to make one membership change.
+pub struct MembershipChange {
+    raft: Arc<SharedState>,
+    state: OwnedMutexGuard<ChangeState>,
+    term: Term,
+    /// The committed configuration that the change starts from.
+    base: Arc<StoredMembership>,
+    /// The index after the last entry of the log, when the change began.
+    log_end: u64,
+    started_at: Instant,
+    deadline: Instant,
+}
+
+impl Raft {
+    /// Waits for earlier changes to finish, and confirms that this node is the leader. The methods of the result return
+    /// by `deadline`, but a change that has been started runs to its end.
+    pub async fn begin_change(&self, deadline: Instant) -> Result<MembershipChange> {
+        if self.shared.leadership.borrow().lead.is_none() {
+            return Err(MembershipError::NotLeader);
+        }
+        let lock = Arc::clone(&self.shared.change_lock).lock_owned();
+        let state = timeout_at(deadline, lock)
+            .await
+            .map_err(|_| MembershipError::InProgress)?;
+        // A change may turn out to be unnecessary. That answer, too, must not come from a deposed leader.
+        let confirmed = async {
+            self.read_index().await?;
+            MembershipChange::new(Arc::clone(&self.shared), state, deadline).await
+        };
+        let change = timeout_at(deadline, confirmed).await;
+        let change = change.map_err(|_| MembershipError::NoQuorum)??;
+        if is_joint(&change.base) {
+            return Err(MembershipError::InProgress);
+        }
+        Ok(change)
+    }
+}
+
+impl MembershipChange {
+    async fn new(raft: Arc<SharedState>, state: OwnedMutexGuard<ChangeState>, deadline: Instant) -> Result<Self> {
+        let term = raft.leadership.borrow().lead.ok_or(MembershipError::NotLeader)?.term;
+        let vote = Vote::new_committed(term.0, raft.node_id.0);
+        // Ask the core, because the metrics may lag.
+        let (sender, receiver) = oneshot::channel();
+        let request = raft.core.external_request(move |state| {
+            let (effective, committed) = (state.membership_state.effective(), state.membership_state.committed());
+            let _ = sender.send(match *state.vote_ref() == vote {
+                true if effective.log_id() == committed.log_id() => Ok(Arc::clone(effective)),
+                true => Err(MembershipError::InProgress),
+                false => Err(MembershipError::NotLeader),
+            });
+        });
+        request.await.map_err(|_| MembershipError::NotLeader)?;
+        let base = receiver.await.map_err(|_| MembershipError::NotLeader)??;
+        let base_end = base.log_id().map_or(0, |log_id| log_id.index() + 1);
+        Ok(Self {
+            log_end: raft.metrics(log_end).max(base_end),
+            raft,
+            state,
+            term,
+            base,
+            started_at: Instant::now(),
+            deadline,
+        })
+    }
+
+    /// Returns the members before the change.
+    pub fn members(&self) -> Vec<Member> {
+        codec::members_of(self.base.membership())
+    }
+
+    fn member(&self, id: NodeId) -> Result<Member> {
+        let member = self.members().into_iter().find(|member| member.node_id == id);
+        member.ok_or(MembershipError::NotFound(id))
+    }
+
+    fn voters(&self) -> BTreeSet<u64> {
+        self.base.voter_ids().collect()
+    }
+
+    /// Adds a learner with the name and addresses of `node`, and returns its new id. Replaces a silent learner with the
+    /// same name, which may be left over from an interrupted join.
+    pub async fn add_learner(mut self, node: &Member) -> Result<NodeId> {
+        let members = self.members();
+        let replaced = match members.iter().find(|member| member.name == node.name) {
+            Some(other) if other.voter => return Err(MembershipError::NameTakenByVoter(node.name.clone())),
+            Some(other) if self.silence(other.node_id) < LEARNER_SILENCE_MIN => {
+                return Err(MembershipError::NameTakenByLearner(node.name.clone()));
+            }
+            None if members.len() >= MEMBERS_MAX => return Err(MembershipError::TooManyMembers),
+            other => other.map(|other| other.node_id.0),
+        };
+        let id = self.base.log_id().map_or(0, |log_id| log_id.index()) + ID_OFFSET;
+        let remove = Change::RemoveNodes(replaced.into_iter().collect());
+        let add = Change::AddNodes(BTreeMap::from([(id, codec::address_of(node))]));
+        self.commit(Change::Batch(vec![remove, add])).await?;
+        Ok(NodeId(id))
+    }
+
+    /// Returns a lower bound on the time since a member last responded.
+    fn silence(&mut self, id: NodeId) -> Duration {
+        if let Some(silence) = self.raft.metrics(|metrics| since_contact(metrics, id.0)) {
+            return silence;
+        }
+        let key = (self.term, *self.base.log_id());
+        let conflict = &mut self.state.first_name_conflict;
+        conflict.take_if(|(other, _)| *other != key);
+        conflict.get_or_insert((key, Instant::now())).1.elapsed()
+    }
+
+    /// Stores the addresses of `node`. The caller must have verified that the member responds at its peer address.
+    pub async fn set_addresses(self, node: &Member) -> Result<()> {
+        let (current, address) = (self.member(node.node_id)?, codec::address_of(node));
+        if codec::address_of(&current) == address {
+            return Ok(());
+        }
+        self.commit(Change::SetNodes(BTreeMap::from([(node.node_id.0, address)])))
+            .await
+    }
+
+    /// Makes learners voters, once all of them have caught up.
+    pub async fn promote(self, ids: &[NodeId]) -> Result<()> {
+        let mut learners = ids.iter().map(|id| self.member(*id)).collect::<Result<Vec<_>>>()?;
+        learners.retain(|member| !member.voter);
+        let learner_ids: BTreeSet<u64> = learners.iter().map(|member| member.node_id.0).collect();
+        if learner_ids.is_empty() {
+            return Ok(());
+        }
+        if self.voters().len() + learner_ids.len() > VOTERS_MAX {
+            return Err(MembershipError::TooManyVoters);
+        }
+        self.wait_until_caught_up(&learners).await?;
+        self.commit(Change::AddVoterIds(learner_ids)).await
+    }
+
+    /// Removes a member, if it exists. Unless `force` is set, a quorum of the remaining voters must be caught up.
+    ///
+    /// The leader doesn't remove itself. It transfers its leadership and fails with `NotLeader`, so that the caller
+    /// asks its successor.
+    pub async fn remove(self, id: NodeId, force: bool) -> Result<()> {
+        let Ok(member) = self.member(id) else { return Ok(()) };
+        if !member.voter {
+            return self.commit(Change::RemoveNodes(BTreeSet::from([id.0]))).await;
+        }
+        if self.voters().len() == 1 {
+            return Err(MembershipError::LastVoter(member.name));
+        }
+        if !force {
+            self.check_quorum_without(member).await?;
+        }
+        if id == self.raft.node_id {
+            self.transfer_leadership(None).await?;
+            return Err(MembershipError::NotLeader);
+        }
+        self.commit(Change::RemoveVoters(BTreeSet::from([id.0]))).await
+    }
+
+    /// Makes a voter the leader, by default the best successor. Returns the name of the new leader.
+    pub async fn transfer_leadership(self, to: Option<NodeId>) -> Result<NodeName> {
+        let target = match to.or_else(|| best_successor(&self.raft).map(NodeId)) {
+            Some(id) => self.member(id)?,
+            None if self.voters().len() > 1 => return Err(MembershipError::NoQuorum),
+            None => return Err(MembershipError::LastVoter(self.member(self.raft.node_id)?.name)),
+        };
+        if !target.voter {
+            return Err(MembershipError::NotVoter(target.name));
+        }
+        if target.node_id == self.raft.node_id {
+            return Ok(target.name);
+        }
+        self.wait_until_caught_up(std::slice::from_ref(&target)).await?;
+        let timeout = self.deadline.saturating_duration_since(Instant::now());
+        let transfer = self
+            .raft
+            .transfer_leadership(target.node_id.0, timeout.min(TRANSFER_TIMEOUT));
+        match transfer.await {
+            Some(leader) if leader == target.node_id || to.is_none() => Ok(self.member(leader)?.name),
+            _ => Err(MembershipError::OutcomeUnknown),
+        }
+    }
+
+    /// Returns true if a member has acknowledged a message that was sent after this change began. An earlier
+    /// acknowledgement isn't enough, because the member may have died since.
+    fn has_responded(&self, metrics: &Metrics, id: u64) -> bool {
+        let elapsed = self.started_at.elapsed();
+        since_contact(metrics, id).is_some_and(|silence| silence <= elapsed)
+    }
+
+    /// Returns true if a member can acknowledge new entries: it responds, has acknowledged the leader's log as of the
+    /// start of this change, and can write to its disk.
+    fn is_caught_up(&self, metrics: &Metrics, id: u64) -> bool {
+        let has_log = id == metrics.id || acknowledged_end(metrics, id) >= self.log_end;
+        has_log && self.has_responded(metrics, id) && self.raft.disks.reported_space(id) != Some(DiskSpace::Exhausted)
+    }
+
+    /// Sends a heartbeat, and waits for a limited time until the members' responses satisfy `is_done`.
+    async fn wait_for_responses(&self, is_done: impl Fn(&Metrics) -> bool) -> Result<()> {
+        let heartbeat = self.raft.core.trigger().heartbeat().await;
+        heartbeat.map_err(|_| MembershipError::NotLeader)?;
+        let timeout = CATCH_UP_TIMEOUT.max(self.raft.options.timings.election_max);
+        let deadline = self.deadline.min(Instant::now() + timeout);
+        let is_leader = |metrics: &Metrics| metrics.state.is_leader() && metrics.current_term == self.term.0;
+        let check = |metrics: &Metrics| (is_done(metrics) || !is_leader(metrics)).then(|| is_leader(metrics));
+        match self.raft.wait_for(deadline, check).await {
+            Some(false) => Err(MembershipError::NotLeader),
+            Some(true) | None => Ok(()),
+        }
+    }
+
+    async fn wait_until_caught_up(&self, members: &[Member]) -> Result<()> {
+        let find_lagging = |metrics: &Metrics| {
+            let member = members
+                .iter()
+                .find(|member| !self.is_caught_up(metrics, member.node_id.0))?;
+            Some(MembershipError::NotCaughtUp {
+                name: member.name.clone(),
+                lag: lag(metrics, member.node_id.0),
+                is_responsive: self.has_responded(metrics, member.node_id.0),
+            })
+        };
+        self.wait_for_responses(|metrics| find_lagging(metrics).is_none())
+            .await?;
+        self.raft.metrics(find_lagging).map_or(Ok(()), Err)
+    }
+
+    async fn check_quorum_without(&self, removed: Member) -> Result<()> {
+        let mut voters = self.voters();
+        voters.remove(&removed.node_id.0);
+        let caught_up = |metrics: &Metrics| -> BTreeSet<u64> {
+            let ids = voters.iter().copied();
+            ids.filter(|id| self.is_caught_up(metrics, *id)).collect()
+        };
+        let has_quorum = |metrics: &Metrics| is_quorum(std::slice::from_ref(&voters), &caught_up(metrics));
+        self.wait_for_responses(has_quorum).await?;
+        if self.raft.metrics(has_quorum) {
+            return Ok(());
+        }
+        Err(MembershipError::QuorumAtRisk {
+            name: removed.name,
+            caught_up: self.raft.metrics(caught_up).len(),
+            voters: voters.len(),
+        })
+    }
+
+    /// Commits a change in a task of its own, so that a caller who gives up can't interrupt it.
+    async fn commit(self, change: Change) -> Result<()> {
+        let (raft, deadline) = (Arc::clone(&self.raft), self.deadline);
+        let task = raft.stopping.clone().run_until_cancelled_owned(self.run(change));
+        let task = raft.core_tasks.spawn_on(task, &raft.options.runtime);
+        match timeout_at(deadline, task).await {
+            Ok(Ok(Some(result))) => result,
+            _ => Err(MembershipError::OutcomeUnknown),
+        }
+    }
+
+    /// Runs a change until it is complete, or until the term ends. Holds the lock in the meantime.
+    async fn run(self, change: Change) -> Result<()> {
+        let preconditions = [
+            Precondition::CommittedLeaderId {
+                committed_leader_id: CommittedLeader::new(self.term.0),
+            },
+            Precondition::LastMembershipLogId {
+                last_membership_log_id: *self.base.log_id(),
+            },
+        ];
+        let mut leadership = self.raft.leadership.clone();
+        let response = tokio::select! {
+            // An error doesn't tell whether the joint configuration has been appended.
+            result = self.raft.core.change_membership_if(change, false, preconditions) => result.ok(),
+            _ = leadership.wait_for(|leadership| leadership.term != self.term) => None,
+        };
+        let log_id = Some(response.ok_or(MembershipError::OutcomeUnknown)?.log_id);
+        // Let callers see the change in `Raft::configuration`.
+        let is_visible = |metrics: &Metrics| (*metrics.committed_membership_config.log_id() >= log_id).then_some(());
+        self.raft.wait_for(Instant::now() + CATCH_UP_TIMEOUT, is_visible).await;
+        Ok(())
+    }
+}
+
+pub(super) fn is_joint(configuration: &StoredMembership) -> bool {
+    configuration.membership().get_joint_config().len() > 1
+}
+
+/// On the leader, leaves a joint configuration for which no change is running. Runs until the node stops.
+pub(super) async fn complete_interrupted_changes(raft: Arc<SharedState>) {
+    loop {
+        tokio::time::sleep(INTERRUPTION_CHECK_INTERVAL).await;
+        if !raft.metrics(|metrics| metrics.state.is_leader() && is_joint(&metrics.membership_config)) {
+            continue;
+        }
+        // Queue for the lock. Callers that retry while the configuration is joint may never leave it free.
+        let state = Arc::clone(&raft.change_lock).lock_owned().await;
+        if let Ok(change) = MembershipChange::new(Arc::clone(&raft), state, Instant::now()).await
+            && is_joint(&change.base)
+            // An empty change makes openraft leave the joint configuration.
+            && change.run(Change::AddVoterIds(BTreeSet::new())).await.is_ok()
+        {
+            tracing::info!("completed an interrupted membership change");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Serves the API on a Unix socket in the data directory.
+//!
+//! Only the node's own user can open the socket, so it needs no TLS. Probes and `docker exec` can use it without
+//! certificates, and it still works when the client port has reached its limit.
+
+use std::{
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    time::Duration,
+};
+
+use roster_api::transport::short_socket_path;
+use tokio::net::UnixListener;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::listener::serve_connection;
+use crate::{http::ClientPort, model::ADMIN_SOCKET_FILE, quota::Quota, storage::DataDir};
+
+const CONNECTIONS_MAX: usize = 32;
+/// The backoff after a failed accept, typically caused by running out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// Serves the socket until `stop` is cancelled, and then removes it. If it can't be created, as on a full disk, the
+/// node runs without it.
+pub(super) async fn serve(data_dir: DataDir, service: ClientPort, stop: CancellationToken) {
+    let path = data_dir.path().join(ADMIN_SOCKET_FILE);
+    let listener = match bind(&path) {
+        Ok(listener) => listener,
+        Err(error) => return tracing::warn!(path = %path.display(), %error, "cannot create the admin socket"),
+    };
+    let (connections, tasks) = (Quota::new(CONNECTIONS_MAX), TaskTracker::new());
+    let accept = async || (connections.acquire().await, listener.accept().await);
+    while let Some((permit, result)) = stop.run_until_cancelled(accept()).await {
+        let Ok((stream, _)) = result else {
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        let connection = serve_connection(stream, service.clone(), stop.child_token());
+        tasks.spawn(async move {
+            connection.await;
+            drop(permit);
+        });
+    }
+    // The next start would replace the file anyway.
+    let _ = fs::remove_file(&path);
+    tasks.close();
+    tasks.wait().await;
+}
+
+fn bind(path: &Path) -> io::Result<UnixListener> {
+    // This process has locked the directory, so an existing socket is left over from a crash.
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let (short_path, _directory) = short_socket_path(path)?;
+    let listener = UnixListener::bind(short_path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok(listener)
+}

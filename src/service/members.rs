@@ -1,0 +1,225 @@
+//! Lists and changes the members. Only the leader can change them, so other nodes forward these calls to it.
+//!
+//! Changes are idempotent, so a node retries them until its deadline, even if an attempt may have succeeded. The
+//! exception is a leadership transfer without a target, which a retry could reverse.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{
+    cluster::own_status,
+    status::{invalid_write_error, with_outcome},
+};
+use crate::{
+    model::{Member, NodeId},
+    node::{CALL_TIMEOUT, Configuration, MembershipError, Node},
+    peer::PeerError,
+    wire::{
+        ApiError, FieldErrors, Path, Reason, WriteOutcome,
+        internal::{ClusterRequest, ClusterResponse, cluster_request::Request as ClusterCall},
+        member::member_to_proto,
+        request,
+        time::duration_to_proto,
+        v1,
+    },
+};
+
+/// The timeout for asking another node about its status or its members.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The part of a call's time that is reserved for the leader's response to arrive.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
+/// A change is only retried if this much time is left. A shorter attempt could fail for lack of time alone.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(300);
+
+enum MembershipRequest {
+    Promote(Vec<NodeId>),
+    Remove { id: NodeId, force: bool },
+    Transfer(Option<NodeId>),
+}
+
+impl MembershipRequest {
+    fn validate(call: &ClusterCall) -> Result<Self, FieldErrors> {
+        Ok(match call {
+            ClusterCall::PromoteMembers(request) => Self::Promote(request::promote_members(request)?),
+            ClusterCall::RemoveMember(request) => Self::Remove {
+                id: request::remove_member(request)?,
+                force: request.force,
+            },
+            ClusterCall::TransferLeadership(request) => Self::Transfer(request::transfer_leadership(request)?),
+            ClusterCall::NodeStatus(_) | ClusterCall::ListMembers(_) | ClusterCall::CheckIn(_) => {
+                return Err(FieldErrors::single(&Path::Root.field("request"), "must be a change"));
+            }
+        })
+    }
+
+    /// Makes the change on this node, which must be the leader.
+    async fn run(&self, node: &Node, deadline: Instant) -> Result<ClusterResponse, MembershipError> {
+        let change = node.raft().begin_change(deadline).await?;
+        let mut response = ClusterResponse::default();
+        match self {
+            Self::Promote(ids) => change.promote(ids).await?,
+            Self::Remove { id, force } => {
+                // The node would notice its removal within a second anyway, but its clients would wait until then.
+                let notice = forward(node, *id, ClusterCall::CheckIn(true), QUERY_TIMEOUT);
+                change.remove(*id, *force).await?;
+                tokio::spawn(notice);
+            }
+            Self::Transfer(to) => response.leader = change.transfer_leadership(*to).await?.to_string(),
+        }
+        response.members = Some(list_locally(node));
+        Ok(response)
+    }
+}
+
+/// Returns the members according to this node's log, without a header.
+pub(super) fn list_locally(node: &Node) -> v1::ListMembersResponse {
+    let Configuration {
+        members,
+        is_changing,
+        progress,
+    } = node.raft().configuration();
+    let to_proto = |member: &Member| {
+        let progress = progress.get(&member.node_id);
+        v1::Member {
+            since_contact: progress.and_then(|progress| progress.since_contact.map(duration_to_proto)),
+            lag: progress.and_then(|progress| progress.lag.try_into().ok()),
+            quarantined: progress.is_some_and(|progress| progress.is_quarantined),
+            ..member_to_proto(member)
+        }
+    };
+    v1::ListMembersResponse {
+        header: None,
+        members: members.iter().map(to_proto).collect(),
+        change_in_progress: is_changing,
+    }
+}
+
+/// Like [`list_locally`], but prefers the leader's list, which includes the progress of each member.
+pub(super) async fn list_on_leader(node: &Node) -> v1::ListMembersResponse {
+    let call = ClusterCall::ListMembers(v1::ListMembersRequest::default());
+    if let Some(leader) = node.leader_id().filter(|leader| *leader != node.node_id())
+        && let Ok(response) = query(node, leader, call).await
+        && let Some(members) = response.members
+    {
+        return members;
+    }
+    list_locally(node)
+}
+
+/// Asks another member for its status or its members.
+pub(super) async fn query(node: &Node, member: NodeId, call: ClusterCall) -> Result<ClusterResponse, PeerError> {
+    forward(node, member, call, QUERY_TIMEOUT).await
+}
+
+fn forward(
+    node: &Node,
+    to: NodeId,
+    call: ClusterCall,
+    timeout: Duration,
+) -> impl Future<Output = Result<ClusterResponse, PeerError>> + use<> {
+    let request = ClusterRequest {
+        request: Some(call),
+        timeout_ms: u64::try_from(timeout.saturating_sub(RESPONSE_MARGIN).as_millis()).unwrap_or(u64::MAX),
+    };
+    node.peers().forward_cluster_call(to, request, timeout)
+}
+
+/// Has the leader make a change, and follows leader changes until `deadline`.
+pub(super) async fn change(node: &Node, call: ClusterCall, deadline: Instant) -> Result<ClusterResponse, Status> {
+    let change = MembershipRequest::validate(&call).map_err(invalid_write_error)?;
+    let mut outcome = WriteOutcome::NotApplied;
+    loop {
+        let error = match attempt(node, &change, &call, deadline).await {
+            Ok(response) => return Ok(response),
+            Err(error) => *error,
+        };
+        outcome = outcome.max(error.outcome.unwrap_or(WriteOutcome::Unknown));
+        let is_transient = matches!(
+            error.reason,
+            Reason::NoLeader | Reason::NoQuorum | Reason::OutcomeUnknown | Reason::MembershipInProgress
+        );
+        let is_unsafe = outcome == WriteOutcome::Unknown && matches!(change, MembershipRequest::Transfer(None));
+        if !is_transient || is_unsafe || Instant::now() + ATTEMPT_TIME_MIN > deadline || node.stopping().is_cancelled()
+        {
+            return Err(with_outcome(error, outcome));
+        }
+        node.wait_before_retry(deadline).await;
+    }
+}
+
+async fn attempt(
+    node: &Node,
+    change: &MembershipRequest,
+    call: &ClusterCall,
+    deadline: Instant,
+) -> Result<ClusterResponse, Box<ApiError>> {
+    let leader = node.leader_id().ok_or_else(|| api_error(&MembershipError::NotLeader))?;
+    if leader == node.node_id() {
+        return change
+            .run(node, deadline)
+            .await
+            .map_err(|error| api_error(&error).into());
+    }
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let error = match forward(node, leader, call.clone(), timeout).await {
+        Ok(response) => return Ok(response),
+        Err(PeerError::Remote(status)) => ApiError::from_status(&status),
+        Err(PeerError::NotSent(_) | PeerError::QueueFull) => Some(api_error(&MembershipError::NoQuorum)),
+        Err(PeerError::Broken | PeerError::TimedOut) => None,
+    };
+    Err(error
+        .unwrap_or_else(|| api_error(&MembershipError::OutcomeUnknown))
+        .into())
+}
+
+/// Serves a call that another node has forwarded. Never forwards it again.
+pub(super) async fn serve_forwarded(node: &Node, request: ClusterRequest) -> Result<ClusterResponse, Status> {
+    let missing = || invalid_write_error(FieldErrors::single(&Path::Root.field("request"), "is required"));
+    let mut response = ClusterResponse::default();
+    match request.request.ok_or_else(missing)? {
+        ClusterCall::NodeStatus(_) => response.node_status = Some(own_status(node)),
+        ClusterCall::ListMembers(_) => response.members = Some(list_locally(node)),
+        ClusterCall::CheckIn(_) => node.request_check_in(),
+        call => {
+            let change = MembershipRequest::validate(&call).map_err(invalid_write_error)?;
+            let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(CALL_TIMEOUT);
+            let result = change.run(node, deadline).await;
+            response = result.map_err(|error| api_error(&error).into_status())?;
+        }
+    }
+    Ok(response)
+}
+
+fn api_error(error: &MembershipError) -> ApiError {
+    let new = |reason| ApiError::new(reason, error.to_string());
+    let mut api_error = match error {
+        MembershipError::NotLeader => new(Reason::NoLeader),
+        MembershipError::NoQuorum => new(Reason::NoQuorum),
+        MembershipError::OutcomeUnknown => new(Reason::OutcomeUnknown),
+        MembershipError::InProgress => new(Reason::MembershipInProgress),
+        MembershipError::NotFound(id) => ApiError {
+            resource: Some(("member".into(), id.to_string())),
+            ..new(Reason::MemberNotFound)
+        },
+        MembershipError::NotCaughtUp { name, lag, .. } => ApiError {
+            resource: Some(("member".into(), name.to_string())),
+            metadata: [("lag".into(), lag.to_string())].into(),
+            ..new(Reason::NotCaughtUp)
+        },
+        MembershipError::NotVoter(name) => {
+            let description = format!("must be a voter, but {name} is a learner");
+            FieldErrors::single(&Path::Root.field("to_member_id"), description).into()
+        }
+        MembershipError::LastVoter(_) => new(Reason::LastVoter),
+        MembershipError::QuorumAtRisk { .. } => new(Reason::QuorumAtRisk),
+        MembershipError::TooManyVoters | MembershipError::TooManyMembers => new(Reason::TooManyMembers),
+        MembershipError::NameTakenByVoter(_) | MembershipError::NameTakenByLearner(_) => new(Reason::InvalidField),
+    };
+    api_error.outcome = Some(match error {
+        MembershipError::OutcomeUnknown => WriteOutcome::Unknown,
+        _ => WriteOutcome::NotApplied,
+    });
+    api_error
+}

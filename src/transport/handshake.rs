@@ -1,0 +1,136 @@
+//! Starts connections with or without TLS, and explains the mismatch if the other side expects the opposite.
+
+use std::{io, time::Duration};
+
+use http::Uri;
+use roster_api::{
+    tls::{explain_handshake_error, handshake},
+    transport::{ByteStream, Connector, connect_tcp},
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::TlsAcceptor;
+
+use super::{Port, Tls, reverified::ReverifiedStream};
+use crate::throttle::Throttle;
+
+pub(crate) const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
+/// The first byte of every TLS connection: the type of a handshake record.
+const TLS_FIRST_BYTE: u8 = 0x16;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that a refused client gets to read the reason.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const TLS_REFUSED: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nthis port doesn't use TLS: use http://\n";
+/// An empty HTTP/2 SETTINGS frame, and a GOAWAY frame with the code INADEQUATE_SECURITY and 22 bytes of text.
+const PLAIN_TEXT_GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port requires TLS";
+
+/// An incoming connection that is ready for HTTP.
+pub(super) struct Accepted {
+    pub(super) stream: Box<dyn ByteStream>,
+    /// True if a client uses plain text, although the port requires TLS. Never true on the peer port, which closes such
+    /// connections.
+    pub(super) is_refused: bool,
+}
+
+/// Waits for the first byte of a connection, and performs the TLS handshake if that byte starts one.
+pub(super) async fn accept(stream: TcpStream, port: Port, tls: Option<Tls>) -> io::Result<Accepted> {
+    static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
+    let mut first = [0];
+    if stream.peek(&mut first).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let from = stream.peer_addr()?;
+    let accepted = |stream, is_refused| Accepted { stream, is_refused };
+    let result = match (tls, first == [TLS_FIRST_BYTE]) {
+        (Some(tls), true) => accept_tls(stream, port, tls)
+            .await
+            .map(|stream| accepted(stream, false)),
+        (Some(tls), false) if !tls.is_optional() => match port {
+            Port::Client => Ok(accepted(Box::new(stream), true)),
+            Port::Peer => Err(refuse(stream, PLAIN_TEXT_GOAWAY, "the other side doesn't use TLS").await),
+        },
+        (_, false) => Ok(accepted(Box::new(stream), false)),
+        // Don't log this: nodes with `--tls-optional` try TLS first.
+        (None, true) => return Err(refuse(stream, TLS_REFUSED, "this port doesn't use TLS").await),
+    };
+    if let Err(error) = &result
+        && port == Port::Peer
+        // A node may stop in the middle of its handshake.
+        && !is_disconnect(error)
+        && FAILURE_LOG.allow()
+    {
+        tracing::warn!(%from, %error, "rejected a connection to the peer port");
+    }
+    result
+}
+
+async fn accept_tls(stream: TcpStream, port: Port, tls: Tls) -> io::Result<Box<dyn ByteStream>> {
+    let accept = TlsAcceptor::from(tls.server_config(port)).accept(stream);
+    let stream = timeout(HANDSHAKE_TIMEOUT, accept).await?;
+    let stream = stream.map_err(explain_handshake_error)?;
+    Ok(match port {
+        Port::Client => Box::new(stream),
+        Port::Peer => {
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+            Box::new(ReverifiedStream::new(stream, tls, chain))
+        }
+    })
+}
+
+/// Sends `response`, and waits for the other side to close. Closing with unread data would reset the connection, which
+/// can discard the response.
+async fn refuse(mut stream: TcpStream, response: &[u8], reason: &str) -> io::Error {
+    let respond = async {
+        stream.write_all(response).await?;
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    // The connection is refused whether or not the response arrives.
+    let _ = timeout(LINGER_TIMEOUT, respond).await;
+    io::Error::other(reason.to_owned())
+}
+
+/// Returns the connector for calls to other nodes. `tcp_timeout` limits the time until the handshake can start.
+pub(crate) fn peer_connector(tls: Tls, tcp_timeout: Duration) -> Connector {
+    static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
+    Connector::new(move |uri| {
+        let tls = tls.clone();
+        async move {
+            let stream = timeout(tcp_timeout, connect_tcp(&uri)).await??;
+            match start_tls(stream, &uri, tls.clone()).await {
+                Err(error) if error.kind() == io::ErrorKind::Unsupported && tls.is_optional() => {
+                    Ok(Box::new(connect_tcp(&uri).await?) as Box<dyn ByteStream>)
+                }
+                Err(error) if is_tls_error(&error) && FAILURE_LOG.allow() => {
+                    let address = uri.authority().map(http::uri::Authority::as_str);
+                    tracing::warn!(address, %error, "cannot connect to a peer");
+                    Err(error)
+                }
+                result => result,
+            }
+        }
+    })
+}
+
+fn is_disconnect(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+}
+
+fn is_tls_error(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::InvalidData)
+}
+
+async fn start_tls(stream: TcpStream, uri: &Uri, tls: Tls) -> io::Result<Box<dyn ByteStream>> {
+    let mut stream = handshake(tls.dialer_config(), uri, stream).await?;
+    // With TLS 1.3, the server rejects a certificate only after the client's handshake is complete. Wait for its HTTP/2
+    // settings, so that a rejection counts as a failure to connect, which has no effect and is retried with a backoff.
+    stream.fill_buf().await.map_err(explain_handshake_error)?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    Ok(Box::new(ReverifiedStream::new(stream, tls, chain)))
+}

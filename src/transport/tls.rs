@@ -1,0 +1,184 @@
+//! Holds a node's certificates, and reloads them when their files change.
+
+use std::{
+    fmt::Display,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use arc_swap::ArcSwap;
+use rustls::{ClientConfig, ServerConfig, pki_types::CertificateDer};
+use tokio::sync::watch;
+
+use super::{
+    Port, TlsConfig,
+    credentials::{ClientPortCredentials, KeyPairFiles, PeerCredentials, PeerFiles},
+};
+use crate::{blocking, throttle::Throttle};
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which a node replaces its connections to other nodes. They may have renewed their certificates, and
+/// a connection is closed when the certificate that it was opened with expires.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(3_600);
+const RELOAD_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// A node logs warnings once one of its certificates expires within this time.
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3_600);
+const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(3_600);
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {reason}", path.display())]
+pub struct TlsError {
+    path: PathBuf,
+    reason: String,
+}
+
+impl TlsError {
+    /// Returns a function that attributes an error to a file.
+    pub(super) fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Self {
+        move |error| Self {
+            path: path.to_owned(),
+            reason: error.to_string(),
+        }
+    }
+}
+
+/// A node's current certificates. Clones share their state.
+#[derive(Clone)]
+pub struct Tls(Arc<Inner>);
+
+struct Inner {
+    config: TlsConfig,
+    peer: ArcSwap<PeerCredentials>,
+    client_port: ArcSwap<ClientPortCredentials>,
+    /// Makes open connections verify their certificates again.
+    verifications: watch::Sender<()>,
+    is_reload_failing: AtomicBool,
+}
+
+impl Tls {
+    /// Reads and verifies the certificates. Blocks on disk I/O.
+    pub fn load(config: &TlsConfig) -> Result<Self, TlsError> {
+        let peer = PeerCredentials::new(PeerFiles::read(&config.directory)?)?;
+        let client_port = ClientPortCredentials::new(KeyPairFiles::read(&config.client_directory)?)?;
+        Ok(Self(Arc::new(Inner {
+            config: config.clone(),
+            peer: ArcSwap::from_pointee(peer),
+            client_port: ArcSwap::from_pointee(client_port),
+            verifications: watch::Sender::default(),
+            is_reload_failing: AtomicBool::new(false),
+        })))
+    }
+
+    pub(super) fn is_optional(&self) -> bool {
+        self.0.config.is_optional
+    }
+
+    pub(super) fn dialer_config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0.peer.load().dialer)
+    }
+
+    pub(super) fn server_config(&self, port: Port) -> Arc<ServerConfig> {
+        match port {
+            Port::Client => Arc::clone(&self.0.client_port.load().server),
+            Port::Peer => Arc::clone(&self.0.peer.load().server),
+        }
+    }
+
+    /// Returns the time until the first of the node's certificates expires.
+    pub(crate) fn time_until_expiry(&self) -> Duration {
+        let expires_at = self.0.peer.load().expires_at.min(self.0.client_port.load().expires_at);
+        expires_at.duration_since(SystemTime::now()).unwrap_or_default()
+    }
+
+    /// Returns true while the files are invalid, so that the node still uses the previous certificates.
+    pub(crate) fn is_reload_failing(&self) -> bool {
+        self.0.is_reload_failing.load(Ordering::Relaxed)
+    }
+
+    /// Waits until another node's certificate is no longer valid, and returns the reason.
+    pub(super) async fn wait_until_invalid(&self, chain: &[CertificateDer<'_>]) -> rustls::Error {
+        let mut checks = self.0.verifications.subscribe();
+        loop {
+            checks.changed().await.expect("`self` owns the sender");
+            if let Err(error) = self.0.peer.load().verifier.verify(chain) {
+                return error;
+            }
+        }
+    }
+
+    /// Keeps the certificates up to date with their files. Calls `reconnect` when this node should replace its
+    /// connections to other nodes. Runs until the runtime shuts down.
+    pub(crate) async fn reload_periodically(self, reconnect: impl Fn()) {
+        let reconnects = Throttle::new(RECONNECT_INTERVAL);
+        // The connections are new now, so start the first interval.
+        reconnects.allow();
+        let error_log = Throttle::new(RELOAD_ERROR_LOG_INTERVAL);
+        let expiry_log = Throttle::new(EXPIRY_LOG_INTERVAL);
+        let (mut last_error, mut reported_error) = (None, None);
+        loop {
+            let time_left = self.time_until_expiry();
+            if time_left < EXPIRY_WARNING_PERIOD && expiry_log.allow() {
+                let hours_left = time_left.as_secs() / 3_600;
+                tracing::warn!(hours_left, "a certificate expires soon or has expired: renew it");
+            }
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let tls = self.clone();
+            let Ok(results) = blocking::run(move || tls.reload()).await else {
+                return;
+            };
+            let error = results
+                .iter()
+                .find_map(|result| result.as_ref().err().map(TlsError::to_string));
+            // Only report an error that persists, because certificate and key are replaced one after the other.
+            let persistent = error.clone().filter(|_| error == last_error);
+            self.0.is_reload_failing.store(persistent.is_some(), Ordering::Relaxed);
+            match &persistent {
+                Some(error) if error_log.allow() || persistent != reported_error => {
+                    tracing::error!(error, "cannot reload the certificates: still using the previous ones");
+                }
+                None if reported_error.is_some() && error.is_none() => {
+                    tracing::info!("the certificate files are valid again");
+                }
+                _ => {}
+            }
+            (last_error, reported_error) = (error, persistent);
+            if results.iter().any(|result| matches!(result, Ok(true))) {
+                tracing::info!("certificates reloaded");
+            }
+            if matches!(results, [Ok(true), _]) || reconnects.allow() {
+                // Let the calls on the old connections finish before these are verified again.
+                reconnect();
+            } else {
+                self.0.verifications.send_replace(());
+            }
+        }
+    }
+
+    /// Reloads the credentials for peers, and then those for the client port. Each result is true if they have changed.
+    /// A broken `--client-tls` directory must not delay the replacement of the CA. Blocks on disk I/O.
+    fn reload(&self) -> [Result<bool, TlsError>; 2] {
+        let config = &self.0.config;
+        let peer = PeerFiles::read(&config.directory).and_then(|files| {
+            let has_changed = files != self.0.peer.load().files;
+            if has_changed {
+                self.0.peer.store(Arc::new(PeerCredentials::new(files)?));
+            }
+            Ok(has_changed)
+        });
+        if peer.is_err() && config.client_directory == config.directory {
+            return [peer, Ok(false)];
+        }
+        let client_port = KeyPairFiles::read(&config.client_directory).and_then(|files| {
+            let has_changed = files != self.0.client_port.load().files;
+            if has_changed {
+                self.0.client_port.store(Arc::new(ClientPortCredentials::new(files)?));
+            }
+            Ok(has_changed)
+        });
+        [peer, client_port]
+    }
+}
