@@ -15,13 +15,17 @@
 mod call;
 mod digest;
 mod file;
+mod membership;
 mod request_digest;
 
+use prost::Message as _;
+use roster::wire::internal::log_record;
 use serde::{Deserialize, Serialize};
 
 pub use call::{Answer, Call, Hold, Overview, Record, RenewOutcome, RenewResult, Reply, Request, Row, Selector};
 pub use digest::digest;
 pub use file::{History, write_event};
+pub use membership::{Configuration, Member, MembershipView, is_quorum};
 pub use request_digest::{RequestField, command_digest, request_digest};
 
 /// The name of the history file in a run's directory.
@@ -67,6 +71,8 @@ pub enum Event {
     StateHash(NodeHash),
     /// A change in how much of a node's log is durable. Only recorded with simulated disks.
     Durable(DurabilityUpdate),
+    /// The members from now on. A run with fixed members may omit it.
+    View(MembershipView),
 }
 
 /// The description of a run.
@@ -76,7 +82,7 @@ pub struct Run {
     pub harness: String,
     /// The RNG seed.
     pub seed: u64,
-    /// The number of nodes.
+    /// The initial number of nodes.
     pub nodes: u32,
     /// The command that reproduces the run.
     pub replay: String,
@@ -232,6 +238,23 @@ pub struct Fault {
     pub details: String,
 }
 
+impl Fault {
+    /// Returns a fault that isn't known to have hit the leader, or to have cost the majority.
+    #[must_use]
+    pub fn minor(kind: &str, nodes: Vec<String>, from: RunNanos, until: RunNanos) -> Self {
+        Self {
+            kind: kind.to_owned(),
+            nodes,
+            hit_leader: false,
+            majority_left: true,
+            from,
+            until: Some(until),
+            client_impact: ClientImpact::None,
+            details: String::new(),
+        }
+    }
+}
+
 /// The effect of a fault on client connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -289,9 +312,23 @@ pub enum Payload {
     /// The blank entry that a leader appends at the start of its term.
     Blank,
     /// A membership change.
-    Membership,
+    Membership(Configuration),
     /// Renewals and commands for the registry.
     Entry(Entry),
+}
+
+impl From<log_record::Payload> for Payload {
+    fn from(payload: log_record::Payload) -> Self {
+        match payload {
+            log_record::Payload::Blank(_) => Self::Blank,
+            log_record::Payload::Membership(membership) => Self::Membership(membership.into()),
+            log_record::Payload::Entry(entry) => Self::Entry(Entry {
+                stamp_ns: entry.stamp_ns,
+                encoded: Some(hex(&entry.encode_to_vec())),
+                ..Entry::default()
+            }),
+        }
+    }
 }
 
 /// The registry payload of a log entry. Recorded histories store the original protobuf as hex, while hand-written

@@ -47,8 +47,8 @@ pub(crate) enum Harness {
     Simulation {
         /// The maximum number of seeds to simulate, one after another.
         seeds: u32,
-        /// The minimum number of rounds of delayed messages. These rounds run after the random faults have ended.
-        delay_rounds: u32,
+        /// The additions to the random faults.
+        variant: SimulationVariant,
     },
     /// Real processes, built with the `failpoints` feature.
     Processes {
@@ -57,6 +57,15 @@ pub(crate) enum Harness {
         /// The time limit in seconds.
         seconds: u32,
     },
+}
+
+/// The additions to the random faults of a simulation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SimulationVariant {
+    /// The minimum number of rounds of delayed messages. These rounds run after the random faults have ended.
+    delay_rounds: u32,
+    /// True if the members change.
+    members: bool,
 }
 
 #[cfg(test)]

@@ -32,6 +32,9 @@ pub(crate) struct Arguments {
     /// Number of nodes (default: 3 and 5 alternately, or 3 with --seed)
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=7))]
     nodes: Option<u8>,
+    /// Also add, promote, remove, wipe and move nodes during the random faults
+    #[arg(long)]
+    members: bool,
     /// Length of the phase with random faults, in simulated seconds
     #[arg(long, default_value_t = 12)]
     seconds: u64,
@@ -95,7 +98,11 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
     println!("{}", summary.full_report());
     if ledger && let Some((min, max)) = summary.seed_range {
         let line = LedgerRow {
-            harness: "simulation",
+            harness: if first.members {
+                "simulation, members"
+            } else {
+                "simulation"
+            },
             seeds: format!("{min}–{max} ({} runs)", summary.seeds),
             elapsed: started_at.elapsed(),
             calls: summary.total.calls.values().sum(),
@@ -136,6 +143,7 @@ impl Arguments {
             .map(|number| Seed {
                 number,
                 nodes: nodes(number),
+                members: self.members,
             })
             .collect()
     }

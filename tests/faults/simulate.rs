@@ -68,6 +68,8 @@ pub struct Report {
     /// event must occur at least once.
     #[serde(rename = "seen")]
     pub coverage: BTreeMap<String, u64>,
+    /// The number of membership changes of each kind. Empty if the members were fixed.
+    pub membership: BTreeMap<String, u64>,
     /// True if a violation aborted the run, leaving an incomplete history that can't be checked.
     pub aborted: bool,
     /// The violations: the name of the checker and a description.
@@ -81,6 +83,8 @@ pub struct Seed {
     pub number: u64,
     /// The number of nodes: 3 or 5.
     pub nodes: usize,
+    /// True if the members change during the run.
+    pub members: bool,
 }
 
 /// A set of seeds to simulate.
@@ -104,7 +108,11 @@ impl Seed {
     /// Returns the command that simulates this seed again.
     #[must_use]
     pub fn replay_command(&self) -> String {
-        format!("scripts/simulate --seed {} --nodes {}", self.number, self.nodes)
+        let members = if self.members { " --members" } else { "" };
+        format!(
+            "scripts/simulate --seed {} --nodes {}{members}",
+            self.number, self.nodes
+        )
     }
 }
 
@@ -194,6 +202,7 @@ pub fn run_seed(
     command
         .args(["--seed", &seed.number.to_string()])
         .args(["--nodes", &seed.nodes.to_string()])
+        .args(seed.members.then_some("--members"))
         .args(["--seconds", &seconds.to_string()])
         .args(["--delays", &delays.to_string()])
         .arg("--history")
@@ -242,11 +251,9 @@ fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
             return Ok(());
         }
     };
-    let counts = checked
-        .checked
-        .iter()
-        .map(|(checker, count)| ((*checker).to_owned(), *count as u64));
-    report.checked.extend(counts);
+    for (checker, count) in &checked.checked {
+        *report.checked.entry((*checker).to_owned()).or_default() += *count as u64;
+    }
     report.coverage.extend(coverage_counters(&checked.coverage));
     let reported = checked.violations.into_iter();
     report

@@ -20,6 +20,9 @@ struct Arguments {
     /// Number of nodes
     #[arg(long, default_value_t = 3)]
     nodes: usize,
+    /// Also change the members during the random faults
+    #[arg(long)]
+    members: bool,
     /// Number of clients
     #[arg(long, default_value_t = 9)]
     clients: usize,
@@ -101,6 +104,7 @@ fn simulate_seed(arguments: &Arguments, dir: PathBuf) -> Result<simulate::Report
     let config = sim::SimulationConfig {
         seed: arguments.seed,
         nodes: arguments.nodes,
+        members: arguments.members,
         clients: arguments.clients,
         random_faults_duration: Duration::from_secs(arguments.seconds),
         delay_rounds: arguments.delays,

@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{CheckInput, Findings, options::ns, order::linearizable_revision};
+use super::{CheckInput, Findings, options::ns, order::linearizable_revision, quorum};
 use crate::{
     description::{Description, format_time},
     history::{Answer, Call, ClientImpact, Request, RunNanos},
@@ -124,10 +124,11 @@ fn check_with_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], find
     let Some(min_success_rate) = input.options.min_success_rate else {
         return;
     };
-    let nodes = input.history.run.nodes as usize;
     let (mut successes, mut failures) = (0_usize, Vec::new());
     let healthy = periods.iter().filter(|period| {
-        2 * period.affected_nodes.len() < nodes && !period.majority_lost && !period.has_unattributable_fault
+        quorum::is_minority(input.history, &period.affected_nodes, period.from, period.until)
+            && !period.majority_lost
+            && !period.has_unattributable_fault
     });
     for period in healthy {
         for call in calls_during(input, period) {
@@ -135,7 +136,7 @@ fn check_with_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], find
             let is_unaffected = call
                 .node
                 .as_deref()
-                .is_some_and(|node| !period.affected_nodes.contains(node));
+                .is_some_and(|node| !period.affected_nodes.contains(node) && is_member(input, node, call));
             if !is_unaffected {
                 continue;
             };
@@ -214,7 +215,7 @@ fn check_latency(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
             },
             _ => ns(input.options.max_call_latency),
         };
-        if !is_reachable(input, node, call) {
+        if !is_reachable(input, node, call) || !is_member(input, node, call) {
             continue;
         }
         findings.count_checked("A2", 1);
@@ -243,6 +244,17 @@ fn renewal_timeout(input: &CheckInput<'_>, leases: &[i64]) -> Option<u64> {
     let known = leases.iter().filter_map(|id| input.replay.leases.get(*id));
     let ttls = known.flat_map(|lease| lease.renewals.iter().map(|(_, ttl_ms)| ttl_ms * 1_000_000));
     ttls.min().map(|shortest| ns(RENEWAL_TIMEOUT).min(shortest / 4))
+}
+
+/// Returns true if the node was a member throughout the call, plus a margin on either side.
+fn is_member(input: &CheckInput<'_>, node: &str, call: &Call) -> bool {
+    let margin = ns(input.options.fault_margin);
+    quorum::is_member(
+        input.history,
+        node,
+        call.sent.saturating_sub(margin),
+        call.ended + margin,
+    )
 }
 
 /// Returns true if the node was running and reachable throughout the call, plus a margin on either side.

@@ -17,6 +17,7 @@
 //! | `fencing` | N1, N3 in the log itself |
 //! | `nodes` | R1, R2, R3, D2 |
 //! | `availability` | A1, A2, A3 |
+//! | `members` | M1 to M4; the harnesses check M5, and `quorum` lets the other checkers follow the members (M6) |
 //! | `coverage` | the run had enough calls, faults and other events |
 //! | `wgl` | I5: a second check of linearizability, which uses neither revisions nor the order of the log |
 //!
@@ -28,10 +29,12 @@ mod coverage;
 mod deadlines;
 mod fencing;
 mod leases;
+mod members;
 mod nodes;
 mod options;
 mod order;
 mod overviews;
+mod quorum;
 mod reads;
 mod report;
 mod timeline;
@@ -48,6 +51,7 @@ use crate::{
 
 pub use command::{Arguments, run};
 pub use coverage::{Coverage, RequiredCoverage};
+pub use members::{JOINT_TIMEOUT, REMOVED_EXIT_TIMEOUT, count_membership_changes};
 pub use options::CheckOptions;
 pub use report::Report;
 
@@ -102,6 +106,7 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
     leases::check(&input, &mut findings);
     fencing::check(&input, &mut findings);
     nodes::check(&input, &mut findings);
+    members::check(&input, &mut findings);
     availability::check(&input, &mut findings);
     wgl::check(&input, &mut findings);
     let coverage = Coverage::measure(&input);

@@ -6,9 +6,9 @@
 //! - R3: a node's content hash matches the hash of the replayed log at the same index.
 //! - D2: every entry that a leader considers committed is durable on a majority of nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CheckInput, Findings, options::ns};
+use super::{CheckInput, Findings, options::ns, quorum};
 use crate::{
     description::{Description, format_time},
     history::{Fault, RunNanos, Sample},
@@ -21,7 +21,7 @@ const DATA_LOSS_FAULTS: [&str; 7] = ["wipe", "roll", "swap", "restore", "damage"
 const DISK_FAULTS: [&str; 3] = ["disk", "slow_sync", "sync_error"];
 /// Faults that terminate the process but leave its disk intact. The restart is recorded as a separate fault, such as
 /// `kill_recovery`.
-const EXIT_FAULTS: [&str; 3] = ["kill", "stop", "stopping"];
+const EXIT_FAULTS: [&str; 4] = ["kill", "move", "stop", "stopping"];
 
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     // The samples of each node since its last start.
@@ -108,9 +108,9 @@ fn check_catch_up(input: &CheckInput<'_>, sample: &Sample, findings: &mut Findin
     let Some(cutoff) = sample.sent.checked_sub(settle_time) else {
         return;
     };
-    if !input
-        .timeline
-        .is_fault_free(cutoff.saturating_sub(settle_time), sample.ended)
+    let from = cutoff.saturating_sub(settle_time);
+    if !input.timeline.is_fault_free(from, sample.ended)
+        || !quorum::is_member(input.history, &sample.node, from, sample.ended)
     {
         return;
     }
@@ -158,7 +158,6 @@ fn check_hashes(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 
 /// Checks D2: when a leader commits an entry, the entry is already durable on a majority of nodes.
 fn check_durability(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
-    let quorum = input.history.run.nodes as usize / 2 + 1;
     let mut synced: BTreeMap<&str, (RunNanos, u64)> = BTreeMap::new();
     for update in &input.history.durability_updates {
         synced.insert(&update.node, (update.at, update.synced_index));
@@ -166,10 +165,11 @@ fn check_durability(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
             continue;
         };
         findings.count_checked("D2", 1);
-        let synced_nodes = synced.values().filter(|(_, index)| *index >= committed).count();
-        if synced_nodes < quorum {
+        let holders = synced.iter().filter(|(_, (_, index))| *index >= committed);
+        let holders: BTreeSet<&str> = holders.map(|(node, _)| *node).collect();
+        if !quorum::is_quorum(input.history, &holders, update.at) {
             let description = Description::new(format!(
-                "{} considered index {committed} committed at {}, but only {synced_nodes} nodes had synced it",
+                "{} considered index {committed} committed at {}, but only {holders:?} had synced it",
                 update.node,
                 format_time(update.at)
             ));

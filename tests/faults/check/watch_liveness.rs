@@ -3,7 +3,7 @@
 //!
 //! Watchers that deliberately pause reading are exempt from the latency checks.
 
-use super::{CheckInput, Findings, options::ns};
+use super::{CheckInput, Findings, options::ns, quorum};
 use crate::{
     description::{Description, format_time},
     history::{ClientImpact, RunNanos, Step, WatchStream},
@@ -94,7 +94,8 @@ fn check_partitioned(input: &CheckInput<'_>, stream: &WatchStream, findings: &mu
     check_max_age(input, stream, max_age, findings);
     let ended: RunNanos = stream.ended.as_ref().map_or(input.timeline.end, |ended| ended.at);
     let partition = input.timeline.faults.iter().find(|(from, until, fault)| {
-        let is_minority = 2 * fault.nodes.len() < input.history.run.nodes as usize;
+        let nodes = fault.nodes.iter().map(String::as_str).collect();
+        let is_minority = quorum::is_minority(input.history, &nodes, *from, from + time_limit);
         let reaches_clients = fault.client_impact != ClientImpact::Isolated;
         let only_partitions = input
             .timeline

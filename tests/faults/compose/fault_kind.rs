@@ -17,7 +17,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time to wait for a wiped node to fail its first start and the automatic restart after it.
 const STARTUP_FAILURE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The error that a wiped node logs when it refuses to start.
-const WIPED_NODE_ERROR: &str = "this version can't replace a member";
+const WIPED_NODE_ERROR: &str = "is already a voter";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The range of fault durations, chosen so that some faults outlast an election or a lease TTL and others don't.
 const FAULT_DURATION: std::ops::Range<Duration> = Duration::from_millis(1_500)..Duration::from_millis(6_000);

@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Call, DurabilityUpdate, Event, Fault, LeaseHeldPeriod, NodeHash, NodeLogEntry, Run, Sample, WatchStream};
+use super::{
+    Call, DurabilityUpdate, Event, Fault, LeaseHeldPeriod, MembershipView, NodeHash, NodeLogEntry, Run, Sample,
+    WatchStream,
+};
 
 /// Everything that one run recorded. Unless stated otherwise, events are in the order they ended.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +32,8 @@ pub struct History {
     pub hashes: Vec<NodeHash>,
     /// Updates to each node's synced index, in chronological order.
     pub durability_updates: Vec<DurabilityUpdate>,
+    /// The members over time, in chronological order. Empty if they are fixed.
+    pub views: Vec<MembershipView>,
     /// True if the last line was incomplete, e.g. because the recorder was killed. All earlier lines are included.
     pub truncated: bool,
 }
@@ -73,6 +78,7 @@ impl History {
             logs: Vec::new(),
             hashes: Vec::new(),
             durability_updates: Vec::new(),
+            views: Vec::new(),
             truncated: false,
         }
     }
@@ -107,6 +113,7 @@ impl History {
             Event::Log(record) => self.logs.push(record),
             Event::StateHash(hash) => self.hashes.push(hash),
             Event::Durable(durable) => self.durability_updates.push(durable),
+            Event::View(view) => self.views.push(view),
         }
         Ok(())
     }
@@ -171,6 +178,7 @@ impl History {
             .chain(self.logs.iter().cloned().map(Event::Log))
             .chain(self.hashes.iter().cloned().map(Event::StateHash))
             .chain(self.durability_updates.iter().cloned().map(Event::Durable))
+            .chain(self.views.iter().cloned().map(Event::View))
     }
 }
 

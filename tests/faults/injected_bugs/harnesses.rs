@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::{InjectedBug, MAX_OUTPUT_LINES, single_node::SetupError};
+use super::{InjectedBug, MAX_OUTPUT_LINES, SimulationVariant, single_node::SetupError};
 use crate::simulate::{
     Seed, SeedRun,
     child::{self, FAILPOINTS_VAR, ProgramOutput, ScratchDirs},
@@ -37,19 +37,20 @@ pub(super) struct ReportedViolation {
 pub(super) fn simulate(
     bug: Option<&InjectedBug>,
     seed: u64,
-    delay_rounds: u32,
+    variant: SimulationVariant,
     dirs: &ScratchDirs,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
     let number = Seed {
         number: seed,
         nodes: NODES,
+        members: variant.members,
     };
     let program = sibling_program("simulation")?;
     let seed_run = run_seed(
         &program,
         number,
         FAULT_PHASE_SECONDS,
-        delay_rounds,
+        variant.delay_rounds,
         dirs,
         bug.map(failpoints_env_value).as_deref(),
     )

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    Harness, INJECTED_BUGS, InjectedBug, crash, directed, harnesses,
+    Harness, INJECTED_BUGS, InjectedBug, SimulationVariant, crash, directed, harnesses,
     single_node::SetupError,
     verdict::{Verdict, not_caught_verdict, print_error, print_line, print_summary, verdict_if_caught},
 };
@@ -199,11 +199,11 @@ impl Runner {
         if bugs.is_empty() {
             return Vec::new();
         }
-        let delay_rounds = bugs.iter().filter_map(|bug| match bug.harness {
-            Harness::Simulation { delay_rounds, .. } => Some(delay_rounds),
+        let variants = bugs.iter().filter_map(|bug| match bug.harness {
+            Harness::Simulation { variant, .. } => Some(variant),
             Harness::Directed { .. } | Harness::Processes { .. } => None,
         });
-        let delay_rounds: BTreeSet<u32> = delay_rounds.collect();
+        let variants: BTreeSet<SimulationVariant> = variants.collect();
         let (queue, done) = (Mutex::new(bugs.into_iter()), Mutex::new(Vec::new()));
         let work = || {
             while let Some(bug) = queue.lock().ok().and_then(|mut queue| queue.next()) {
@@ -229,8 +229,8 @@ impl Runner {
                 .map(|verdict| verdict.seed)
                 .max()
                 .unwrap_or(0);
-            verdicts.extend(delay_rounds.into_iter().map(|delay_rounds| {
-                let control = self.simulate_without_bug(last, delay_rounds);
+            verdicts.extend(variants.into_iter().map(|variant| {
+                let control = self.simulate_without_bug(last, variant);
                 control
                     .unwrap_or_else(|error| Verdict::not_run("no injected bug", &error))
                     .print()
@@ -240,14 +240,14 @@ impl Runner {
     }
 
     fn simulate(&self, bug: &'static InjectedBug) -> Result<Verdict, SetupError> {
-        let Harness::Simulation { seeds, delay_rounds } = bug.harness else {
+        let Harness::Simulation { seeds, variant } = bug.harness else {
             return Err("this bug doesn't use the simulation harness".into());
         };
         let started_at = Instant::now();
         let first = self.arguments.seed;
         let mut other_checkers = BTreeSet::new();
         for seed in first..first + u64::from(seeds) {
-            let findings = harnesses::simulate(Some(bug), seed, delay_rounds, &self.dirs)?;
+            let findings = harnesses::simulate(Some(bug), seed, variant, &self.dirs)?;
             if let Some(mut verdict) = verdict_if_caught(bug, &findings, &mut other_checkers) {
                 let attempt = seed - first + 1;
                 verdict.summary = format!(
@@ -262,15 +262,12 @@ impl Runner {
         Ok(not_caught_verdict(bug, &format!("{seeds} seeds"), &other_checkers))
     }
 
-    fn simulate_without_bug(&self, last: u64, delay_rounds: u32) -> Result<Verdict, SetupError> {
+    fn simulate_without_bug(&self, last: u64, variant: SimulationVariant) -> Result<Verdict, SetupError> {
         let first = self.arguments.seed;
         let last = last.max(first + MIN_CONTROL_SEEDS - 1);
         let started_at = Instant::now();
         for seed in first..=last {
-            if let Some(finding) = harnesses::simulate(None, seed, delay_rounds, &self.dirs)?
-                .into_iter()
-                .next()
-            {
+            if let Some(finding) = harnesses::simulate(None, seed, variant, &self.dirs)?.into_iter().next() {
                 let line = format!("seed {seed}: {} reported a violation", finding.checker);
                 return Ok(Verdict::new("no injected bug", false, line, &finding.description));
             }

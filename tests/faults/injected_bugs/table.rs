@@ -1,17 +1,37 @@
 //! The table of injected bugs. Each row gives the effect of a bug, and the harness and checkers that must catch it.
 
-use super::{Harness, InjectedBug};
+use super::{Harness, InjectedBug, SimulationVariant};
 
 /// Simulates up to `seeds` seeds with random faults.
 const fn simulation(seeds: u32) -> Harness {
-    Harness::Simulation { seeds, delay_rounds: 0 }
+    Harness::Simulation {
+        seeds,
+        variant: SimulationVariant {
+            delay_rounds: 0,
+            members: false,
+        },
+    }
 }
 
 /// Like [`simulation`], but with extra rounds of delayed messages.
 const fn simulation_with_delays(seeds: u32) -> Harness {
     Harness::Simulation {
         seeds,
-        delay_rounds: 12,
+        variant: SimulationVariant {
+            delay_rounds: 12,
+            members: false,
+        },
+    }
+}
+
+/// Like [`simulation`], but with membership changes.
+const fn simulation_with_members(seeds: u32) -> Harness {
+    Harness::Simulation {
+        seeds,
+        variant: SimulationVariant {
+            delay_rounds: 0,
+            members: true,
+        },
     }
 }
 
@@ -80,6 +100,10 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "read-skips-barrier", effect: "a node without a quorum answers linearizable reads", actions: ALWAYS, harness: simulation(60), caught_by: &["A2"] },
     InjectedBug { name: "member-without-log-never-votes", effect: "a member that was unreachable while the cluster formed never votes", actions: ALWAYS, harness: simulation(40), caught_by: &["A3"] },
     InjectedBug { name: "new-leader-never-proposes", effect: "a cluster accepts no writes after its first leader change", actions: ALWAYS, harness: simulation(20), caught_by: &["A3"] },
+    // Membership.
+    InjectedBug { name: "reused-node-id", effect: "a new node gets the id of a removed one", actions: ALWAYS, harness: simulation_with_members(20), caught_by: &["M1"] },
+    InjectedBug { name: "joint-config-not-completed", effect: "a new leader stays in the joint configuration of an interrupted change", actions: ALWAYS, harness: simulation_with_members(20), caught_by: &["M4"] },
+    InjectedBug { name: "promoted-before-caught-up", effect: "a learner gets a vote before it has received the log", actions: ALWAYS, harness: simulation_with_members(20), caught_by: &["M3"] },
     // Fencing.
     InjectedBug { name: "zombie-not-fenced", effect: "an old incarnation overwrites the record of a newer one", actions: ALWAYS, harness: simulation(20), caught_by: &["N2", "N3"] },
     InjectedBug { name: "ended-incarnation-not-fenced", effect: "an incarnation that has ended can register again", actions: ALWAYS, harness: simulation(40), caught_by: &["N1", "N3"] },

@@ -38,6 +38,8 @@ const LIBFAKETIME_PATHS: [&str; 3] = [
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
+/// The number of servers in a random run that changes the members.
+const SERVERS_WITH_SPARES: usize = 5;
 const REPORT_FILE: &str = "report.txt";
 /// A marker file that exists in a run's directory while the run is in progress. If `scripts/faults` finds a leftover
 /// marker, the run was interrupted, and the script deletes its disk images.
@@ -55,6 +57,9 @@ pub(crate) struct Arguments {
     /// Inject random faults for this many minutes, instead of running each scenario once
     #[arg(long)]
     minutes: Option<f64>,
+    /// Also add, remove, wipe and move nodes among the random faults
+    #[arg(long, requires = "minutes")]
+    members: bool,
     /// Names of the scenarios to run [default: all]
     #[arg(long, num_args = 1.., value_name = "NAME")]
     only: Vec<String>,
@@ -228,6 +233,11 @@ impl Campaign<'_> {
         };
         ClusterConfig {
             nodes,
+            spares: match kind {
+                RunKind::Scenario(scenario) => scenario.spares,
+                RunKind::Random(_) if self.arguments.members => SERVERS_WITH_SPARES - nodes,
+                RunKind::Random(_) => 0,
+            },
             clients: CLIENT_COUNT,
             binary: self.binary.clone(),
             disks: self.disks.clone(),
@@ -248,9 +258,10 @@ impl Campaign<'_> {
         let replay = match kind {
             RunKind::Scenario(scenario) => format!("--seed {seed} --nodes {} --only {}", config.nodes, scenario.name),
             RunKind::Random(duration) => format!(
-                "--seed {seed} --nodes {} --minutes {:.1}",
+                "--seed {seed} --nodes {} --minutes {:.1}{}",
                 config.nodes,
-                duration.as_secs_f64() / 60.0
+                duration.as_secs_f64() / 60.0,
+                if self.arguments.members { " --members" } else { "" }
             ),
         };
         let run = Run {
@@ -316,7 +327,7 @@ impl Campaign<'_> {
         test.wait(WARM_UP_DURATION).await;
         let result = match kind {
             RunKind::Scenario(scenario) => scenario.run(&mut test).await,
-            RunKind::Random(duration) => random::run_round(&mut test, duration).await,
+            RunKind::Random(duration) => random::run_round(&mut test, duration, self.arguments.members).await,
         };
         if let Err(error) = result {
             let description = format!("the run was aborted: {error}");
@@ -420,6 +431,11 @@ fn run_checkers(history: &History, options: &CheckOptions, dir: &Path, results: 
     let report = check::check(history, options);
     fs::write(dir.join(REPORT_FILE), report.to_string())?;
     print_line(format!("  {}", report.coverage));
+    let changes = check::count_membership_changes(history);
+    if !changes.is_empty() {
+        let counts: Vec<String> = changes.iter().map(|(name, count)| format!("{name} {count}")).collect();
+        print_line(format!("  membership: {}", counts.join(", ")));
+    }
     for note in &report.notes {
         print_line(format!("  note: {note}"));
     }

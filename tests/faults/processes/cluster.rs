@@ -1,6 +1,7 @@
 //! Runs a cluster of three or five nodes, each with its own disk, and the network between them.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
@@ -53,6 +54,8 @@ const HASH_ATTEMPTS: u32 = 12;
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterConfig {
     pub(crate) nodes: usize,
+    /// The number of additional servers, which can join later.
+    pub(crate) spares: usize,
     pub(crate) clients: u32,
     pub(crate) binary: PathBuf,
     pub(crate) disks: DiskBackend,
@@ -68,6 +71,8 @@ pub(crate) struct ClusterConfig {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) servers: Vec<Server>,
+    /// The servers that aren't members, and don't run a node.
+    pub(crate) spares: BTreeSet<usize>,
     pub(crate) network: Network,
     pub(crate) launch_options: LaunchOptions,
     channels: Vec<Channel>,
@@ -77,14 +82,19 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates the disks and proxies without starting a node.
     pub(crate) async fn create(config: &ClusterConfig, dir: &Path) -> io::Result<Self> {
-        let subnet = Subnet::find_unused(config.nodes)?;
-        let addresses = (0..config.nodes).map(|node| Addresses {
+        let subnet = Subnet::find_unused(config.nodes + config.spares)?;
+        let addresses = |node| Addresses {
             client: subnet.client(node),
             peer: subnet.peer(node),
             advertised: subnet.peer_proxy(node),
-        });
+        };
+        let spares = config.nodes..config.nodes + config.spares;
+        let mut processes = Node::cluster(dir, (0..config.nodes).map(addresses));
+        let spare = |node: usize| Node::new(dir, format!("n{}", node + 1), addresses(node));
+        processes.extend(spares.clone().map(spare));
         let mut cluster = Self {
             servers: Vec::new(),
+            spares: spares.collect(),
             network: Network::new(),
             launch_options: LaunchOptions {
                 binary: config.binary.clone(),
@@ -95,7 +105,7 @@ impl Cluster {
             channels: Vec::new(),
             clients: config.clients,
         };
-        for (node, process) in Node::cluster(dir, addresses).into_iter().enumerate() {
+        for (node, process) in processes.into_iter().enumerate() {
             let Addresses {
                 client,
                 peer,
@@ -117,6 +127,25 @@ impl Cluster {
                 .push(endpoint.connect_timeout(STATUS_TIMEOUT).connect_lazy());
         }
         Ok(cluster)
+    }
+
+    /// Gives each node that starts from now on the current addresses of all members in `--join`. The cluster must have
+    /// formed.
+    pub(crate) fn update_seeds(&mut self) {
+        let address = |node: usize| self.servers[node].addresses.advertised.to_string();
+        let seeds: Vec<String> = self.all_nodes().into_iter().map(address).collect();
+        for server in &mut self.servers {
+            server.initial_cluster.clear();
+            server.flags = vec![format!("--join={}", seeds.join(","))];
+        }
+    }
+
+    /// Gives a stopped node a new peer port, and a new proxy for it. The old proxy then resets all connections.
+    pub(crate) async fn change_peer_address(&mut self, node: usize) -> io::Result<()> {
+        let Addresses { peer, advertised, .. } = &mut self.servers[node].addresses;
+        peer.set_port(peer.port() + 1);
+        advertised.set_port(peer.port());
+        self.network.add_proxy(None, node, *advertised, *peer).await
     }
 
     /// Returns the names of the nodes, and the addresses at which the given client reaches them.
@@ -237,9 +266,9 @@ impl Cluster {
         self.channels[node].clone()
     }
 
-    /// Returns the status of each node.
+    /// Returns the status of each node in [`Self::all_nodes`].
     pub(crate) async fn statuses(&self) -> Vec<Option<GetNodeStatusResponse>> {
-        join_all((0..self.servers.len()).map(|node| self.status(node))).await
+        join_all(self.all_nodes().into_iter().map(|node| self.status(node))).await
     }
 
     /// Returns the node that reports itself as leader, preferring the highest term.
@@ -247,10 +276,14 @@ impl Cluster {
         let statuses = self.statuses().await;
         let is_leader = |status: &GetNodeStatusResponse| status.role == "leader";
         let term = |status: &GetNodeStatusResponse| status.header.as_ref().map_or(0, |header| header.term);
-        let leaders = statuses.iter().enumerate().filter_map(|(node, status)| {
-            let status = status.as_ref().filter(|status| is_leader(status))?;
-            Some((term(status), node))
-        });
+        let leaders = self
+            .all_nodes()
+            .into_iter()
+            .zip(&statuses)
+            .filter_map(|(node, status)| {
+                let status = status.as_ref().filter(|status| is_leader(status))?;
+                Some((term(status), node))
+            });
         leaders.max().map(|(_, node)| node)
     }
 
@@ -304,14 +337,16 @@ impl Cluster {
         self.clients
     }
 
-    /// Returns the indices of all nodes.
+    /// Returns the indices of all servers except the spares.
     pub(crate) fn all_nodes(&self) -> Vec<usize> {
-        (0..self.servers.len()).collect()
+        (0..self.servers.len())
+            .filter(|node| !self.spares.contains(node))
+            .collect()
     }
 
     /// Returns the size of a quorum.
     pub(crate) fn quorum(&self) -> usize {
-        self.servers.len() / 2 + 1
+        self.all_nodes().len() / 2 + 1
     }
 
     /// Returns true if some running node can exchange messages with a majority of the nodes. This is necessary for
@@ -380,8 +415,8 @@ impl Cluster {
                 continue;
             };
             let at_index = newest + HASH_INDEX_MARGIN;
-            let requests = self.channels.iter().map(|channel| {
-                let mut client = ClusterClient::new(channel.clone());
+            let requests = self.all_nodes().into_iter().map(|node| {
+                let mut client = ClusterClient::new(self.channel(node));
                 async move { timeout(HASH_TIMEOUT, client.get_state_hash(GetStateHashRequest { at_index })).await }
             });
             let mut hashes = Vec::new();
@@ -392,7 +427,7 @@ impl Cluster {
                     Err(_elapsed) => last_error = format!("no state hash at index {at_index} within {HASH_TIMEOUT:?}"),
                 }
             }
-            if hashes.len() == self.servers.len() {
+            if hashes.len() == statuses.len() {
                 return Ok(hashes);
             }
         }

@@ -5,10 +5,10 @@ use std::{io, path::Path};
 use prost::Message as _;
 use roster::{
     storage::{DataDir, LogStorage as _, LogStore},
-    wire::internal::{LogRecord, log_record::Payload as LogPayload},
+    wire::internal::LogRecord,
 };
 
-use crate::history::{Entry, NodeLogEntry, Payload, hex};
+use crate::history::NodeLogEntry;
 
 /// The checker name used to report a lost log entry.
 pub(crate) const LOST_ENTRY_CHECKER: &str = "log-is-complete";
@@ -75,22 +75,10 @@ fn decode_entry(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLogEntry
             record.index
         )));
     }
-    let payload = match record.payload.expect("every entry has a payload") {
-        LogPayload::Blank(_) => Payload::Blank,
-        LogPayload::Membership(_) => Payload::Membership,
-        LogPayload::Entry(entry) => {
-            let encoded = entry.encode_to_vec();
-            Payload::Entry(Entry {
-                stamp_ns: entry.stamp_ns,
-                encoded: Some(hex(&encoded)),
-                ..Entry::default()
-            })
-        }
-    };
     Ok(NodeLogEntry {
         node: node.to_owned(),
         index,
         term: record.term,
-        payload,
+        payload: record.payload.expect("every entry has a payload").into(),
     })
 }

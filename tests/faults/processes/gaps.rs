@@ -34,6 +34,7 @@ enum GapCause {
     LeaderIsolated,
     Partition,
     PartitionHealed,
+    MembershipChange,
 }
 
 impl GapCause {
@@ -47,13 +48,14 @@ impl GapCause {
             Self::LeaderIsolated => "isolated leader",
             Self::Partition => "other partition",
             Self::PartitionHealed => "healing a partition",
+            Self::MembershipChange => "membership change",
         }
     }
 
     /// Returns the longest acceptable gap between acknowledged writes. Not enforced on a busy machine.
     fn limit(self) -> Duration {
         match self {
-            Self::LeaderKilled | Self::FollowerKilled => DOWNTIME_AFTER_KILL_MAX,
+            Self::LeaderKilled | Self::FollowerKilled | Self::MembershipChange => DOWNTIME_AFTER_KILL_MAX,
             Self::LeaderOutputBlocked => BLOCKED_OUTPUT_GAP_MAX,
             Self::LeaderPaused | Self::LeaderIsolated | Self::Partition | Self::PartitionHealed => UNREACHABLE_GAP_MAX,
             Self::LeaderDiskFrozen => FROZEN_DISK_GAP_MAX,
@@ -94,9 +96,19 @@ impl AvailabilityGaps {
                 ("unread_log", true) => GapCause::LeaderOutputBlocked,
                 ("partition", true) => GapCause::LeaderIsolated,
                 ("partition", false) => GapCause::Partition,
+                ("join" | "promote" | "remove" | "transfer", _) => GapCause::MembershipChange,
                 _ => continue,
             };
-            let end = fault.until.unwrap_or(fault.from + ATTRIBUTION_WINDOW_NS);
+            let mut end = fault.until.unwrap_or(fault.from + ATTRIBUTION_WINDOW_NS);
+            if cause == GapCause::MembershipChange {
+                // A change takes only milliseconds, so a gap would mostly come after it.
+                let next_faults = history
+                    .faults
+                    .iter()
+                    .map(|it| it.from)
+                    .filter(|from| *from > fault.from);
+                end = next_faults.fold(end + ATTRIBUTION_WINDOW_NS / 3, RunNanos::min);
+            }
             gaps.measure(
                 cause,
                 (&writes, &renewals),

@@ -7,6 +7,7 @@ use rand::{Rng as _, rngs::StdRng};
 use tokio::time::Instant;
 
 use super::{
+    custom_scenarios::change_members_randomly,
     fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
     network::Mode,
     test_run::TestRun,
@@ -21,15 +22,20 @@ const CONCURRENT_FAULTS_MAX: usize = 3;
 const FAULTS_PER_BURST: std::ops::RangeInclusive<u32> = 1..=5;
 /// The maximum duration of a burst.
 const BURST_DURATION_MAX: Duration = Duration::from_secs(18);
+const CHANGES_PER_BURST: u32 = 3;
 const FAULT_INTERVAL: Duration = Duration::from_secs(4);
 /// The duration of a long fault in ms.
 const LONG_FAULT_MS: std::ops::RangeInclusive<u64> = 9_000..=14_000;
 
-/// Injects faults into one cluster for `duration`. The caller is responsible for the cooldown afterwards.
-pub(crate) async fn run_round(test: &mut TestRun, duration: Duration) -> io::Result<()> {
+/// Injects faults into one cluster for `duration`. The caller is responsible for the cooldown afterwards. If
+/// `members` is true, membership changes precede each burst.
+pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: bool) -> io::Result<()> {
     let until = Instant::now() + duration;
     let mut rng = super::campaign::schedule_rng(test.seed());
     loop {
+        for _ in 0..if members { CHANGES_PER_BURST } else { 0 } {
+            change_members_randomly(test, &mut rng).await?;
+        }
         inject_burst(test, &mut rng, until.min(Instant::now() + BURST_DURATION_MAX)).await?;
         test.wait(FAULT_INTERVAL).await;
         // Stop if there isn't enough time left for a long fault.
@@ -51,7 +57,7 @@ async fn inject_burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> i
             revert(test, fault).await?;
         }
         if remaining > 0 && active.len() < CONCURRENT_FAULTS_MAX && rng.random_bool(0.7) {
-            let (fault, max_ms) = choose_fault(rng, test.cluster.servers.len());
+            let (fault, max_ms) = choose_fault(rng, test.cluster.all_nodes().len());
             let excluded = active.iter().any(|(_, active)| active.conflicts_with(fault));
             if !excluded && let Some(injected) = try_inject(test, fault).await? {
                 if fault.is_exclusive() {
@@ -85,7 +91,7 @@ async fn try_inject(test: &mut TestRun, fault: FaultKind) -> io::Result<Option<A
 
 /// Injects a single long fault, with no other faults active.
 async fn inject_long_fault(test: &mut TestRun, rng: &mut StdRng) -> io::Result<()> {
-    let fault = choose_long_fault(rng, test.cluster.servers.len());
+    let fault = choose_long_fault(rng, test.cluster.all_nodes().len());
     let hold = Duration::from_millis(rng.random_range(LONG_FAULT_MS));
     match ActiveFault::inject_when_possible(test, fault).await? {
         InjectionResult::Injected(active) => {

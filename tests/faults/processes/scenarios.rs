@@ -38,6 +38,8 @@ pub(crate) struct Scenario {
     pub(crate) description: &'static str,
     /// The cluster size, if the scenario requires a specific one.
     pub(crate) nodes: Option<usize>,
+    /// The number of additional servers, which can join later.
+    pub(crate) spares: usize,
     /// True if a member is unreachable while the cluster forms.
     pub(crate) late_member: bool,
     /// True if followers must install snapshots. If so, the harness pauses nodes to copy their Raft logs before a
@@ -59,6 +61,7 @@ impl Scenario {
             name,
             description,
             nodes: None,
+            spares: 0,
             late_member: false,
             installs_snapshots: false,
             has_traffic: true,
@@ -70,6 +73,14 @@ impl Scenario {
 
     const fn with_five_nodes(self) -> Self {
         Self { nodes: Some(5), ..self }
+    }
+
+    const fn with_three_nodes_and_two_spares(self) -> Self {
+        Self {
+            nodes: Some(3),
+            spares: 2,
+            ..self
+        }
     }
 
     const fn without_traffic(self) -> Self {
@@ -103,6 +114,7 @@ impl Scenario {
             name,
             description,
             nodes: None,
+            spares: 0,
             late_member: false,
             installs_snapshots: false,
             has_traffic: true,
@@ -452,6 +464,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     }).with_flags(&["--snapshot-after-bytes", "20000", "--log-kept-entries", "1500"]).with_snapshot_installs(),
     Scenario::custom("slow-watchers", "open watches that are never read: the nodes' memory must stay bounded", (&[("slow_watchers", 1)], 30), |test| {
         Box::pin(custom_scenarios::slow_watchers(test))
+    }),
+    Scenario::custom("replace-disk", "wipe a follower and the leader, and let each join again under its name", (&[("wipe", 2), ("remove", 2), ("promote", 2), ("kill", 1)], 18), |test| {
+        Box::pin(custom_scenarios::replace_disks(test))
+    }),
+    Scenario::custom("grow", "add two voters to three, then kill two of the original nodes", (&[("promote", 1), ("kill", 1)], 12), |test| {
+        Box::pin(custom_scenarios::grow(test))
+    }).with_three_nodes_and_two_spares(),
+    Scenario::custom("shrink", "remove two of five voters, once while the leader fails: they must exit", (&[("remove", 2), ("kill", 1)], 20), |test| {
+        Box::pin(custom_scenarios::shrink(test))
+    }).with_five_nodes(),
+    Scenario::custom("move-all", "restart a follower, the leader, and then all nodes with new peer addresses", (&[("move", 3)], 15), |test| {
+        Box::pin(custom_scenarios::move_all(test))
+    }),
+    Scenario::custom("remove-leader", "remove the leader, which must hand over and exit, and add it again", (&[("remove", 2), ("promote", 2)], 15), |test| {
+        Box::pin(custom_scenarios::remove_leader(test))
     }),
 ];
 

@@ -6,7 +6,6 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use roster::{
     model::{ClusterId, Member},
     raft::Role,
-    storage::DataDir,
     watch::HubLimits,
 };
 
@@ -14,6 +13,7 @@ use super::{
     SimulationConfig,
     clock::SkewedClock,
     committed_log,
+    configurations::Configurations,
     disk::CrashKind,
     invariants::InvariantChecker,
     machine::{CLIENT_PORT, Machine, MachineConfig, PEER_PORT},
@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     harness::in_process::{self, Settings},
+    history::{self, Configuration, Event, Fault, RunNanos, is_quorum},
     recorder::Recorder,
 };
 
@@ -44,6 +45,8 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The range from which each node's snapshot threshold is drawn. The values are low, so that logs are purged often and
 /// followers need snapshots.
 const SNAPSHOT_AFTER_BYTES: std::ops::Range<u64> = 1_000..20_000;
+/// The number of additional machines in a run that changes the members.
+const SPARE_MACHINES: usize = 2;
 
 /// The simulated machines, clients and network.
 pub(super) struct SimCluster {
@@ -60,6 +63,9 @@ pub(super) struct SimCluster {
     pub(super) invariants: InvariantChecker,
     /// The indices of the nodes that aren't running.
     pub(super) down: BTreeSet<usize>,
+    /// The machines that have no data and aren't to run a node. They are also in `down`.
+    pub(super) spares: BTreeSet<usize>,
+    changes_members: bool,
     /// Nodes that exited with an error, and their scheduled restart times.
     exited: Vec<(usize, Duration)>,
     recorder: Recorder,
@@ -97,12 +103,12 @@ impl SimCluster {
             ..HubLimits::default()
         };
         let mut machines = Vec::new();
-        for member in &initial_members {
-            let name = member.name.to_string();
+        let spares = config.nodes..config.nodes + if config.members { SPARE_MACHINES } else { 0 };
+        for number in 1..=spares.end {
+            let name = format!("n{number}");
             let machine = Machine::new(MachineConfig {
-                dir: DataDir::open(&dir.join(&name)).map_err(|error| error.to_string())?,
+                dir: dir.to_owned(),
                 name: name.clone(),
-                node_id: member.node_id,
                 cluster_id: ClusterId::new(config.seed | 1 << 60).ok_or("invalid cluster id")?,
                 initial_members: initial_members.clone(),
                 clock: SkewedClock::new(Duration::from_millis(rng.random_range(0..100_000_000))),
@@ -123,9 +129,13 @@ impl SimCluster {
             sim.host(name, move || host.clone().run());
             machines.push(machine);
         }
-        Ok(Self {
+        let configurations = Configurations::new(
+            initial_configuration(&initial_members),
+            config.members.then(|| recorder.clone()),
+        );
+        let mut cluster = Self {
             sim,
-            invariants: InvariantChecker::new(machines.len()),
+            invariants: InvariantChecker::new(machines.len(), configurations),
             machines,
             clients: Vec::new(),
             link_faults: LinkFaults::new(streams.clone()),
@@ -135,10 +145,66 @@ impl SimCluster {
             trace,
             rng,
             down: BTreeSet::new(),
+            spares: spares.collect(),
+            changes_members: config.members,
             exited: Vec::new(),
             recorder: recorder.clone(),
             steps: 0,
-        })
+        };
+        cluster.update_seeds();
+        for spare in cluster.spares.clone() {
+            cluster.crash(spare, CrashKind::Process);
+        }
+        Ok(cluster)
+    }
+
+    /// Gives each node that starts from now on the current addresses of all machines, if the members can change.
+    pub(super) fn update_seeds(&self) {
+        if self.changes_members {
+            let addresses: Vec<String> = self.machines.iter().map(Machine::peer_address).collect();
+            self.machines.iter().for_each(|it| it.seeds().clone_from(&addresses));
+        }
+    }
+
+    /// Stops a node and deletes its data, which makes its machine a spare.
+    pub(super) fn wipe(&mut self, node: usize) {
+        self.crash(node, CrashKind::Process);
+        self.machines[node].wipe();
+        self.invariants.record_wipe(node);
+        self.spares.insert(node);
+        self.trace.record(format_args!("{} is wiped", self.name(node)));
+        let fault = Fault::minor("wipe", vec![self.name(node)], self.now_nanos(), self.now_nanos());
+        self.recorder.record(Event::Fault(fault));
+    }
+
+    /// Starts a node on a spare machine, so that it joins the cluster. Does nothing on other machines.
+    pub(super) fn put_into_service(&mut self, node: usize) {
+        if self.spares.remove(&node) {
+            self.start(node);
+        }
+    }
+
+    /// Returns the machines that aren't spares.
+    pub(super) fn nodes(&self) -> Vec<usize> {
+        (0..self.machines.len())
+            .filter(|it| !self.spares.contains(it))
+            .collect()
+    }
+
+    /// Returns the machines that hold a voter of the committed configuration.
+    pub(super) fn voters(&self) -> Vec<usize> {
+        let current = &self.invariants.configurations.current().configuration;
+        let is_voter = |node: &usize| self.machines[*node].id().is_some_and(|id| current.is_voter(id));
+        (0..self.machines.len()).filter(is_voter).collect()
+    }
+
+    /// Returns true if the last step has checked the invariants, and so has updated the known configurations.
+    pub(super) fn has_just_checked(&self) -> bool {
+        self.steps.is_multiple_of(CHECK_INTERVAL_STEPS)
+    }
+
+    pub(super) fn now_nanos(&self) -> RunNanos {
+        u64::try_from(self.now().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Returns the elapsed simulated time.
@@ -153,7 +219,7 @@ impl SimCluster {
     pub(super) fn step(&mut self) -> Result<bool, String> {
         let finished = self.sim.step().map_err(|error| error.to_string())?;
         self.steps += 1;
-        if self.steps.is_multiple_of(CHECK_INTERVAL_STEPS) {
+        if self.has_just_checked() {
             self.invariants.check(&self.machines, self.now(), &self.trace)?;
             if let Some(violation) = self.violation.get() {
                 return Err(violation);
@@ -207,9 +273,9 @@ impl SimCluster {
         }
     }
 
-    /// Starts a node that is down.
+    /// Starts a node that is down, unless it is a spare or knows that it was removed.
     pub(super) fn start(&mut self, node: usize) {
-        if self.down.remove(&node) {
+        if !self.spares.contains(&node) && !self.machines[node].knows_of_removal() && self.down.remove(&node) {
             self.exited.retain(|(other, _)| *other != node);
             self.streams.set_refusing(&self.machines[node].name, false);
             self.sim.bounce(self.machines[node].name.as_str());
@@ -230,18 +296,31 @@ impl SimCluster {
 
     /// Picks the leader half of the time, and a random node otherwise.
     pub(super) fn leader_or_random_node(&mut self) -> usize {
-        let chosen = self.rng.random_range(0..self.machines.len());
+        self.leader_or_one_of(&self.nodes())
+    }
+
+    fn leader_or_one_of(&mut self, nodes: &[usize]) -> usize {
+        let chosen = nodes[self.rng.random_range(0..nodes.len())];
         if self.rng.random() {
-            self.leader().unwrap_or(chosen)
+            self.leader().filter(|it| nodes.contains(it)).unwrap_or(chosen)
         } else {
             chosen
         }
     }
 
-    /// Picks `count` random nodes, biased towards including the leader.
+    /// Picks up to `count` random nodes, biased towards including the leader.
     pub(super) fn random_nodes(&mut self, count: usize) -> Vec<usize> {
-        let first = self.leader_or_random_node();
-        let others: Vec<usize> = (0..self.machines.len()).filter(|node| *node != first).collect();
+        self.random_subset(&self.nodes(), count)
+    }
+
+    /// Like [`Self::random_nodes`], but picks only voters.
+    pub(super) fn random_voters(&mut self, count: usize) -> Vec<usize> {
+        self.random_subset(&self.voters(), count)
+    }
+
+    fn random_subset(&mut self, nodes: &[usize], count: usize) -> Vec<usize> {
+        let first = self.leader_or_one_of(nodes);
+        let others: Vec<usize> = nodes.iter().copied().filter(|node| *node != first).collect();
         let mut chosen: Vec<usize> = others
             .choose_multiple(&mut self.rng, count.saturating_sub(1))
             .copied()
@@ -255,7 +334,7 @@ impl SimCluster {
         self.machines[node].name.clone()
     }
 
-    fn can_reach(&self, a: usize, b: usize) -> bool {
+    pub(super) fn can_reach(&self, a: usize, b: usize) -> bool {
         a == b || self.link_faults.is_open(&self.machines[a].name, &self.machines[b].name)
     }
 
@@ -272,20 +351,27 @@ impl SimCluster {
         members(largest.unwrap_or(0)).collect()
     }
 
-    /// Returns true if a running node can reach a majority of the nodes. Nodes with frozen disks count, because they
+    /// Returns true if a running node can reach a quorum. Nodes with frozen disks count, because they
     /// can still confirm the leader for linearizable reads.
     pub(super) fn has_majority(&self) -> bool {
         let is_running = |node: &usize| !self.down.contains(node);
         let all = 0..self.machines.len();
-        let reached = |a: usize| all.clone().filter(is_running).filter(|b| self.can_reach(a, *b)).count();
-        all.clone().filter(is_running).any(|a| reached(a) >= self.quorum())
+        let reached = |a: usize| all.clone().filter(is_running).filter(move |b| self.can_reach(a, *b));
+        all.clone().filter(is_running).any(|a| self.is_quorum(reached(a)))
+    }
+
+    /// Returns true if the nodes are a quorum in one of the configurations that a leader may be using.
+    pub(super) fn is_quorum(&self, nodes: impl Iterator<Item = usize>) -> bool {
+        let ids = nodes.filter_map(|node| self.machines[node].id()).collect();
+        let mut candidates = self.invariants.configurations.candidates();
+        candidates.any(|configuration| is_quorum(&configuration.voters, &ids))
     }
 
     /// Returns true if all nodes are running and have the same applied index.
     pub(super) fn has_converged(&self) -> bool {
         let applied = |machine: &Machine| Some(machine.running()?.node.raft().status().applied_index);
-        let first = self.machines.first().and_then(applied);
-        first.is_some() && self.machines.iter().all(|machine| applied(machine) == first)
+        let indexes: BTreeSet<_> = self.nodes().iter().map(|it| applied(&self.machines[*it])).collect();
+        indexes.len() == 1 && !indexes.contains(&None)
     }
 
     /// Returns the highest log index on any disk, including those of stopped nodes.
@@ -327,9 +413,20 @@ impl SimCluster {
         self.rng.random_ratio(numerator, denominator)
     }
 
-    /// Returns the number of nodes that form a majority.
+    /// Returns the number of voters that form a majority. The configuration must be uniform.
     pub(super) fn quorum(&self) -> usize {
-        self.machines.len() / 2 + 1
+        self.voters().len() / 2 + 1
+    }
+}
+
+fn initial_configuration(members: &[Member]) -> Configuration {
+    let entry = |member: &Member| {
+        let (name, peer_address) = (member.name.to_string(), member.peer_address.clone());
+        (member.node_id.0, history::Member { name, peer_address })
+    };
+    Configuration {
+        voters: vec![members.iter().map(|member| member.node_id.0).collect()],
+        members: members.iter().map(entry).collect(),
     }
 }
 

@@ -10,7 +10,7 @@ use roster::wire::{
 
 use super::machine::Machine;
 use crate::{
-    history::{Entry, Event, NodeHash, NodeLogEntry, Payload, Sample, hex},
+    history::{Event, NodeHash, NodeLogEntry, Sample, hex},
     recorder::Recorder,
 };
 
@@ -21,26 +21,26 @@ pub(super) fn record_logs(machines: &[Machine], recorder: &Recorder) {
         // Stop at the applied index: a snapshot may still replace later entries, even those below the commit index.
         let applied = running.node.raft().status().applied_index;
         for (index, bytes) in machine.disk.entries_through(applied.0) {
-            let record = match LogRecord::decode(bytes) {
-                Ok(record) => record,
-                Err(error) => panic!("{} wrote an invalid log entry at index {index}: {error}", machine.name),
-            };
-            let payload = match record.payload.expect("every entry has a payload") {
-                LogPayload::Blank(_) => Payload::Blank,
-                LogPayload::Membership(_) => Payload::Membership,
-                LogPayload::Entry(entry) => Payload::Entry(Entry {
-                    stamp_ns: entry.stamp_ns,
-                    encoded: Some(hex(&entry.encode_to_vec())),
-                    ..Entry::default()
-                }),
-            };
-            recorder.record(Event::Log(NodeLogEntry {
-                node: machine.name.clone(),
-                index,
-                term: record.term,
-                payload,
-            }));
+            record_entry(machine, index, &bytes, recorder);
         }
+    }
+}
+
+/// Records one committed entry of a machine's log.
+pub(super) fn record_entry(machine: &Machine, index: u64, bytes: &[u8], recorder: &Recorder) {
+    recorder.record(Event::Log(decode(machine, index, bytes)));
+}
+
+pub(super) fn decode(machine: &Machine, index: u64, bytes: &[u8]) -> NodeLogEntry {
+    let record = match LogRecord::decode(bytes) {
+        Ok(record) => record,
+        Err(error) => panic!("{} wrote an invalid log entry at index {index}: {error}", machine.name),
+    };
+    NodeLogEntry {
+        node: machine.name.clone(),
+        index,
+        term: record.term,
+        payload: record.payload.expect("every entry has a payload").into(),
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
         let (status, view) = (running.node.raft().status(), running.node.hub().view());
         let leader = status
             .leader
-            .and_then(|id| machine.initial_members.iter().find(|member| member.node_id == id));
+            .and_then(|id| machines.iter().find(|other| other.id() == Some(id.0)));
         recorder.record(Event::Sample(Sample {
             node: machine.name.clone(),
             sent: at,
@@ -62,7 +62,7 @@ pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
                 .disk
                 .durable_vote()
                 .map_or(0, |vote| i64::try_from(vote.term).unwrap_or(i64::MAX)),
-            leader: leader.map(|member| member.name.to_string()).unwrap_or_default(),
+            leader: leader.map(|leader| leader.name.clone()).unwrap_or_default(),
             revision: view.state.revision().as_i64(),
             log_index: i64::try_from(status.last_log_index.0).unwrap_or(i64::MAX),
             applied_index: i64::try_from(view.applied.0).unwrap_or(i64::MAX),

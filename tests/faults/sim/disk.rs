@@ -171,6 +171,16 @@ impl Disk {
         old_writes_survive
     }
 
+    /// Empties the disk of a stopped node, and returns a disk with the former contents. Active faults stay in effect.
+    pub(super) fn take_contents(&self) -> Self {
+        let former = Self::new(0);
+        let mut inner = self.lock();
+        former.lock().durable = std::mem::take(&mut inner.durable);
+        inner.visible = LogImage::default();
+        inner.purged.clear();
+        former
+    }
+
     /// Adds latency to every sync. Returns an id for [`Disk::remove_latency`].
     pub(super) fn add_latency(&self, by: Duration) -> u64 {
         self.lock().extra_latency.begin(by)
@@ -264,6 +274,13 @@ impl Disk {
     /// Returns the entry at `index`, which may not be durable yet.
     pub(super) fn record(&self, index: u64) -> Option<Bytes> {
         self.lock().visible.get(index).cloned()
+    }
+
+    /// Like [`Disk::record`], but also finds purged entries.
+    pub(super) fn archived_record(&self, index: u64) -> Option<Bytes> {
+        let inner = self.lock();
+        let archived = || inner.purged.get(&index).or(inner.durable.get(index));
+        inner.visible.get(index).or_else(archived).cloned()
     }
 
     /// Returns the last purged index.

@@ -42,9 +42,13 @@ pub(super) enum FaultKind {
     ClockJump,
     WallClockJump,
     DuplicateMessages,
+    KillLeader,
+    /// Kills nodes, and restarts them with new peer addresses.
+    Move,
 }
 
 impl FaultKind {
+    /// The kinds that the nemesis chooses from. The operator injects the others.
     pub(super) const ALL: [Self; 25] = [
         Self::Kill,
         Self::KillSeveral,
@@ -75,7 +79,7 @@ impl FaultKind {
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Kill | Self::KillSeveral => crash_fault_name(CrashKind::Process),
+            Self::Kill | Self::KillSeveral | Self::KillLeader | Self::Move => crash_fault_name(CrashKind::Process),
             Self::PowerCut | Self::PowerCutSeveral => crash_fault_name(CrashKind::Power),
             Self::Partition | Self::IsolatedLeader => "partition",
             Self::Bridge => "bridge",
@@ -116,6 +120,11 @@ impl FaultKind {
     pub(super) fn inject(self, cluster: &mut SimCluster) -> Option<InjectedFault> {
         Some(match self {
             Self::Kill => crash_random_nodes(cluster, 1, CrashKind::Process)?,
+            Self::KillLeader => {
+                let hit = vec![cluster.leader()?];
+                (hit.clone(), crash(cluster, hit, CrashKind::Process), String::new())
+            }
+            Self::Move => move_nodes(cluster)?,
             Self::PowerCut => crash_random_nodes(cluster, 1, CrashKind::Power)?,
             Self::KillSeveral | Self::PowerCutSeveral => {
                 let count = cluster.rng.random_range(2..=cluster.machines.len());
@@ -316,6 +325,19 @@ fn crash_random_nodes(cluster: &mut SimCluster, count: usize, crash_kind: CrashK
     let mut hit = cluster.random_nodes(count);
     hit.retain(|node| !cluster.down.contains(node));
     (!hit.is_empty()).then(|| (hit.clone(), crash(cluster, hit, crash_kind), String::new()))
+}
+
+/// Moves one node, or sometimes all that are running.
+fn move_nodes(cluster: &mut SimCluster) -> Option<InjectedFault> {
+    let count = if cluster.random_ratio(1, 4) {
+        cluster.machines.len()
+    } else {
+        1
+    };
+    let (hit, undo, _) = crash_random_nodes(cluster, count, CrashKind::Process)?;
+    hit.iter().for_each(|node| cluster.machines[*node].change_address());
+    cluster.update_seeds();
+    Some((hit, undo, "moves to a new address".to_owned()))
 }
 
 /// Isolates some nodes from the others.

@@ -1,6 +1,6 @@
 //! Checks three invariants while a simulation runs. A node's term and indexes never decrease, except for unsynced state
 //! lost in a crash. No two nodes commit different entries at the same index. Committed entries are durable on a
-//! majority of disks.
+//! quorum of disks, according to the configuration at their index.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,10 +13,12 @@ use roster::{
 };
 
 use super::{
-    disk::{Disk, DurableRecord, WRITE_DELAY_MAX},
+    configurations::{Configurations, check_unique_ids, holders},
+    disk::{Disk, WRITE_DELAY_MAX},
     machine::Machine,
     trace::{Trace, digest},
 };
+use crate::history::is_quorum;
 
 /// Checks each node's state against earlier observations.
 pub(super) struct InvariantChecker {
@@ -29,6 +31,7 @@ pub(super) struct InvariantChecker {
     /// The highest index that any node has committed.
     pub(super) max_committed_index: u64,
     pub(super) leaders: u64,
+    pub(super) configurations: Configurations,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -45,14 +48,20 @@ struct NodeObservation {
 }
 
 impl InvariantChecker {
-    pub(super) fn new(nodes: usize) -> Self {
+    pub(super) fn new(nodes: usize, configurations: Configurations) -> Self {
         Self {
             committed: BTreeMap::new(),
             nodes: vec![NodeObservation::default(); nodes],
             applied: vec![VecDeque::new(); nodes],
             max_committed_index: 0,
             leaders: 0,
+            configurations,
         }
+    }
+
+    /// Forgets what a stopped node had stored.
+    pub(super) fn record_wipe(&mut self, node: usize) {
+        self.nodes[node] = NodeObservation::default();
     }
 
     /// Records a crash, in which the node may lose state that wasn't durable. If `old_writes_survive` is true, the node
@@ -70,6 +79,7 @@ impl InvariantChecker {
     /// # Errors
     /// An invariant is violated. The message starts with the invariant's name.
     pub(super) fn check(&mut self, machines: &[Machine], now: Duration, trace: &Trace) -> Result<(), String> {
+        check_unique_ids(machines)?;
         for (node, machine) in machines.iter().enumerate() {
             let Some(running) = machine.running() else { continue };
             let status = running.node.raft().status();
@@ -122,7 +132,8 @@ impl InvariantChecker {
                     self.leaders += 1;
                     trace.record(format_args!("{} leads term {}", machine.name, status.term.0));
                 }
-                self.check_majority_synced(machines, machine, status.committed_index.0)?;
+                self.configurations.follow(machines, machine, &status)?;
+                self.check_quorum_synced(machines, machine, status.committed_index.0)?;
             }
             self.nodes[node] = NodeObservation {
                 restart_count: running.restart_count,
@@ -157,31 +168,17 @@ impl InvariantChecker {
         Ok(())
     }
 
-    fn check_majority_synced(&self, machines: &[Machine], leader: &Machine, index: u64) -> Result<(), String> {
+    fn check_quorum_synced(&self, machines: &[Machine], leader: &Machine, index: u64) -> Result<(), String> {
         let Some(&record) = self.committed.get(&index) else {
             return Ok(());
         };
-        let has_entry = |machine: &&Machine| match machine.disk.durable_record(index) {
-            DurableRecord::Record(bytes) => digest(&bytes) == record,
-            DurableRecord::Purged => true,
-            DurableRecord::Missing => false,
-        };
-        let has_snapshot = |machine: &&Machine| {
-            let covered = machine
-                .running()
-                .and_then(|running| running.node.raft().status().snapshot_index);
-            covered.is_some_and(|covered| covered.0 >= index)
-        };
-        let holders: Vec<&str> = machines
-            .iter()
-            .filter(|machine| has_entry(machine) || has_snapshot(machine))
-            .map(|machine| machine.name.as_str())
-            .collect();
-        if holders.len() > machines.len() / 2 {
+        let holders = holders(machines, index, |bytes| digest(bytes) == record);
+        let voters = self.configurations.voters_at(index);
+        if is_quorum(voters, &holders) {
             return Ok(());
         }
         Err(format!(
-            "D2: {} considers index {index} committed, but only {holders:?} have synced it",
+            "D2: {} considers index {index} committed, but only nodes {holders:?} of {voters:?} have synced it",
             leader.name
         ))
     }

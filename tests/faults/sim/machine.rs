@@ -2,26 +2,27 @@
 
 use std::{
     io,
+    path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering},
     },
 };
 
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto::Builder,
     service::TowerToHyperService,
 };
 use roster::{
-    model::{ClusterId, Member, NodeId},
-    node::{FORMAT_UPGRADE_DELAY, Node},
-    peer::{self, PeerHandlers},
-    raft::{DiskSpace, Raft, StartError},
+    model::{ClusterId, Member, NodeId, NodeName},
+    node::{Departure, FORMAT_UPGRADE_DELAY, Node},
+    peer::{self, Addresses, BootstrapHandler, PeerHandlers, PeerService, Peers, ResponseFuture},
+    raft::{DiskSpace, StartError},
     service::Api,
     storage::{DataDir, Identity, SnapshotStore},
-    wire::internal::HelloResponse,
+    wire::internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse},
 };
 use tokio::runtime::Handle;
 
@@ -30,16 +31,19 @@ use super::{
     disk::Disk,
     network::{self, Streams},
     peer_wrapper::{FirstViolation, MessageDuplication, PeerWrapper},
+    replica::Replica,
     trace::Trace,
 };
 use crate::{
-    harness::in_process::{RaftNode, Settings, peer_service},
+    harness::in_process::{RaftNode, Settings},
     overlapping::OverlappingFaults,
     recorder::Recorder,
 };
 
-/// The port for other nodes.
+/// The port for other nodes, until the node moves.
 pub(super) const PEER_PORT: u16 = 7401;
+/// The distance between the peer ports of a node before and after a move.
+const MOVE_PORT_STEP: u16 = 10;
 /// The port for clients.
 pub(super) const CLIENT_PORT: u16 = 7402;
 /// The maximum number of HTTP/2 streams on a client's connection.
@@ -51,11 +55,11 @@ pub(super) struct Machine(Arc<MachineState>);
 
 pub(super) struct MachineState {
     pub(super) name: String,
-    pub(super) node_id: NodeId,
     pub(super) cluster_id: ClusterId,
     pub(super) initial_members: Vec<Member>,
     pub(super) disk: Disk,
-    pub(super) dir: DataDir,
+    /// The parent of the data directories.
+    dir: PathBuf,
     pub(super) clock: SkewedClock,
     pub(super) streams: Streams,
     pub(super) trace: Trace,
@@ -69,6 +73,12 @@ pub(super) struct MachineState {
     running: Mutex<Option<RunningNode>>,
     starts: AtomicU64,
     exited: AtomicBool,
+    /// The data directories that this machine has had. The last is the current one.
+    replicas: Mutex<Vec<Replica>>,
+    peer_port: AtomicU16,
+    /// The value of `--join` for the next start. If it is empty, the members are fixed and the node doesn't check in.
+    seeds: Mutex<Vec<String>>,
+    knows_of_removal: AtomicBool,
 }
 
 /// A running node and its restart count.
@@ -76,15 +86,16 @@ pub(super) struct MachineState {
 pub(super) struct RunningNode {
     pub(super) node: Node,
     pub(super) restart_count: u64,
+    /// The value of `--join` for this process.
+    pub(super) seeds: Arc<[String]>,
 }
 
 /// The parameters of a simulated host.
 pub(super) struct MachineConfig {
     pub(super) name: String,
-    pub(super) node_id: NodeId,
     pub(super) cluster_id: ClusterId,
     pub(super) initial_members: Vec<Member>,
-    pub(super) dir: DataDir,
+    pub(super) dir: PathBuf,
     pub(super) clock: SkewedClock,
     pub(super) streams: Streams,
     pub(super) trace: Trace,
@@ -105,10 +116,12 @@ impl std::ops::Deref for Machine {
 
 impl Machine {
     pub(super) fn new(config: MachineConfig) -> Self {
-        Self(Arc::new(MachineState {
+        let mut members = config.initial_members.iter();
+        let member = members.find(|member| member.name.as_str() == config.name);
+        let id = member.map(|member| member.node_id.0);
+        let machine = Self(Arc::new(MachineState {
             disk: Disk::new(config.seed),
             name: config.name,
-            node_id: config.node_id,
             cluster_id: config.cluster_id,
             initial_members: config.initial_members,
             dir: config.dir,
@@ -124,7 +137,62 @@ impl Machine {
             running: Mutex::default(),
             starts: AtomicU64::new(0),
             exited: AtomicBool::new(false),
-        }))
+            replicas: Mutex::default(),
+            peer_port: AtomicU16::new(PEER_PORT),
+            seeds: Mutex::default(),
+            knows_of_removal: AtomicBool::new(false),
+        }));
+        machine.add_replica(id);
+        machine
+    }
+
+    /// Returns the id in the current data directory, if there is one.
+    pub(super) fn id(&self) -> Option<u64> {
+        self.with_replica(|replica| replica.id)
+    }
+
+    pub(super) fn replicas(&self) -> MutexGuard<'_, Vec<Replica>> {
+        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with_replica<T>(&self, access: impl FnOnce(&mut Replica) -> T) -> T {
+        access(self.replicas().last_mut().expect("a machine has a data directory"))
+    }
+
+    fn add_replica(&self, id: Option<u64>) {
+        let mut replicas = self.replicas();
+        let dir = DataDir::open(&self.dir.join(format!("{}-{}", self.name, replicas.len())));
+        replicas.push(Replica {
+            id,
+            disk: self.disk.clone(),
+            dir: dir.expect("the scratch directory is writable"),
+            snapshots: None,
+        });
+    }
+
+    /// Gives the stopped node an empty data directory.
+    pub(super) fn wipe(&self) {
+        self.with_replica(|replica| replica.disk = self.disk.take_contents());
+        self.add_replica(None);
+        self.knows_of_removal.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns true if the node has exited because it was removed. It then no longer starts on this data directory.
+    pub(super) fn knows_of_removal(&self) -> bool {
+        self.knows_of_removal.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn peer_address(&self) -> String {
+        format!("{}:{}", self.name, self.peer_port.load(Ordering::Relaxed))
+    }
+
+    /// Gives the stopped node a new peer address.
+    pub(super) fn change_address(&self) {
+        self.peer_port.fetch_add(MOVE_PORT_STEP, Ordering::Relaxed);
+    }
+
+    pub(super) fn seeds(&self) -> MutexGuard<'_, Vec<String>> {
+        self.seeds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Limits the disk space. Returns an id for [`Machine::remove_disk_limit`].
@@ -168,44 +236,81 @@ impl Machine {
         self.exited.store(false, Ordering::Relaxed);
     }
 
-    /// Runs the node until its disk fails or Raft reports a fatal error.
+    /// Runs the node until it exits.
     pub(super) async fn run(self) -> turmoil::Result {
         let restart_count = self.starts.fetch_add(1, Ordering::Relaxed);
         self.trace
             .record(format_args!("{} starts process {restart_count}", self.name));
-        let exit_reason = match self.start(restart_count).await {
-            Ok(raft) => {
-                let mut fatal = raft.fatal();
-                drop(raft);
-                tokio::select! {
-                    () = self.disk.wait_for_failure() => "its disk failed".to_owned(),
-                    exit_reason = fatal.wait_for(Option::is_some) => match exit_reason {
-                        Ok(reason) => reason.clone().unwrap_or_default(),
-                        Err(_gone) => "Raft has stopped".to_owned(),
-                    },
-                }
-            }
-            // A node must always be able to restart from a working disk, so a failed start is a violation.
-            Err(error) if !self.disk.has_failed() => return Err(format!("starts: {}: {error}", self.name).into()),
-            Err(error) => error,
-        };
+        let exit_reason = self.run_process(restart_count).await?;
         self.trace.record(format_args!("{} exits: {exit_reason}", self.name));
         self.exited.store(true, Ordering::Relaxed);
         std::future::pending().await
     }
 
-    async fn start(&self, restart_count: u64) -> Result<Raft, String> {
-        let hello = HelloResponse {
-            name: self.name.clone(),
-            ..HelloResponse::default()
+    /// Returns the reason for the node's exit, or a violation.
+    async fn run_process(&self, restart_count: u64) -> Result<String, String> {
+        let peers = Peers::new(self.node_name(), Handle::current(), self.streams.connector(&self.name));
+        let service = self.serve_peers(peers.nonce()).await.map_err(error_text)?;
+        let seeds: Arc<[String]> = self.seeds().as_slice().into();
+        let own = Addresses {
+            peer: self.peer_address(),
+            client: format!("{}:{CLIENT_PORT}", self.name),
         };
-        let service = peer_service(hello, Arc::default());
-        let connections = network::listen(PEER_PORT).await.map_err(error_text)?;
-        tokio::spawn({
-            let service = service.clone();
-            async move { peer::serve_connections(connections, service, std::future::pending()).await }
+        if self.id().is_none() {
+            match peers.join(&seeds, &own, self.settings.format).await {
+                Ok((_, id)) => self.with_replica(|replica| replica.id = Some(id.0)),
+                Err(error) => return Ok(format!("cannot join: {error}")),
+            }
+        }
+        let node = match self.start(restart_count, &service, peers).await {
+            Ok(node) => node,
+            // A node must always be able to restart from a working disk, so a failed start is a violation.
+            Err(error) if !self.disk.has_failed() => return Err(format!("starts: {}: {error}", self.name)),
+            Err(error) => return Ok(error),
+        };
+        *self.running_slot() = Some(RunningNode {
+            node: node.clone(),
+            restart_count,
+            seeds: Arc::clone(&seeds),
         });
-        let raft_node = self.start_raft().await?;
+        self.update_disk_space();
+        let mut fatal = node.raft().fatal();
+        let failure = async {
+            tokio::select! {
+                () = self.disk.wait_for_failure() => "its disk failed".to_owned(),
+                exit_reason = fatal.wait_for(Option::is_some) => match exit_reason {
+                    Ok(reason) => reason.clone().unwrap_or_default(),
+                    Err(_gone) => "Raft has stopped".to_owned(),
+                },
+            }
+        };
+        tokio::select! {
+            biased;
+            exit_reason = failure => Ok(exit_reason),
+            departure = node.maintain_membership(&own, &seeds), if !seeds.is_empty() => match departure {
+                Departure::Removed => {
+                    self.knows_of_removal.store(true, Ordering::Relaxed);
+                    Ok("it was removed".to_owned())
+                }
+                Departure::Duplicate(reason) => Err(format!("M1: {} was mistaken for a copy: {reason}", self.name)),
+            },
+        }
+    }
+
+    async fn serve_peers(&self, nonce: u64) -> io::Result<PeerService> {
+        let machine = self.clone();
+        let service = PeerService::new(Arc::new(HelloHandler { machine, nonce }));
+        let connections = network::listen(self.peer_port.load(Ordering::Relaxed)).await?;
+        tokio::spawn(peer::serve_connections(
+            connections,
+            service.clone(),
+            std::future::pending(),
+        ));
+        Ok(service)
+    }
+
+    async fn start(&self, restart_count: u64, service: &PeerService, peers: Arc<Peers>) -> Result<Node, String> {
+        let raft_node = self.start_raft(peers).await?;
         let node = raft_node.start_node(Arc::new(self.clock.clone()), FORMAT_UPGRADE_DELAY);
         service.set_handlers(PeerHandlers {
             consensus: Arc::new(PeerWrapper::new(self, raft_node.raft.clone(), restart_count)),
@@ -223,7 +328,7 @@ impl Machine {
         if self
             .initial_members
             .first()
-            .is_some_and(|first| first.node_id == self.node_id)
+            .is_some_and(|first| Some(first.node_id.0) == self.id())
             && !self.disk.has_log()
         {
             match raft.initialize(&self.initial_members).await {
@@ -231,14 +336,14 @@ impl Machine {
                 Err(error) => return Err(error_text(error)),
             }
         }
-        *self.running_slot() = Some(RunningNode { node, restart_count });
-        self.update_disk_space();
-        Ok(raft)
+        Ok(node)
     }
 
-    async fn start_raft(&self) -> Result<RaftNode, String> {
+    async fn start_raft(&self, peers: Arc<Peers>) -> Result<RaftNode, String> {
         let log = self.disk.open();
-        let snapshots = SnapshotStore::open(&self.dir).map_err(error_text)?;
+        let snapshots = self.with_replica(|replica| SnapshotStore::open(&replica.dir));
+        let snapshots = snapshots.map_err(error_text)?;
+        self.with_replica(|replica| replica.snapshots = Some(snapshots.clone()));
         let covered = snapshots.latest().map(|latest| latest.index);
         if self.disk.purged_through() > covered {
             let purged = self.disk.purged_through();
@@ -246,26 +351,45 @@ impl Machine {
                 "the log was purged through {purged:?}, but the snapshot covers only {covered:?}"
             ));
         }
-        let (connector, runtime) = (self.streams.connector(&self.name), Handle::current());
-        RaftNode::start(self.identity(), self.settings, log, snapshots, connector, runtime)
+        let identity = Identity {
+            cluster_id: self.cluster_id,
+            node_id: NodeId(self.id().expect("the node has joined")),
+            name: self.node_name(),
+        };
+        RaftNode::start_with_peers(identity, self.settings, log, snapshots, peers, Handle::current())
             .await
             .map_err(error_text)
     }
 
-    fn identity(&self) -> Identity {
-        let name = self
-            .initial_members
-            .iter()
-            .find(|member| member.node_id == self.node_id);
-        Identity {
-            cluster_id: self.cluster_id,
-            node_id: self.node_id,
-            name: name.expect("every machine is an initial member").name.clone(),
-        }
+    fn node_name(&self) -> NodeName {
+        NodeName::parse(&self.name).expect("a letter and a number form a valid name")
     }
 
     fn running_slot(&self) -> MutexGuard<'_, Option<RunningNode>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Responds to Hello with the identity of one process. The initial members get their identity without Bootstrap.
+struct HelloHandler {
+    machine: Machine,
+    nonce: u64,
+}
+
+impl BootstrapHandler for HelloHandler {
+    fn hello(&self, _request: HelloRequest) -> HelloResponse {
+        let (machine, id) = (&self.machine, self.machine.id());
+        HelloResponse {
+            name: machine.name.clone(),
+            cluster_id: id.map(|_| machine.cluster_id.to_string()).unwrap_or_default(),
+            node_id: id.unwrap_or(0),
+            nonce: self.nonce,
+            ..HelloResponse::default()
+        }
+    }
+
+    fn bootstrap(&self, _request: BootstrapRequest) -> ResponseFuture<BootstrapResponse> {
+        async { Err(tonic::Status::failed_precondition("cluster already exists")) }.boxed()
     }
 }
 

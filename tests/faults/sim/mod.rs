@@ -12,7 +12,8 @@
 //! A run has these phases:
 //!
 //! 1. In some runs, the cluster forms while one member is unreachable.
-//! 2. In the *safety phase*, random faults overlap.
+//! 2. In the *safety phase*, random faults overlap. With `--members`, an operator changes the members meanwhile, and
+//!    completes its changes once the faults have ended.
 //! 3. In some runs, messages are then delayed without any other fault.
 //! 4. In some runs, a *long phase* follows with a single fault. It lasts long enough to check the guarantees for
 //!    sustained faults.
@@ -28,16 +29,21 @@
 mod clock;
 mod cluster;
 mod committed_log;
+mod configurations;
 mod disk;
 mod fault_kind;
 mod invariants;
 mod machine;
 mod nemesis;
 mod network;
+mod operator;
 mod peer_wrapper;
+mod removals;
+mod replica;
 mod trace;
 
 use std::{
+    collections::BTreeMap,
     hash::{BuildHasher as _, RandomState},
     path::PathBuf,
     time::Duration,
@@ -52,9 +58,11 @@ use self::{
     fault_kind::FaultKind,
     machine::CLIENT_PORT,
     nemesis::{LATE_MEMBER_KIND, Nemesis},
+    operator::Operator,
     trace::Trace,
 };
 use crate::{
+    check::count_membership_changes,
     history::{Answer, Event, History, NodeHash, Run, hex},
     recorder::Recorder,
     simulate::{Report, Seed},
@@ -95,6 +103,8 @@ pub(crate) struct SimulationConfig {
     pub(crate) seed: u64,
     /// The number of nodes.
     pub(crate) nodes: usize,
+    /// True if the members change during the run.
+    pub(crate) members: bool,
     /// The number of clients.
     pub(crate) clients: usize,
     /// The length of the phase with random faults, in simulated time.
@@ -129,13 +139,20 @@ pub(crate) struct SimulationResult {
     pub(crate) syncs: u64,
     /// The time it took a healthy majority to commit a command after the faults.
     pub(crate) recovery_time: Option<Duration>,
+    /// The number of membership changes of each kind. Empty if the members are fixed.
+    pub(crate) membership: BTreeMap<&'static str, u64>,
+    /// The number of membership checks that each checker has performed during the run.
+    pub(crate) checked: BTreeMap<&'static str, u64>,
 }
 
 impl SimulationResult {
     /// Summarizes the run. The results of the checkers are added later.
     pub(crate) fn report(&self, config: &SimulationConfig) -> Report {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let owned = |counts: &BTreeMap<&str, u64>| counts.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
         let mut report = Report {
+            membership: owned(&self.membership),
+            checked: owned(&self.checked),
             seed: config.seed,
             nodes: config.nodes,
             trace: format!("{:016x}", self.trace),
@@ -193,6 +210,7 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
             replay: Seed {
                 number: config.seed,
                 nodes: config.nodes,
+                members: config.members,
             }
             .replay_command(),
         },
@@ -207,7 +225,16 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
         cluster.streams.enable_delays();
     }
     let mut recovery_time = None;
-    let violation = run(config, &mut cluster, &mut nemesis, &recorder, &mut recovery_time).err();
+    let mut operator = config.members.then(|| Operator::new(&mut cluster, recorder.clone()));
+    let stop = CancellationToken::new();
+    start_clients(config, &mut cluster, &recorder, &stop);
+    let violation = run_safety_phase(config, &mut cluster, &mut nemesis, operator.as_mut())
+        .and_then(|()| run_later_phases(config, &mut cluster, &mut nemesis, &stop, &mut recovery_time))
+        .and_then(|()| final_reads(config, &mut cluster, &recorder))
+        .err();
+    let mut membership = operator.as_ref().map(Operator::counts).unwrap_or_default();
+    let mut checked = std::mem::take(&mut cluster.invariants.configurations.checked);
+    checked.extend(operator.iter().flat_map(Operator::checked));
     nemesis.record_active_faults();
     committed_log::record_logs(&cluster.machines, &recorder);
     let (simulated_time, committed, leaders) = (
@@ -223,6 +250,8 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
     // Dropping the clients records their in-flight calls as unknown.
     drop(cluster);
     let history = recorder.finish().map_err(|error| error.to_string())?;
+    let changes = count_membership_changes(&history).into_iter();
+    membership.extend(changes.map(|(name, count)| (name, count as u64)));
     let (trace, events) = trace.hash_and_count();
     Ok(SimulationResult {
         history,
@@ -235,27 +264,40 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
         snapshots_sent,
         syncs,
         recovery_time,
+        membership,
+        checked,
     })
 }
 
-fn run(
+/// Forms the cluster, injects random faults, and heals them.
+fn run_safety_phase(
     config: &SimulationConfig,
     cluster: &mut SimCluster,
     nemesis: &mut Nemesis,
-    recorder: &Recorder,
-    recovery_time: &mut Option<Duration>,
+    mut operator: Option<&mut Operator>,
 ) -> Result<(), String> {
-    let stop = CancellationToken::new();
-    start_clients(config, cluster, recorder, &stop);
     if cluster.random_ratio(1, 8) {
         form_cluster_with_late_member(cluster, nemesis)?;
     }
     while cluster.now() < config.random_faults_duration {
         nemesis.update_and_inject(cluster);
+        if let Some(operator) = &mut operator {
+            operator.update_and_plan(cluster, nemesis)?;
+        }
         cluster.step()?;
     }
-
     nemesis.heal(cluster);
+    operator.map_or(Ok(()), |operator| operator.settle(cluster))
+}
+
+/// Runs the phases after the safety phase, until the clients have stopped and the nodes have converged.
+fn run_later_phases(
+    config: &SimulationConfig,
+    cluster: &mut SimCluster,
+    nemesis: &mut Nemesis,
+    stop: &CancellationToken,
+    recovery_time: &mut Option<Duration>,
+) -> Result<(), String> {
     if cluster.streams.delays().is_some() {
         for _ in 0..config.delay_rounds.max(DELAY_ROUNDS) {
             let until = cluster.now() + nemesis.delay_messages(cluster) + PAUSE_AFTER_DELAY;
@@ -300,8 +342,7 @@ fn run(
             return Err(format!("A2: a client didn't stop within {STOP_TIMEOUT:?}"));
         }
     }
-    wait_for_convergence(cluster)?;
-    final_reads(config, cluster, recorder)
+    wait_for_convergence(cluster)
 }
 
 /// Forms the cluster while one member is unreachable, then kills enough other nodes that an election needs that
@@ -343,7 +384,7 @@ fn start_clients(config: &SimulationConfig, cluster: &mut SimCluster, recorder: 
     }
     for (at, kinds) in hosts.into_iter().enumerate() {
         let name = format!("c{}", at + 1);
-        let (target, options) = (target(config, cluster, &name), options(config));
+        let (target, options) = (target(cluster, &name, 0..cluster.machines.len()), options(config));
         let (recorder, stop) = (recorder.clone(), stop.clone());
         cluster.sim.client(name.as_str(), async move {
             let clients = kinds.into_iter().map(|(number, kind)| {
@@ -366,15 +407,15 @@ fn start_clients(config: &SimulationConfig, cluster: &mut SimCluster, recorder: 
     }
 }
 
-fn target(config: &SimulationConfig, cluster: &SimCluster, host: &str) -> Target {
-    let node = |number: usize| {
-        let uri = format!("http://n{number}:{CLIENT_PORT}")
-            .parse()
-            .expect("a host and a port form a valid URI");
-        (format!("n{number}"), uri)
+/// Returns the client addresses of `nodes`, for a client on `host`.
+fn target(cluster: &SimCluster, host: &str, nodes: impl IntoIterator<Item = usize>) -> Target {
+    let node = |node: usize| {
+        let name = cluster.name(node);
+        let uri = format!("http://{name}:{CLIENT_PORT}").parse();
+        (name, uri.expect("a host and a port form a valid URI"))
     };
     Target {
-        nodes: (1..=config.nodes).map(node).collect(),
+        nodes: nodes.into_iter().map(node).collect(),
         connector: cluster.streams.connector(host),
     }
 }
@@ -426,7 +467,11 @@ fn wait_for_convergence(cluster: &mut SimCluster) -> Result<(), String> {
 
 /// Asks every node for its state hash and a list of all instances.
 fn final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &Recorder) -> Result<(), String> {
-    let (target, options, recorder) = (target(config, cluster, "last"), options(config), recorder.clone());
+    let (target, options, recorder) = (
+        target(cluster, "last", cluster.nodes()),
+        options(config),
+        recorder.clone(),
+    );
     cluster.sim.client("last", async move {
         let unresponsive = traffic::final_reads(target.clone(), options, recorder.clone()).await;
         if !unresponsive.is_empty() {
@@ -438,6 +483,8 @@ fn final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &R
             let endpoint = uri.to_string().parse::<roster_client::Endpoint>()?;
             let options = roster_client::Options {
                 connector: target.connector.clone(),
+                // The hash must come from this node.
+                discover_members: false,
                 ..roster_client::Options::default()
             };
             let answer = Client::new(endpoint.into(), options).state_hash(0).await?;

@@ -131,7 +131,7 @@ impl Nemesis {
     /// Isolates a member before the cluster has formed. The first member is never chosen, because it bootstraps the
     /// cluster.
     pub(super) fn isolate_member(&mut self, cluster: &mut SimCluster) -> usize {
-        let node = cluster.rng.random_range(1..cluster.machines.len());
+        let node = cluster.rng.random_range(1..cluster.voters().len());
         let others: Vec<usize> = (0..cluster.machines.len()).filter(|other| *other != node).collect();
         let undo = cut(cluster, links_between(cluster, &[node], &others));
         let names = vec![cluster.name(node)];
@@ -144,10 +144,10 @@ impl Nemesis {
     /// can form without `member`. Returns the killed members.
     pub(super) fn force_late_member_vote(&mut self, cluster: &mut SimCluster, member: usize) -> Vec<usize> {
         let leader = cluster.leader();
-        let mut killed: Vec<usize> = (0..cluster.machines.len()).filter(|node| *node != member).collect();
+        let mut killed: Vec<usize> = cluster.voters().into_iter().filter(|node| *node != member).collect();
         // Kill the leader first, so that a new one must be elected.
         killed.sort_by_key(|node| Some(*node) != leader);
-        killed.truncate(cluster.machines.len() - cluster.quorum());
+        killed.truncate(cluster.voters().len() - cluster.quorum());
         let undo = crash(cluster, killed.clone(), CrashKind::Process);
         let names = killed.iter().map(|node| cluster.name(*node)).collect();
         self.track_fault(
@@ -169,8 +169,8 @@ impl Nemesis {
 
     /// Injects faults into a minority of nodes until the next [`Nemesis::heal`]. Returns the affected nodes.
     pub(super) fn inject_minority_faults(&mut self, cluster: &mut SimCluster) -> Vec<usize> {
-        let count = cluster.machines.len() - cluster.quorum();
-        let faulty = cluster.random_nodes(count);
+        let count = cluster.voters().len() - cluster.quorum();
+        let faulty = cluster.random_voters(count);
         for &node in &faulty {
             let leader = cluster.leader();
             let name = cluster.name(node);
@@ -205,7 +205,7 @@ impl Nemesis {
     pub(super) fn break_quorum(&mut self, cluster: &mut SimCluster) {
         let leader = cluster.leader();
         let (kind, hit, undo) = if cluster.random_ratio(1, 2) {
-            let hit = cluster.random_nodes(cluster.quorum());
+            let hit = cluster.random_voters(cluster.quorum());
             let crash_kind = if cluster.random_ratio(1, 2) {
                 CrashKind::Process
             } else {
@@ -237,8 +237,9 @@ impl Nemesis {
     /// Isolates a minority from the other nodes but not from clients, until the next [`Nemesis::heal`].
     pub(super) fn isolate_minority(&mut self, cluster: &mut SimCluster) {
         let leader = cluster.leader();
-        let count = cluster.rng.random_range(1..=cluster.machines.len() - cluster.quorum());
-        let side = cluster.random_nodes(count);
+        let count_max = cluster.voters().len() - cluster.quorum();
+        let count = cluster.rng.random_range(1..=count_max);
+        let side = cluster.random_voters(count);
         let others: Vec<usize> = (0..cluster.machines.len())
             .filter(|node| !side.contains(node))
             .collect();
@@ -261,7 +262,8 @@ impl Nemesis {
         }
     }
 
-    fn begin(&mut self, cluster: &mut SimCluster, kind: FaultKind, duration: Duration) {
+    /// Injects a fault for `duration`, if that is possible now.
+    pub(super) fn begin(&mut self, cluster: &mut SimCluster, kind: FaultKind, duration: Duration) {
         let leader = cluster.leader();
         if kind == FaultKind::Stragglers && self.active.iter().any(|active| active.fault.kind == kind.name()) {
             return;
@@ -290,7 +292,7 @@ impl Nemesis {
     ) {
         let (nodes, undo, details) = injection;
         let largest_group = cluster.largest_connected_group();
-        let no_quorum = largest_group.len() < cluster.quorum();
+        let no_quorum = !cluster.is_quorum(largest_group.iter().copied());
         let hit_leader = leader.is_some_and(|leader| {
             nodes.contains(&cluster.name(leader)) || no_quorum || !largest_group.contains(&leader)
         });
@@ -300,7 +302,7 @@ impl Nemesis {
             nodes,
             hit_leader,
             majority_left: cluster.has_majority(),
-            from: nanos(cluster.now()),
+            from: cluster.now_nanos(),
             until: None,
             client_impact: Default::default(),
             details,
@@ -314,7 +316,7 @@ impl Nemesis {
         cluster
             .trace
             .record(format_args!("ends {} {:?}", fault.kind, fault.nodes));
-        fault.until = Some(nanos(cluster.now()));
+        fault.until = Some(cluster.now_nanos());
         self.recorder.record(Event::Fault(fault));
         self.record_majority_restored(cluster);
     }
@@ -322,10 +324,10 @@ impl Nemesis {
     /// If a majority is available again, records that the outage has ended. Each active fault that caused the outage is
     /// split into two records: one that ends now, and one that starts now and has `majority_left` set to true.
     pub(super) fn record_majority_restored(&mut self, cluster: &SimCluster) {
-        if !cluster.has_majority() {
+        if self.active.iter().all(|active| active.fault.majority_left) || !cluster.has_majority() {
             return;
         }
-        let now = nanos(cluster.now());
+        let now = cluster.now_nanos();
         for active in self.active.iter_mut().filter(|active| !active.fault.majority_left) {
             let remainder = Fault {
                 majority_left: true,
@@ -339,8 +341,4 @@ impl Nemesis {
             }));
         }
     }
-}
-
-fn nanos(at: Duration) -> u64 {
-    u64::try_from(at.as_nanos()).unwrap_or(u64::MAX)
 }

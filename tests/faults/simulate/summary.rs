@@ -60,6 +60,7 @@ impl Summary {
             (&mut total.calls, report.calls),
             (&mut total.checked, report.checked),
             (&mut total.coverage, report.coverage),
+            (&mut total.membership, report.membership),
         ] {
             for (name, count) in from {
                 *into.entry(name).or_default() += count;
@@ -84,6 +85,8 @@ impl Summary {
             .collect();
         let unused = self.total.faults.iter().filter(|(_, count)| **count == 0);
         violations.extend(unused.map(|(kind, _)| ("coverage", format!("no fault of kind {kind} occurred"))));
+        let unused = self.total.membership.iter().filter(|(_, count)| **count == 0);
+        violations.extend(unused.map(|(kind, _)| ("coverage", format!("there were no {kind}"))));
         if self.total.faults.is_empty() {
             violations.push(("coverage", "no faults were injected".to_owned()));
         }
@@ -144,6 +147,9 @@ impl Summary {
             self.total.syncs,
             self.recovered_ms.len(),
         );
+        if !self.total.membership.is_empty() {
+            text += &format!("membership:        {}\n", list(&self.total.membership));
+        }
         for (seed, violations) in &self.failed {
             text += &format!(
                 "\nseed {} with {} nodes failed; to reproduce: {}\n",
@@ -182,7 +188,11 @@ mod tests {
 
     fn summary(reports: impl Iterator<Item = Report>) -> Summary {
         let mut summary = Summary::default();
-        let seed = Seed { number: 1, nodes: 3 };
+        let seed = Seed {
+            number: 1,
+            nodes: 3,
+            members: false,
+        };
         reports.for_each(|report| summary.add(seed, report));
         summary
     }
@@ -224,7 +234,14 @@ mod tests {
     fn seed_range_covers_the_finished_seeds() {
         let mut summary = Summary::default();
         for number in [4, 2] {
-            summary.add(Seed { number, nodes: 3 }, Report::default());
+            summary.add(
+                Seed {
+                    number,
+                    nodes: 3,
+                    members: false,
+                },
+                Report::default(),
+            );
         }
         assert_eq!(summary.seed_range, Some((2, 4)));
     }

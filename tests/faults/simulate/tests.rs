@@ -24,17 +24,18 @@ fn simulation_config(seeds: Vec<Seed>, seconds: u64, scratch: &ScratchSpace) -> 
     }
 }
 
-/// Reads `seeds.txt`: a seed, the number of nodes, and the reason on each line.
+/// Reads `seeds.txt`: a seed, the number of nodes, optionally `--members`, and the reason on each line.
 fn regression_seeds() -> Vec<Seed> {
     let lines = include_str!("../sim/seeds.txt").lines();
     let lines = lines.filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
     let seeds: Vec<Seed> = lines
         .map(|line| {
-            let mut words = line.split_whitespace();
+            let mut words = line.split_whitespace().peekable();
             let mut number = || words.next().unwrap().parse::<u64>().unwrap();
             let (number, nodes) = (number(), usize::try_from(number()).unwrap());
+            let members = words.next_if_eq(&"--members").is_some();
             assert!(words.next().is_some(), "seed {number} has no reason in seeds.txt");
-            Seed { number, nodes }
+            Seed { number, nodes, members }
         })
         .collect();
     assert!(!seeds.is_empty());
@@ -55,20 +56,30 @@ fn regression_seeds_pass() {
     );
 }
 
-/// Each run is a separate process, so this test also fails if random hash keys make `HashMap` iteration order differ
-/// between runs and affect the trace.
 #[test]
 fn same_seed_gives_identical_runs() {
+    assert_deterministic(false);
+}
+
+#[test]
+fn same_seed_gives_identical_membership_changes() {
+    let report = assert_deterministic(true);
+    assert!(report.membership["joins"] > 0 && report.membership["promotions"] > 0);
+}
+
+/// Each run is a separate process, so this also fails if random hash keys make `HashMap` iteration order differ between
+/// runs and affect the trace.
+fn assert_deterministic(members: bool) -> Report {
     let scratch = ScratchSpace::new().unwrap();
-    let reports: Vec<Report> = (0..2)
-        .map(|_| {
-            run(
-                &simulation_config(vec![Seed { number: 3, nodes: 3 }], 6, &scratch),
-                |_| {},
-            )
-            .total
-        })
-        .collect();
+    let simulate = |number| {
+        let seed = Seed {
+            number,
+            nodes: 3,
+            members,
+        };
+        run(&simulation_config(vec![seed], 6, &scratch), |_| {}).total
+    };
+    let reports = [simulate(3), simulate(3)];
     let fingerprint = |report: &Report| {
         (
             report.trace.clone(),
@@ -78,14 +89,11 @@ fn same_seed_gives_identical_runs() {
         )
     };
     assert!(reports[0].events > 0 && !reports[0].trace.is_empty());
-    let other = run(
-        &simulation_config(vec![Seed { number: 4, nodes: 3 }], 6, &scratch),
-        |_| {},
-    )
-    .total;
+    let other = simulate(4);
     assert_ne!(
         reports[0].trace, other.trace,
         "different seeds must have different traces"
     );
     assert_eq!(fingerprint(&reports[0]), fingerprint(&reports[1]));
+    other
 }

@@ -36,6 +36,8 @@ pub(super) async fn run(mut session: Session) {
     let options = Options {
         timeout: session.options.deadline.end * 2,
         connector: session.target.connector.clone(),
+        // The members advertise addresses that bypass this client's proxies.
+        discover_members: false,
         // All randomness must come from the seed, and all time from the run's clock.
         random_start: false,
         jitter_seed: Some(session.rng.random()),

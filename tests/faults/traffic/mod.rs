@@ -13,6 +13,7 @@
 //! | `classify` | classification of failed calls: rejected, failed, or unknown |
 //! | `test_data` | the instances that clients register, and the selectors that they use |
 //! | `keep_alive_stream` | KeepAlive streams, with each message recorded as a call |
+//! | `members` | the calls that change the members |
 //! | `steps` | assembly of a watch's messages into steps |
 //! | others | one module for each kind of client |
 
@@ -22,6 +23,7 @@ mod classify;
 mod final_reads;
 mod keep_alive_stream;
 mod library;
+mod members;
 mod multi_watcher;
 mod reader;
 mod reads;
@@ -49,6 +51,7 @@ use crate::recorder::Recorder;
 
 pub use background_lease::grant_background_lease;
 pub use final_reads::final_reads;
+pub use members::{MemberChange, change_members};
 pub use target::{Target, node_sample, node_status};
 
 /// The behaviour of a client.

@@ -56,7 +56,7 @@ impl NodeChannel {
     }
 }
 
-fn lazy_channel(uri: &Uri, connector: &Connector) -> Channel {
+pub(super) fn lazy_channel(uri: &Uri, connector: &Connector) -> Channel {
     let endpoint = Endpoint::from(uri.clone())
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)

@@ -100,7 +100,7 @@ pub(super) fn generate(seed: u64, iterations: usize) -> History {
         incarnations: BTreeMap::new(),
         leases: Vec::new(),
     };
-    generator.append_to_logs(&Payload::Membership);
+    generator.append_to_logs(&Payload::Membership(Default::default()));
     for _ in 0..iterations {
         generator.random_action();
     }

@@ -254,7 +254,7 @@ const RETRIED_REGISTER_HISTORY: &str = r#"
 {"call":{"id":1,"client":1,"sent":0,"ended":100000000,"request":{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}},"answer":{"unknown":{"reason":"DEADLINE"}},"node":"n1","request_id":"r1"}}
 {"call":{"id":1,"client":1,"sent":900000000,"ended":910000000,"request":{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}},"answer":{"done":{"revision":1,"reply":{"record":{"key":"default/web/a","incarnation":1,"mark":"a1","create_revision":1,"mod_revision":1,"lease":1}}}},"node":"n1","attempt":1,"request_id":"r1"}}
 {"call":{"id":2,"client":1,"sent":1400000000,"ended":1500000000,"request":{"list":{"selector":{"services":["web"],"serving":true}}},"answer":{"done":{"revision":2,"reply":{"read":{"records":[]}}}},"node":"n1"}}
-{"log":{"node":"n1","index":0,"term":1,"payload":"membership"}}
+{"log":{"node":"n1","index":0,"term":1,"payload":{"membership":{}}}}
 {"log":{"node":"n1","index":1,"term":1,"payload":"blank"}}
 {"log":{"node":"n1","index":2,"term":1,"payload":{"entry":{"stamp_ns":5000000,"commands":[{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}}],"request_ids":["r1"]}}}}
 {"log":{"node":"n1","index":3,"term":1,"payload":{"entry":{"stamp_ns":905000000,"commands":[{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}}],"request_ids":["r1"]}}}}

@@ -21,7 +21,7 @@ pub(crate) async fn wipe_data_dir(test: &mut TestRun) -> io::Result<()> {
     fs::rename(&data, &backup)?;
     // Kill the leader too, so that electing a new one would need the wiped node's vote.
     let leader_kill = kill_nodes(test, "kill", &[leader]).await;
-    let patterns = ["can't replace a member"];
+    let patterns = ["and this node has no data"];
     if let Some(line) = expect_startup_failure(test, wiped, &data, &patterns, "started without its data").await? {
         print_detail(&line);
     }

@@ -5,6 +5,8 @@ mod data_dirs;
 mod formation;
 mod idle;
 mod lease_expiry;
+mod member_changes;
+mod members;
 mod snapshots;
 mod watchers;
 
@@ -15,6 +17,7 @@ pub(crate) use data_dirs::{roll_back_data_dir, share_data_dir, swap_data_dirs, w
 pub(crate) use formation::late_member;
 pub(crate) use idle::{KILL_ROUNDS, kill_all_while_idle};
 pub(crate) use lease_expiry::expiry_storm;
+pub(crate) use members::{change_members_randomly, grow, move_all, remove_leader, replace_disks, shrink};
 pub(crate) use snapshots::catch_up_from_snapshots;
 pub(crate) use watchers::slow_watchers;
 

@@ -53,8 +53,8 @@ pub(super) fn for_fault(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -
                 .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &throttled))
                 .collect()
         }
-        FaultKind::Bridge => bridge(test, size),
-        FaultKind::Ring => ring(size),
+        FaultKind::Bridge => bridge(test),
+        FaultKind::Ring => ring(&test.cluster.all_nodes()),
         FaultKind::Delay { delay_ms, jitter_ms } => {
             let flow = Flow {
                 delay: Duration::from_millis(delay_ms),
@@ -78,8 +78,9 @@ pub(super) fn for_fault(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -
 }
 
 /// Separates two halves of the cluster, but lets one node reach both.
-fn bridge(test: &mut TestRun, size: usize) -> Vec<LinkChange> {
-    let mut order: Vec<usize> = (0..size).collect();
+fn bridge(test: &mut TestRun) -> Vec<LinkChange> {
+    let mut order = test.cluster.all_nodes();
+    let size = order.len();
     order.shuffle(&mut test.rng);
     let half = (size - 1) / 2;
     cartesian_product(&order[..half], &order[half..size - 1])
@@ -87,7 +88,8 @@ fn bridge(test: &mut TestRun, size: usize) -> Vec<LinkChange> {
         .collect()
 }
 
-fn ring(size: usize) -> Vec<LinkChange> {
+fn ring(nodes: &[usize]) -> Vec<LinkChange> {
+    let size = nodes.len();
     let neighbours = |a: usize, b: usize| {
         // A ring of three nodes is fully connected, so remove one link to give the fault an effect.
         let adjacent = b - a == 1 || b - a == size - 1;
@@ -96,6 +98,7 @@ fn ring(size: usize) -> Vec<LinkChange> {
     (0..size)
         .flat_map(|a| (a + 1..size).map(move |b| (a, b)))
         .filter(|&(a, b)| !neighbours(a, b))
+        .map(|(a, b)| (nodes[a], nodes[b]))
         .flat_map(|(a, b)| both_directions(LinkEnd::Node(a), LinkEnd::Node(b), &flow_with_mode(Mode::Held)))
         .collect()
 }

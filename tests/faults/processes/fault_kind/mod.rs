@@ -414,7 +414,12 @@ fn choose_nodes(test: &mut TestRun, fault_kind: FaultKind, leader: Option<usize>
     all.retain(|node| !reserved.contains(node));
     let others = |all: &[usize]| -> Vec<usize> { all.iter().copied().filter(|node| Some(*node) != leader).collect() };
     match fault_kind.targets() {
-        Targets::All => (0..size).filter(|node| !reserved.contains(node)).collect(),
+        Targets::All => test
+            .cluster
+            .all_nodes()
+            .into_iter()
+            .filter(|node| !reserved.contains(node))
+            .collect(),
         Targets::Quorum => all.into_iter().take(size - test.cluster.quorum() + 1).collect(),
         Targets::Node(node) => vec![node],
         // These targets can't be resolved without a leader.

@@ -115,7 +115,7 @@ impl ActiveFault {
         if !test.is_only_fault(&self.fault) {
             return;
         }
-        let nodes_with_space = test.cluster.servers.len() - self.nodes.len();
+        let nodes_with_space = test.cluster.all_nodes().len() - self.nodes.len();
         let quorum_is_full = nodes_with_space < test.cluster.quorum();
         let detected_at = self.from + u64::try_from(full_after.as_nanos()).unwrap_or(u64::MAX);
         let (rejected, accepted) = test.recorder.with_history(|history| {

@@ -70,7 +70,10 @@ impl TestRun {
 
     /// Runs the final reads, and records the state hashes and committed logs.
     pub(super) async fn collect_final_state(&mut self) -> io::Result<()> {
-        let reading = traffic::final_reads(self.target(0), self.options.clone(), self.recorder.clone());
+        let (nodes, mut target) = (self.cluster.all_nodes(), self.target(0));
+        let names = self.node_names(&nodes);
+        target.nodes.retain(|(name, _)| names.contains(name));
+        let reading = traffic::final_reads(target, self.options.clone(), self.recorder.clone());
         // Each read has its own deadline. This overall timeout only guards against a hang.
         let limit = TIMEOUT * u32::try_from(self.cluster.servers.len()).unwrap_or(1);
         match timeout(limit, reading).await {
@@ -89,9 +92,9 @@ impl TestRun {
         }
         match self.cluster.state_hashes().await {
             Ok(hashes) => {
-                for (server, hash) in self.cluster.servers.iter().zip(&hashes) {
+                for (node, hash) in names.into_iter().zip(&hashes) {
                     self.recorder.record(Event::StateHash(NodeHash {
-                        node: server.name.clone(),
+                        node,
                         applied_index: hash.applied_index.cast_unsigned(),
                         revision: hash.header.as_ref().map_or(0, |header| header.revision),
                         hash: hex(&hash.hash),
@@ -115,7 +118,8 @@ impl TestRun {
         for node in self.cluster.all_nodes() {
             self.stop_node(node);
         }
-        for (server, next_log_index) in self.cluster.servers.iter().zip(&mut self.next_log_index) {
+        for node in self.cluster.all_nodes() {
+            let (server, next_log_index) = (&self.cluster.servers[node], &mut self.next_log_index[node]);
             match committed_log::read_committed_log(&server.name, &server.disk.data_dir(), *next_log_index, through) {
                 Ok(committed) => {
                     if let Some(description) = committed.lost_entry_error(&server.name, through) {

@@ -120,7 +120,7 @@ impl TestRun {
         now
     }
 
-    fn node_names(&self, nodes: &[usize]) -> Vec<String> {
+    pub(crate) fn node_names(&self, nodes: &[usize]) -> Vec<String> {
         nodes
             .iter()
             .map(|node| self.cluster.servers[*node].name.clone())

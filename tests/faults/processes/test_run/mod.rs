@@ -31,7 +31,7 @@ use super::{
     results::{HARNESS_FAILURE, RunResults},
 };
 use crate::{
-    history::{Fault, HISTORY_FILE, History, Run},
+    history::{Event, Fault, HISTORY_FILE, History, MembershipView, Run},
     recorder::Recorder,
     traffic::{self, ClientKind, Target},
 };
@@ -57,6 +57,8 @@ pub(crate) struct TestRun {
     pub(crate) link_changes: Vec<(u64, Vec<LinkChange>)>,
     /// The fault that keeps one member unreachable during bootstrap, if any.
     pub(crate) late_member: Option<FaultHandle>,
+    /// The current members.
+    pub(crate) view: MembershipView,
     active_faults: BTreeMap<u64, Fault>,
     last_fault_id: u64,
     /// The wall-clock time at which the recorder's clock started.
@@ -89,13 +91,18 @@ impl TestRun {
             options,
             link_changes: Vec::new(),
             late_member: None,
+            view: MembershipView {
+                at: 0,
+                voters: vec![(1..=config.nodes as u64).collect()],
+                nodes: (1..=config.nodes as u64).map(|id| (format!("n{id}"), id)).collect(),
+            },
             active_faults: BTreeMap::new(),
             last_fault_id: 0,
             started_at: SystemTime::now(),
             stop: CancellationToken::new(),
             clients: JoinSet::new(),
             samplers: Vec::new(),
-            next_log_index: vec![0; config.nodes],
+            next_log_index: vec![0; cluster.servers.len()],
             cluster,
         };
         for node in test.cluster.all_nodes() {
@@ -113,7 +120,13 @@ impl TestRun {
             .wait_ready(&reachable, TIMEOUT)
             .await
             .map_err(io::Error::other)?;
-        test.samplers = all.iter().map(|&node| test.spawn_sampler(node)).collect();
+        test.recorder.record(Event::View(test.view.clone()));
+        if config.spares > 0 {
+            test.cluster.update_seeds();
+        }
+        test.samplers = (0..test.cluster.servers.len())
+            .map(|node| test.spawn_sampler(node))
+            .collect();
         let (target, options, recorder) = (test.target(0), test.options.clone(), test.recorder.clone());
         if !traffic::grant_background_lease(target, options, recorder).await {
             return Err(io::Error::other(
@@ -145,6 +158,13 @@ impl TestRun {
             nodes: self.cluster.targets(client),
             connector: Connector::default(),
         }
+    }
+
+    /// Records a change of the members.
+    pub(crate) fn update_view(&mut self, change: impl FnOnce(&mut MembershipView)) {
+        change(&mut self.view);
+        self.view.at = self.recorder.now();
+        self.recorder.record(Event::View(self.view.clone()));
     }
 
     /// Stops a node with SIGTERM. Records a violation unless it exits cleanly in time.

@@ -1,0 +1,117 @@
+//! Checks the configurations in the committed log, and counts the changes between them.
+//!
+//! - M1: an id belongs to one name, and never returns after its removal.
+//! - M2: changes don't overlap, so each configuration shares a set of voters with the previous one.
+//! - M3: only a learner gets a vote.
+//! - M4: the last configuration is uniform, if the run continued for long enough after its last fault.
+//!
+//! The committed log doesn't tell when an entry was appended or acknowledged. The simulation checks that part of M1 to
+//! M4 while it runs (`sim/configurations.rs`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{CheckInput, Findings, options::ns};
+use crate::{
+    description::Description,
+    history::{Configuration, History, Payload},
+};
+
+/// The time after the last fault within which a joint configuration must have been left (M4).
+pub const JOINT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time within which a removed node must exit if it can reach a member (M5).
+pub const REMOVED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct ConfigurationEntry<'a> {
+    index: u64,
+    term: u64,
+    configuration: &'a Configuration,
+}
+
+/// Returns the committed configurations in log order.
+fn configurations(history: &History) -> Vec<ConfigurationEntry<'_>> {
+    let mut entries = BTreeMap::new();
+    for entry in &history.logs {
+        if let Payload::Membership(configuration) = &entry.payload {
+            entries.entry(entry.index).or_insert(ConfigurationEntry {
+                index: entry.index,
+                term: entry.term,
+                configuration,
+            });
+        }
+    }
+    entries.into_values().collect()
+}
+
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    let entries = configurations(input.history);
+    let mut removed = BTreeSet::new();
+    for pair in entries.windows(2) {
+        let (previous, next) = (pair[0].configuration, pair[1].configuration);
+        let mut check = |checker, is_valid: bool, problem: String| {
+            findings.count_checked(checker, 1);
+            if !is_valid {
+                findings.add_violation(checker, describe(problem, pair));
+            }
+        };
+        for (id, member) in &next.members {
+            let is_renamed = previous.members.get(id).is_some_and(|it| it.name != member.name);
+            let problem = format!("id {id} was reused for {}", member.name);
+            check("M1", !is_renamed && !removed.contains(id), problem);
+        }
+        removed.extend(previous.members_missing_from(next));
+        let continues = previous.voters.last() == next.voters.first() || previous.voters == next.voters;
+        let overlaps = previous.is_joint() && next.is_joint() && previous.voters != next.voters;
+        let problem = "the voters changed without a joint configuration of their own".to_owned();
+        check("M2", continues && !overlaps, problem);
+        for id in next.promoted_since(previous) {
+            let problem = format!("node {id} got a vote without having been a learner");
+            check("M3", previous.members.contains_key(&id), problem);
+        }
+    }
+    let healed_at = input.timeline.last_fault_end().unwrap_or(0);
+    if let [.., last] = &entries[..]
+        && healed_at + ns(JOINT_TIMEOUT) <= input.timeline.end
+    {
+        findings.count_checked("M4", 1);
+        if last.configuration.is_joint() {
+            let problem = format!("the configuration was still joint {JOINT_TIMEOUT:?} after the last fault");
+            findings.add_violation("M4", describe(problem, std::slice::from_ref(last)));
+        }
+    }
+}
+
+fn describe(problem: String, entries: &[ConfigurationEntry<'_>]) -> Description {
+    entries.iter().fold(Description::new(problem), |description, entry| {
+        description.line(format!("index {}: {:?}", entry.index, entry.configuration))
+    })
+}
+
+/// Counts the committed membership changes by kind. Returns no counts if the configuration never changed.
+pub fn count_membership_changes(history: &History) -> BTreeMap<&'static str, usize> {
+    let mut counts = BTreeMap::new();
+    for pair in configurations(history).windows(2) {
+        let (previous, next) = (pair[0].configuration, pair[1].configuration);
+        let (voters, learners): (Vec<u64>, Vec<u64>) = previous
+            .members_missing_from(next)
+            .partition(|id| previous.is_voter(*id));
+        let moved = next.members.iter().filter(|(id, member)| {
+            let before = previous.members.get(id);
+            before.is_some_and(|before| before.peer_address != member.peer_address)
+        });
+        let is_interrupted = previous.is_joint() && pair[0].term != pair[1].term;
+        for (name, count) in [
+            ("joins", next.members_missing_from(previous).count()),
+            ("promotions", next.promoted_since(previous).len()),
+            ("voter removals", voters.len()),
+            ("learner removals", learners.len()),
+            ("moves", moved.count()),
+            ("interrupted joint configurations", usize::from(is_interrupted)),
+        ] {
+            *counts.entry(name).or_default() += count;
+        }
+    }
+    counts
+}

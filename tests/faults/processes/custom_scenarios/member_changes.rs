@@ -1,0 +1,255 @@
+//! Adds, removes and moves the nodes of a running cluster, and verifies each change.
+
+use std::{collections::BTreeSet, fs, io, time::Duration};
+
+use rand::{Rng as _, seq::IndexedRandom as _};
+use roster::wire::v1::{ListMembersRequest, Member, cluster_client::ClusterClient, member::Role};
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{expect_startup_failure, kill_nodes, print_detail, restart_nodes};
+use crate::{
+    check::REMOVED_EXIT_TIMEOUT,
+    history::{Event, Fault},
+    processes::{
+        fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
+        network::Mode,
+        test_run::TestRun,
+    },
+    traffic::{MemberChange, change_members},
+};
+
+/// The timeout for a change, including retries. It is generous to allow for a busy machine.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const INTERRUPTION_DURATION: Duration = Duration::from_secs(2);
+
+/// The fault that accompanies a change of the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Interruption {
+    None,
+    /// The leader is killed or isolated a few milliseconds after the call was sent.
+    LeaderFails,
+}
+
+/// Starts nodes on spare servers, and makes them voters in one change.
+pub(super) async fn add_voters(test: &mut TestRun, nodes: &[usize], interruption: Interruption) -> io::Result<()> {
+    let fault = test.begin_fault("join", nodes, false, test.recorder.now(), "join".to_owned());
+    for &node in nodes {
+        test.cluster.spares.remove(&node);
+        test.cluster.start(node)?;
+    }
+    let ready = test.cluster.wait_ready(nodes, CHANGE_TIMEOUT).await;
+    ready.map_err(io::Error::other)?;
+    let names = test.node_names(nodes);
+    let is_learner = |member: &Member| names.contains(&member.name) && member.role() == Role::Learner;
+    let has_joined = |members: &[Member]| members.iter().filter(|it| is_learner(it)).count() == nodes.len();
+    let mut learners = wait_for_members(test, "the new nodes are learners", has_joined).await?;
+    learners.retain(is_learner);
+    let ids = learners.iter().map(|member| member.member_id.cast_unsigned());
+    test.update_view(|view| {
+        view.nodes
+            .extend(learners.iter().map(|it| it.name.clone()).zip(ids.clone()));
+    });
+    test.end_fault(fault);
+    let voters = test.view.voters.iter().flatten().copied().chain(ids.clone()).collect();
+    change_voters(test, MemberChange::Promote(ids.collect()), nodes, voters, interruption).await
+}
+
+/// Removes a running voter, checks that it exits (M5), and makes its server a spare.
+pub(super) async fn remove_voter(test: &mut TestRun, node: usize, interruption: Interruption) -> io::Result<()> {
+    let name = test.cluster.servers[node].name.clone();
+    let id = test.view.nodes[&name];
+    test.cluster.servers[node].may_exit = true;
+    test.update_view(|view| view.nodes.retain(|other, _| *other != name));
+    let log_offset = test.cluster.servers[node].log_bytes();
+    remove_id(test, node, id, interruption).await?;
+    expect_exit_as_removed(test, node, "its removal", log_offset).await;
+    let log_offset = test.cluster.servers[node].log_bytes();
+    test.cluster.start(node)?;
+    expect_exit_as_removed(test, node, "a restart on its old data", log_offset).await;
+    let now = test.recorder.now();
+    test.recorder
+        .record(Event::Fault(Fault::minor("wipe", vec![name], now, now)));
+    make_spare(test, node)
+}
+
+/// Deletes a voter's data, and brings the node back under the same name.
+pub(super) async fn replace_disk(test: &mut TestRun, node: usize) -> io::Result<()> {
+    let name = test.cluster.servers[node].name.clone();
+    let id = test.view.nodes[&name];
+    test.update_view(|view| view.nodes.retain(|other, _| *other != name));
+    let fault = kill_nodes(test, "wipe", &[node]).await;
+    make_spare(test, node)?;
+    let data = test.cluster.servers[node].disk.data_dir();
+    let reason = "started with --join while its name belonged to a voter";
+    expect_startup_failure(test, node, &data, &["is already a voter"], reason).await?;
+    test.cluster.kill(&[node]);
+    remove_id(test, node, id, Interruption::None).await?;
+    test.end_fault(fault);
+    add_voters(test, &[node], Interruption::None).await
+}
+
+/// Kills nodes, restarts them with new peer addresses, and waits until the configuration has those addresses.
+pub(super) async fn move_nodes(test: &mut TestRun, nodes: &[usize]) -> io::Result<()> {
+    let fault = kill_nodes(test, "move", nodes).await;
+    for &node in nodes {
+        test.cluster.change_peer_address(node).await?;
+    }
+    test.cluster.update_seeds();
+    restart_nodes(test, nodes, fault).await?;
+    let servers = nodes.iter().map(|node| &test.cluster.servers[*node]);
+    let addresses: Vec<String> = servers.map(|it| it.addresses.advertised.to_string()).collect();
+    let has_moved = |members: &[Member]| {
+        addresses
+            .iter()
+            .all(|new| members.iter().any(|it| it.peer_address == *new))
+    };
+    wait_for_members(test, "the new addresses are stored", has_moved).await?;
+    Ok(())
+}
+
+/// Makes a voter the leader.
+pub(super) async fn transfer_leadership(test: &mut TestRun, node: usize) -> io::Result<()> {
+    let change = MemberChange::Transfer(Some(test.view.nodes[&test.cluster.servers[node].name]));
+    let fault = test.begin_fault(change.kind(), &[], false, test.recorder.now(), format!("{change:?}"));
+    call_until_done(test, &change).await?;
+    test.end_fault(fault);
+    Ok(())
+}
+
+fn make_spare(test: &mut TestRun, node: usize) -> io::Result<()> {
+    test.cluster.spares.insert(node);
+    test.cluster.update_seeds();
+    fs::remove_dir_all(test.cluster.servers[node].disk.data_dir())
+}
+
+async fn remove_id(test: &mut TestRun, node: usize, id: u64, interruption: Interruption) -> io::Result<()> {
+    let voters = test.view.voters.iter().flatten().copied();
+    let voters = voters.filter(|voter| *voter != id).collect();
+    change_voters(
+        test,
+        MemberChange::Remove { id, force: false },
+        &[node],
+        voters,
+        interruption,
+    )
+    .await
+}
+
+/// Makes a change that is about `nodes`, and checks that it results in `voters`.
+async fn change_voters(
+    test: &mut TestRun,
+    change: MemberChange,
+    nodes: &[usize],
+    voters: BTreeSet<u64>,
+    interruption: Interruption,
+) -> io::Result<()> {
+    let leader = test.cluster.wait_for_leader(CHANGE_TIMEOUT).await;
+    let hit_leader = leader.is_some_and(|leader| nodes.contains(&leader));
+    test.update_view(|view| view.voters.push(voters.clone()));
+    let fault = test.begin_fault(
+        change.kind(),
+        nodes,
+        hit_leader,
+        test.recorder.now(),
+        format!("{change:?}"),
+    );
+    if let (Interruption::LeaderFails, Some(leader)) = (interruption, leader) {
+        interrupt(test, &change, leader, hit_leader).await?;
+    }
+    call_until_done(test, &change).await?;
+    let has_voters = |members: &[Member]| {
+        let listed = members.iter().filter(|member| member.role() == Role::Voter);
+        voters == listed.map(|member| member.member_id.cast_unsigned()).collect()
+    };
+    wait_for_members(test, &format!("the voters are {voters:?}"), has_voters).await?;
+    test.update_view(|view| view.voters = vec![voters]);
+    test.end_fault(fault);
+    Ok(())
+}
+
+/// Sends a call to the leader, and makes the leader fail while it may be serving the call.
+async fn interrupt(test: &mut TestRun, change: &MemberChange, leader: usize, is_leaving: bool) -> io::Result<()> {
+    let (target, change) = (test.target(0), change.clone());
+    let call = async move { change_members(&target, leader, &change, CALL_TIMEOUT).await };
+    let _call = AbortOnDropHandle::new(tokio::spawn(call));
+    tokio::time::sleep(Duration::from_millis(test.rng.random_range(0..25))).await;
+    let targets = Targets::Node(leader);
+    // A killed node must respond after its restart, which a removed one may not do.
+    let kind = if is_leaving || test.rng.random() {
+        FaultKind::Isolate {
+            targets,
+            mode: Mode::Dropped,
+            clients: false,
+        }
+    } else {
+        FaultKind::Kill(targets)
+    };
+    let InjectionResult::Injected(fault) = ActiveFault::inject(test, kind).await? else {
+        return Err(io::Error::other(format!("cannot inject {kind}")));
+    };
+    test.wait(INTERRUPTION_DURATION).await;
+    fault.revert(test).await
+}
+
+/// Sends a call to random nodes until it succeeds.
+async fn call_until_done(test: &mut TestRun, change: &MemberChange) -> io::Result<()> {
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    loop {
+        let node = *test.cluster.all_nodes().choose(&mut test.rng).expect("never empty");
+        match change_members(&test.target(0), node, change, CALL_TIMEOUT).await {
+            Ok(()) => return Ok(()),
+            Err(error) if Instant::now() > deadline => return Err(io::Error::other(format!("{change:?}: {error}"))),
+            Err(error) => print_detail(&format!("retrying: {error}")),
+        }
+        test.wait(RETRY_INTERVAL).await;
+    }
+}
+
+/// Waits until the leader has a committed, uniform configuration that satisfies `is_expected`, and returns its members.
+async fn wait_for_members(
+    test: &mut TestRun,
+    expectation: &str,
+    is_expected: impl Fn(&[Member]) -> bool,
+) -> io::Result<Vec<Member>> {
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(leader) = test.cluster.leader().await {
+            let mut client = ClusterClient::new(test.cluster.channel(leader));
+            let response = timeout(CALL_TIMEOUT, client.list_members(ListMembersRequest::default())).await;
+            if let Ok(Ok(response)) = response
+                && !response.get_ref().change_in_progress
+                && is_expected(&response.get_ref().members)
+            {
+                return Ok(response.into_inner().members);
+            }
+        }
+        test.wait(RETRY_INTERVAL).await;
+    }
+    Err(io::Error::other(format!("timed out waiting until {expectation}")))
+}
+
+/// Checks that a removed node exits successfully, and soon after `event` (M5). It must log the reason after
+/// `log_offset`.
+async fn expect_exit_as_removed(test: &mut TestRun, node: usize, event: &str, log_offset: u64) {
+    test.cluster.servers[node].may_exit = true;
+    let deadline = Instant::now() + REMOVED_EXIT_TIMEOUT;
+    while test.cluster.servers[node].is_running() && Instant::now() < deadline {
+        test.wait(RETRY_INTERVAL).await;
+    }
+    // Piped output takes a moment to reach the log file.
+    test.wait(RETRY_INTERVAL).await;
+    let server = &mut test.cluster.servers[node];
+    let (status, log) = (server.exit_status(), server.log_since(log_offset));
+    if !status.is_some_and(|status| status.success()) || !log.contains("this node was removed") {
+        let description = format!(
+            "{} did not exit as removed within {REMOVED_EXIT_TIMEOUT:?} of {event} (status: {status:?}): {}",
+            server.name,
+            server.log_tail()
+        );
+        test.results.add_violation("M5", description);
+    }
+    test.cluster.kill(&[node]);
+}

@@ -1,0 +1,94 @@
+//! Changes the members of a cluster under traffic.
+
+use std::io;
+
+use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+
+use super::{
+    FAULT_INTERVAL, kill_nodes, leader_and_followers,
+    member_changes::{Interruption, add_voters, move_nodes, remove_voter, replace_disk, transfer_leadership},
+    restart_nodes,
+};
+use crate::processes::test_run::TestRun;
+
+/// Replaces the disk of a follower and then of the leader. The two new nodes must then form a quorum on their own.
+pub(crate) async fn replace_disks(test: &mut TestRun) -> io::Result<()> {
+    let (leader, follower, other) = leader_and_followers(test).await;
+    for node in [follower, leader] {
+        replace_disk(test, node).await?;
+        test.wait(FAULT_INTERVAL).await;
+    }
+    survive_loss_of(test, &[other]).await
+}
+
+/// Grows from three voters to five, which must then tolerate the loss of two of the original three.
+pub(crate) async fn grow(test: &mut TestRun) -> io::Result<()> {
+    let spares: Vec<usize> = test.cluster.spares.iter().copied().collect();
+    add_voters(test, &spares, Interruption::None).await?;
+    test.wait(FAULT_INTERVAL).await;
+    survive_loss_of(test, &[0, 1]).await
+}
+
+/// Shrinks from five voters to three, which must then tolerate the loss of one.
+pub(crate) async fn shrink(test: &mut TestRun) -> io::Result<()> {
+    for interruption in [Interruption::LeaderFails, Interruption::None] {
+        let (_, follower, _) = leader_and_followers(test).await;
+        remove_voter(test, follower, interruption).await?;
+        test.wait(FAULT_INTERVAL).await;
+    }
+    let (leader, ..) = leader_and_followers(test).await;
+    survive_loss_of(test, &[leader]).await
+}
+
+/// Moves a follower, the leader, and then all nodes at once.
+pub(crate) async fn move_all(test: &mut TestRun) -> io::Result<()> {
+    let (leader, follower, _) = leader_and_followers(test).await;
+    for nodes in [vec![follower], vec![leader], test.cluster.all_nodes()] {
+        move_nodes(test, &nodes).await?;
+        test.wait(FAULT_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Removes the leader twice, and adds its server again each time.
+pub(crate) async fn remove_leader(test: &mut TestRun) -> io::Result<()> {
+    for _ in 0..2 {
+        let (leader, ..) = leader_and_followers(test).await;
+        remove_voter(test, leader, Interruption::None).await?;
+        test.wait(FAULT_INTERVAL).await;
+        add_voters(test, &[leader], Interruption::None).await?;
+        test.wait(FAULT_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Makes one random change, after which there are three to five voters. No fault may be active.
+pub(crate) async fn change_members_randomly(test: &mut TestRun, rng: &mut StdRng) -> io::Result<()> {
+    let (leader, follower, _) = leader_and_followers(test).await;
+    let node = if rng.random() { leader } else { follower };
+    let interruption = *[Interruption::None, Interruption::LeaderFails]
+        .choose(rng)
+        .expect("never empty");
+    let (voters, spares) = (test.cluster.all_nodes(), Vec::from_iter(test.cluster.spares.clone()));
+    let grows = voters.len() <= 3 || !spares.is_empty() && rng.random();
+    match rng.random_range(0..10) {
+        0..5 if grows => add_voters(test, &spares[..rng.random_range(1..=spares.len())], interruption).await,
+        0..5 => remove_voter(test, node, interruption).await,
+        5..7 => replace_disk(test, node).await,
+        7 => move_nodes(test, &[node]).await,
+        8 => move_nodes(test, &voters).await,
+        _ => transfer_leadership(test, follower).await,
+    }
+}
+
+/// Kills nodes, checks that the others still have a quorum, and restarts them.
+async fn survive_loss_of(test: &mut TestRun, nodes: &[usize]) -> io::Result<()> {
+    let fault = kill_nodes(test, "kill", nodes).await;
+    let mut survivors = test.cluster.all_nodes();
+    survivors.retain(|node| !nodes.contains(node));
+    if let Err(reason) = test.cluster.wait_ready(&survivors, FAULT_INTERVAL * 15).await {
+        test.results.add_violation("M6", reason);
+    }
+    test.wait(FAULT_INTERVAL * 3).await;
+    restart_nodes(test, nodes, fault).await
+}

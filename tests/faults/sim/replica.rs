@@ -1,0 +1,29 @@
+//! The data that a simulated node has stored under one id. The checks keep it even after the machine has been wiped.
+
+use roster::storage::{DataDir, SnapshotStore};
+
+use super::disk::{Disk, DurableRecord};
+
+/// A data directory with its log.
+#[derive(Clone)]
+pub(super) struct Replica {
+    /// The node's id, or `None` until it has joined.
+    pub(super) id: Option<u64>,
+    pub(super) disk: Disk,
+    pub(super) dir: DataDir,
+    /// The snapshots, once a node has opened them.
+    pub(super) snapshots: Option<SnapshotStore>,
+}
+
+impl Replica {
+    /// Returns true if a snapshot covers `index`, or if the log has synced a matching entry there.
+    pub(super) fn has_synced(&self, index: u64, matches: impl Fn(&[u8]) -> bool) -> bool {
+        let is_in_log = match self.disk.durable_record(index) {
+            DurableRecord::Record(bytes) => matches(&bytes),
+            DurableRecord::Purged => true,
+            DurableRecord::Missing => false,
+        };
+        let snapshot = || self.snapshots.as_ref()?.latest();
+        is_in_log || snapshot().is_some_and(|snapshot| snapshot.index >= index)
+    }
+}
