@@ -19,9 +19,10 @@ from envoy.service.status.v3.csds_pb2_grpc import ClientStatusDiscoveryServiceSt
 from prove.checks import CheckFailed, poll, require
 from prove.client import CHANNEL_OPTIONS
 from prove.cluster import Process, Server, free_port
+from prove.runner import new_harness
 
 from .mesh import TIMEOUT_S, Caller, Mesh
-from .support import CURL, EventStream, new_harness, parse_events, url
+from .support import CURL, EventStream, parse_events, url
 
 SERVICE = "greeter"
 GREETERS = ("ada", "bob", "cyd")
@@ -226,7 +227,7 @@ class Demo:
 
 
 def main() -> int:
-    harness = new_harness()
+    harness = new_harness("clients")
     signal.signal(signal.SIGHUP, lambda *_: sys.exit(129))
     mesh, keep_logs = None, False
     try:

@@ -142,13 +142,15 @@ class Envoy:
 class Mesh:
     """The processes that use one cluster. Leaving the `with` block kills them.
 
-    Clients connect to `xds_address`. If there is a `hosts_file`, they use it instead of `/etc/hosts`.
+    Clients connect to `xds_address`. If there is a `hosts_file`, they use it instead of `/etc/hosts`. If
+    `ca_file` is set, gRPC clients connect with TLS.
     """
 
     def __init__(self, harness: Harness, cluster: Cluster, xds_address: str, hosts_file: Path | None = None):
         self.harness = harness
         self.cluster = cluster
         self.xds_address = xds_address
+        self.ca_file: Path | None = None
         self.greeters: list[Greeter] = []
         self._client_prefix = with_hosts_file(hosts_file) if hosts_file else []
         self._directory = harness.new_dir("mesh")
@@ -180,6 +182,9 @@ class Mesh:
     def start_xds_caller(self, target: str, *options, prefer_zone=False, timeout_s: float = 10.0, **env) -> Caller:
         """Starts a client of `xds:///TARGET`, with more `options` and environment variables for `clients.caller`."""
         bootstrap = json.loads(documented_example("bootstrap", {"roster.internal:7400": self.xds_address}))
+        if self.ca_file:
+            credentials = documented_example("tls", {"/etc/roster-ca.crt": str(self.ca_file)})
+            bootstrap["xds_servers"][0] |= json.loads(credentials)
         if prefer_zone:
             bootstrap |= json.loads(documented_example("prefer-zone"))
         env["GRPC_XDS_BOOTSTRAP"] = self._write("bootstrap.json", json.dumps(bootstrap))

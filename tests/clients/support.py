@@ -12,26 +12,20 @@ if __name__ == "__main__":
 from __future__ import annotations
 
 import argparse
-import atexit
 import json
-import os
 import random
-import signal
 import socket
+import subprocess
 import sys
-import tempfile
 import threading
 import time
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException, HTTPMessage
-from pathlib import Path
 from typing import Callable
 
 from prove import runner
 from prove.checks import CHECKS, assert_equal, poll, require
 from prove.cluster import Cluster, Server
-from prove.runner import REPO_ROOT, Harness
-from prove.stubs import generate_stubs
 
 REQUEST_TIMEOUT_S = 15.0
 CURL = ["curl", "--silent", "--show-error", "--noproxy", "*"]
@@ -51,23 +45,20 @@ def run_suite() -> None:
     selected = runner.select_checks(arguments.only)
     if selected is None:
         sys.exit(2)
-    harness = new_harness(arguments.seed)
-    signal.signal(signal.SIGALRM, runner.raise_time_limit_exceeded)
+    harness = runner.new_harness("clients", arguments.seed)
     print(f"# seed {harness.seed}, binary {harness.binary}", flush=True)
     sys.exit(runner.run_all(harness, selected, arguments))
 
 
-def new_harness(seed: int | None = None) -> Harness:
-    """Creates a harness in a temporary directory. Its processes are killed when this program exits."""
-    binary = os.environ.get("ROSTER_BIN") or str(REPO_ROOT / "bin" / "roster")
-    if not os.access(binary, os.X_OK):
-        sys.exit(f"{binary} not found; run scripts/build or set ROSTER_BIN")
-    root = Path(tempfile.mkdtemp(prefix="roster-clients-"))
-    generate_stubs(REPO_ROOT / "proto", root / "stubs")
-    harness = Harness(os.path.realpath(binary), root, random.SystemRandom().randrange(10**6) if seed is None else seed)
-    atexit.register(harness.close)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    return harness
+def start_tls_cluster(harness: Harness) -> tuple[Cluster, dict]:
+    """Starts a cluster with TLS, and returns it and its TLS flags. It also allows plain text, for the harness."""
+    cluster = harness.new_cluster("tls")
+    subprocess.run([harness.binary, "cert", cluster.root / "certs", "node"], capture_output=True, check=True)
+    flags = {"tls": cluster.root / "certs" / "node", "tls_optional": True}
+    for server in cluster:
+        server.start(**flags)
+    cluster.wait_ready()
+    return cluster, flags
 
 
 def registry_state(cluster: Cluster) -> dict:

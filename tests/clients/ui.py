@@ -20,8 +20,9 @@ from playwright.sync_api import expect
 
 from prove.checks import CheckSkipped, assert_equal, check, poll, require
 from prove.client import batch_register, new_instance
+from prove.cluster import Server
 
-from .support import request, run_suite, url
+from .support import request, run_suite, start_tls_cluster, url
 from .ui_browser import PHONE, frame_watcher, new_page, painted_at, set_hidden, visit
 from .ui_sample import SCREENS, register_sample, write_screenshots
 
@@ -349,6 +350,27 @@ def register_all(server, instances: list) -> None:
     """Registers any number of permanent instances."""
     for start in range(0, len(instances), 1000):
         batch_register(server.node, instances[start : start + 1000], timeout=30)
+
+
+@check("learner-over-https")
+def learner_over_https(harness):
+    cluster, tls_flags = start_tls_cluster(harness)
+    learner = cluster.servers["n4"] = Server(cluster, "n4")
+    learner.start(initial_cluster=None, join=f"127.0.0.1:{cluster['n1'].peer_port}", **tls_flags)
+    cluster.wait_ready()
+    request(learner, "PUT", "/v1/services/web/a?permanent", RECORD).ok()
+    origin = f"https://{cluster['n1'].client_address}"
+    with new_page(harness, ignore_https_errors=True) as page:
+        page.goto(f"{origin}/ui/#/services/default/web")
+        expect(page.locator("main")).to_contain_text(f"curl '{origin}/v1/services/web")
+        page.goto(f"{origin}/ui/#/cluster")
+        card = page.locator(".member[data-role=learner]")
+        expect(card.get_by_role("link")).to_have_attribute("href", f"https://{learner.client_address}/ui/#/cluster")
+        learner.kill()
+        expect(page.locator(".member[data-role=unreachable]")).to_contain_text("learner")
+        for text in ("Healthy", "can lose 1 node", "3 of 3", "a quorum needs 2"):
+            expect(page.locator("main")).to_contain_text(text)
+    cluster.close()
 
 
 @check("many-services")

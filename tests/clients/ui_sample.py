@@ -9,8 +9,9 @@ from playwright.sync_api import expect
 from prove.checks import require
 from prove.client import grant_lease
 from prove.cluster import Server
+from prove.runner import new_harness
 
-from .support import new_harness, request
+from .support import request
 from .ui_browser import new_page, visit
 
 SCREENSHOT_MAX_BYTES = 150_000
@@ -75,7 +76,7 @@ def _instance(subnet: int, number: int, version: str) -> dict:
 
 def write_screenshots() -> None:
     """Replaces the screenshots in docs/images. Install fonts-inter and fonts-jetbrains-mono first."""
-    harness = new_harness()
+    harness = new_harness("clients")
     server = harness.healthy_cluster()["n1"]
     register_sample(server)
     shots = [(name, name, "light") for name in ("services", "service", "instance", "cluster")]

@@ -7,7 +7,11 @@
 - `client`: API stubs and error parsing
 - `view`: validation of watch streams
 - `load`: background clients that write or renew, and track what was acknowledged
+- `workload`: a mix of clients that counts failed calls, false expiries and lost events
+- `operations`: the documented procedures for operators, such as enabling TLS
 - `logs`: detection of unexpected log lines
+
+`day_in_the_life` is a separate program, which runs the procedures one after the other on the same cluster.
 """
 
 import importlib
@@ -25,6 +29,8 @@ CHECK_MODULES = (
     "full_disk",
     "hung_disk",
     "blocked_nodes",
+    "backup",
+    "secure",
     "tools",
 )
 

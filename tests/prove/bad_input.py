@@ -24,7 +24,7 @@ from .client import (
     stale_read,
     to_duration,
 )
-from .error_codes import expect_watch_error
+from .error_codes import expect_watch_error, promote, remove, transfer
 from .stubs import pb
 
 
@@ -307,6 +307,26 @@ def bad_selectors_and_options(harness):
     request = pb.ListRequest(selector=select_services("a"), page_size=-1)
     expect_invalid_field(node, lambda: node.registry.List(request), "page_size")
     return f"{len(cases) + len(reads) + 1} rejected with field paths"
+
+
+@check("bad-member-ids")
+def bad_member_ids(harness):
+    """Missing, negative and too many member ids are rejected, and the error names the field."""
+    cluster = harness.healthy_cluster()
+    node = cluster.follower().node
+    cases = [
+        ("member_ids", promote(node)),
+        ("member_ids", promote(node, *range(1, 11))),
+        ("member_ids[0]", promote(node, 0)),
+        ("member_ids[1]", promote(node, 1, -1)),
+        ("member_id", remove(node, 0)),
+        ("member_id", remove(node, -1)),
+        ("to_member_id", transfer(node, -1)),
+    ]
+    for path, call in cases:
+        expect_error(call, "INVALID_ARGUMENT", "INVALID_FIELD", outcome="not_applied", path=path)
+    assert_equal(list(cluster.members()), ["n1", "n2", "n3"], "members")
+    return f"{len(cases)} rejected with field paths"
 
 
 @check("bad-bytes-on-both-ports")

@@ -26,6 +26,8 @@ CHANNEL_OPTIONS = [
     ("grpc.min_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
+# grpcio also uses the minimum backoff as its connect timeout, and 50 ms is too short for a handshake on a busy machine.
+TLS_CHANNEL_OPTIONS = list({**dict(CHANNEL_OPTIONS), "grpc.min_reconnect_backoff_ms": 5000}.items())
 
 
 def to_duration(seconds: float) -> duration_pb2.Duration:
@@ -155,12 +157,16 @@ class _StubWithDeadline:
 
 
 class NodeClient:
-    """A client connected to one node."""
+    """A client connected to one node. It uses TLS if `ca` holds the certificates of the CAs to trust."""
 
-    def __init__(self, name: str, address: str):
+    def __init__(self, name: str, address: str, ca: bytes | None = None):
         self.name = name
         self.address = address
-        self.channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
+        self.ca = ca
+        if ca is None:
+            self.channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
+        else:
+            self.channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(ca), TLS_CHANNEL_OPTIONS)
         self.registry = _StubWithDeadline(pb.RegistryStub(self.channel))
         self.leases = _StubWithDeadline(pb.LeasesStub(self.channel))
         self.cluster = _StubWithDeadline(pb.ClusterStub(self.channel))

@@ -50,6 +50,19 @@ def child_env(**extra) -> dict:
     return {**clean, "RUST_BACKTRACE": "1", **extra}
 
 
+def run_cli(binary: str, endpoints: str, *args, timeout_s: float = 20.0) -> subprocess.CompletedProcess:
+    """Runs the `roster` CLI and waits for it to exit."""
+    return subprocess.run(
+        [binary, *map(str, args)],
+        env=child_env(ROSTER_ENDPOINTS=endpoints),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+    )
+
+
 class Process:
     """A process that writes its output to a file."""
 
@@ -116,12 +129,18 @@ class Server(Process):
         self.client_port = free_port()
         self.peer_port = free_port()
         self.advertised_port = free_port() if cluster.proxied else self.peer_port
+        self.flags: dict = {}  # overrides for every start; see `command`
         self.node: NodeClient | None = None
 
     @property
     def client_address(self) -> str:
         """Returns the host:port on which the node serves clients."""
         return f"127.0.0.1:{self.client_port}"
+
+    @property
+    def peer_address(self) -> str:
+        """Returns the host:port at which the other nodes reach the node."""
+        return f"127.0.0.1:{self.advertised_port}"
 
     def metric(self, name: str) -> int:
         """Returns the value of an integer metric."""
@@ -136,8 +155,9 @@ class Server(Process):
             "data_dir": self.data_dir,
             "client_addr": self.client_address,
             "peer_addr": f"127.0.0.1:{self.peer_port}",
-            "peer_advertise_addr": f"127.0.0.1:{self.advertised_port}" if self.cluster.proxied else None,
+            "peer_advertise_addr": self.peer_address if self.cluster.proxied else None,
             "initial_cluster": self.cluster.initial_cluster,
+            **self.flags,
             **overrides,
         }
         command = [self.cluster.binary, "server"]
@@ -151,9 +171,16 @@ class Server(Process):
     def start(self, **overrides) -> "Server":
         """Starts the node, and creates a client for it."""
         self.spawn(self.command(**overrides), child_env(ROSTER_LOG=self.cluster.log_level))
-        if self.node is None:
-            self.node = NodeClient(self.name, self.client_address)
+        self.connect()
         return self
+
+    def connect(self) -> None:
+        """Creates the node's client, or replaces it if the address or the trusted CAs have changed."""
+        ca = self.cluster.client_ca and self.cluster.client_ca.read_bytes()
+        if self.node is None or (self.node.address, self.node.ca) != (self.client_address, ca):
+            # Background clients may still use the previous client, so it stays open until the cluster is closed.
+            self.node = NodeClient(self.name, self.client_address, ca)
+            self.cluster.clients.append(self.node)
 
     def expect_start_failure(self, *keywords: str, timeout_s: float = 20.0, **overrides) -> str:
         """Starts the node and asserts that it exits with an error. Returns the last output line that contains one of
@@ -179,6 +206,11 @@ class Server(Process):
         code = self.wait(STOP_TIMEOUT_S)
         return code, time.monotonic() - started_at
 
+    def move(self) -> None:
+        """Gives the node new ports, which it uses from its next start. The cluster must not be proxied."""
+        self.client_port = free_port()
+        self.peer_port = self.advertised_port = free_port()
+
     def pause(self) -> None:
         """Pauses the node with SIGSTOP."""
         self.signal(signal.SIGSTOP)
@@ -197,7 +229,10 @@ class Cluster:
         self.proxied = proxied
         self.log_level = log_level
         self.servers = {f"n{i}": Server(self, f"n{i}") for i in range(1, size + 1)}
-        self.initial_cluster = ",".join(f"{s.name}=127.0.0.1:{s.advertised_port}" for s in self.servers.values())
+        self.initial_cluster = ",".join(f"{s.name}={s.peer_address}" for s in self.servers.values())
+        self.removed: list = []  # the servers that are no longer members
+        self.clients: list = []
+        self.client_ca: Path | None = None  # if set, clients use TLS and trust the CAs in this file
         self.proxy: PeerProxy | None = None
         if proxied:
             self.proxy = PeerProxy(lambda: {s.name: s.pid for s in self.servers.values() if s.alive})
@@ -223,6 +258,51 @@ class Cluster:
     def others(self, name: str) -> list:
         """Returns all servers except the one called `name`."""
         return [server for server in self if server.name != name]
+
+    def cli(self, *args) -> str:
+        """Runs a `roster` command that must succeed, and returns its output."""
+        tls = ["--ca", self.client_ca] if self.client_ca else []
+        result = run_cli(self.binary, self.endpoints, *args, *tls, timeout_s=70)
+        command = " ".join(map(str, args))
+        require(result.returncode == 0, f"`roster {command}` exited with {result.returncode}: {result.stderr.strip()}")
+        return result.stdout.strip()
+
+    def trust(self, ca: Path) -> None:
+        """Makes the clients use TLS, and trust the CAs that the file contains now."""
+        self.client_ca = ca
+        for server in self:
+            server.connect()
+
+    def add(self, name: str) -> Server:
+        """Adds a server without starting it. See `join`."""
+        self.servers[name] = Server(self, name)
+        return self[name]
+
+    def join(self, server: Server) -> Server:
+        """Starts a node that has no data with `--join`, and waits until it serves reads as a learner."""
+        server.flags.update(initial_cluster=None, join=",".join(s.peer_address for s in self.others(server.name)))
+        server.start()
+        self.wait_ready([server.name])
+        return server
+
+    def forget(self, server: Server) -> None:
+        """Stops treating a server as a member. Its log is still scanned."""
+        self.removed.append(self.servers.pop(server.name))
+
+    def members(self) -> dict:
+        """Returns the members according to the leader, by name."""
+        return {m.name: m for m in self.leader().node.cluster.ListMembers(pb.ListMembersRequest()).members}
+
+    def wait_for_addresses(self) -> None:
+        """Waits until the configuration holds the current addresses of all nodes."""
+        expected = {server.name: (server.peer_address, server.client_address) for server in self}
+
+        def is_current():
+            actual = {name: (member.peer_address, member.client_address) for name, member in self.members().items()}
+            assert_equal(actual, expected, "addresses")
+            return True
+
+        poll("the configuration holds the nodes' addresses", is_current, START_TIMEOUT_S)
 
     def start(self) -> "Cluster":
         """Starts all nodes, and waits until each serves linearizable reads."""
@@ -328,10 +408,10 @@ class Cluster:
 
     def close(self) -> None:
         """Kills all nodes and closes all connections."""
-        for server in self:
-            if server.node is not None:
-                server.node.close()
-                server.node = None
+        while self.clients:
+            self.clients.pop().close()
+        for server in (*self, *self.removed):
+            server.node = None
             server.kill()
         if self.proxy:
             self.proxy.close()

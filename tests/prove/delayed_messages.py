@@ -13,6 +13,7 @@ import grpc
 
 from .checks import CheckFailed, assert_equal, check, poll, require
 from .client import instance_key, new_instance, parse_error, register, select_services
+from .logs import NO_QUORUM_LOGS
 from .stubs import pb
 
 # Matches a gRPC frame containing a ForwardRequest with the fields seq, term and confirm_leader (an empty message).
@@ -166,7 +167,7 @@ def read_from_deposed_leader(cluster, id: str) -> str | None:
     return outcome if hit_race else None
 
 
-@check("old-acknowledgements-confirm-no-read", timeout_s=600)
+@check("old-acknowledgements-confirm-no-read", timeout_s=600, expected_logs=NO_QUORUM_LOGS)
 def old_acknowledgements_confirm_no_read(harness):
     """Acknowledgements sent before a read arrived must not confirm leadership for that read."""
     outcomes = []

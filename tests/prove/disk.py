@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import stat
 import subprocess
 import time
 from pathlib import Path
@@ -15,6 +16,7 @@ from .checks import CheckFailed, CheckSkipped, assert_equal, check, poll, requir
 from .client import list_all, new_instance, parse_error, register, select_services, stale_read
 from .cluster import call_in_parallel, is_unavailable
 from .load import BackgroundWriter, register_many
+from .logs import NO_QUORUM_LOGS
 
 # RocksDB's WAL consists of 32 KiB blocks. Each record starts with a 4-byte checksum, a 2-byte length and a 1-byte type.
 WAL_BLOCK_BYTES = 32 << 10
@@ -122,7 +124,7 @@ def swapped_data_directory_is_rejected(harness):
     return line
 
 
-@check("wiped-node-casts-no-vote", timeout_s=150)
+@check("wiped-node-casts-no-vote", timeout_s=150, expected_logs=NO_QUORUM_LOGS)
 def wiped_node_casts_no_vote(harness):
     """A node that has lost its data exits, even if its vote is needed for a quorum. Two wiped nodes don't bootstrap a
     new cluster."""
@@ -135,7 +137,8 @@ def wiped_node_casts_no_vote(harness):
     wiped_backup = wiped.data_dir.with_name(f"{wiped.name}-backup")
     wiped.data_dir.rename(wiped_backup)
     leader.kill()  # now the wiped node's vote would make a quorum
-    line = wiped.expect_start_failure("can't replace a member", timeout_s=20)
+    line = wiped.expect_start_failure("this node has no data", timeout_s=20)
+    require("roster cluster remove" in line and "--join" in line, f"the error doesn't say how to recover: {line}")
     responses = call_in_parallel([other], lambda s: register(s.node, new_instance("wiped", "y"), timeout=6))
     require(
         is_unavailable(responses[0], "NO_LEADER", "NO_QUORUM"),
@@ -189,6 +192,21 @@ def data_directory_is_locked(harness):
     )
     cluster.heal()
     return line
+
+
+@check("admin-socket-survives-kill")
+def admin_socket_survives_kill(harness):
+    """Only the owner can reach the admin socket. A node replaces the socket that a killed process has left behind."""
+    cluster = disk_cluster(harness)
+    server = cluster.follower()
+    server.kill()
+    require((server.data_dir / "admin.sock").is_socket(), "the data directory holds no admin socket")
+    assert_equal(oct(stat.S_IMODE(server.data_dir.stat().st_mode)), "0o700", "mode of the data directory")
+    cluster.heal()
+    process = harness.new_process("admin")
+    process.spawn([harness.binary, "cluster", "members", "--data-dir", server.data_dir])
+    require(process.wait(20) == 0 and server.peer_address in process.output(), f"the CLI prints {process.output()!r}")
+    return "the CLI reaches the restarted node through its data directory"
 
 
 class DiskImage:

@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import time
+from contextlib import closing
 
 import grpc
 from google.rpc import status_pb2
@@ -31,6 +32,7 @@ from .client import (
     select_services,
     stale_read,
 )
+from .logs import NO_QUORUM_LOGS
 from .stubs import pb
 
 REASONS_BY_CODE = {
@@ -39,7 +41,14 @@ REASONS_BY_CODE = {
     "NOT_FOUND": ("INSTANCE_NOT_FOUND", "LEASE_NOT_FOUND", "MEMBER_NOT_FOUND"),
     "ALREADY_EXISTS": ("LEASE_EXISTS",),
     "ABORTED": ("REVISION_MISMATCH", "PAGE_EXPIRED"),
-    "FAILED_PRECONDITION": ("FENCED", "LAST_VOTER", "MEMBERSHIP_IN_PROGRESS", "NOT_CAUGHT_UP"),
+    "FAILED_PRECONDITION": (
+        "FENCED",
+        "LAST_VOTER",
+        "MEMBERSHIP_IN_PROGRESS",
+        "NOT_CAUGHT_UP",
+        "QUORUM_AT_RISK",
+        "TOO_MANY_MEMBERS",
+    ),
     "OUT_OF_RANGE": ("REVISION_IN_FUTURE",),
     "RESOURCE_EXHAUSTED": ("TOO_MANY_INSTANCES", "TOO_MANY_LEASES", "TOO_MANY_WATCHES", "OVERLOADED", "DISK_FULL"),
     "DEADLINE_EXCEEDED": ("OUTCOME_UNKNOWN",),
@@ -47,10 +56,6 @@ REASONS_BY_CODE = {
     "PERMISSION_DENIED": ("NOT_ALLOWED",),
 }
 PLANNED_REASONS = {
-    "LAST_VOTER": "membership",
-    "MEMBERSHIP_IN_PROGRESS": "membership",
-    "NOT_CAUGHT_UP": "membership",
-    "MEMBER_NOT_FOUND": "membership",
     "TOKEN_INVALID": "tokens",
     "NOT_ALLOWED": "tokens",
 }
@@ -265,7 +270,7 @@ def error_cases_cluster(harness):
     return cluster
 
 
-@error_case("NO_LEADER")
+@error_case("NO_LEADER", expected_logs=NO_QUORUM_LOGS)
 def _trigger_no_leader(harness):
     """A minority returns NO_LEADER or NO_QUORUM, depending on when the node last heard from a leader."""
     cluster = error_cases_cluster(harness)
@@ -288,7 +293,7 @@ def _trigger_no_leader(harness):
         cluster.heal()
 
 
-@error_case("NO_QUORUM", outcome="not_applied")
+@error_case("NO_QUORUM", outcome="not_applied", expected_logs=NO_QUORUM_LOGS)
 def _trigger_no_quorum(harness):
     cluster = error_cases_cluster(harness)
     leader = cluster.leader()
@@ -386,7 +391,7 @@ def _trigger_leader_changed(harness):
         cluster.heal()
 
 
-@error_case("OVERLOADED", outcome="not_applied", timeout_s=90)
+@error_case("OVERLOADED", outcome="not_applied", timeout_s=90, expected_logs=NO_QUORUM_LOGS)
 def _trigger_overloaded(harness):
     """Sends more concurrent writes than a node can queue, while there is no quorum to commit them."""
     cluster = error_cases_cluster(harness)
@@ -481,6 +486,93 @@ def can_register(node, instance) -> bool:
     except grpc.RpcError:
         return False
     return True
+
+
+def promote(node, *member_ids: int):
+    """Returns a function that calls PromoteMembers."""
+    return lambda: node.cluster.PromoteMembers(pb.PromoteMembersRequest(member_ids=member_ids))
+
+
+def remove(node, member_id: int):
+    """Returns a function that calls RemoveMember."""
+    return lambda: node.cluster.RemoveMember(pb.RemoveMemberRequest(member_id=member_id))
+
+
+def transfer(node, member_id: int):
+    """Returns a function that calls TransferLeadership."""
+    return lambda: node.cluster.TransferLeadership(pb.TransferLeadershipRequest(to_member_id=member_id))
+
+
+@error_case("MEMBER_NOT_FOUND", outcome="not_applied")
+def _trigger_member_not_found(harness):
+    calls = [call(node, 987_654) for node in harness.healthy_cluster().nodes for call in (promote, transfer)]
+    return [expect_error(call, "NOT_FOUND", "MEMBER_NOT_FOUND") for call in calls]
+
+
+@error_case("LAST_VOTER", outcome="not_applied")
+def _trigger_last_voter(harness):
+    """A learner doesn't count as a successor."""
+    with closing(harness.new_cluster("last-voter", size=1).start()) as cluster:
+        voter_id = cluster.members()["n1"].member_id
+        cluster.join(cluster.add("n2"))
+        calls = [call for node in cluster.nodes for call in (remove(node, voter_id), transfer(node, 0))]
+        return [expect_error(call, "FAILED_PRECONDITION", "LAST_VOTER") for call in calls]
+
+
+@error_case("NOT_CAUGHT_UP", outcome="not_applied")
+def _trigger_not_caught_up(harness):
+    """A learner that was up to date when it died doesn't get a vote."""
+    with closing(harness.new_cluster("dead-learner", size=1).start()) as cluster:
+        learner = cluster.join(cluster.add("n2"))
+        learner_id = cluster.members()["n2"].member_id
+        learner.kill()
+        api_error = expect_error(promote(cluster["n1"].node, learner_id), "FAILED_PRECONDITION", "NOT_CAUGHT_UP")
+        require(api_error.metadata.get("lag", "").isdigit(), f"{api_error} doesn't report the lag")
+        register(cluster["n1"].node, new_instance("still-available", "x"), permanent=True)
+        return api_error
+
+
+@error_case("QUORUM_AT_RISK", outcome="not_applied")
+def _trigger_quorum_at_risk(harness):
+    """While one of three voters is dead, neither of the others can be removed."""
+    cluster = error_cases_cluster(harness)
+    leader, members = cluster.leader(), cluster.members()
+    dead, follower = cluster.others(leader.name)
+    dead.kill()
+    try:
+        calls = [remove(follower.node, members[server.name].member_id) for server in (follower, leader)]
+        return [expect_error(call, "FAILED_PRECONDITION", "QUORUM_AT_RISK") for call in calls]
+    finally:
+        cluster.heal()
+
+
+@error_case("MEMBERSHIP_IN_PROGRESS", outcome="not_applied", expected_logs=NO_QUORUM_LOGS)
+def _trigger_membership_in_progress(harness):
+    """The forced removal of a live voter can't complete while another voter is dead, so it blocks further changes."""
+    with closing(harness.new_cluster("blocked-change").start()) as cluster:
+        leader, members = cluster.leader(), cluster.members()
+        dead, follower = cluster.others(leader.name)
+        dead.kill()
+        request = pb.RemoveMemberRequest(member_id=members[follower.name].member_id, force=True)
+        removal = leader.node.cluster.RemoveMember.future(request)
+        local = pb.ListMembersRequest(local=True)
+        poll("the removal starts", lambda: leader.node.cluster.ListMembers(local).change_in_progress, 10)
+        second_change = remove(leader.node, members[dead.name].member_id)
+        api_error = expect_error(second_change, "FAILED_PRECONDITION", "MEMBERSHIP_IN_PROGRESS")
+        require(removal.exception() is not None, "a removal succeeded without a quorum of the remaining voters")
+        return api_error
+
+
+@error_case("TOO_MANY_MEMBERS", outcome="not_applied", timeout_s=120)
+def _trigger_too_many_members(harness):
+    """A cluster has at most 9 voters. The learners are stopped once they have joined, to save resources."""
+    with closing(harness.new_cluster("many-members", size=1).start()) as cluster:
+        for number in range(2, 11):
+            learner = cluster.join(cluster.add(f"n{number}"))
+            learner.kill()
+            cluster.forget(learner)
+        ids = [member.member_id for member in cluster.members().values() if member.role == pb.Member.LEARNER]
+        return expect_error(promote(cluster["n1"].node, *ids), "FAILED_PRECONDITION", "TOO_MANY_MEMBERS")
 
 
 @error_case("SHUTTING_DOWN")

@@ -26,6 +26,7 @@ from .client import (
 )
 from .cluster import call_in_parallel, is_unavailable
 from .load import BackgroundWriter, LeaseRenewer, register_many
+from .logs import NO_QUORUM_LOGS
 from .stubs import pb
 from .view import Watcher
 
@@ -143,7 +144,7 @@ def leases_survive_kill_of_leader(harness):
     return f"renewal gaps {gaps} ms (the first client was connected to the leader), 300 leases, 0 lost"
 
 
-@check("minority-returns-errors-and-ends-no-lease", timeout_s=150)
+@check("minority-returns-errors-and-ends-no-lease", timeout_s=150, expected_logs=NO_QUORUM_LOGS)
 def minority_returns_errors_and_ends_no_lease(harness):
     """Two of three nodes are killed. The remaining one returns errors within 5 s, serves stale reads with their age,
     and expires no leases. When the others are restarted, the cluster recovers."""
@@ -295,13 +296,13 @@ def wait_for_watch_error(stream) -> ApiError:
         return parse_error(error)
 
 
-@check("isolated-follower-reports-lost-quorum")
+@check("isolated-follower-reports-lost-quorum", expected_logs=NO_QUORUM_LOGS)
 def isolated_follower_reports_lost_quorum(harness):
     """A follower that is isolated from its peers reports that it has lost the quorum."""
     return check_isolated_node(harness, lambda cluster: cluster.follower())
 
 
-@check("isolated-leader-reports-lost-quorum")
+@check("isolated-leader-reports-lost-quorum", expected_logs=NO_QUORUM_LOGS)
 def isolated_leader_reports_lost_quorum(harness):
     """The leader is isolated from its followers, which elect a new leader."""
     return check_isolated_node(harness, lambda cluster: cluster.leader())

@@ -24,6 +24,7 @@ from .client import (
 from .disk import run_command
 from .failures import max_write_gap_ms
 from .load import BackgroundWriter, LeaseRenewer, stop_background_clients
+from .logs import NO_QUORUM_LOGS
 from .stubs import pb
 
 DISK_MIB = 256
@@ -39,6 +40,7 @@ RECOVERY_TIMEOUT_S = 30.0
 MAX_OUTAGE_MS = 3000
 STARTUP_WAIT_MESSAGE = "disk full: waiting for space before starting"
 EXPECTED_LOGS = {
+    **NO_QUORUM_LOGS,
     STARTUP_WAIT_MESSAGE: "the check starts a node on a full disk",
     "low disk space: free up space": "the check fills the disks",
     "disk full: log writes are paused": "the check fills a disk to the last byte",
@@ -49,34 +51,35 @@ EXPECTED_LOGS = {
 }
 
 
+def mount_small_disk(disk: Path, cleanup: ExitStack) -> Path:
+    """Mounts a small tmpfs at a new directory, until `cleanup` is closed. Skips the check if that isn't possible."""
+    if os.geteuid() != 0:
+        raise CheckSkipped("mounting small file systems needs root")
+    disk.mkdir()
+    try:
+        run_command("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=0700", "tmpfs", disk)
+    except CheckFailed as failed:
+        raise CheckSkipped(f"tmpfs can't be mounted here: {failed}") from None
+    cleanup.callback(run_command, "umount", disk)
+    return disk
+
+
 class SmallDiskCluster:
     """A running three-node cluster. The named nodes keep their data on small tmpfs mounts."""
 
     def __init__(self, harness, names):
-        if os.geteuid() != 0:
-            raise CheckSkipped("mounting small file systems needs root")
         self.cluster = harness.new_cluster("small-disks")
         self.mounted: dict = {}
         self._cleanup = ExitStack()
         try:
             for name in names:
-                self._mount(name)
+                self.mounted[name] = mount_small_disk(self.cluster.root / f"{name}-disk", self._cleanup)
+                self.cluster[name].data_dir = self.mounted[name] / "data"
             self._cleanup.callback(self.cluster.close)
             self.cluster.start()
         except BaseException:
             self.close()
             raise
-
-    def _mount(self, name: str) -> None:
-        disk = self.cluster.root / f"{name}-disk"
-        disk.mkdir()
-        try:
-            run_command("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=0700", "tmpfs", disk)
-        except CheckFailed as failed:
-            raise CheckSkipped(f"tmpfs can't be mounted here: {failed}") from None
-        self._cleanup.callback(run_command, "umount", disk)
-        self.mounted[name] = disk
-        self.cluster[name].data_dir = disk / "data"
 
     def close(self) -> None:
         """Stops the nodes and unmounts their disks. Continues even if a step fails."""

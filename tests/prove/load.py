@@ -15,17 +15,17 @@ from .stubs import pb
 # The per-attempt timeout. When it expires, the client tries another node.
 ATTEMPT_TIMEOUT_S = 2.0
 # All running client threads, tracked so that they can be stopped if a check fails midway.
-_running_clients: set = set()
+running_clients: set = set()
 
 
 def stop_background_clients() -> None:
     """Stops any client threads that a check has left running."""
-    for thread in list(_running_clients):
+    for thread in list(running_clients):
         try:
             thread.stop()
         except CheckFailed:
             pass  # the check has already failed
-        _running_clients.discard(thread)
+        running_clients.discard(thread)
 
 
 class BackgroundWriter(threading.Thread):
@@ -44,7 +44,7 @@ class BackgroundWriter(threading.Thread):
         self._stopped = threading.Event()
 
     def run(self):
-        _running_clients.add(self)
+        running_clients.add(self)
         node_index, number = 0, 0
         while not self._stopped.is_set():
             number += 1
@@ -78,7 +78,7 @@ class BackgroundWriter(threading.Thread):
         self._stopped.set()
         self.join(ATTEMPT_TIMEOUT_S + 5)
         require(not self.is_alive(), f"a call by {self.name} exceeded its deadline")
-        _running_clients.discard(self)
+        running_clients.discard(self)
         return self
 
     def max_gap_ms(self) -> float:
@@ -160,7 +160,7 @@ class LeaseRenewer(threading.Thread):
         self._node_index = 0
 
     def run(self):
-        _running_clients.add(self)
+        running_clients.add(self)
         stream = None
         while not self._stopped.is_set():
             node = self.nodes[self._node_index % len(self.nodes)]
@@ -207,7 +207,7 @@ class LeaseRenewer(threading.Thread):
         """Stops the thread."""
         self._stopped.set()
         self.join(10)
-        _running_clients.discard(self)
+        running_clients.discard(self)
         return self
 
     def max_gap_ms(self) -> float:

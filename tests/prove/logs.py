@@ -11,6 +11,10 @@ WARNING_OR_PANIC = re.compile(r"^\d{4}-\d\d-\d\dT\S+Z +(WARN|ERROR) |panicked at
 MAX_REPORTED_LINES = 3
 # Warnings that any check may see, because they depend on the load on the test machine.
 ALWAYS_EXPECTED_LOGS = {"the disk is slow: a log write is still pending": "fsync can take seconds on a busy machine"}
+# For the checks that can leave a node without a quorum for 10 s.
+NO_QUORUM_LOGS = {"no contact with a quorum": "the check leaves a node without a quorum"}
+# For the checks that remove a running node.
+REMOVAL_LOGS = {"this node was removed from its cluster": "the check removes a running node"}
 
 
 def unexpected_lines(text: str, expected: dict) -> list:

@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import time
+from contextlib import closing
 from pathlib import Path
 
 from .checks import CheckFailed, CheckSkipped, assert_equal, check, poll, require
@@ -14,6 +15,8 @@ from .client import list_all, new_instance, register, select_services
 from .cluster import free_port
 
 NOBODY_UID = 65534
+# A socket can't be copied.
+IGNORE_SOCKET = shutil.ignore_patterns("admin.sock")
 
 
 def unstarted_cluster(harness, name: str = "misconfigured"):
@@ -33,13 +36,14 @@ def start_without_own_name_in_initial_cluster(harness):
 
 @check("start-non-loopback-without-insecure")
 def start_non_loopback_without_insecure(harness):
-    """A node refuses to listen on a non-loopback address without `--insecure`."""
+    """A node refuses to listen on a non-loopback address without `--tls` or `--insecure`, and names both."""
     cluster = unstarted_cluster(harness)
     server = cluster["n1"]
     port = server.client_port
     line = server.expect_start_failure(
         "insecure", client_addr=f"0.0.0.0:{port}", client_advertise_addr=f"127.0.0.1:{port}"
     )
+    require("--tls" in line, f"the error doesn't suggest TLS: {line}")
     server.expect_start_failure(
         "insecure", peer_addr=f"0.0.0.0:{server.peer_port}", peer_advertise_addr=f"127.0.0.1:{server.peer_port}"
     )
@@ -131,9 +135,8 @@ def start_with_duplicate_name(harness):
     )
     own_entry = f"n1=127.0.0.1:{second.peer_port}"
     peers = ",".join(part for part in cluster.initial_cluster.split(",") if not part.startswith("n1="))
-    lines.append(
-        second.expect_start_failure("can't replace a member", "already", initial_cluster=f"{own_entry},{peers}")
-    )
+    lines.append(second.expect_start_failure("this node has no data", initial_cluster=f"{own_entry},{peers}"))
+    lines.append(second.expect_start_failure("already a voter", initial_cluster=None, join=cluster["n2"].peer_address))
     assert_available(cluster)
     duplicate_cluster.close()
     return " | ".join(lines)
@@ -157,7 +160,7 @@ def start_with_data_of_another_cluster(harness):
     home_cluster["n2"].kill()
     backup = home_cluster["n2"].data_dir.with_name("n2-backup")
     home_cluster["n2"].data_dir.rename(backup)
-    shutil.copytree(foreign_cluster["n2"].data_dir, home_cluster["n2"].data_dir)
+    shutil.copytree(foreign_cluster["n2"].data_dir, home_cluster["n2"].data_dir, ignore=IGNORE_SOCKET)
     server = home_cluster["n2"].start()
     message = wait_for_cluster_mismatch_error(server, home_cluster, 20)
     assert_equal(
@@ -174,6 +177,63 @@ def start_with_data_of_another_cluster(harness):
     foreign_cluster.close()
     home_cluster.close()
     return f"new node: {line} | data of another cluster: {message}"
+
+
+@check("start-next-to-node-of-another-cluster")
+def start_next_to_node_of_another_cluster(harness):
+    """A member restarts although a node of another cluster has taken over the address of one of its peers."""
+    cluster, other = harness.new_cluster("home").start(), harness.new_cluster("other", size=1)
+    with closing(cluster), closing(other):
+        cluster["n3"].kill()
+        address = cluster["n3"].peer_address
+        other["n1"].flags.update(peer_addr=address, initial_cluster=f"n1={address}")
+        other.start()
+        cluster["n2"].kill()
+        cluster["n2"].start()
+        cluster.wait_ready(["n1", "n2"])
+        assert_available(cluster, ["n1", "n2"])
+        assert_equal(list_all(other.nodes[0])[1], {}, "records of the other cluster")
+    return "the member rejoined, and the other cluster is unchanged"
+
+
+@check("start-at-new-addresses")
+def start_at_new_addresses(harness):
+    """A moved node updates its addresses, even if it is needed for the quorum. So do all nodes at once, given each
+    other's new addresses."""
+    with closing(harness.new_cluster("moved").start()) as cluster:
+        dead, moved = cluster.others(cluster.leader().name)
+        dead.kill()
+        moved.kill()
+        moved.move()
+        moved.start()
+        cluster.wait_ready([moved.name])
+        cluster.heal()
+        cluster.wait_for_addresses()
+        for server in cluster:
+            server.kill()
+            server.move()
+        cluster.initial_cluster = ",".join(f"{server.name}={server.peer_address}" for server in cluster)
+        cluster.start().wait_for_addresses()
+        assert_available(cluster)
+        cluster.assert_same_state()
+    return "one node moved while another was dead, then all three moved at once"
+
+
+@check("start-with-damaged-backup")
+def start_with_damaged_backup(harness):
+    """A node refuses to restore a missing, truncated or corrupt backup. Only the node listed first may restore."""
+    file = harness.new_dir("backups") / "roster.backup"
+    harness.healthy_cluster().cli("snapshot", "save", file)
+    with closing(unstarted_cluster(harness)) as cluster:
+        lines = [cluster["n2"].expect_start_failure("first", restore=file)]
+        data = file.read_bytes()
+        middle = len(data) // 2
+        for damaged in (data[:-1], data[:middle] + bytes([data[middle] ^ 1]) + data[middle + 1 :]):
+            file.write_bytes(damaged)
+            lines.append(cluster["n1"].expect_start_failure(file.name, restore=file))
+        file.unlink()
+        lines.append(cluster["n1"].expect_start_failure(file.name, restore=file))
+    return " | ".join(lines).replace(f"{file.parent}/", "")
 
 
 def wait_for_cluster_mismatch_error(server, cluster, timeout_s: float) -> str:

@@ -9,21 +9,33 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import struct
 import threading
 from typing import Callable
 
 CHUNK_BYTES = 64 << 10
+NETLINK_SOCK_DIAG = 4
+NETLINK_HEADER = struct.Struct("=IHHII")
+NLM_F_REQUEST = 1
+SOCK_DIAG_BY_FAMILY = 20
+# The offset of `idiag_inode` in `struct inet_diag_msg`.
+INODE_OFFSET = 68
 
 
 def socket_inode(local_port: int, remote_port: int) -> str | None:
-    """Returns the inode of the loopback socket with these ports, from /proc/net/tcp."""
-    expected = (f"{local_port:04X}", f"{remote_port:04X}")
-    with open("/proc/net/tcp", encoding="ascii") as table:
-        for line in table.readlines()[1:]:
-            columns = line.split()
-            if (columns[1].split(":")[1], columns[2].split(":")[1]) == expected:
-                return columns[9]
-    return None
+    """Returns the inode of the loopback socket with these ports. Uses sock_diag(7), because reading /proc/net/tcp is so
+    slow that the check-ins of nodes without a quorum would stall the proxy."""
+    loopback, all_states, no_cookie = socket.inet_aton("127.0.0.1"), 0xFFFFFFFF, b"\xff" * 8
+    request = struct.pack("=BBxxI", socket.AF_INET, socket.IPPROTO_TCP, all_states)
+    request += struct.pack("!HH16s16s4x", local_port, remote_port, loopback, loopback) + no_cookie
+    header = NETLINK_HEADER.pack(NETLINK_HEADER.size + len(request), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST, 0, 0)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as netlink:
+        netlink.send(header + request)
+        response = netlink.recv(4096)
+    if NETLINK_HEADER.unpack_from(response)[1] != SOCK_DIAG_BY_FAMILY:
+        return None
+    return str(struct.unpack_from("=I", response, NETLINK_HEADER.size + INODE_OFFSET)[0])
 
 
 def owns_socket(pid: int, inode: str) -> bool:
@@ -167,6 +179,9 @@ class PeerProxy:
 
     async def _serve(self, target: str, target_port: int, reader, writer) -> None:
         dialer = self._find_dialer(writer) or "?"
+        if dialer == target:
+            # A node that checks in also calls its own address. The two directions need different names.
+            dialer = f"{target} (caller)"
         outbound, inbound = (dialer, target), (target, dialer)
         connection = Connection(dialer, target)
         self._connections.append(connection)

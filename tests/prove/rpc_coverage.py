@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import grpc
 from google.protobuf import descriptor_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from .checks import CheckFailed, assert_equal, check, http_get, require
+from .checks import CheckFailed, assert_equal, check, http_get, poll, require
 from .client import (
     CALL_TIMEOUT_S,
     WatchStream,
@@ -19,6 +21,7 @@ from .client import (
     select_services,
     to_duration,
 )
+from .logs import REMOVAL_LOGS
 from .stubs import pb
 
 # The v1 and v1alpha reflection services use the same message types.
@@ -320,6 +323,48 @@ def _test_list_members(node):
     require(len({m.member_id for m in members}) == 3, "duplicate member ids")
 
 
+def member_ids(node) -> dict:
+    """Returns the ids of the members, by name."""
+    return {m.name: m.member_id for m in node.cluster.ListMembers(pb.ListMembersRequest()).members}
+
+
+@rpc_test("Cluster/PromoteMembers")
+def _test_promote_members(node):
+    """Voters are ignored, so that the call is safe to retry."""
+    response = check_header(node.cluster.PromoteMembers(pb.PromoteMembersRequest(member_ids=member_ids(node).values())))
+    assert_equal([m.role for m in response.members], [pb.Member.VOTER] * 3, "roles")
+    require(not response.change_in_progress, "change_in_progress is set")
+
+
+@rpc_test("Cluster/RemoveMember")
+def _test_remove_member(node):
+    """Unknown members are ignored, so that the call is safe to retry."""
+    response = check_header(node.cluster.RemoveMember(pb.RemoveMemberRequest(member_id=987_654)))
+    assert_equal([m.name for m in response.members], ["n1", "n2", "n3"], "members")
+
+
+@rpc_test("Cluster/TransferLeadership")
+def _test_transfer_leadership(node):
+    """Moves the leadership to the node that is called, and then to any other."""
+    request = pb.TransferLeadershipRequest(to_member_id=member_ids(node)[node.name])
+    assert_equal(node.cluster.TransferLeadership(request).leader, node.name, "leader")
+    poll(f"{node.name} is the leader", lambda: node.status().role == "leader", 5)
+    successor = node.cluster.TransferLeadership(pb.TransferLeadershipRequest()).leader
+    require(successor in member_ids(node).keys() - {node.name}, f"the successor of {node.name} is {successor!r}")
+    poll(f"{node.name} follows {successor}", lambda: node.status().leader == successor, 5)
+
+
+@rpc_test("Cluster/SaveSnapshot")
+def _test_save_snapshot(node):
+    revision = register(node, new_instance("rpc-backup", node.name), permanent=True).header.revision
+    first, *others = node.cluster.SaveSnapshot(pb.SaveSnapshotRequest(), timeout=CALL_TIMEOUT_S)
+    require(check_header(first).header.revision >= revision, "the backup is older than an acknowledged write")
+    require(first.instances > 0, "instances is not set")
+    require(not any(part.HasField("header") for part in others), "a later message has a header")
+    sizes = [len(part.data) for part in (first, *others)]
+    require(0 < max(sizes) <= 1 << 20, f"the largest part has {max(sizes)} bytes")
+
+
 @rpc_test("Cluster/GetSettings")
 def _test_get_settings(node):
     response = check_header(node.cluster.GetSettings(pb.GetSettingsRequest()))
@@ -362,6 +407,31 @@ def every_rpc_works_on_every_node(harness):
             except grpc.RpcError as error:
                 raise CheckFailed(f"{method} at {node.name}: {parse_error(error)}") from error
     return f"{len(reflected)} RPCs on 3 nodes"
+
+
+@check("every-node-changes-members", expected_logs=REMOVAL_LOGS)
+def every_node_changes_members(harness):
+    """A learner, a follower and the leader can each be asked to promote or remove a member, including themselves."""
+    with closing(harness.new_cluster("members").start()) as cluster:
+
+        def roles(response):
+            return {m.name: pb.Member.Role.Name(m.role) for m in response.members}
+
+        learner = cluster.join(cluster.add("n4"))
+        ids = member_ids(learner.node)
+        assert_equal(cluster.members()["n4"].role, pb.Member.LEARNER, "role after joining")
+        response = learner.node.cluster.PromoteMembers(pb.PromoteMembersRequest(member_ids=[ids["n4"]]))
+        assert_equal(roles(response), dict.fromkeys(ids, "VOTER"), "roles after the promotion")
+        for caller in (cluster.follower, cluster.leader):
+            removed = cluster.leader()
+            response = caller().node.cluster.RemoveMember(pb.RemoveMemberRequest(member_id=ids[removed.name]))
+            assert_equal(removed.wait(20), 0, f"exit code of the removed node {removed.name}")
+            cluster.forget(removed)
+            assert_equal(roles(response), dict.fromkeys(cluster.servers, "VOTER"), "roles after a removal")
+        assert_equal(removed.start().wait(20), 0, "exit code of a removed node that is started again")
+        assert_equal(removed.output().count("was removed from its cluster"), 2, "warnings about the removal")
+        cluster.assert_same_state()
+    return "a learner promoted itself; a follower and the leader each removed the leader, which exited with 0"
 
 
 @check("health-service-reports-status")

@@ -59,8 +59,8 @@ class Harness:
 
     def unexpected_logs(self, expected: dict) -> list:
         """Returns the unexpected log lines of all processes since the last call."""
-        processes = [server for cluster in self._clusters for server in cluster] + self._processes
-        return self._log_scanner.scan([process.log for process in processes], expected)
+        servers = [server for cluster in self._clusters for server in (*cluster, *cluster.removed)]
+        return self._log_scanner.scan([process.log for process in servers + self._processes], expected)
 
     def new_process(self, name: str):
         """Creates a process without starting it. It is killed when the run finishes."""
@@ -126,20 +126,25 @@ def main() -> int:
 
         return self_test.main()
 
+    harness = new_harness("prove", arguments.seed)
+    print(f"# seed {harness.seed}, binary {harness.binary}", flush=True)
+    return run_all(harness, selected, arguments)
+
+
+def new_harness(name: str, seed: int | None = None) -> Harness:
+    """Creates a harness in a temporary directory. Its processes are killed when this program exits."""
     binary = os.environ.get("ROSTER_BIN") or str(REPO_ROOT / "bin" / "roster")
     if not os.access(binary, os.X_OK):
-        print(f"prove: {binary} not found; run scripts/build or set ROSTER_BIN", file=sys.stderr)
-        return 2
-    seed = arguments.seed if arguments.seed is not None else random.SystemRandom().randrange(10**6)
-    root = Path(tempfile.mkdtemp(prefix="roster-prove-"))
+        print(f"{name}: {binary} not found; run scripts/build or set ROSTER_BIN", file=sys.stderr)
+        sys.exit(2)
+    root = Path(tempfile.mkdtemp(prefix=f"roster-{name}-"))
     root.chmod(0o755)
     generate_stubs(REPO_ROOT / "proto", root / "stubs")
-    harness = Harness(os.path.realpath(binary), root, seed)
+    harness = Harness(os.path.realpath(binary), root, random.SystemRandom().randrange(10**6) if seed is None else seed)
     atexit.register(harness.close)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     signal.signal(signal.SIGALRM, raise_time_limit_exceeded)
-    print(f"# seed {seed}, binary {binary}", flush=True)
-    return run_all(harness, selected, arguments)
+    return harness
 
 
 def run_all(harness: Harness, selected, arguments) -> int:

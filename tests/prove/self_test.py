@@ -4,6 +4,7 @@ injected violation. The proxy must cut and heal links. The other helpers must wo
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -218,9 +219,23 @@ while True:
 
 
 @test
-def proxy_cuts_and_heals_individual_links():
-    import os
+def proxy_connects_a_node_to_itself():
+    listen = free_port()
+    with socket.create_server(("127.0.0.1", free_port())) as listener:
+        proxy = PeerProxy(lambda: {"n1": os.getpid()})
+        try:
+            proxy.add("n1", listen, listener.getsockname()[1])
+            with socket.create_connection(("127.0.0.1", listen), timeout=5) as caller, listener.accept()[0] as callee:
+                callee.settimeout(5)
+                for sender, receiver in ((caller, callee), (callee, caller)):
+                    sender.sendall(b"hello")
+                    assert_equal(receiver.recv(100), b"hello", "forwarded bytes")
+        finally:
+            proxy.close()
 
+
+@test
+def proxy_cuts_and_heals_individual_links():
     target, listen = free_port(), free_port()
     echo = subprocess.Popen([sys.executable, "-c", ECHO_SERVER_SCRIPT, str(target)])
     # This process is n1, the echo server is n2, and there is no n3.
@@ -310,7 +325,6 @@ def torn_tail_is_an_incomplete_record():
 
 @test
 def disk_image_keeps_only_synced_data():
-    import os
     import shutil
 
     if os.geteuid() != 0 or not shutil.which("losetup"):

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -14,7 +15,7 @@ from pathlib import Path
 from . import go_client
 from .checks import CheckFailed, CheckSkipped, assert_equal, check, http_get, poll, require
 from .client import NodeClient, instance_key, list_all, new_instance, register, select_services
-from .cluster import Process, child_env, free_port
+from .cluster import Process, child_env, free_port, run_cli
 from .stubs import pb
 
 DEFAULT_TTL_S = 15.0
@@ -41,19 +42,6 @@ while True:
         os.abort()
     time.sleep(0.02)
 """
-
-
-def run_cli(harness, endpoints: str, *args, timeout_s: float = 20.0) -> subprocess.CompletedProcess:
-    """Runs the `roster` CLI and waits for it to exit."""
-    return subprocess.run(
-        [harness.binary, *args],
-        env=child_env(ROSTER_ENDPOINTS=endpoints),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
 
 
 class DevCluster:
@@ -116,7 +104,7 @@ def dev_runs_three_nodes(harness):
     members = n2.cluster.ListMembers(pb.ListMembersRequest()).members
     assert_equal(len(members), 3, "members")
     assert_equal(len({node.status().header.node for node in cluster.nodes}), 3, "distinct nodes behind the three ports")
-    result = run_cli(harness, cluster.endpoints, "cluster", "status")
+    result = run_cli(harness.binary, cluster.endpoints, "cluster", "status")
     assert_equal(result.returncode, 0, f"exit code of `roster cluster status` ({result.stderr.strip()})")
     for member in members:
         require(member.name in result.stdout, f"`roster cluster status` doesn't show {member.name}: {result.stdout}")
@@ -129,7 +117,7 @@ def commands_have_documented_output(harness):
     cluster = dev_cluster(harness)
 
     def run(code: int, *args, contains: str = ""):
-        result = run_cli(harness, cluster.endpoints, *args)
+        result = run_cli(harness.binary, cluster.endpoints, *args)
         description = f"`roster {' '.join(args)}`: {result.stdout.strip()[-150:]!r} {result.stderr.strip()[-150:]!r}"
         assert_equal(result.returncode, code, f"exit code of {description}")
         require(contains in result.stdout, f"{description} doesn't contain {contains!r}")
@@ -168,20 +156,28 @@ def commands_have_documented_output(harness):
     run(0, "wait", "cli", "--count", "1")
     run(0, "services", contains="cli")
     run(0, "namespaces", contains="default")
+    header, *rows = (re.split(r"  +", line) for line in run(0, "cluster", "members").stdout.splitlines())
+    assert_equal(header, ["NODE", "ID", "ROLE", "LAG", "LAST CONTACT", "VERSION", "CLIENT", "PEER"], "member columns")
+    assert_equal(sorted(row[2] for row in rows), ["leader", "voter", "voter"], "roles")
+    assert_equal([row[6] for row in rows], cluster.addresses, "client addresses")
+    require(all(row[3].isdigit() and row[5] != "-" for row in rows), f"a lag or a version is missing: {rows}")
+    follower = next(row[0] for row in rows if row[2] == "voter")
+    run(0, "cluster", "transfer", follower, contains=f"{follower} is the leader")
+    run(1, "cluster", "remove", "no-such-node")
     run(0, "health")
     run(0, "health", "--ready")
     run(0, "deregister", "cli", "a")
     run(1, "get", "cli", "a")
     run(2, "no-such-command")
     run(2, "register", "cli", "--ttl", "soon")
-    not_found = run_cli(harness, cluster.endpoints, "get", "cli", "a", "-o", "json")
+    not_found = run_cli(harness.binary, cluster.endpoints, "get", "cli", "a", "-o", "json")
     error = json.loads(not_found.stderr)
     assert_equal((error["code"], error["reason"]), ("NOT_FOUND", "INSTANCE_NOT_FOUND"), "the error as JSON")
     require({"message", "outcome", "details"} <= error.keys(), f"the JSON error is missing keys; got {sorted(error)}")
-    unreachable = run_cli(harness, f"127.0.0.1:{free_port()}", "list", "cli", "--timeout", "3s")
+    unreachable = run_cli(harness.binary, f"127.0.0.1:{free_port()}", "list", "cli", "--timeout", "3s")
     assert_equal(unreachable.returncode, 3, f"exit code without a connection ({unreachable.stderr.strip()})")
     check_closed_pipe(harness, cluster)
-    return "15 commands, exit codes 0, 1, 2, 3"
+    return "18 commands, exit codes 0, 1, 2, 3"
 
 
 def check_closed_pipe(harness, cluster) -> None:
@@ -227,9 +223,9 @@ def dev_exits_after_sigint(harness):
 class RunProcess:
     """A `roster run` process that supervises the `CHILD_SCRIPT` script."""
 
-    def __init__(self, harness, endpoints: str, name: str, *flags):
+    def __init__(self, harness, endpoints: str, name: str, *flags, port: int | None = None):
         self.work_dir = harness.new_dir(f"run-{name}")
-        self.service, self.port = f"run-{name}", free_port()
+        self.service, self.port = f"run-{name}", port or free_port()
         child = self.work_dir / "child.py"
         child.write_text(CHILD_SCRIPT)
         self.process: Process = harness.new_process(f"run-{name}")
@@ -448,6 +444,29 @@ def run_starts_child_without_registry(harness):
         cluster.close()
 
 
+@check("run-refuses-port-that-is-already-open")
+def run_refuses_port_that_is_already_open(harness):
+    """If another program listens on the port, `roster run` starts and registers nothing, unless told otherwise."""
+    cluster = harness.healthy_cluster()
+    with socket.create_server(("127.0.0.1", free_port())) as listener:
+        port = listener.getsockname()[1]
+        refused = RunProcess(harness, cluster.endpoints, "port-taken", port=port)
+        allowed = RunProcess(harness, cluster.endpoints, "port-shared", "--allow-open-port", port=port)
+        try:
+            assert_equal(refused.process.wait(10), 1, "exit code")
+            message = refused.process.output().strip()
+            require(f"port {port} is already in use" in message, f"the error omits the cause: {message!r}")
+            require(not (refused.work_dir / "pid").exists(), "the child was started")
+            assert_equal(refused.status(cluster.nodes[0]), "absent", "status of the instance")
+            allowed.wait_for_status(cluster.nodes[0], "UP")
+            allowed.send_to_child("stop")
+            allowed.assert_deregistered(cluster.nodes[0], 7)
+        finally:
+            refused.kill()
+            allowed.kill()
+    return message
+
+
 @check("go-client-works", timeout_s=240)
 def go_client_works(harness):
     """A Go program with generated stubs can register an instance, keep it alive, list it and watch it."""
@@ -478,7 +497,7 @@ def run_registers_http_servers(harness):
             )
             runs.append((process, port))
         poll("all three servers are UP", lambda: len(list_all(node, select_services("web", serving=True))[1]) == 3, 15)
-        resolved = run_cli(harness, cluster.endpoints, "resolve", "web").stdout.split()
+        resolved = run_cli(harness.binary, cluster.endpoints, "resolve", "web").stdout.split()
         assert_equal(sorted(resolved), sorted(f"127.0.0.1:{port}" for _, port in runs), "`roster resolve`")
         for address in resolved:
             with http_get(f"http://{address}/") as response:

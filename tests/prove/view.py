@@ -210,6 +210,11 @@ class View:
             return records
 
 
+def differing_keys(actual: dict, expected: dict) -> set:
+    """Returns the keys that are missing from one of two sets of records, or whose records differ."""
+    return {key for key in actual.keys() | expected.keys() if actual.get(key) != expected.get(key)}
+
+
 def describe_difference(actual: dict, expected: dict) -> str:
     """Returns a one-line summary of how two sets of records differ, or an empty string if they are equal."""
     parts = []

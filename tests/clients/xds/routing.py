@@ -10,8 +10,8 @@ from prove.checks import assert_equal, check, poll, require
 from prove.cluster import free_port
 from prove.stubs import pb
 
-from ..mesh import TIMEOUT_S
-from ..support import CURL, request
+from ..mesh import TIMEOUT_S, Mesh
+from ..support import CURL, request, start_tls_cluster
 from .support import (
     CLIENT_PROBLEM_LOG,
     add_instance,
@@ -150,3 +150,14 @@ def invalid_target_fails_with_a_reason(harness):
         require(first.error and "[NAMESPACE/]SERVICE[:PORT]" in first.error, f"first call: {first}")
         require(duration_s < IMMEDIATELY_S, f"the first call took {duration_s:.1f} s")
     return first.error
+
+
+@check("tls")
+def client_connects_with_tls(harness):
+    cluster, tls_flags = start_tls_cluster(harness)
+    with Mesh(harness, cluster, f"localhost:{cluster['n1'].client_port}") as mesh:
+        mesh.ca_file = tls_flags["tls"] / "ca.crt"
+        mesh.start_greeter("secure", "a")
+        mesh.wait_for_statuses("secure", a="UP")
+        mesh.start_xds_caller("secure").wait_for_greeters("a")
+    cluster.close()
