@@ -5,6 +5,9 @@
 #
 # The binary needs only libc, libgcc and libstdc++ (for RocksDB), which every Debian image has. No packages are
 # installed, so the second command needs no network.
+#
+# The node runs as user 7400, which must be able to read the files for --tls and --restore. The image has no root
+# certificates, so `roster` needs --ca for TLS. With ROSTER_DATA_DIR set, it uses the node's admin socket instead.
 
 ARG BASE=debian:12-slim
 ARG BUILDER=rust:1-bookworm

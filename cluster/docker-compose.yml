@@ -3,19 +3,30 @@
 #   docker compose -f cluster/docker-compose.yml up --build     (the first run compiles Roster, which takes a while)
 #
 # Clients on this machine connect to 127.0.0.1:7400, 7401 and 7402 (change them with ROSTER_N1_PORT … ROSTER_N3_PORT).
-# Containers on the same network connect to n1:7400, n2:7400 and n3:7400. Nothing is encrypted or authenticated yet,
-# hence --insecure. Publish the ports beyond this machine only on a trusted network.
+# Containers on the same network connect to n1:7400, n2:7400 and n3:7400. Nothing is encrypted or authenticated, so
+# publish the ports beyond this machine only on a trusted network. docker-compose.tls.yml adds TLS.
+#
+# To replace a node whose volume is lost, see docs/integrations.md.
 
 x-node: &node
   image: ${ROSTER_IMAGE:-roster:local}
   build:
     context: ..
     dockerfile: cluster/Dockerfile
+  environment:
+    # Also makes `roster` in the container use the node's admin socket.
+    ROSTER_DATA_DIR: /var/lib/roster
+    ROSTER_INITIAL_CLUSTER: n1=n1:7500,n2=n2:7500,n3=n3:7500
+    # Lets a node with an empty volume join the running cluster, once its predecessor has been removed.
+    ROSTER_JOIN: n1:7500,n2:7500,n3:7500
+    ROSTER_INSECURE: "true"
+  # This also restarts a removed node, which exits again at once. `on-failure` wouldn't, but it also wouldn't start the
+  # nodes after a reboot.
   restart: unless-stopped
   stop_grace_period: 15s
   healthcheck:
     # Checks liveness, not readiness: restarting a healthy node that has lost its quorum doesn't help.
-    test: ["CMD", "/opt/roster/roster", "health", "--endpoints", "127.0.0.1:7400", "--timeout", "3s"]
+    test: ["CMD", "/opt/roster/roster", "health", "--timeout", "3s"]
     interval: 5s
     timeout: 5s
     retries: 3
@@ -26,30 +37,27 @@ services:
     <<: *node
     hostname: n1
     command: >-
-      server --name n1 --data-dir /var/lib/roster --insecure
+      server --name n1
       --client-addr 0.0.0.0:7400 --client-advertise-addr n1:7400
       --peer-addr 0.0.0.0:7500 --peer-advertise-addr n1:7500
-      --initial-cluster n1=n1:7500,n2=n2:7500,n3=n3:7500
     ports: ["127.0.0.1:${ROSTER_N1_PORT:-7400}:7400"]
     volumes: ["n1:/var/lib/roster"]
   n2:
     <<: *node
     hostname: n2
     command: >-
-      server --name n2 --data-dir /var/lib/roster --insecure
+      server --name n2
       --client-addr 0.0.0.0:7400 --client-advertise-addr n2:7400
       --peer-addr 0.0.0.0:7500 --peer-advertise-addr n2:7500
-      --initial-cluster n1=n1:7500,n2=n2:7500,n3=n3:7500
     ports: ["127.0.0.1:${ROSTER_N2_PORT:-7401}:7400"]
     volumes: ["n2:/var/lib/roster"]
   n3:
     <<: *node
     hostname: n3
     command: >-
-      server --name n3 --data-dir /var/lib/roster --insecure
+      server --name n3
       --client-addr 0.0.0.0:7400 --client-advertise-addr n3:7400
       --peer-addr 0.0.0.0:7500 --peer-advertise-addr n3:7500
-      --initial-cluster n1=n1:7500,n2=n2:7500,n3=n3:7500
     ports: ["127.0.0.1:${ROSTER_N3_PORT:-7402}:7400"]
     volumes: ["n3:/var/lib/roster"]
 

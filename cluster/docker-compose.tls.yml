@@ -1,0 +1,49 @@
+# The cluster of docker-compose.yml with TLS. Both files use the same ports and data volumes.
+#
+#   export COMPOSE_FILE=cluster/docker-compose.tls.yml
+#   docker compose up -d --build
+#   docker compose exec -T n1 cat /etc/roster-tls/ca.crt >ca.crt
+#   roster cluster status --ca ca.crt
+#
+# TLS doesn't authenticate clients: anyone who can reach a client port can still do everything.
+
+x-node: &node
+  # A node that starts before its certificate exists exits, and is restarted.
+  depends_on: [certs]
+  environment:
+    ROSTER_TLS: /etc/roster-tls
+    ROSTER_INSECURE: "false"
+
+services:
+  # Creates the CA on its first run, renews the nodes' certificates on every run, and exits. The certificates are valid
+  # for a year. Only this service mounts the CA's key.
+  certs:
+    image: ${ROSTER_IMAGE:-roster:local}
+    build:
+      context: ..
+      dockerfile: cluster/Dockerfile
+    user: root
+    network_mode: none
+    entrypoint: [sh, -c, "roster cert /certs n1=n1 n2=n2 n3=n3 && chown -R roster /certs/n1 /certs/n2 /certs/n3"]
+    volumes: ["ca:/certs", "n1-tls:/certs/n1", "n2-tls:/certs/n2", "n3-tls:/certs/n3"]
+  n1:
+    <<: *node
+    extends: {file: docker-compose.yml, service: n1}
+    volumes: ["n1-tls:/etc/roster-tls:ro"]
+  n2:
+    <<: *node
+    extends: {file: docker-compose.yml, service: n2}
+    volumes: ["n2-tls:/etc/roster-tls:ro"]
+  n3:
+    <<: *node
+    extends: {file: docker-compose.yml, service: n3}
+    volumes: ["n3-tls:/etc/roster-tls:ro"]
+
+volumes:
+  ca:
+  n1:
+  n1-tls:
+  n2:
+  n2-tls:
+  n3:
+  n3-tls:
