@@ -42,15 +42,20 @@ def run(name, command, work_dir):
     return result.stdout
 
 
-def check_output(name, expected, actual):
-    """Exits unless the output matches."""
+def matches(expected, actual):
+    """Returns True if the output of a command is the expected one."""
 
     def normalize(text):
         text = re.sub(r"(?m) [0-9.]+m?s *$", " AGE", text)
         return re.sub(" +", " ", re.sub(r"revision [0-9]+", "revision N", text)).strip()
 
     pattern = ".*".join(re.escape(part) for part in normalize(expected).split("…"))
-    if not re.fullmatch(pattern, normalize(actual)):
+    return re.fullmatch(pattern, normalize(actual)) is not None
+
+
+def check_output(name, expected, actual):
+    """Exits unless the output matches."""
+    if not matches(expected, actual):
         sys.exit(f"FAIL readme_{name}: the README shows\n{expected}\nbut the output is\n{actual}")
 
 
