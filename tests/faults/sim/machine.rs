@@ -48,6 +48,8 @@ const MOVE_PORT_STEP: u16 = 10;
 pub(super) const CLIENT_PORT: u16 = 7402;
 /// The maximum number of HTTP/2 streams on a client's connection.
 const STREAMS_MAX: u32 = 1_024;
+/// The time after which the operator gives a waiting node the members' current addresses. All of them may have moved.
+const JOIN_PATIENCE: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// A shared handle to a simulated host, which outlives crashes of the node that runs on it.
 #[derive(Clone)]
@@ -251,15 +253,16 @@ impl Machine {
     async fn run_process(&self, restart_count: u64) -> Result<String, String> {
         let peers = Peers::new(self.node_name(), Handle::current(), self.streams.connector(&self.name));
         let service = self.serve_peers(peers.nonce()).await.map_err(error_text)?;
-        let seeds: Arc<[String]> = self.seeds().as_slice().into();
+        let mut seeds: Arc<[String]> = self.seeds().as_slice().into();
         let own = Addresses {
             peer: self.peer_address(),
             client: format!("{}:{CLIENT_PORT}", self.name),
         };
-        if self.id().is_none() {
-            match peers.join(&seeds, &own, self.settings.format).await {
-                Ok((_, id)) => self.with_replica(|replica| replica.id = Some(id.0)),
-                Err(error) => return Ok(format!("cannot join: {error}")),
+        while self.id().is_none() {
+            match tokio::time::timeout(JOIN_PATIENCE, peers.join(&seeds, &own, self.settings.format)).await {
+                Ok(Ok((_, id))) => self.with_replica(|replica| replica.id = Some(id.0)),
+                Ok(Err(error)) => return Ok(format!("cannot join: {error}")),
+                Err(_) => seeds = self.seeds().as_slice().into(),
             }
         }
         let node = match self.start(restart_count, &service, peers).await {
