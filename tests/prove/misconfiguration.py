@@ -186,6 +186,8 @@ def start_next_to_node_of_another_cluster(harness):
     with closing(cluster), closing(other):
         cluster["n3"].kill()
         address = cluster["n3"].peer_address
+        # An empty node wouldn't found a cluster at an address that another cluster calls.
+        other.start()["n1"].kill()
         other["n1"].flags.update(peer_addr=address, initial_cluster=f"n1={address}")
         other.start()
         cluster["n2"].kill()
