@@ -4,7 +4,7 @@
 //! The public API's message types are in the `roster-api` crate. This script generates:
 //! 1. the server stubs for the public API, whose most frequent responses carry pre-encoded records (`wire::raw`);
 //! 2. the internal message types for log entries, snapshots and peer communication;
-//! 3. the messages and the server stub of xDS.
+//! 3. the messages and the server stubs of xDS and of etcd's API.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -84,6 +84,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         .out_dir(out)
         .btree_map(".")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
-        .compile_fds(protox::compile(["envoy/xds.proto"], ["proto"])?)?;
+        .compile_fds(protox::compile(["envoy/xds.proto", "etcd/rpc.proto"], ["proto"])?)?;
     Ok(())
 }

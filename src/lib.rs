@@ -2,16 +2,20 @@
 //!
 //! `ARCHITECTURE.md` describes the modules and their data flow. Each module imports only from lower layers.
 
-#[cfg(feature = "server")]
+pub mod agent;
+pub mod allowed_hosts;
 mod blocking;
 pub mod cli;
 #[cfg(feature = "server")]
 pub mod config;
+mod file_limit;
 mod health_check;
 #[cfg(feature = "server")]
 pub mod http;
 pub mod lease_clock;
+mod listen;
 pub mod model;
+pub mod mount;
 #[cfg(feature = "server")]
 pub mod node;
 #[cfg(feature = "server")]
@@ -27,9 +31,7 @@ pub mod server;
 pub mod service;
 #[cfg(feature = "server")]
 pub mod storage;
-#[cfg(feature = "server")]
 pub mod telemetry;
-#[cfg(feature = "server")]
 mod throttle;
 #[cfg(feature = "server")]
 pub mod transport;

@@ -14,7 +14,9 @@ use super::{
     session::Session,
     values::parse_duration,
 };
-use crate::health_check::{Health, HealthCheck, ProbeSpec, Publisher, REASON_KEY, apply_health};
+use crate::health_check::{
+    FALL_DEFAULT, Health, HealthCheck, ProbeSpec, Publisher, REASON_KEY, RISE_DEFAULT, apply_health,
+};
 
 const CHECK_DURATION_MIN: Duration = Duration::from_millis(10);
 const CHECK_DURATION_MAX: Duration = Duration::from_secs(3_600);
@@ -34,10 +36,10 @@ pub(super) struct CheckArgs {
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_check_duration, requires = "check")]
     check_timeout: Duration,
     /// Number of consecutive failures after which the instance is DOWN
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = count_parser(), requires = "check")]
+    #[arg(long, value_name = "N", default_value_t = FALL_DEFAULT, value_parser = count_parser(), requires = "check")]
     check_fall: u32,
     /// Number of consecutive successes after which the instance is UP
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = count_parser(), requires = "check")]
+    #[arg(long, value_name = "N", default_value_t = RISE_DEFAULT, value_parser = count_parser(), requires = "check")]
     check_rise: u32,
 }
 
@@ -52,12 +54,11 @@ impl CheckArgs {
             )));
         }
         let no_port = || Failure::Usage("this --check needs a TCP port: add --port".into());
+        let probe = spec.resolve(address, &instance.ports).ok_or_else(no_port)?;
         Ok(Some(HealthCheck {
-            probe: spec.resolve(address, &instance.ports).ok_or_else(no_port)?,
-            interval: self.check_interval,
-            timeout: self.check_timeout,
             fall: self.check_fall,
             rise: self.check_rise,
+            ..HealthCheck::new(probe, self.check_interval, self.check_timeout)
         }))
     }
 }

@@ -86,6 +86,18 @@ async fn print_status(session: &mut Session) -> Result<(), Failure> {
         session.output.flush()?;
         session.output.print_note(warning);
     }
+    let statuses = nodes.iter().filter_map(|node| node.result.as_ref().ok());
+    if statuses
+        .map(|status| &status.mounts_hash)
+        .collect::<BTreeSet<_>>()
+        .len()
+        > 1
+    {
+        let warning =
+            "the nodes have different mounts, so etcd clients see different keys: compare their --config files";
+        session.output.flush()?;
+        session.output.print_note(warning);
+    }
     // Succeed if any node responded. Errors from the other nodes have already been printed.
     match nodes.into_iter().map(|node| node.result).reduce(Result::or) {
         Some(Err(error)) => Err(error.into()),

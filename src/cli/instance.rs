@@ -115,7 +115,7 @@ impl InstanceArgs {
 
 /// Returns the local IP address used to reach the first routable endpoint. If no endpoint is routable, returns the last
 /// error.
-async fn local_address(endpoints: &Endpoints) -> Result<IpAddr, String> {
+pub(super) async fn local_address(endpoints: &Endpoints) -> Result<IpAddr, String> {
     let mut last_error = String::new();
     for endpoint in endpoints.as_slice() {
         match local_address_for(endpoint).await {

@@ -5,6 +5,7 @@
 //!
 //! The `failure` module defines the exit codes, and `roster --help` documents them.
 
+mod agent;
 mod bench;
 #[cfg(feature = "server")]
 mod cert;
@@ -90,6 +91,7 @@ enum Command {
     Server(Box<crate::server::ServerOptions>),
     #[cfg(feature = "server")]
     Dev(crate::server::DevOptions),
+    Agent(Box<agent::AgentArgs>),
     Register(Box<RegisterArgs>),
     Run(Box<RunArgs>),
     Deregister(DeregisterArgs),
@@ -133,16 +135,21 @@ Examples:
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    let Arguments { global, command } = Arguments::parse();
-    let output = match &command {
-        // A server must not block on standard error if the pipe is full.
-        #[cfg(feature = "server")]
-        Command::Server(_) | Command::Dev(_) => {
-            let stderr = io::LineWriter::new(crate::telemetry::Stderr);
-            Output::new(global.output, io::stdout(), stderr)
-        }
-        _ => Output::new(global.output, io::BufWriter::new(io::stdout()), io::stderr()),
+    let Arguments { mut global, command } = Arguments::parse();
+    let output = if command.is_daemon() {
+        // A daemon must not block on standard error if the pipe is full.
+        Output::new(
+            global.output,
+            io::stdout(),
+            io::LineWriter::new(crate::telemetry::Stderr),
+        )
+    } else {
+        Output::new(global.output, io::BufWriter::new(io::stdout()), io::stderr())
     };
+    if matches!(command, Command::Agent(_)) {
+        // The agent's directory is its own, and has no admin socket.
+        global.data_dir = None;
+    }
     let mut session = Session::new(global, output);
     let result = command.run(&mut session);
     match result.and_then(|code| session.output.flush().map(|()| code)) {
@@ -155,6 +162,15 @@ pub fn main() -> ExitCode {
 }
 
 impl Command {
+    fn is_daemon(&self) -> bool {
+        match self {
+            #[cfg(feature = "server")]
+            Self::Server(_) | Self::Dev(_) => true,
+            Self::Agent(_) => true,
+            _ => false,
+        }
+    }
+
     fn calls_cluster(&self) -> bool {
         match self {
             #[cfg(feature = "server")]
@@ -177,6 +193,7 @@ impl Command {
             Self::Server(options) => server::run(*options, &mut session.output),
             #[cfg(feature = "server")]
             Self::Dev(options) => server::run_dev(&options, &mut session.output),
+            Self::Agent(args) => block_on(args.run(session)),
             Self::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Arguments::command(), "roster", &mut script);

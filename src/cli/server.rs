@@ -29,12 +29,20 @@ pub(super) fn run_dev(options: &DevOptions, output: &mut Output) -> Result<(), F
     print_result
 }
 
-fn print_endpoints(output: &mut Output, DevCluster { endpoints, ca }: &DevCluster) -> Result<(), Failure> {
+fn print_endpoints(output: &mut Output, cluster: &DevCluster) -> Result<(), Failure> {
+    let DevCluster {
+        endpoints,
+        ca,
+        protocols,
+    } = cluster;
     let ca = ca.as_ref().map(|path| path.to_string_lossy());
     if output.is_json() {
         let mut object = json!({ "endpoints": endpoints });
         if let Some(ca) = ca {
             object["ca"] = ca.into();
+        }
+        for (name, address) in protocols {
+            object[name] = address.as_str().into();
         }
         output.print_line(&object.to_string())?;
     } else {
@@ -45,6 +53,9 @@ fn print_endpoints(output: &mut Output, DevCluster { endpoints, ca }: &DevCluste
         if let Some(endpoint) = endpoints.first() {
             let scheme = if ca.is_some() { "" } else { "http://" };
             output.print_note(&format!("the web UI is at {scheme}{endpoint}/ui/"));
+        }
+        for (name, address) in protocols {
+            output.print_note(&format!("{name} clients connect to {address}"));
         }
         output.print_note("the cluster is ready; press Ctrl-C to stop it");
     }

@@ -33,7 +33,7 @@ pub(super) struct GlobalArgs {
     /// ROSTER_DATA_DIR, if no endpoints are set]
     // The variable isn't bound here, because `roster dev` would inherit the value.
     #[arg(long, global = true, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    pub(super) data_dir: Option<PathBuf>,
     /// Namespace to use [default: default]
     #[arg(long, short, global = true, value_name = "NAME", env = "ROSTER_NAMESPACE")]
     namespace: Option<String>,

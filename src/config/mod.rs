@@ -6,13 +6,15 @@
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use crate::{
+    allowed_hosts::AllowedHosts,
     model::{
         NodeName,
         limits::{MEMBERS_MAX, VOTERS_MAX},
     },
+    mount::{MountConfig, Mounts},
     raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
     transport::TlsConfig,
     wire::text::parse_duration,
@@ -33,9 +35,10 @@ pub struct Settings {
     /// Directory for the log and the snapshots; created if missing
     #[arg(long, env = "ROSTER_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Address to listen on for clients [default: 127.0.0.1:7400]
-    #[arg(long, env = "ROSTER_CLIENT_ADDR", value_name = "HOST:PORT")]
-    pub client_addr: Option<String>,
+    /// Address to listen on for clients; repeat it for more ports, such as etcd's 2379 [default: 127.0.0.1:7400]
+    #[arg(long, env = "ROSTER_CLIENT_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
+    #[serde(deserialize_with = "one_or_many")]
+    pub client_addr: Option<Vec<String>>,
     /// Address to listen on for the other nodes [default: 127.0.0.1:7500]
     #[arg(long, env = "ROSTER_PEER_ADDR", value_name = "HOST:PORT")]
     pub peer_addr: Option<String>,
@@ -90,6 +93,9 @@ pub struct Settings {
     /// Log one JSON object per line
     #[arg(long, env = "ROSTER_LOG_JSON", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub log_json: Option<bool>,
+    /// The `[[mounts]]` of the file.
+    #[arg(skip)]
+    pub mounts: Option<Vec<MountConfig>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -129,6 +135,8 @@ pub struct Config {
     pub name: NodeName,
     pub data_dir: PathBuf,
     pub client: PortConfig,
+    /// Further ports with the same services as `client`. They aren't advertised.
+    pub other_clients: Vec<PortConfig>,
     pub peer: PortConfig,
     /// The names and peer addresses of the initial nodes. Without `join`, an empty list means a single-node cluster.
     pub initial_cluster: Vec<(NodeName, String)>,
@@ -141,8 +149,8 @@ pub struct Config {
     pub tls: Option<TlsConfig>,
     /// True if the node may listen on addresses other than loopback.
     pub allows_remote: bool,
-    /// The additional host names that HTTP requests may use, in lower case.
-    pub allowed_hosts: Vec<String>,
+    pub allowed_hosts: AllowedHosts,
+    pub mounts: Mounts,
     pub timings: Timings,
     /// The growth of the Raft log that triggers a snapshot. If the last snapshot is larger, its size is the threshold
     /// instead.
@@ -185,6 +193,7 @@ impl Settings {
             log_kept_entries: self.log_kept_entries.or(fallback.log_kept_entries),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
+            mounts: self.mounts.or(fallback.mounts),
         }
     }
 
@@ -197,11 +206,14 @@ impl Settings {
         let Some(data_dir) = self.data_dir.clone() else {
             return invalid("data-dir", "is required, for example --data-dir /var/lib/roster");
         };
-        let client = PortConfig {
+        let client_port = |listen: &str| PortConfig {
             setting: "client-addr",
-            listen: self.client_addr.as_deref().unwrap_or(CLIENT_ADDR_DEFAULT).to_owned(),
+            listen: listen.to_owned(),
             advertise: self.client_advertise_addr.clone(),
         };
+        let mut clients = self.client_addr.iter().flatten().map(|listen| client_port(listen));
+        let client = clients.next().unwrap_or_else(|| client_port(CLIENT_ADDR_DEFAULT));
+        let other_clients: Vec<_> = clients.collect();
         let peer = PortConfig {
             setting: "peer-addr",
             listen: self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT).to_owned(),
@@ -210,7 +222,9 @@ impl Settings {
         let tls = self.tls_config()?;
         // With `--tls-optional`, the peer port still accepts anyone.
         let allows_remote = tls.as_ref().is_some_and(|tls| !tls.is_optional) || self.insecure == Some(true);
-        client.validate("client-advertise-addr", allows_remote)?;
+        for port in [&client].into_iter().chain(&other_clients) {
+            port.validate("client-advertise-addr", allows_remote)?;
+        }
         peer.validate("peer-advertise-addr", allows_remote)?;
         let limit = |setting, value: Option<u64>, default| match value.unwrap_or(default) {
             ..COMPACTION_SETTING_MIN => invalid(setting, format!("must be at least {COMPACTION_SETTING_MIN}")),
@@ -221,6 +235,7 @@ impl Settings {
             name,
             data_dir,
             client,
+            other_clients,
             peer,
             initial_cluster: initial_cluster.transpose()?.unwrap_or_default(),
             join: self.join.as_deref().map(parse_join).transpose()?.unwrap_or_default(),
@@ -228,12 +243,9 @@ impl Settings {
             restore: self.restore.clone(),
             tls,
             allows_remote,
-            allowed_hosts: self
-                .allowed_host
-                .iter()
-                .flatten()
-                .map(|host| parse_allowed_host(host))
-                .collect::<Result<_, _>>()?,
+            allowed_hosts: AllowedHosts::parse(self.allowed_host.iter().flatten())
+                .or_else(|error| invalid("allowed-host", error))?,
+            mounts: Mounts::new(self.mounts.clone().unwrap_or_default()).or_else(|error| invalid("config", error))?,
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
             log_kept_entries: limit("log-kept-entries", self.log_kept_entries, LOG_KEPT_ENTRIES)?,
@@ -355,13 +367,18 @@ fn parse_name(setting: &'static str, text: &str) -> Result<NodeName, ConfigError
     NodeName::parse(text).or_else(|error| invalid(setting, format!("{text:?} {error}")))
 }
 
-fn parse_allowed_host(text: &str) -> Result<String, ConfigError> {
-    let host = text.trim_end_matches('.').to_ascii_lowercase();
-    if host.is_empty() || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
-        let reason = format!("invalid host {text:?}: expected a name without a port, such as roster.internal");
-        return invalid("allowed-host", reason);
+/// Reads a string or an array of strings.
+fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a string or an array of strings")]
+    enum Strings {
+        One(String),
+        Many(Vec<String>),
     }
-    Ok(host)
+    Ok(Some(match Strings::deserialize(deserializer)? {
+        Strings::One(text) => vec![text],
+        Strings::Many(texts) => texts,
+    }))
 }
 
 fn parse_initial_cluster(text: &str) -> Result<Vec<(NodeName, String)>, ConfigError> {
@@ -513,14 +530,14 @@ mod tests {
             ),
             (
                 Settings {
-                    client_addr: Some("192.0.2.1:7400".into()),
+                    client_addr: Some(vec!["192.0.2.1:7400".into()]),
                     ..settings("n1", "n1=127.0.0.1:7500")
                 },
                 "--client-addr: 192.0.2.1:7400 is not a loopback address",
             ),
             (
                 Settings {
-                    client_addr: Some("127.0.0.1:70000".into()),
+                    client_addr: Some(vec!["127.0.0.1:7400".into(), "127.0.0.1:70000".into()]),
                     ..settings("n1", "n1=127.0.0.1:7500")
                 },
                 "--client-addr",

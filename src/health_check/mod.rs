@@ -7,12 +7,16 @@ mod probe;
 mod publish;
 mod tracker;
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, pin::pin, time::Duration};
 
 use rand::Rng as _;
-use tokio::time::{Instant, sleep_until};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep_until, timeout},
+};
 
-use self::tracker::Tracker;
+use self::{probe::NO_FILE_DESCRIPTORS, tracker::Tracker};
 pub(crate) use self::{
     probe::{Probe, ProbeSpec},
     publish::{Publisher, REASON_KEY, apply_health},
@@ -20,6 +24,13 @@ pub(crate) use self::{
 
 /// The first interval between the probes of a starting instance. It doubles until it reaches the normal interval.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const FALL_DEFAULT: u32 = 2;
+pub(crate) const RISE_DEFAULT: u32 = 1;
+/// A probe that hangs gives up its permit after this long, so that it can't stop all other checks.
+const PERMIT_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Limits the number of probes that a process runs at a time.
+static PROBES: Semaphore = Semaphore::const_new(256);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Health {
@@ -30,7 +41,7 @@ pub(crate) enum Health {
     Down(String),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HealthCheck {
     pub(crate) probe: Probe,
     pub(crate) interval: Duration,
@@ -42,14 +53,36 @@ pub(crate) struct HealthCheck {
 }
 
 impl HealthCheck {
+    pub(crate) fn new(probe: Probe, interval: Duration, timeout: Duration) -> Self {
+        Self {
+            probe,
+            interval,
+            timeout,
+            fall: FALL_DEFAULT,
+            rise: RISE_DEFAULT,
+        }
+    }
+
+    async fn probe_once(&self) -> Result<(), String> {
+        let permit = PROBES.acquire().await;
+        let mut probe = pin!(self.probe.run(self.timeout));
+        if let Ok(result) = timeout(PERMIT_TIME_MAX, &mut probe).await {
+            return result;
+        }
+        drop(permit);
+        probe.await
+    }
+
     /// Probes the instance, starting immediately, and calls `on_change` whenever its health changes.
     pub(crate) async fn run(&self, mut on_change: impl FnMut(&Health)) -> Infallible {
         let mut tracker = Tracker::new(self.fall, self.rise);
         let mut startup_interval = STARTUP_INTERVAL;
         loop {
             let started_at = Instant::now();
-            let result = self.probe.run(self.timeout).await;
-            if tracker.record(result, Instant::now()) {
+            let result = self.probe_once().await;
+            // That says nothing about the instance.
+            let is_own_failure = result.as_ref().is_err_and(|reason| reason == NO_FILE_DESCRIPTORS);
+            if !is_own_failure && tracker.record(result, Instant::now()) {
                 on_change(tracker.health());
             }
             let mut interval = self.interval;

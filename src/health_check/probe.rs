@@ -6,7 +6,11 @@ use http::{Request, Uri, header};
 use hyper_util::rt::TokioIo;
 use roster_api::v1;
 use roster_client::host_port;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, kill_process_group},
+};
+use serde::{Deserialize, Serialize};
 use tokio::{
     net::TcpStream,
     process::{Child, Command},
@@ -15,6 +19,7 @@ use tonic::{Code, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
+pub(super) const NO_FILE_DESCRIPTORS: &str = "no file descriptors";
 const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
 
 /// A probe as the user wrote it. It may leave the host and the port to the instance.
@@ -107,7 +112,8 @@ impl ProbeSpec {
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Probe {
     /// Succeeds if the address accepts a connection.
     Tcp { address: String },
@@ -139,6 +145,7 @@ impl Probe {
 async fn connect(address: &str) -> Result<TcpStream, String> {
     TcpStream::connect(address).await.map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".into(),
+        _ if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => NO_FILE_DESCRIPTORS.into(),
         _ => failed("cannot connect")(error),
     })
 }

@@ -2,33 +2,26 @@
 //!
 //! A page can't read responses from another origin, because Roster sends no CORS headers. It can only write with a
 //! request that needs no preflight, which is a POST of a form or of plain text, so a POST must be JSON or Protobuf.
-//! That leaves DNS rebinding, where the page's own host name starts to resolve to a node. The `Host` header reveals
-//! that.
+//! That leaves DNS rebinding, which [`AllowedHosts`] prevents.
 
-use std::net::IpAddr;
-
-use http::{HeaderValue, StatusCode, header, request::Parts, uri::Authority};
+use http::{StatusCode, request::Parts};
 
 use super::{
     error::{Error, Result},
     grpc, media_type,
 };
 use crate::{
+    allowed_hosts::{AllowedHosts, host_name, requested_host},
     service::Api,
     wire::{ApiError, Reason, v1},
 };
 
 /// Rejects a request unless its host is an IP address, `localhost`, one of `allowed_hosts`, or a member's client host.
-pub(super) async fn check_host(head: &Parts, allowed_hosts: &[String], api: &Api) -> Result<()> {
-    let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes());
-    // Browsers always send a host.
-    let Some(authority) = authority.or(head.headers.get(header::HOST).map(HeaderValue::as_bytes)) else {
+pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: &Api) -> Result<()> {
+    let host = requested_host(head).map_err(|reason| Error::invalid("Host", reason))?;
+    let Some(host) = host.filter(|host| !allowed_hosts.contains(host)) else {
         return Ok(());
     };
-    let host = host_name(authority).ok_or_else(|| Error::invalid("Host", "must be HOST or HOST:PORT"))?;
-    if host.parse::<IpAddr>().is_ok() || host == "localhost" || allowed_hosts.contains(&host) {
-        return Ok(());
-    }
     let request = v1::ListMembersRequest { local: true };
     let response: v1::ListMembersResponse = grpc::call(api, "Cluster/ListMembers", &request).await?;
     let mut member_hosts = response
@@ -41,13 +34,6 @@ pub(super) async fn check_host(head: &Parts, allowed_hosts: &[String], api: &Api
     let message =
         format!("host {host:?} is not allowed: use an IP address, or start the node with --allowed-host {host}");
     Err(Error::rejected(ApiError::new(Reason::NotAllowed, message)))
-}
-
-/// Returns the host of `HOST[:PORT]` in lower case, without brackets or a trailing dot.
-fn host_name(authority: &[u8]) -> Option<String> {
-    let authority = Authority::try_from(authority).ok()?;
-    let host = authority.host().trim_start_matches('[').trim_end_matches([']', '.']);
-    Some(host.to_ascii_lowercase())
 }
 
 pub(super) fn require_json(head: &Parts) -> Result<()> {

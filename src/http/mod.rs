@@ -36,7 +36,6 @@ mod writes;
 
 use std::{
     convert::Infallible,
-    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -52,7 +51,7 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use self::error::{Error, Result};
-use crate::{quota::Quota, service::Api};
+use crate::{allowed_hosts::AllowedHosts, quota::Quota, service::Api};
 
 /// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
 const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
@@ -62,17 +61,17 @@ const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 pub struct ClientPort {
     api: Api,
     monitoring: Router,
-    allowed_hosts: Arc<[String]>,
+    allowed_hosts: AllowedHosts,
     event_streams: Quota,
 }
 
 impl ClientPort {
     /// Creates the service. `monitoring` serves `/livez`, `/readyz` and `/metrics`.
-    pub fn new(api: Api, monitoring: Router, allowed_hosts: &[String], event_streams: Quota) -> Self {
+    pub fn new(api: Api, monitoring: Router, allowed_hosts: AllowedHosts, event_streams: Quota) -> Self {
         Self {
             api,
             monitoring,
-            allowed_hosts: allowed_hosts.into(),
+            allowed_hosts,
             event_streams,
         }
     }

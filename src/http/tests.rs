@@ -32,7 +32,12 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
     let request = headers
         .iter()
         .fold(request, |request, (name, value)| request.header(*name, *value));
-    let port = ClientPort::new(Api::default(), Router::new(), &["roster.example".into()], Quota::new(1));
+    let port = ClientPort::new(
+        Api::default(),
+        Router::new(),
+        AllowedHosts::parse(["roster.example"]).unwrap(),
+        Quota::new(1),
+    );
     let response = port.oneshot(request.body(body.into()).unwrap()).await.unwrap();
     let status = response.status();
     let body = axum::body::to_bytes(Body::new(response.into_body()), usize::MAX)

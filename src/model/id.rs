@@ -60,6 +60,11 @@ u64_newtype! {
 }
 
 impl Revision {
+    /// Converts a revision from an API. A negative one counts as 0.
+    pub fn from_i64(revision: i64) -> Self {
+        Self(revision.try_into().unwrap_or(0))
+    }
+
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)

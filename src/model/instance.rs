@@ -100,6 +100,11 @@ impl InstanceSpec {
         }
     }
 
+    /// Returns the host of the first port, for protocols that know only one endpoint for each instance.
+    pub fn host(&self) -> &str {
+        self.ports.first().map_or(&self.address, |port| self.host_of(port))
+    }
+
     /// Returns the protobuf-encoded size of the spec. Empty strings are omitted, but the weight is always encoded.
     ///
     /// The calculation assumes that all field numbers are below 16, so that each field tag takes one byte. A field with

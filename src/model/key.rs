@@ -24,6 +24,10 @@ impl InstanceKey {
     pub fn new(namespace: Namespace, service: ServiceName, id: InstanceId) -> Self {
         Self(Arc::new(KeyParts { namespace, service, id }))
     }
+
+    pub fn service_key(&self) -> ServiceKey {
+        (self.namespace.clone(), self.service.clone())
+    }
 }
 
 impl Deref for InstanceKey {

@@ -50,6 +50,7 @@ pub use self::{
 pub use crate::raft::{Configuration, MembershipError};
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName, Position, Revision, Selector, Term},
+    mount::Mounts,
     peer::Peers,
     raft::{Leadership, Raft},
     registry::State,
@@ -72,6 +73,7 @@ pub struct NodeParts {
     pub quorum_timeout: Duration,
     /// The delay before a format upgrade. Always [`FORMAT_UPGRADE_DELAY`], except in tests.
     pub format_delay: Duration,
+    pub mounts: Mounts,
 }
 
 /// A handle to a running node; cheap to clone.
@@ -264,6 +266,10 @@ impl Node {
 
     pub fn raft(&self) -> &Raft {
         &self.0.parts.raft
+    }
+
+    pub(crate) fn mounts(&self) -> &Mounts {
+        &self.0.parts.mounts
     }
 
     pub(crate) fn peers(&self) -> &Arc<Peers> {

@@ -97,30 +97,36 @@ pub struct Peers {
     runtime: Handle,
     connector: Connector,
     connect_timeout: Duration,
+    uses_tls: bool,
     pub(super) identity: OnceLock<(ClusterId, NodeId)>,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
 }
 
 impl Peers {
     pub fn new(name: NodeName, runtime: Handle, connector: Connector) -> Arc<Self> {
-        Self::with_timeout(name, runtime, connector, CONNECT_TIMEOUT)
+        Self::build(name, runtime, connector, false)
     }
 
     pub(crate) fn with_tls(name: NodeName, runtime: Handle, tls: Tls) -> Arc<Self> {
         let connector = peer_connector(tls, CONNECT_TIMEOUT);
-        Self::with_timeout(name, runtime, connector, CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT)
+        Self::build(name, runtime, connector, true)
     }
 
-    fn with_timeout(name: NodeName, runtime: Handle, connector: Connector, connect_timeout: Duration) -> Arc<Self> {
+    fn build(name: NodeName, runtime: Handle, connector: Connector, uses_tls: bool) -> Arc<Self> {
         Arc::new(Self {
             name,
             nonce: rand::random(),
             runtime,
             connector,
-            connect_timeout,
+            connect_timeout: CONNECT_TIMEOUT + if uses_tls { HANDSHAKE_TIMEOUT } else { Duration::ZERO },
+            uses_tls,
             identity: OnceLock::new(),
             peers: Mutex::default(),
         })
+    }
+
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.uses_tls
     }
 
     /// Returns the random number that identifies this process. The node's Hello responses must contain it.

@@ -1,26 +1,32 @@
 //! `roster dev`: runs a whole cluster in one process, for trying Roster out and for testing code that uses it.
 
 use std::{
+    convert::Infallible,
     fs,
     io::{self, Write as _},
-    net::TcpListener,
+    net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use futures_util::future::{join_all, try_join_all};
-use tokio_util::sync::CancellationToken;
+use roster_api::transport::Connector;
+use roster_client::{Client, Options};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{RunningNode, ServerError, parse_log_filter, run_process};
 use crate::{
-    config::{Config, ConfigError, Settings},
-    model::limits::VOTERS_MAX,
+    agent::{self, Agent},
+    config::{Config, ConfigError, PortConfig, Settings},
+    model::{Namespace, limits::VOTERS_MAX},
     storage::DataDir,
     transport::{Authority, CA_FILE, NODE_VALIDITY, TlsConfig},
 };
 
 const PEER_PORTS_FILE: &str = "peer-ports";
 const CERTIFICATES_DIR: &str = "certs";
+const AGENT_DIR: &str = "agent";
+const ETCD_ADDR: &str = "127.0.0.1:2379";
 
 /// Runs a whole cluster in one process, for development
 ///
@@ -30,7 +36,8 @@ const CERTIFICATES_DIR: &str = "certs";
 Examples:
   roster dev
   roster dev --nodes 3 --data-dir ./roster-data
-  roster dev --nodes 3 --tls")]
+  roster dev --nodes 3 --tls
+  roster dev --agent")]
 pub struct DevOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 1, value_parser = parse_node_count)]
@@ -44,6 +51,12 @@ pub struct DevOptions {
     /// Use TLS, with a CA that is created in the data directory
     #[arg(long)]
     tls: bool,
+    /// Also serve Consul, DNS, Redis, ZooKeeper and etcd on their usual ports, or with --port 0 on free ones
+    #[arg(long)]
+    agent: bool,
+    /// The agent's TOML file, whose etcd mounts go to the nodes
+    #[arg(long, value_name = "FILE", requires = "agent")]
+    config: Option<PathBuf>,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     log: Option<String>,
@@ -59,6 +72,8 @@ pub struct DevCluster {
     pub endpoints: Vec<String>,
     /// The certificate of the CA, if the cluster uses TLS.
     pub ca: Option<PathBuf>,
+    /// The names and addresses of the other protocols, with `--agent`.
+    pub protocols: Vec<(&'static str, String)>,
 }
 
 fn parse_node_count(text: &str) -> Result<usize, String> {
@@ -83,6 +98,10 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
         let mut configs = node_configs(root, options.nodes, options.port)?;
         configs.retain(|config| !DataDir::is_removed(&config.data_dir));
         let ca = options.tls.then(|| enable_tls(root, &mut configs)).transpose()?;
+        let agent = options
+            .agent
+            .then(|| agent_config(options, root, &mut configs))
+            .transpose()?;
         let startup = try_join_all(configs.iter().map(async |config| {
             let node = RunningNode::start(config, raft_runtime).await?;
             node.wait_ready().await;
@@ -94,10 +113,16 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
         };
         let scheme = if options.tls { "https://" } else { "" };
         let endpoints = nodes.iter().map(|node| format!("{scheme}{}", node.addresses.client));
-        on_ready(&DevCluster {
+        let mut cluster = DevCluster {
             endpoints: endpoints.collect(),
             ca,
-        });
+            protocols: Vec::new(),
+        };
+        let _agent = match agent {
+            Some(config) => Some(start_agent(config, &configs[0], &mut cluster).await?),
+            None => None,
+        };
+        on_ready(&cluster);
         let stop = CancellationToken::new();
         let mut running = Box::pin(join_all(nodes.into_iter().map(|node| run_until(node, &stop))));
         let results = tokio::select! {
@@ -109,6 +134,71 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
         };
         results.into_iter().collect()
     })
+}
+
+/// Returns the configuration of the agent. Also gives the nodes its mounts, and the first node etcd's port.
+fn agent_config(options: &DevOptions, root: &Path, nodes: &mut [Config]) -> Result<agent::Config, ConfigError> {
+    let invalid = |reason| ConfigError::new("agent", reason);
+    let free_port = (options.port == 0).then(|| SocketAddr::from(([127, 0, 0, 1], 0)));
+    let mut settings = agent::Settings {
+        all: true,
+        consul: free_port,
+        dns: free_port,
+        redis: free_port,
+        zookeeper: free_port,
+        data_dir: Some(root.join(AGENT_DIR)),
+        ..Default::default()
+    };
+    if let Some(path) = &options.config {
+        settings = settings.with_file(path).map_err(invalid)?;
+    }
+    let config = settings
+        .validate(Namespace::default(), "127.0.0.1".into())
+        .map_err(invalid)?;
+    for node in nodes.iter_mut() {
+        node.mounts = config.mounts.clone();
+    }
+    let first = nodes
+        .first_mut()
+        .ok_or_else(|| invalid("all nodes have been removed".into()))?;
+    first.other_clients.extend(free_port.is_none().then(|| PortConfig {
+        setting: "agent",
+        listen: ETCD_ADDR.into(),
+        advertise: None,
+    }));
+    Ok(config)
+}
+
+/// Starts the agent, adds its addresses to `cluster`, and waits until it has loaded the registry.
+async fn start_agent(
+    config: agent::Config,
+    first: &Config,
+    cluster: &mut DevCluster,
+) -> Result<AbortOnDropHandle<Infallible>, ServerError> {
+    let mut options = Options::default();
+    if let Some(ca) = &cluster.ca {
+        let connector = fs::read(ca).and_then(|ca| Connector::with_ca(&ca));
+        options.connector = connector.map_err(ServerError::system("cannot read the CA"))?;
+    }
+    let endpoints = cluster
+        .endpoints
+        .join(",")
+        .parse()
+        .expect("the nodes have valid addresses");
+    let agent = Agent::start(config, Client::new(endpoints, options)).await?;
+    let addresses = agent.addresses().into_iter();
+    cluster
+        .protocols
+        .extend(addresses.map(|(protocol, address)| (protocol.name(), address.to_string())));
+    let etcd = first
+        .other_clients
+        .first()
+        .map_or(&cluster.endpoints[0], |port| &port.listen);
+    cluster.protocols.push(("etcd", etcd.clone()));
+    let ready = agent.ready();
+    let task = AbortOnDropHandle::new(tokio::spawn(agent.run()));
+    ready.await;
+    Ok(task)
 }
 
 /// Runs a node until it is removed or `stop` is cancelled. If it fails, stops the other nodes too.
@@ -156,7 +246,7 @@ fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config
         let settings = Settings {
             name: Some(format!("n{id}")),
             data_dir: Some(root.join(format!("n{id}"))),
-            client_addr: Some(format!("127.0.0.1:{client_port}")),
+            client_addr: Some(vec![format!("127.0.0.1:{client_port}")]),
             peer_addr: Some(format!("127.0.0.1:{peer_port}")),
             initial_cluster: Some(initial_cluster.clone()),
             ..Settings::default()

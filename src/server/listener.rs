@@ -2,7 +2,7 @@
 //!
 //! The server closes a connection that doesn't start a request in time, and detects dead clients with HTTP/2 pings.
 
-use std::{convert::Infallible, io, net::SocketAddr, time::Duration};
+use std::{convert::Infallible, io, time::Duration};
 
 use http::{Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -12,23 +12,22 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use roster_api::transport::ByteStream;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Status, body::Body};
 use tower::{Service, service_fn};
 
-use super::{ServerError, file_limit};
+use super::ServerError;
 use crate::{
     config::PortConfig,
+    file_limit,
     http::ClientPort,
+    listen::listen,
     quota::Quota,
     throttle::Throttle,
     transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, Tls},
 };
 
-/// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
-/// restart. A dropped SYN is retransmitted after 1, 3 and 7 s, which is long enough for short leases to expire.
-const LISTEN_BACKLOG: u32 = 4_096;
 /// The maximum number of client connections. The file descriptor limit may lower it.
 const CLIENT_CONNECTIONS_MAX: usize = 20_000;
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
@@ -81,24 +80,13 @@ impl Listener {
             config.check_loopback(address, allows_remote)?;
             result = result.or_else(|_| listen(address));
         }
-        let socket = result.map_err(add_bind_hint).map_err(to_error())?;
+        let socket = result.map_err(to_error())?;
         // If the configured port is 0, advertise the port that the OS assigned.
         let port = socket.local_addr().map_err(to_error())?.port();
         let (host, _) = config.listen.rsplit_once(':').unwrap_or_default();
         let address = config.advertise.clone().unwrap_or_else(|| format!("{host}:{port}"));
         Ok(Self { socket, address })
     }
-}
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    // Let a restarted node bind while the previous process's connections are still in TIME_WAIT.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Serves the client port until `stop` is cancelled. Returns when all connections have closed.
@@ -188,35 +176,5 @@ where
     };
     if let Err(error) = result {
         tracing::debug!(%error, "client connection failed");
-    }
-}
-
-fn add_bind_hint(error: io::Error) -> io::Error {
-    let hint = match error.kind() {
-        io::ErrorKind::AddrInUse => "the port is in use, possibly by another Roster node",
-        io::ErrorKind::PermissionDenied => "choose port 1024 or higher",
-        _ => return error,
-    };
-    io::Error::new(error.kind(), format!("{error}; {hint}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{fs, net::TcpStream};
-
-    use super::*;
-
-    /// The number of simultaneous clients, chosen to exceed tokio's default listen backlog of 128.
-    const CLIENTS: usize = 500;
-
-    #[tokio::test]
-    async fn listener_accepts_many_clients_at_once() {
-        let somaxconn = fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
-        let clients = CLIENTS.min(somaxconn.trim().parse().unwrap());
-        let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();
-        let address = listener.local_addr().unwrap();
-        let connect = |_| TcpStream::connect_timeout(&address, Duration::from_millis(900));
-        let connections: Result<Vec<_>, _> = (0..clients).map(connect).collect();
-        connections.unwrap();
     }
 }

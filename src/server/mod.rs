@@ -6,7 +6,6 @@ mod admin_socket;
 mod bootstrap;
 mod dev;
 mod disk;
-mod file_limit;
 mod listener;
 mod metrics;
 mod monitoring;
@@ -26,6 +25,7 @@ pub use self::dev::{DevCluster, DevOptions, run_dev};
 use self::running_node::RunningNode;
 use crate::{
     config::{Config, ConfigError, Settings},
+    file_limit,
     raft::{Backup, BackupError},
     storage::{DataDir, Identity},
     telemetry,
@@ -98,6 +98,8 @@ pub enum ServerError {
         "this node was removed from its cluster; to add it again, start it with --join and an empty data directory"
     )]
     Removed,
+    #[error("cannot start the agent: {0}; to use other ports, pass --port 0, or set them in a --config file")]
+    Agent(#[from] crate::agent::StartError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error("--restore: {0}")]

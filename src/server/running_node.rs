@@ -68,7 +68,7 @@ impl Ports {
     /// `NOT_READY`, and the peer port serves only the bootstrap RPCs.
     async fn serve(
         config: &Config,
-        [client, peer]: [Listener; 2],
+        (clients, peer): (Vec<Listener>, Listener),
         sources: metrics::Sources,
         bootstrap: Bootstrap,
         raft_runtime: &Handle,
@@ -87,14 +87,18 @@ impl Ports {
         let service = ClientPort::new(
             ports.api.clone(),
             monitoring,
-            &config.allowed_hosts,
+            config.allowed_hosts.clone(),
             quotas.event_streams,
         );
         let stop = ports.stop_client_port.clone();
         let admin_server = admin_socket::serve(storage.data_dir, service.clone(), stop.clone());
         ports.tasks.spawn(admin_server);
-        let client_server = listener::serve(client.socket, quotas.connections, tls.clone(), service, stop);
-        ports.tasks.spawn(client_server);
+        for Listener { socket, .. } in clients {
+            let (connections, service) = (quotas.connections.clone(), service.clone());
+            ports
+                .tasks
+                .spawn(listener::serve(socket, connections, tls.clone(), service, stop.clone()));
+        }
         let shutdown = ports.stop_peer_port.clone().cancelled_owned();
         let peer_server = peer::serve(peer.socket, tls, ports.peer_service.clone(), shutdown);
         raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer listener failed")));
@@ -250,9 +254,13 @@ fn new_peers(config: &Config, raft_runtime: &Handle, tls: Option<Tls>) -> Arc<Pe
     }
 }
 
-/// Binds the client port and the peer port.
-async fn bind(config: &Config) -> Result<([Listener; 2], Addresses), ServerError> {
-    let client = Listener::bind(&config.client, config.allows_remote).await?;
+/// Binds the client ports and the peer port.
+async fn bind(config: &Config) -> Result<((Vec<Listener>, Listener), Addresses), ServerError> {
+    let mut clients = Vec::new();
+    for port in [&config.client].into_iter().chain(&config.other_clients) {
+        clients.push(Listener::bind(port, config.allows_remote).await?);
+    }
+    let client = &clients[0];
     let peer = Listener::bind(&config.peer, config.allows_remote).await?;
     tracing::info!(
         node = %config.name,
@@ -264,14 +272,18 @@ async fn bind(config: &Config) -> Result<([Listener; 2], Addresses), ServerError
         "starting"
     );
     let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
-    if config.tls.is_some() && client.socket.local_addr().is_ok_and(is_remote) {
+    if config.tls.is_some()
+        && clients
+            .iter()
+            .any(|client| client.socket.local_addr().is_ok_and(is_remote))
+    {
         tracing::warn!("TLS doesn't authenticate clients: anyone who can reach the client port controls the cluster");
     }
     let addresses = Addresses {
         peer: peer.address.clone(),
         client: client.address.clone(),
     };
-    Ok(([client, peer], addresses))
+    Ok(((clients, peer), addresses))
 }
 
 /// Checks the settings that only matter for a node without data, and reads the backup that it is to restore. An invalid
@@ -374,6 +386,7 @@ async fn start_node(
         clock: Arc::new(SystemClock),
         quorum_timeout: config.timings.election_max,
         format_delay: FORMAT_UPGRADE_DELAY,
+        mounts: config.mounts.clone(),
     });
     Ok((node, raft))
 }

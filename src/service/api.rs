@@ -1,7 +1,7 @@
 //! The entry point for gRPC calls, which routes each call to a service by its path.
 //!
 //! API calls bypass axum's router, because the router boxes requests and responses once for each of its layers. For a
-//! short call, the boxing costs as much as the call itself. The router serves only health and reflection.
+//! short call, the boxing costs as much as the call itself. Routers serve only health, reflection and etcd's API.
 
 use std::{
     convert::Infallible,
@@ -24,8 +24,8 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use super::{
-    cluster::ClusterService, leases::LeasesService, read_timeout::with_read_timeout, registry::RegistryService, status,
-    xds::XdsService,
+    cluster::ClusterService, etcd, leases::LeasesService, read_timeout::with_read_timeout, registry::RegistryService,
+    status, xds::XdsService,
 };
 use crate::{
     model::limits::MESSAGE_MAX_BYTES,
@@ -68,6 +68,7 @@ struct Services {
     leases: LeasesServer<LeasesService>,
     cluster: ClusterServer<ClusterService>,
     xds: XdsServer<XdsService>,
+    etcd: Router,
 }
 
 impl Default for Api {
@@ -104,6 +105,7 @@ impl Api {
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
             xds: XdsServer::new(XdsService { node: node.clone() }).max_decoding_message_size(MESSAGE_MAX_BYTES),
+            etcd: etcd::router(node.clone()),
             cluster: ClusterServer::new(ClusterService::new(node))
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
@@ -155,13 +157,23 @@ where
             (REGISTRY_SERVICE | LEASES_SERVICE | CLUSTER_SERVICE | XDS_SERVICE, None) => {
                 Box::pin(future::ok(not_ready()))
             }
-            _ => {
-                let response = self.0.router.clone().oneshot(request.map(axum::body::Body::new));
-                Box::pin(response.map_ok(|response| response.map(Body::new)))
-            }
+            (name, services) if name.starts_with(etcd::PACKAGE) => match services {
+                // etcd's clients expect etcd's errors, without Roster's details.
+                Some(services) => return Box::pin(route(&services.etcd, request).instrument(span)),
+                None => Box::pin(future::ok(not_ready())),
+            },
+            _ => Box::pin(route(&self.0.router, request)),
         };
         Box::pin(response.map_ok(add_error_details).instrument(span))
     }
+}
+
+fn route<B>(router: &Router, request: Request<B>) -> impl Future<Output = Result<Response<Body>, Infallible>> + use<B>
+where
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    let response = router.clone().oneshot(request.map(axum::body::Body::new));
+    response.map_ok(|response| response.map(Body::new))
 }
 
 fn is_for_other_cluster<B>(request: &Request<B>, cluster_id: &str) -> bool {

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     model::Member,
+    mount::Adapter,
     node::Node,
     peer::PeerError,
     quota::Quota,
@@ -42,6 +43,7 @@ pub(super) fn own_status(node: &Node) -> v1::GetNodeStatusResponse {
         since_quorum: status.since_quorum.map(duration_to_proto),
         lease_clock_running: status.lease_clock_running,
         uptime: Some(duration_to_proto(status.uptime)),
+        mounts_hash: node.mounts().hash(Adapter::Etcd),
     }
 }
 

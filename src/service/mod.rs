@@ -20,6 +20,7 @@
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `explain` | the recent changes of an instance |
 //! | `xds` | the xDS control plane for gRPC clients and Envoy |
+//! | `etcd` | etcd's API, on the keys of mounts |
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
@@ -30,6 +31,7 @@ mod api;
 mod backup;
 mod call;
 mod cluster;
+mod etcd;
 mod explain;
 mod forward_handler;
 mod keep_alive;

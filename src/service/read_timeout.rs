@@ -26,6 +26,8 @@ const STREAMING_METHODS: &[&str] = &[
     "/roster.v1.Registry/WatchMany",
     "/roster.v1.Leases/KeepAlive",
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources",
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];

@@ -232,7 +232,7 @@ pub(super) fn write(
     async move { execute(node, write?, deadline).await }
 }
 
-fn validate_write(request: WriteRequest) -> Result<Write, Status> {
+pub(super) fn validate_write(request: WriteRequest) -> Result<Write, Status> {
     Write::new(request, random_id).map_err(invalid_write_error)
 }
 

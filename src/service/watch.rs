@@ -53,7 +53,7 @@ const MIN_AGE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const BATCH_WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
 const MAX_BATCH_WINDOW: Duration = Duration::from_millis(20);
 /// Batching windows shorter than this are skipped, because they aren't worth the cost of a timer.
-const MIN_BATCH_WINDOW: Duration = Duration::from_millis(1);
+pub(super) const MIN_BATCH_WINDOW: Duration = Duration::from_millis(1);
 /// The minimum number of changes per delivery for a watch to be considered busy. Busy watches get a longer window.
 const BUSY_WATCH_MIN_CHANGES: u32 = 4;
 /// A watch is considered busy only if its changes arrive at most this far apart on average.
@@ -347,7 +347,7 @@ fn is_busy(changes: usize, elapsed: Duration) -> bool {
     changes >= BUSY_WATCH_MIN_CHANGES && elapsed <= BUSY_WATCH_MAX_INTERVAL.saturating_mul(changes)
 }
 
-fn batching_window(watches: usize, busy: bool) -> Duration {
+pub(super) fn batching_window(watches: usize, busy: bool) -> Duration {
     let watches = u32::try_from(watches).unwrap_or(u32::MAX);
     let (per_watch, max) = if busy {
         (BUSY_BATCH_WINDOW_PER_WATCH, MAX_BUSY_BATCH_WINDOW)

@@ -49,7 +49,7 @@ pub(crate) fn start(filter: EnvFilter, json: bool) -> io::Result<()> {
 }
 
 /// Returns the number of log lines that were dropped because stderr wasn't read in time.
-pub(crate) fn dropped_lines() -> u64 {
+pub fn dropped_lines() -> u64 {
     OUTPUT.get().map_or(0, LogOutput::dropped_lines)
 }
 

@@ -284,6 +284,20 @@ impl Hub {
         (changes.cloned().collect(), since)
     }
 
+    /// Returns the changes after a revision whose keys `selector` covers, and the state that they lead to. If some have
+    /// been compacted, fails with the revision after which the history starts.
+    pub fn changes_after(&self, after: Revision, selector: &Selector) -> Result<(Vec<Change>, State), Revision> {
+        let (range, view) = {
+            let history = &self.inner.lock().history;
+            (history.since(after).ok_or(history.compacted_revision)?, self.view())
+        };
+        let changes = range
+            .iter()
+            .map(|(_, change)| change)
+            .filter(|change| selector.covers(change.key()));
+        Ok((changes.cloned().collect(), view.state.clone()))
+    }
+
     pub fn watch_count(&self) -> usize {
         self.watch_count.load(Ordering::Relaxed)
     }

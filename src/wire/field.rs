@@ -272,7 +272,7 @@ pub(super) fn text_violation(text: &str, max_bytes: usize) -> Option<String> {
 
 /// Returns the reason why an address is invalid, or `None` if it is valid. Host names follow RFC 1123, except that `_`
 /// is allowed because container names use it.
-fn address_violation(text: &str) -> Option<&'static str> {
+pub fn address_violation(text: &str) -> Option<&'static str> {
     const INVALID_ADDRESS: &str = "must be an IPv4 address, an IPv6 address or a host name, without port or brackets";
     if text.is_empty() {
         return Some("must not be empty");

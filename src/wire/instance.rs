@@ -12,7 +12,7 @@ use prost::{
 };
 
 use super::{
-    DecodeError,
+    DecodeError, FieldErrors,
     field::{Path, Validator, text_violation},
     time::{duration_to_proto, timestamp_from_proto, timestamp_to_proto},
     v1,
@@ -109,7 +109,22 @@ pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
     Bytes::copy_from_slice(&bytes)
 }
 
-/// Decodes a record from a snapshot or a peer.
+pub fn spec_to_proto(spec: &InstanceSpec) -> v1::Instance {
+    let mut bytes = Vec::with_capacity(spec.encoded_bytes());
+    FieldWriter(&mut bytes).write_spec(spec);
+    v1::Instance::decode(bytes.as_slice()).expect("an encoded record can be decoded")
+}
+
+/// Validates the fields that a client sets, as a write would.
+pub fn spec_from_proto(instance: v1::Instance) -> Result<InstanceSpec, FieldErrors> {
+    Validator::run(|validator| validator.spec(&Path::Root, instance))
+}
+
+pub fn key_from_proto(key: Option<v1::InstanceKey>) -> Result<InstanceKey, FieldErrors> {
+    Validator::run(|validator| validator.key(&Path::Root, key))
+}
+
+/// Decodes a record from a snapshot, a peer or a watch.
 pub fn instance_from_proto(instance: v1::Instance) -> Result<Instance, DecodeError> {
     Ok(Validator::run_without_api_limits(|validator| {
         validator.instance(&Path::Root, instance)

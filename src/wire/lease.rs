@@ -2,7 +2,7 @@
 
 use super::{DecodeError, decode::decode_ttl, internal, time::duration_to_proto, v1};
 use crate::{
-    model::{LeaseInfo, Revision},
+    model::{LeaseInfo, LeaseMode, Revision},
     registry::RenewalOutcome,
 };
 
@@ -13,6 +13,17 @@ pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
         remaining: Some(duration_to_proto(lease.remaining)),
         instances: count_to_proto(lease.instances),
         own: lease.own,
+    }
+}
+
+pub fn lease_mode_to_proto(mode: LeaseMode) -> v1::register_request::Hold {
+    use v1::register_request::Hold;
+    match mode {
+        LeaseMode::Dedicated { ttl } => Hold::OwnLease(v1::OwnLease {
+            ttl: Some(duration_to_proto(ttl.as_duration())),
+        }),
+        LeaseMode::Shared { lease_id } => Hold::LeaseId(lease_id.as_i64()),
+        LeaseMode::Permanent => Hold::Permanent(true),
     }
 }
 

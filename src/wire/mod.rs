@@ -45,7 +45,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 pub use decode::{DecodeError, decode_strict};
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
-pub use generated::{internal, server_stubs, xds};
+pub use generated::{etcd, internal, server_stubs, xds};
 pub use roster_api::{error, raw, v1};
 
 #[allow(missing_docs, unreachable_pub, reason = "generated; documented in proto/")]
@@ -64,6 +64,10 @@ mod generated {
     /// The messages of the log, the snapshots and the peer protocol.
     pub mod internal {
         include!(concat!(env!("OUT_DIR"), "/internal/roster.internal.v1.rs"));
+    }
+    /// The messages and the server stubs of etcd's API.
+    pub mod etcd {
+        include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
     }
     /// The messages and the server stub of xDS.
     pub mod xds {

@@ -5,7 +5,7 @@ mod targets;
 use std::{fs, io, path::Path};
 
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
-use roster::{model, registry, wire};
+use roster::{allowed_hosts, model, mount, registry, wire};
 use targets::{config::transport, raft};
 
 /// Runs a target with an input. Panics if it finds a bug.

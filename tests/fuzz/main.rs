@@ -14,7 +14,7 @@ use std::{
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
-use roster::{model, registry, wire};
+use roster::{allowed_hosts, model, mount, registry, wire};
 
 use targets::{TARGETS, Target, Verdict, config::transport, raft};
 

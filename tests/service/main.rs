@@ -6,6 +6,7 @@ mod backups;
 mod bench;
 mod boundary_values;
 mod deposed_leaders;
+mod etcd;
 mod freshness;
 #[path = "../harness/mod.rs"]
 mod harness;

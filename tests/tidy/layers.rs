@@ -37,6 +37,9 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "blocking", imports: &[], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
     Layer { name: "quota", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "throttle", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "allowed_hosts", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "file_limit", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "listen", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "registry", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "lease_clock", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer {
@@ -44,6 +47,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         imports: &["model", "registry"],
         banned: &["tokio", "openraft", "rocksdb", "rand", "std::time::Instant", "std::fs", "std::net::TcpStream"],
     },
+    Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
     Layer { name: "storage", imports: &["model"], banned: &["tonic", "openraft", "tokio::net"] },
     Layer { name: "watch", imports: &["model", "registry"], banned: &["tonic", "openraft", "rocksdb", "tokio::net"] },
     Layer { name: "transport", imports: &["blocking", "model", "quota", "throttle"], banned: &["openraft", "rocksdb"] },
@@ -55,39 +59,52 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "node",
-        imports: &["blocking", "model", "registry", "lease_clock", "throttle", "wire", "watch", "peer", "raft"],
+        imports: &[
+            "blocking", "model", "registry", "lease_clock", "throttle", "wire", "mount", "watch", "peer", "raft",
+        ],
         banned: &["tonic", "openraft", "rocksdb"],
     },
     Layer {
         name: "service",
-        imports: &["blocking", "model", "quota", "registry", "wire", "watch", "peer", "node"],
+        imports: &["blocking", "model", "quota", "registry", "wire", "mount", "watch", "peer", "node"],
         banned: &["openraft", "rocksdb"],
     },
     // The HTTP API only reaches the node through the gRPC services.
     Layer {
         name: "http",
-        imports: &["blocking", "model", "quota", "wire", "service"],
+        imports: &["allowed_hosts", "blocking", "model", "quota", "wire", "service"],
         banned: &["openraft", "rocksdb"],
     },
     // `config` imports `raft` to convert settings into Raft options.
     Layer {
         name: "config",
-        imports: &["model", "wire", "transport", "raft"],
+        imports: &["allowed_hosts", "model", "wire", "mount", "transport", "raft"],
         banned: &["tonic", "openraft", "rocksdb"],
     },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
+    Layer { name: "health_check", imports: &[], banned: &["openraft", "rocksdb"] },
+    // The agent is a client of the cluster, and uses no code of the nodes.
+    Layer {
+        name: "agent",
+        imports: &[
+            "allowed_hosts", "blocking", "file_limit", "listen", "model", "throttle", "wire", "mount", "health_check",
+        ],
+        banned: &["openraft", "rocksdb"],
+    },
     Layer {
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
-            "quota", "throttle", "transport", "service", "http", "config", "telemetry",
+            "quota", "throttle", "transport", "service", "http", "config", "telemetry", "file_limit", "listen", "agent",
         ],
         banned: &["openraft", "rocksdb"],
     },
-    Layer { name: "health_check", imports: &[], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "cli",
-        imports: &["model", "wire", "health_check", "transport", "storage", "raft", "config", "telemetry", "server"],
+        imports: &[
+            "file_limit", "model", "wire", "health_check", "transport", "storage", "raft", "config", "telemetry",
+            "throttle", "agent", "server",
+        ],
         banned: &["openraft", "rocksdb"],
     },
 ];

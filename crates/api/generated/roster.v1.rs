@@ -409,6 +409,9 @@ pub struct GetNodeStatusResponse {
     /// The time since the node started.
     #[prost(message, optional, tag = "9")]
     pub uptime: ::core::option::Option<::prost_types::Duration>,
+    /// A hash of the node's etcd mounts. If it differs between nodes, etcd clients see different keys on each.
+    #[prost(string, tag = "10")]
+    pub mounts_hash: ::prost::alloc::string::String,
 }
 impl ::prost::Name for GetNodeStatusResponse {
     const NAME: &'static str = "GetNodeStatusResponse";

@@ -38,7 +38,7 @@ pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints, host_
 pub use error::{Error, ErrorKind};
 pub use keep_alive::{KeepAlive, KeepAliveEvent};
 pub use random::request_id;
-pub use registration::{DEFAULT_TTL, Registration, RegistrationState};
+pub use registration::{DEFAULT_TTL, Registration, RegistrationState, new_incarnation};
 pub use roster_api as api;
 pub use roster_api::error::code_name;
 pub use view::View;

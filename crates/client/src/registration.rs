@@ -218,7 +218,8 @@ fn apply_change(instance: &mut v1::Instance, change: impl FnOnce(&mut v1::Instan
 }
 
 /// Returns the Unix time in nanoseconds, so that a process that starts later gets a greater incarnation.
-fn new_incarnation() -> i64 {
+#[must_use]
+pub fn new_incarnation() -> i64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since_epoch.as_nanos()).unwrap_or(i64::MAX)
 }

@@ -69,6 +69,7 @@ pub struct Watcher {
     client: Client,
     request: v1::WatchRequest,
     keep_view: bool,
+    idle_timeout: Option<Duration>,
     view: View,
     /// The messages received so far for an update that spans several messages. They are applied together.
     buffer: Vec<v1::WatchResponse>,
@@ -95,6 +96,7 @@ impl Watcher {
             client,
             request,
             keep_view: true,
+            idle_timeout: None,
             view: View::default(),
             buffer: Vec::new(),
             pending_message: None,
@@ -110,6 +112,13 @@ impl Watcher {
     #[must_use]
     pub fn without_view(mut self) -> Self {
         self.keep_view = false;
+        self
+    }
+
+    /// Sets the time without a message after which the watcher fails over. The default is four progress intervals.
+    #[must_use]
+    pub fn with_idle_timeout(mut self, timeout: Duration) -> Self {
+        self.idle_timeout = Some(timeout);
         self
     }
 
@@ -164,7 +173,7 @@ impl Watcher {
 
     /// Waits for the next message. Opens a stream if there is none.
     async fn receive(&mut self) -> Result<v1::WatchResponse, Error> {
-        let mut timeout = self.progress_timeout();
+        let mut timeout = self.idle_timeout.unwrap_or_else(|| self.progress_timeout());
         if self.stable_at.is_none() {
             timeout = timeout.max(FIRST_MESSAGE_TIMEOUT_MIN);
         }
@@ -242,7 +251,7 @@ impl Watcher {
         Ok(WatchEvent::Interrupted(error))
     }
 
-    /// Returns the stream's idle timeout.
+    /// Returns the stream's default idle timeout.
     fn progress_timeout(&self) -> Duration {
         self.request
             .progress_interval

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     blocking::SerialQueue,
+    model::InstanceKey,
     node::{Node, NodeError},
     watch::{ChangeKind, Delivery, Watch},
     wire::{
@@ -174,7 +175,7 @@ fn changed_services(deliveries: impl Iterator<Item = Delivery>) -> Changed {
             ChangeKind::Put(record) => record.key(),
             ChangeKind::Remove(key, _) => key,
         });
-        services.extend(keys.map(|key| (key.namespace.clone(), key.service.clone())));
+        services.extend(keys.map(InstanceKey::service_key));
     }
     Changed::Services(services)
 }

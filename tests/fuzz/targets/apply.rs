@@ -144,7 +144,7 @@ fn decode_entries(mut bytes: &[u8]) -> Vec<Entry> {
     entries
 }
 
-fn generate_entries(mut input: FuzzInput<'_>) -> Vec<Entry> {
+pub(super) fn generate_entries(mut input: FuzzInput<'_>) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut now_ms = 0_u64;
     while !input.is_empty() && entries.len() < ENTRIES_MAX {

@@ -41,7 +41,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let full = r#"
 name = "n1"
 data-dir = "d"
-client-addr = "0.0.0.0:7400"
+client-addr = ["0.0.0.0:7400", "0.0.0.0:2379"]
 peer-addr = "[::]:7500"
 client-advertise-addr = "n1.example.org:7400"
 peer-advertise-addr = "n1.example.org:7500"

@@ -7,12 +7,14 @@
 //! Seeds are valid inputs produced by the current encoders, so they never go stale. Every target must accept its own
 //! seeds, which guards against a target that rejects all input and tests nothing.
 
+mod agent;
 mod apply;
 pub(crate) mod config;
 mod input;
 #[path = "../../registry/support/invariants.rs"]
 mod invariants;
 mod log_record;
+mod mount;
 mod name;
 mod page_token;
 pub(crate) mod raft;
@@ -35,7 +37,11 @@ pub(crate) enum Verdict {
 impl Verdict {
     /// Returns `Accepted` if the input was decoded.
     fn from_result<T, E>(result: &Result<T, E>) -> Self {
-        if result.is_ok() { Self::Accepted } else { Self::Rejected }
+        Self::from_bool(result.is_ok())
+    }
+
+    fn from_bool(is_accepted: bool) -> Self {
+        if is_accepted { Self::Accepted } else { Self::Rejected }
     }
 }
 
@@ -64,17 +70,23 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "answer", run: response::run, seeds: response::seeds },
     Target { name: "apply", run: apply::run, seeds: apply::seeds },
     Target { name: "config", run: config::run, seeds: config::seeds },
+    Target { name: "consul", run: agent::run_consul, seeds: agent::consul_seeds },
+    Target { name: "dns", run: agent::run_dns, seeds: agent::dns_seeds },
+    Target { name: "etcd", run: mount::run_etcd, seeds: mount::etcd_seeds },
     Target { name: "identity", run: storage::run_identity, seeds: storage::identity_seeds },
     Target { name: "log_record", run: log_record::run, seeds: log_record::seeds },
+    Target { name: "mount", run: mount::run, seeds: mount::seeds },
     Target { name: "name", run: name::run, seeds: name::seeds },
     Target { name: "page_token", run: page_token::run, seeds: page_token::seeds },
     Target { name: "peer", run: raft::run, seeds: raft::seeds },
+    Target { name: "redis", run: agent::run_redis, seeds: agent::redis_seeds },
     Target { name: "request", run: request::run, seeds: request::seeds },
     Target { name: "selector", run: selector::run, seeds: selector::seeds },
     Target { name: "snapshot_body", run: snapshot_body::run, seeds: snapshot_body::seeds },
     Target { name: "snapshot_file", run: storage::run_snapshot_file, seeds: storage::snapshot_file_seeds },
     Target { name: "stored_value", run: storage::run_stored_value, seeds: storage::stored_value_seeds },
     Target { name: "write_ahead_log", run: storage::run_write_ahead_log, seeds: storage::write_ahead_log_seeds },
+    Target { name: "zookeeper", run: agent::run_zookeeper, seeds: agent::zookeeper_seeds },
 ];
 
 /// Returns the target with this name.

@@ -132,6 +132,7 @@ impl RaftNode {
             clock,
             quorum_timeout: self.settings.timings.election_max,
             format_delay,
+            mounts: roster::mount::Mounts::built_in_only(),
         })
     }
 

@@ -12,7 +12,7 @@ const LOW_FD_LIMIT_THRESHOLD: u64 = 1_024;
 
 /// Raises the soft file descriptor limit to the hard limit. Many systems set the soft limit to only 1,024, for
 /// compatibility with `select(2)`.
-pub(super) fn raise_limit() {
+pub(crate) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         let new_limit = Rlimit {
@@ -34,7 +34,7 @@ pub(super) fn raise_limit() {
 }
 
 /// Returns the maximum number of client connections: `limit`, or less if the file descriptor limit is too low.
-pub(super) fn max_clients(limit: usize) -> usize {
+pub(crate) fn max_clients(limit: usize) -> usize {
     cap_by_file_limit(getrlimit(Resource::Nofile).current, limit)
 }
 

@@ -1,0 +1,143 @@
+//! The cluster as the adapters see it: a view to read from, and writes that return once the view shows them.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{TryStreamExt as _, stream};
+use roster_api::time::{duration_from_proto, duration_to_proto};
+use roster_client::{Client, new_incarnation};
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    error::{Error, Result},
+    snapshot::Snapshot,
+    view::View,
+};
+use crate::{
+    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Ttl},
+    mount::requests,
+    wire::{
+        Reason,
+        v1::{self, renew_result::Outcome},
+    },
+};
+
+/// The number of attempts of a write whose record keeps changing.
+const ATTEMPTS_MAX: usize = 8;
+/// The number of concurrent writes for one request.
+pub(super) const CONCURRENCY: usize = 32;
+
+pub(super) struct Backend {
+    pub(super) client: Client,
+    pub(super) view: View,
+}
+
+/// The result of renewing a lease.
+pub(super) enum Renewal {
+    Renewed { ttl: Duration, has_instances: bool },
+    NotFound,
+    Unconfirmed,
+}
+
+impl Backend {
+    /// Runs `attempt` on the current state, and again if a record or a lease changes before it has written.
+    pub(super) async fn retry_on_conflict<T, F>(&self, attempt: impl Fn(Arc<Snapshot>) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        for _ in 1..ATTEMPTS_MAX {
+            match attempt(self.view.sync().await?).await {
+                Err(error) if matches!(error.reason(), Some(Reason::RevisionMismatch | Reason::LeaseNotFound)) => {}
+                result => return result,
+            }
+        }
+        attempt(self.view.sync().await?).await
+    }
+
+    /// Writes a record from a mount, unless it has changed since `snapshot`.
+    pub(super) async fn put(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
+        let current = snapshot.instance(&spec.key).map(Arc::as_ref);
+        let put = |incarnation| self.register(requests::put(spec, lease, current, incarnation));
+        let result = put(new_incarnation()).await;
+        match result.as_ref().err().and_then(Error::next_incarnation) {
+            Some(incarnation) if current.is_none() => put(incarnation).await,
+            _ => result,
+        }
+    }
+
+    pub(super) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
+        let response = self.client.register(request).await?;
+        // The header may have a later revision if the record was unchanged.
+        let revision = response.instance.unwrap_or_default().mod_revision;
+        self.wait_until_visible(response.header.map(|header| v1::Header { revision, ..header }))
+            .await
+    }
+
+    /// Removes records, each unless it has changed.
+    pub(super) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
+        let requests: Vec<_> = records.iter().map(|record| Ok(requests::delete(record))).collect();
+        stream::iter(requests)
+            .try_for_each_concurrent(CONCURRENCY, |request| self.deregister(request))
+            .await
+    }
+
+    pub(super) async fn deregister(&self, request: v1::DeregisterRequest) -> Result<()> {
+        self.wait_until_visible(self.client.deregister(request).await?.header)
+            .await
+    }
+
+    /// Grants a lease, or renews it if it exists.
+    pub(super) async fn grant(&self, lease_id: LeaseId, ttl: Ttl) -> Result<()> {
+        let request = v1::GrantLeaseRequest {
+            lease_id: lease_id.as_i64(),
+            ttl: Some(duration_to_proto(ttl.as_duration())),
+            request_id: String::new(),
+        };
+        Ok(self.client.grant_lease(request).await.map(drop)?)
+    }
+
+    pub(super) async fn revoke(&self, lease_id: LeaseId) -> Result<()> {
+        self.wait_until_visible(self.client.revoke_lease(lease_id.as_i64()).await?.header)
+            .await
+    }
+
+    pub(super) async fn renew(&self, lease_id: LeaseId, timeout: Duration) -> Renewal {
+        let response = self.client.with_timeout(timeout).renew(vec![lease_id.as_i64()]).await;
+        let response = response.inspect_err(|error| tracing::debug!(%error, "renewal failed"));
+        let result = response.ok().and_then(|mut response| response.results.pop());
+        let result = result.unwrap_or_default();
+        match (result.outcome(), result.ttl.and_then(duration_from_proto)) {
+            (Outcome::Renewed, Some(ttl)) => Renewal::Renewed {
+                ttl,
+                has_instances: result.instances > 0,
+            },
+            (Outcome::NotFound, _) => Renewal::NotFound,
+            _ => Renewal::Unconfirmed,
+        }
+    }
+
+    async fn wait_until_visible(&self, header: Option<v1::Header>) -> Result<()> {
+        let header = header.unwrap_or_default();
+        self.view
+            .wait_for_revision(&header.cluster_id, header.revision)
+            .await
+            .map(drop)
+    }
+}
+
+/// Derives the id of a shared lease from a name. All agents must agree on it, so the function must never change.
+pub(super) fn lease_id_for(name: &[u8]) -> LeaseId {
+    let digest = Sha256::digest(name);
+    let bits = u64::from_be_bytes(*digest.first_chunk().expect("the digest has 32 bytes"));
+    LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 | bits >> 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derived_lease_ids_never_change() {
+        // The SHA-256 of "abc" starts with ba7816bf8f01cfea.
+        assert_eq!(lease_id_for(b"abc"), LeaseId(0x6e9e_05af_e3c0_73fa));
+    }
+}

@@ -1,0 +1,176 @@
+//! Accepts the TCP connections of an adapter, and reads requests from them within limits of size and time.
+//!
+//! Connection pools open connections long before they use them, so silence alone doesn't close one. Instead, at the
+//! limit of connections, a new one evicts the oldest that has never sent a valid request.
+
+use std::{collections::BTreeMap, convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use rustix::net::sockopt;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{file_limit, throttle::Throttle};
+
+pub(super) const REQUEST_MAX_BYTES: usize = 256 << 10;
+/// The time from the first byte of a request to its last.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The idle time after which the kernel checks that the client still exists.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+/// The time for which sent data may stay unacknowledged (`TCP_USER_TIMEOUT`).
+const UNREAD_TIMEOUT_MS: u32 = 300_000;
+/// The maximum number of connections of each adapter. The file descriptor limit may lower it.
+const CONNECTIONS_MAX: usize = 4_096;
+const READ_CHUNK_BYTES: usize = 1 << 10;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The tokens that close the connections without a valid request, oldest first.
+type EvictionQueue = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
+
+/// Allows the eviction of a connection until it is dropped.
+pub(super) struct EvictionGuard {
+    queue: EvictionQueue,
+    id: u64,
+}
+
+impl Drop for EvictionGuard {
+    fn drop(&mut self) {
+        self.queue.lock().remove(&self.id);
+    }
+}
+
+pub(super) struct Connection {
+    pub(super) stream: TcpStream,
+    pub(super) peer: IpAddr,
+    pub(super) eviction_guard: Option<EvictionGuard>,
+    buffer: BytesMut,
+    /// The time by which the request in the buffer must be complete.
+    deadline: Option<Instant>,
+}
+
+impl Connection {
+    /// Reads the next request. `decode` removes a request from the buffer, or returns `None` if it is incomplete.
+    /// Cancel-safe.
+    pub(super) async fn read<T>(&mut self, decode: impl Fn(&mut BytesMut) -> io::Result<Option<T>>) -> io::Result<T> {
+        loop {
+            if let Some(request) = decode(&mut self.buffer)? {
+                (self.deadline, self.eviction_guard) = (None, None);
+                return Ok(request);
+            }
+            if self.buffer.len() > REQUEST_MAX_BYTES {
+                return Err(malformed("the request is too large"));
+            }
+            if self.buffer.is_empty() {
+                // Don't let an idle connection keep the memory of a large request.
+                self.buffer = BytesMut::new();
+            } else {
+                self.deadline.get_or_insert_with(|| Instant::now() + READ_TIMEOUT);
+            }
+            self.buffer.reserve(READ_CHUNK_BYTES);
+            let read = self.stream.read_buf(&mut self.buffer);
+            let count = match self.deadline {
+                Some(deadline) => timeout_at(deadline, read).await??,
+                None => read.await?,
+            };
+            if count == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        timeout(WRITE_TIMEOUT, self.stream.write_all(bytes)).await??;
+        // The next request may already be in the buffer. Let other connections have their turn.
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+}
+
+/// Returns the error for bytes that violate the protocol.
+pub(super) fn malformed(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+/// Returns the maximum number of connections for each of this many adapters.
+pub(super) fn limit(adapters: usize) -> usize {
+    file_limit::max_clients(adapters * CONNECTIONS_MAX) / adapters.max(1)
+}
+
+/// Runs `handle` for each connection. Dropping the future closes all connections.
+pub(super) async fn serve<F>(
+    adapter: &str,
+    limit: usize,
+    listener: TcpListener,
+    handle: impl Fn(Connection) -> F,
+) -> Infallible
+where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let (candidates, warnings) = (EvictionQueue::default(), Throttle::new(WARNING_INTERVAL));
+    let (mut tasks, mut count) = (JoinSet::new(), 0);
+    loop {
+        let (stream, peer) = match listener
+            .accept()
+            .await
+            .and_then(|(stream, peer)| Ok((configure(stream)?, peer)))
+        {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                if warnings.allow() {
+                    tracing::warn!(adapter, %error, "cannot accept a connection");
+                }
+                sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
+        };
+        while tasks.try_join_next().is_some() {}
+        if tasks.len() >= limit {
+            let Some((_, oldest)) = candidates.lock().pop_first() else {
+                if warnings.allow() {
+                    tracing::warn!(
+                        adapter,
+                        limit,
+                        "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
+                    );
+                }
+                continue;
+            };
+            oldest.cancel();
+            tasks.join_next().await;
+        }
+        count += 1;
+        let eviction = CancellationToken::new();
+        candidates.lock().insert(count, eviction.clone());
+        let session = handle(Connection {
+            stream,
+            peer: peer.ip().to_canonical(),
+            eviction_guard: Some(EvictionGuard {
+                queue: Arc::clone(&candidates),
+                id: count,
+            }),
+            buffer: BytesMut::new(),
+            deadline: None,
+        });
+        tasks.spawn(async move {
+            if let Some(Err(error)) = eviction.run_until_cancelled(session).await {
+                tracing::debug!(%peer, %error, "connection closed");
+            }
+        });
+    }
+}
+
+fn configure(stream: TcpStream) -> io::Result<TcpStream> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(&stream, true)?;
+    sockopt::set_tcp_keepidle(&stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_user_timeout(&stream, UNREAD_TIMEOUT_MS)?;
+    Ok(stream)
+}

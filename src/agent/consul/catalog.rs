@@ -1,0 +1,171 @@
+//! `/v1/health` and `/v1/catalog`: reads of the view, which can wait for a change.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use serde_json::{Value as Json, json};
+
+use super::{JsonResponse, Params, output};
+use crate::{
+    agent::{
+        Context,
+        error::{Error, Result},
+        scan,
+        snapshot::Snapshot,
+    },
+    model::{Instance, Scope, Selector, Status, Text},
+    wire::text::{parse_digits, parse_duration, truncate},
+};
+
+const WAIT_DEFAULT: Duration = Duration::from_secs(300);
+const WAIT_MAX: Duration = Duration::from_secs(600);
+/// A response about more instances than this is built outside the async threads.
+const INLINE_INSTANCES_MAX: usize = 200;
+
+/// A read. The strings are the last segment of the path.
+#[derive(Clone, Debug)]
+pub(super) enum Read {
+    HealthService(String),
+    HealthChecks(String),
+    HealthNode(String),
+    HealthState(String),
+    Service(String),
+    Services,
+    Nodes,
+}
+
+pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -> Result<JsonResponse> {
+    let scope = match &read {
+        // There are no peered clusters.
+        _ if params.first("peer").is_some() => Scope::Services(BTreeSet::new()),
+        // A service with an invalid name has no instances.
+        Read::HealthService(name) | Read::HealthChecks(name) | Read::Service(name) => {
+            Scope::Services(name.parse().into_iter().collect())
+        }
+        Read::HealthState(state) if !["any", "passing", "warning", "critical"].contains(&state.as_str()) => {
+            return Err(Error::Invalid(
+                "invalid state: expected any, passing, warning or critical".into(),
+            ));
+        }
+        _ => Scope::All,
+    };
+    let selector = Selector::new(Some(context.config.namespace.clone()), scope);
+    let (is_passing, tags) = (
+        params.flag("passing")?,
+        params.all("tag").map(String::from).collect::<Vec<_>>(),
+    );
+    let snapshot = wait(context, &selector, params).await?;
+    let selected = snapshot.select(&selector).filter(|instance| {
+        let has_tag = |tag: &String| instance.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
+        (!is_passing || instance.is_serving()) && tags.iter().all(has_tag)
+    });
+    let instances: Vec<_> = selected.cloned().collect();
+    let context = Arc::clone(context);
+    let is_small = instances.len() <= INLINE_INSTANCES_MAX;
+    let render = move || render(&context, &read, &instances);
+    let body = if is_small { render() } else { scan(render).await? };
+    Ok(JsonResponse {
+        body,
+        index: Some((index(&snapshot, &selector), snapshot.age().unwrap_or_default())),
+    })
+}
+
+/// Returns the index of a result: the revision of its last change, plus one. An index of 0 would make clients spin, and
+/// using 1 for both revision 0 and revision 1 would hide the first registration from them.
+fn index(snapshot: &Snapshot, selector: &Selector) -> u64 {
+    snapshot.changed_at(selector).0 + 1
+}
+
+/// Returns the state to answer from. A query with an `index` waits until its result has a higher one.
+async fn wait(context: &Context, selector: &Selector, params: &Params) -> Result<Arc<Snapshot>> {
+    let invalid = |name: &str, text: &str| Error::Invalid(format!("invalid {name} {:?}", truncate(text)));
+    let seen = params
+        .first("index")
+        .map(|text| parse_digits(text).ok_or_else(|| invalid("index", text)));
+    let seen: u64 = seen.transpose()?.unwrap_or(0);
+    let limit = params
+        .first("wait")
+        .map(|text| parse_duration(text).map_err(|_| invalid("wait", text)));
+    let limit = limit
+        .transpose()?
+        .filter(|limit| !limit.is_zero())
+        .unwrap_or(WAIT_DEFAULT);
+    let view = &context.backend.view;
+    let is_ahead = |snapshot: &Snapshot| seen > snapshot.revision.0 + 1;
+    // The client may come from an agent that was further ahead.
+    if params.flag("consistent")? || is_ahead(&*view.snapshot()?) {
+        view.sync().await?;
+    }
+    let mut cursor = view.cursor()?;
+    let changed = async {
+        // An index that is still ahead is from another cluster, and must not be waited for.
+        while index(&cursor.snapshot, selector) <= seen && !is_ahead(&cursor.snapshot) {
+            cursor.advance().await;
+        }
+    };
+    // After the timeout, the client gets the same result again.
+    let _ = tokio::time::timeout(limit.min(WAIT_MAX), changed).await;
+    view.snapshot()
+}
+
+/// Returns the individual checks if this agent runs them and they agree with the record's status. Otherwise, returns one
+/// summary check.
+fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
+    let (id, node) = output::id_and_node(instance);
+    let local = context.local.with_host(node, |host| {
+        let service = host
+            .services
+            .get(id)
+            .filter(|service| service.lease_if_owner(instance).is_some())?;
+        let checks = service
+            .checks
+            .values()
+            .map(|check| output::local_check(node, Some(service), check).1);
+        Some(checks.collect::<Vec<_>>())
+    });
+    let explains_status = |checks: &Vec<Json>| match checks.iter().any(|check| check["Status"] == "critical") {
+        true => instance.spec.status == Status::Down,
+        false => instance.is_serving() && !checks.is_empty(),
+    };
+    local
+        .filter(explains_status)
+        .unwrap_or_else(|| vec![output::service_check(instance)])
+}
+
+fn render(context: &Context, read: &Read, instances: &[Arc<Instance>]) -> String {
+    let own_node = (context.config.name.as_str(), context.config.address.as_str());
+    let instances = instances.iter().map(Arc::as_ref);
+    let nodes = || {
+        let nodes = instances
+            .clone()
+            .map(|instance| (output::id_and_node(instance).1, instance.spec.host()));
+        nodes.chain([own_node]).collect::<BTreeMap<_, _>>()
+    };
+    let service_checks = || instances.clone().flat_map(|instance| checks(context, instance));
+    let all_checks = || nodes().into_keys().map(output::node_check).chain(service_checks());
+    match read {
+        Read::HealthService(_) => array(instances.map(|it| output::health_entry(it, checks(context, it)))),
+        Read::HealthChecks(_) => array(service_checks()),
+        Read::HealthNode(node) => array(all_checks().filter(|check| check["Node"] == *node)),
+        Read::HealthState(state) => array(all_checks().filter(|check| state == "any" || check["Status"] == *state)),
+        Read::Service(_) => array(instances.map(output::catalog_entry)),
+        Read::Nodes => array(nodes().into_iter().map(|(name, address)| output::node(name, address))),
+        Read::Services => {
+            let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+            for spec in instances.map(|instance| &instance.spec) {
+                let tags = services.entry(spec.key.service.as_str()).or_default();
+                tags.extend(spec.tags.iter().map(Text::as_str));
+            }
+            json!(services).to_string()
+        }
+    }
+}
+
+/// Encodes the elements one at a time, because a tree of JSON values takes much more memory than its text.
+fn array(elements: impl Iterator<Item = Json>) -> String {
+    let elements: Vec<String> = elements.map(|element| element.to_string()).collect();
+    format!("[{}]", elements.join(","))
+}

@@ -1,0 +1,294 @@
+//! Parses the JSON bodies of Consul's API. Like Consul, it accepts keys in any case and with underscores.
+//!
+//! A setting that Roster can't honor is rejected, unless it is empty: many clients send all fields of a structure.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde::de::DeserializeOwned;
+use serde_json::Value as Json;
+
+use super::WEIGHT_FACTOR;
+use crate::{
+    agent::local::{CheckKind, CheckSpec, CheckStatus, Registration, ServiceDefinition},
+    health_check::{HealthCheck, Probe, ProbeSpec},
+    model::limits::WEIGHT_MAX,
+    wire::text::{parse_digits, parse_duration, truncate},
+};
+
+const CHECKS_PER_SERVICE_MAX: usize = 32;
+const TEXT_MAX_BYTES: usize = 1 << 10;
+/// Consul's lower limit. Programs that ask for less rely on it.
+const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
+/// Consul's lower limit.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The settings that have no effect here, and that no program depends on.
+const IGNORED: [&str; 5] = [
+    "token",
+    "enabletagoverride",
+    "tlsskipverify",
+    "failuresbeforewarning",
+    "outputmaxsize",
+];
+
+type Result<T> = std::result::Result<T, String>;
+
+/// The non-empty members of a JSON object, by their keys in lower case without underscores.
+struct Object(BTreeMap<String, (String, Json)>);
+
+impl Object {
+    fn parse(body: &[u8]) -> Result<Self> {
+        Self::new(serde_json::from_slice(body).map_err(|error| format!("the body is not valid JSON: {error}"))?)
+    }
+
+    fn new(json: Json) -> Result<Self> {
+        let Json::Object(members) = json else {
+            return Err("expected a JSON object".into());
+        };
+        let members = members.into_iter().filter(|(_, value)| !is_empty(value));
+        Ok(Self(
+            members
+                .map(|member| (member.0.to_lowercase().replace('_', ""), member))
+                .collect(),
+        ))
+    }
+
+    fn take<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>> {
+        let Some((name, value)) = self.0.remove(key) else {
+            return Ok(None);
+        };
+        serde_json::from_value(value).map_err(|error| format!("{name}: {}", truncate(&error.to_string())))
+    }
+
+    fn text(&mut self, key: &str) -> Result<Option<String>> {
+        match self.take::<String>(key)? {
+            Some(text) if text.len() > TEXT_MAX_BYTES => Err(format!("{key}: has more than {TEXT_MAX_BYTES} bytes")),
+            text => Ok(text),
+        }
+    }
+
+    /// Takes a duration such as "1m30s", or a number of nanoseconds. Zero means unset.
+    fn duration(&mut self, key: &str) -> Result<Option<Duration>> {
+        let duration = match self.take(key)? {
+            None => return Ok(None),
+            Some(Json::String(text)) => parse_duration(&text).ok(),
+            Some(other) => other.as_u64().map(Duration::from_nanos),
+        };
+        let duration = duration.filter(|duration| *duration <= DURATION_MAX);
+        let duration = duration.ok_or_else(|| format!("{key}: expected a duration such as \"10s\", up to a year"))?;
+        Ok(Some(duration).filter(|duration| !duration.is_zero()))
+    }
+
+    fn finish(self) -> Result<()> {
+        match self.0.into_iter().find(|(key, _)| !IGNORED.contains(&key.as_str())) {
+            Some((_, (name, _))) => Err(format!("{}: is not supported", truncate(&name))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_empty(value: &Json) -> bool {
+    match value {
+        Json::Null | Json::Bool(false) => true,
+        Json::Bool(true) => false,
+        Json::Number(number) => number.as_u64() == Some(0),
+        Json::String(text) => text.is_empty(),
+        Json::Array(items) => items.is_empty(),
+        Json::Object(members) => members.is_empty(),
+    }
+}
+
+/// Parses a service. `address` applies if it has none.
+pub(super) fn service(body: &[u8], address: &str) -> Result<Registration> {
+    let mut object = Object::parse(body)?;
+    let name = object.text("name")?.ok_or("Name: is required")?;
+    let id = object.text("id")?.unwrap_or_else(|| name.clone());
+    let address = object.text("address")?.unwrap_or_else(|| address.into());
+    let mut checks = Vec::from_iter(object.take::<Json>("check")?);
+    checks.extend(object.take::<Vec<Json>>("checks")?.unwrap_or_default());
+    if checks.len() > CHECKS_PER_SERVICE_MAX {
+        return Err(format!("Checks: at most {CHECKS_PER_SERVICE_MAX} are allowed"));
+    }
+    let mut checks: Vec<Object> = checks.into_iter().map(Object::new).collect::<Result<_>>()?;
+    checks.retain(|check| !check.0.is_empty());
+    let is_numbered = checks.len() > 1;
+    let checks = checks.into_iter().zip(1..).map(|(mut check, number)| {
+        let suffix = if is_numbered {
+            format!(":{number}")
+        } else {
+            String::new()
+        };
+        let check_id = check.text("checkid")?.or(check.text("id")?);
+        let check_name = check.text("name")?.unwrap_or_else(|| format!("Service '{name}' check"));
+        check_spec(
+            check,
+            check_id.unwrap_or_else(|| format!("service:{id}{suffix}")),
+            check_name,
+            &address,
+        )
+    });
+    let checks = checks
+        .collect::<Result<_>>()
+        .map_err(|error| format!("Check: {error}"))?;
+    let definition = ServiceDefinition {
+        port: object.take("port")?.as_ref().map(port).transpose()?,
+        weight: object.take("weights")?.map(weight).transpose()?.flatten(),
+        tags: object.take("tags")?.unwrap_or_default(),
+        metadata: object.take("meta")?.unwrap_or_default(),
+        id,
+        name,
+        address,
+    };
+    object.finish().map(|()| Registration { definition, checks })
+}
+
+fn port(json: &Json) -> Result<u16> {
+    let port = parse_digits(json.as_str().unwrap_or(&json.to_string()));
+    port.ok_or_else(|| "Port: expected a number from 1 to 65535".into())
+}
+
+fn weight(json: Json) -> Result<Option<u32>> {
+    let limit = WEIGHT_MAX / WEIGHT_FACTOR;
+    match Object::new(json)?.take::<u32>("passing")? {
+        Some(passing) if passing > limit => Err(format!("Weights.Passing: must be at most {limit}")),
+        passing => Ok(passing.map(|passing| passing * WEIGHT_FACTOR)),
+    }
+}
+
+/// Parses a check that is registered on its own. Also returns the id of its service, if it has one.
+pub(super) fn check(body: &[u8], address: &str) -> Result<(Option<String>, CheckSpec)> {
+    let mut object = Object::parse(body)?;
+    let name = object.text("name")?.ok_or("Name: is required")?;
+    let id = object
+        .text("id")?
+        .or(object.text("checkid")?)
+        .unwrap_or_else(|| name.clone());
+    Ok((object.text("serviceid")?, check_spec(object, id, name, address)?))
+}
+
+/// Parses the new status and the output of a TTL check.
+pub(super) fn check_update(body: &[u8]) -> Result<(CheckStatus, String)> {
+    let mut object = Object::parse(body)?;
+    let status = object.take("status")?.ok_or("Status: is required")?;
+    Ok((status, object.take("output")?.unwrap_or_default()))
+}
+
+/// Runs all parsers on a body, and returns true if one of them succeeds. Their results are private to the agent.
+#[doc(hidden)]
+pub fn fuzz_parsers(body: &[u8]) -> bool {
+    service(body, "a").is_ok() | check(body, "a").is_ok() | check_update(body).is_ok()
+}
+
+fn check_spec(mut object: Object, id: String, name: String, address: &str) -> Result<CheckSpec> {
+    let commands = ["args", "scriptargs", "script", "dockercontainerid"];
+    if commands.iter().any(|key| object.0.contains_key(*key)) {
+        return Err("script and Docker checks are not supported: use HTTP, TCP, GRPC or TTL".into());
+    }
+    let (interval, timeout) = (object.duration("interval")?, object.duration("timeout")?);
+    let (fall, rise) = (
+        object.take("failuresbeforecritical")?,
+        object.take("successbeforepassing")?,
+    );
+    let kind = match (probe(&mut object, address)?, object.duration("ttl")?, interval) {
+        (None, Some(ttl), None) => CheckKind::Ttl(ttl),
+        (Some(probe), None, Some(interval)) => {
+            let mut check = HealthCheck::new(probe, interval.max(INTERVAL_MIN), timeout.unwrap_or(TIMEOUT_DEFAULT));
+            (check.fall, check.rise) = (fall.unwrap_or(check.fall), rise.unwrap_or(check.rise));
+            CheckKind::Probe(check)
+        }
+        _ => return Err("expected either TTL, or Interval and one of HTTP, TCP and GRPC".into()),
+    };
+    let deregister_after = object.duration("deregistercriticalserviceafter")?;
+    let spec = CheckSpec {
+        id,
+        name,
+        notes: object.text("notes")?.unwrap_or_default(),
+        kind,
+        status: object.take("status")?.unwrap_or_default(),
+        deregister_after: deregister_after.map(|duration| duration.max(DEREGISTER_AFTER_MIN)),
+    };
+    object.finish().map(|()| spec)
+}
+
+fn probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
+    if object
+        .text("method")?
+        .is_some_and(|method| !method.eq_ignore_ascii_case("GET"))
+    {
+        return Err("Method: only GET is supported".into());
+    }
+    Ok(Some(
+        match (object.text("http")?, object.text("tcp")?, object.text("grpc")?) {
+            (None, None, None) => return Ok(None),
+            (Some(url), None, None) => {
+                let spec = url.parse().ok().filter(|spec| matches!(spec, ProbeSpec::Http { .. }));
+                let probe = spec.and_then(|spec| spec.resolve(address, &[]));
+                probe.ok_or("HTTP: expected http://HOST[:PORT]/PATH; HTTPS is not supported")?
+            }
+            (None, Some(target), None) => Probe::Tcp {
+                address: socket_address("TCP", &target)?,
+            },
+            (None, None, Some(target)) => {
+                let (target, service) = target.split_once('/').unwrap_or((&target, ""));
+                Probe::Grpc {
+                    address: socket_address("GRPC", target)?,
+                    service: service.into(),
+                }
+            }
+            _ => return Err("only one of HTTP, TCP and GRPC is allowed".into()),
+        },
+    ))
+}
+
+/// Validates `HOST:PORT`. Without a host, Consul connects to its own.
+fn socket_address(field: &str, text: &str) -> Result<String> {
+    match text
+        .rsplit_once(':')
+        .filter(|(_, port)| parse_digits::<u16>(port).is_some())
+    {
+        Some(("", port)) => Ok(format!("localhost:{port}")),
+        Some(_) => Ok(text.into()),
+        None => Err(format!("{field}: expected HOST:PORT")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_loose_and_empty_members_are_ignored() {
+        let body = r#"{"name":"web","PORT":80,"Kind":"","Connect":null,"Weights":{"Passing":2},
+            "check":{"tcp":":80","Interval":5000000000,"Header":{},"deregister_critical_service_after":"5s"},
+            "Checks":[{"TTL":"1.5s"}]}"#;
+        let Registration {
+            definition: service,
+            checks,
+        } = service(body.as_bytes(), "10.0.0.7").unwrap();
+        assert_eq!((service.id.as_str(), service.address.as_str()), ("web", "10.0.0.7"));
+        assert_eq!((service.port, service.weight), (Some(80), Some(200)));
+        let [probe, timer] = checks.try_into().unwrap();
+        assert_eq!(
+            (probe.id.as_str(), probe.deregister_after),
+            ("service:web:1", Some(DEREGISTER_AFTER_MIN))
+        );
+        assert_eq!(timer.kind, CheckKind::Ttl(Duration::from_millis(1_500)));
+    }
+
+    #[test]
+    fn errors_name_the_field() {
+        for (members, error) in [
+            (r#""Port":70000"#, "Port"),
+            (r#""Tags":"a""#, "Tags"),
+            (r#""Connect":{"Native":true}"#, "Connect: is not supported"),
+            (r#""Check":{"Args":["true"],"Interval":"1s"}"#, "script"),
+            (r#""Check":{"HTTP":"exec:true","Interval":"1s"}"#, "HTTP"),
+            (r#""Check":{"TCP":"a:1"}"#, "Interval"),
+            (r#""Check":{"TTL":"999999999y"}"#, "ttl"),
+        ] {
+            let actual = service(format!(r#"{{"Name":"web",{members}}}"#).as_bytes(), "a").unwrap_err();
+            assert!(actual.contains(error), "{actual}");
+        }
+    }
+}

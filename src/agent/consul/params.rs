@@ -1,0 +1,59 @@
+//! The parameters of a URL in Consul's API.
+
+use percent_encoding::percent_decode_str;
+
+use super::DATACENTER;
+use crate::agent::error::{Error, Result};
+
+/// The decoded parameters of a URL.
+pub(super) struct Params(Vec<(String, String)>);
+
+impl Params {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        let decode = |text: &str| {
+            percent_decode_str(&text.replace('+', " "))
+                .decode_utf8_lossy()
+                .into_owned()
+        };
+        let pairs = text.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let params = Self(pairs.map(|(name, value)| (decode(name), decode(value))).collect());
+        // Ignoring one of these would select too many instances.
+        if let Some(name) = ["filter", "node-meta"]
+            .into_iter()
+            .find(|name| params.first(name).is_some())
+        {
+            return Err(Error::Invalid(format!("the parameter {name} is not supported")));
+        }
+        if params.all("dc").any(|name| name != DATACENTER) {
+            return Err(Error::Invalid(format!(
+                "No path to datacenter: the only one is {DATACENTER}"
+            )));
+        }
+        Ok(params)
+    }
+
+    /// Returns the values of a parameter, except empty ones.
+    pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        let pairs = self.0.iter().filter(move |pair| pair.0 == name && !pair.1.is_empty());
+        pairs.map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn first(&self, name: &str) -> Option<&str> {
+        self.all(name).next()
+    }
+
+    pub(super) fn flag(&self, name: &str) -> Result<bool> {
+        let value = self
+            .0
+            .iter()
+            .find(|pair| pair.0 == name)
+            .map(|(_, value)| value.to_lowercase());
+        match value.as_deref() {
+            Some("" | "1" | "t" | "true") => Ok(true),
+            None | Some("0" | "f" | "false") => Ok(false),
+            Some(_) => Err(Error::Invalid(format!(
+                "invalid value for {name}: expected true or false"
+            ))),
+        }
+    }
+}

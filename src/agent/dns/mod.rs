@@ -1,0 +1,336 @@
+//! An authoritative DNS server for the zones `roster.` and `consul.`, over UDP and TCP.
+
+mod name;
+mod rotation;
+
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    io,
+    net::IpAddr,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use bytes::{Buf as _, BytesMut};
+use domain::{
+    base::{
+        Message, MessageBuilder, Name, Rtype, Serial, StaticCompressor, ToName, Ttl,
+        iana::{Class, Opcode, OptRcode, Rcode},
+        message_builder::AnswerBuilder,
+    },
+    rdata::{A, Aaaa, Cname, Soa, Srv},
+};
+use tokio::{net::UdpSocket, time::timeout};
+
+use self::{
+    name::{Lookup, Target, Zone},
+    rotation::Rotations,
+};
+use super::{
+    Context,
+    connection::{Connection, malformed},
+    snapshot::Snapshot,
+};
+use crate::model::{Namespace, ServiceKey};
+
+const UDP_MIN_BYTES: u16 = 512;
+/// The largest UDP message that is not fragmented on common networks.
+const UDP_MAX_BYTES: u16 = 1_232;
+const OPT_RECORD_BYTES: usize = 11;
+const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+type OwnedName = Name<Vec<u8>>;
+
+/// Answers the queries of one client from one snapshot.
+pub struct Responder<'a> {
+    /// The state to answer from, or `None` if there is none that is recent enough.
+    pub snapshot: Option<&'a Snapshot>,
+    /// The namespace of Consul's names.
+    pub namespace: &'a Namespace,
+    pub ttl: Duration,
+    pub client: IpAddr,
+    pub is_udp: bool,
+}
+
+/// The host and the port of an instance.
+struct Endpoint<'a> {
+    host: &'a str,
+    address: Option<IpAddr>,
+    port: Option<u16>,
+    weight: u32,
+}
+
+pub(super) async fn serve_udp(socket: UdpSocket, context: &Context) -> Infallible {
+    let mut buffer = [0; UDP_MAX_BYTES as usize];
+    loop {
+        let exchange = async {
+            let (length, client) = socket.recv_from(&mut buffer).await?;
+            match respond(context, &buffer[..length], client.ip(), true) {
+                Some(response) => socket.send_to(&response, client).await.map(drop),
+                None => Ok(()),
+            }
+        };
+        if let Err(error) = exchange.await {
+            tracing::debug!(%error, "DNS exchange failed");
+        }
+        // The other adapters accept their connections in the same task.
+        tokio::task::yield_now().await;
+    }
+}
+
+pub(super) async fn serve_tcp(mut connection: Connection, context: Arc<Context>) -> io::Result<()> {
+    loop {
+        let request = timeout(TCP_IDLE_TIMEOUT, connection.read(decode_frame)).await??;
+        let response = respond(&context, &request, connection.peer, false).ok_or_else(|| malformed("not a query"))?;
+        let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+        connection
+            .write(&[&length.to_be_bytes()[..], &response].concat())
+            .await?;
+    }
+}
+
+fn decode_frame(buffer: &mut BytesMut) -> io::Result<Option<BytesMut>> {
+    let length = buffer
+        .first_chunk()
+        .map(|prefix| usize::from(u16::from_be_bytes(*prefix)));
+    Ok(length.filter(|length| buffer.len() >= 2 + length).map(|length| {
+        buffer.advance(2);
+        buffer.split_to(length)
+    }))
+}
+
+fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
+    let config = &context.config;
+    let is_recent = |view: &&Snapshot| {
+        config
+            .dns_max_age
+            .is_none_or(|max| view.age().is_some_and(|age| age <= max))
+    };
+    let snapshot = context.backend.view.snapshot().ok();
+    let responder = Responder {
+        snapshot: snapshot.as_deref().filter(is_recent),
+        namespace: &config.namespace,
+        ttl: config.dns_ttl,
+        client,
+        is_udp,
+    };
+    responder.respond(request)
+}
+
+impl Responder<'_> {
+    /// Returns the response to a message, or `None` if the message isn't a query.
+    pub fn respond(&self, request: &[u8]) -> Option<Vec<u8>> {
+        let request = Message::from_octets(request)
+            .ok()
+            .filter(|request| !request.header().qr())?;
+        let edns = request.opt();
+        let size = match &edns {
+            _ if !self.is_udp => u16::MAX,
+            Some(edns) => edns.udp_payload_size().clamp(UDP_MIN_BYTES, UDP_MAX_BYTES),
+            None => UDP_MIN_BYTES,
+        };
+        let mut builder = MessageBuilder::from_target(StaticCompressor::new(Vec::new())).ok()?;
+        // The builder keeps the message shorter than its limit.
+        builder.set_push_limit(usize::from(size) + 1 - edns.as_ref().map_or(0, |_| OPT_RECORD_BYTES));
+        let mut answer = builder.start_answer(&request, Rcode::NOERROR).ok()?;
+        let is_unknown_edns = edns.as_ref().is_some_and(|edns| edns.version() > 0);
+        let result = match request.sole_question() {
+            _ if is_unknown_edns => Err(Rcode::NOERROR),
+            _ if request.header().opcode() != Opcode::QUERY => Err(Rcode::NOTIMP),
+            Ok(question) if question.qclass() == Class::IN => {
+                self.answer(&mut answer, &question.qname().to_vec(), question.qtype())
+            }
+            Ok(_) => Err(Rcode::REFUSED),
+            Err(_) => Err(Rcode::FORMERR),
+        };
+        let is_empty = answer.counts().ancount() == 0 && !answer.header().tc();
+        let mut authority = answer.authority();
+        match &result {
+            Ok((zone, _)) if is_empty => drop(authority.push((apex(*zone), NEGATIVE_TTL, soa(*zone)))),
+            Ok(_) => {}
+            Err(rcode) => authority.header_mut().set_rcode(*rcode),
+        }
+        let mut additional = authority.additional();
+        // A client can look up the addresses that don't fit, so omitting them is no truncation.
+        let _ = result
+            .iter()
+            .flat_map(|(_, targets)| targets)
+            .try_for_each(|(name, address)| match *address {
+                IpAddr::V4(address) => additional.push((name, self.ttl(), A::new(address))),
+                IpAddr::V6(address) => additional.push((name, self.ttl(), Aaaa::new(address))),
+            });
+        if edns.is_some() {
+            additional.clear_push_limit();
+            let result = additional.opt(|opt| {
+                opt.set_udp_payload_size(UDP_MAX_BYTES);
+                if is_unknown_edns {
+                    opt.set_rcode(OptRcode::BADVERS);
+                }
+                Ok(())
+            });
+            result.ok()?;
+        }
+        Some(additional.finish().into_target())
+    }
+
+    /// Adds the answers to a question. Returns its zone, and the names and addresses of the SRV targets.
+    fn answer(
+        &self,
+        answer: &mut AnswerBuilder<StaticCompressor<Vec<u8>>>,
+        name: &OwnedName,
+        kind: Rtype,
+    ) -> Result<(Zone, Vec<(OwnedName, IpAddr)>), Rcode> {
+        let labels = name.iter().filter(|label| !label.is_root());
+        let labels: Vec<_> = labels
+            .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
+            .collect();
+        let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+        let (zone, target) = name::parse(&labels, self.namespace).ok_or(Rcode::REFUSED)?;
+        let snapshot = self.snapshot.ok_or(Rcode::SERVFAIL)?;
+        answer.header_mut().set_aa(true);
+        let Some(endpoints) = self.resolve(snapshot, &target, kind) else {
+            answer.header_mut().set_rcode(Rcode::NXDOMAIN);
+            return Ok((zone, Vec::new()));
+        };
+        let (ttl, mut seen, mut targets) = (self.ttl(), BTreeSet::new(), Vec::new());
+        let max_weight = endpoints.iter().map(|endpoint| endpoint.weight).max().unwrap_or(1);
+        // A name can only be an alias if it has no addresses.
+        let is_alias = endpoints.iter().all(|endpoint| endpoint.address.is_none());
+        let result = endpoints.iter().enumerate().try_for_each(|(index, endpoint)| {
+            let is_new = seen.insert(endpoint.host);
+            match (kind, endpoint.address, endpoint.port) {
+                (Rtype::A | Rtype::ANY, Some(IpAddr::V4(address)), _) if is_new => {
+                    answer.push((name, ttl, A::new(address)))
+                }
+                (Rtype::AAAA | Rtype::ANY, Some(IpAddr::V6(address)), _) if is_new => {
+                    answer.push((name, ttl, Aaaa::new(address)))
+                }
+                (Rtype::A | Rtype::AAAA | Rtype::CNAME | Rtype::ANY, None, _) if is_alias && index == 0 => {
+                    let host = endpoint.host.parse::<OwnedName>();
+                    host.map_or(Ok(()), |host| answer.push((name, ttl, Cname::new(host))))
+                }
+                (Rtype::SRV, address, Some(port)) => {
+                    let host = address.map_or_else(|| endpoint.host.into(), |address| zone.address_name(address));
+                    let Ok(host) = host.parse::<OwnedName>() else {
+                        return Ok(());
+                    };
+                    // HAProxy only reads the upper byte, so use the whole range.
+                    let weight = u16::try_from(endpoint.weight * u32::from(u16::MAX) / max_weight).unwrap_or(u16::MAX);
+                    answer.push((name, ttl, Srv::new(1, weight, port, &host)))?;
+                    targets.extend(address.filter(|_| is_new).map(|address| (host, address)));
+                    Ok(())
+                }
+                _ => Ok(()),
+            }
+        });
+        if kind == Rtype::SOA && labels.len() == 1 {
+            answer
+                .push((name, NEGATIVE_TTL, soa(zone)))
+                .map_err(|_| Rcode::SERVFAIL)?;
+        }
+        // Over TCP, the client gets as many records as fit into a message.
+        answer.header_mut().set_tc(result.is_err() && self.is_udp);
+        Ok((zone, targets))
+    }
+
+    /// Returns the endpoints of a name in the order of the answers, or `None` if the name doesn't exist.
+    fn resolve<'a>(&self, snapshot: &'a Snapshot, target: &Target, kind: Rtype) -> Option<Vec<Endpoint<'a>>> {
+        static ROTATIONS: LazyLock<Rotations> = LazyLock::new(Rotations::default);
+        let lookups = match target {
+            Target::Unknown => return None,
+            Target::Parent => return Some(Vec::new()),
+            Target::Address(address) => {
+                return Some(vec![Endpoint {
+                    host: "",
+                    address: Some(*address),
+                    port: None,
+                    weight: 1,
+                }]);
+            }
+            Target::Service(lookups) => lookups,
+        };
+        let Some((lookup, key)) = find_service(snapshot, lookups) else {
+            return is_parent_of_service(snapshot, &lookups[0]).then(Vec::new);
+        };
+        let endpoints = snapshot.service_instances(key).filter_map(|instance| {
+            let (host, port) = lookup.endpoint(instance)?;
+            Some(Endpoint {
+                host,
+                address: host.parse().ok(),
+                port: port.map(|port| port.number),
+                weight: instance.spec.weight,
+            })
+        });
+        let mut endpoints: Vec<_> = endpoints.collect();
+        let offset = ROTATIONS.offset((self.client, key), kind == Rtype::SRV);
+        let offset = offset.checked_rem(endpoints.len())?;
+        endpoints.rotate_left(offset);
+        Some(order_for_pairing(endpoints))
+    }
+
+    fn ttl(&self) -> Ttl {
+        Ttl::from_duration_lossy(self.ttl).min(Ttl::DAY)
+    }
+}
+
+/// Finds the first service that exists. DNS ignores case, so a name in lower case is preferred but not required.
+fn find_service<'a, 'b>(snapshot: &'a Snapshot, lookups: &'b [Lookup]) -> Option<(&'b Lookup, &'a ServiceKey)> {
+    let exact = lookups.iter().find_map(|lookup| {
+        let key = (lookup.namespace.parse().ok()?, lookup.service.parse().ok()?);
+        Some((lookup, snapshot.services.get_key_value(&key)?.0))
+    });
+    exact.or_else(|| {
+        snapshot.services.keys().find_map(|key @ (namespace, service)| {
+            let is_same = |lookup: &&Lookup| {
+                service.as_str().eq_ignore_ascii_case(&lookup.service)
+                    && namespace.as_str().eq_ignore_ascii_case(&lookup.namespace)
+            };
+            Some((lookups.iter().find(is_same)?, key))
+        })
+    })
+}
+
+/// Returns true if the name is the end of a service's name, as `Greeter` is for `helloworld.Greeter`.
+fn is_parent_of_service(snapshot: &Snapshot, lookup: &Lookup) -> bool {
+    snapshot.services.keys().any(|(namespace, service)| {
+        let mut suffixes = service
+            .as_str()
+            .match_indices('.')
+            .map(|(dot, _)| &service.as_str()[dot + 1..]);
+        suffixes.any(|suffix| suffix.eq_ignore_ascii_case(&lookup.service))
+            && namespace.as_str().eq_ignore_ascii_case(&lookup.namespace)
+    })
+}
+
+/// Puts one endpoint with a port for each IPv4 address first. The A records, which have no duplicates, are then in the
+/// same positions as their SRV records.
+fn order_for_pairing(mut endpoints: Vec<Endpoint<'_>>) -> Vec<Endpoint<'_>> {
+    endpoints.sort_by_key(|endpoint| {
+        (
+            endpoint.port.is_none(),
+            !matches!(endpoint.address, Some(IpAddr::V4(_))),
+        )
+    });
+    let mut seen = BTreeSet::new();
+    let (mut first, others): (Vec<_>, Vec<_>) = endpoints.into_iter().partition(|endpoint| seen.insert(endpoint.host));
+    first.extend(others);
+    first
+}
+
+fn apex(zone: Zone) -> OwnedName {
+    zone.apex().parse().expect("the name is valid")
+}
+
+fn soa(zone: Zone) -> Soa<OwnedName> {
+    Soa::new(
+        apex(zone),
+        apex(zone),
+        Serial(1),
+        Ttl::HOUR,
+        Ttl::HOUR,
+        Ttl::DAY,
+        NEGATIVE_TTL,
+    )
+}

@@ -1,0 +1,211 @@
+//! The names in the zones `roster.` and `consul.`.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::model::{Instance, Namespace, Port};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Zone {
+    Roster,
+    Consul,
+}
+
+impl Zone {
+    pub(super) fn apex(self) -> &'static str {
+        match self {
+            Self::Roster => "roster",
+            Self::Consul => "consul",
+        }
+    }
+
+    /// Returns the name that stands for an address as the target of an SRV record.
+    pub(super) fn address_name(self, address: IpAddr) -> String {
+        let suffix = if self == Self::Consul {
+            "addr.dc1.consul"
+        } else {
+            "addr.roster"
+        };
+        match address {
+            IpAddr::V4(address) => format!("{:08x}.{suffix}", address.to_bits()),
+            IpAddr::V6(address) => format!("{:032x}.{suffix}", address.to_bits()),
+        }
+    }
+}
+
+/// The instances that a name stands for. All strings are in lower case.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Lookup {
+    pub(super) namespace: String,
+    pub(super) service: String,
+    port: Option<String>,
+    tags: Vec<String>,
+    zones: Vec<String>,
+}
+
+impl Lookup {
+    /// Returns the host and the port of an instance, if the name selects it.
+    pub(super) fn endpoint<'a>(&self, instance: &'a Instance) -> Option<(&'a str, Option<&'a Port>)> {
+        let spec = &instance.spec;
+        let has_tag = |tag: &String| spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
+        let is_in_zone = |zone: &String| spec.zone.eq_ignore_ascii_case(zone);
+        (instance.is_serving() && self.tags.iter().all(has_tag) && self.zones.iter().all(is_in_zone)).then_some(())?;
+        let port = match &self.port {
+            Some(name) => Some(spec.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name))?),
+            None => spec.ports.first(),
+        };
+        Some((port.map_or(spec.address.as_str(), |port| spec.host_of(port)), port))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Target {
+    /// A name without records that has other names below it.
+    Parent,
+    Address(IpAddr),
+    /// The ways to read the name. The first one whose service exists applies.
+    Service(Vec<Lookup>),
+    Unknown,
+}
+
+/// Parses the labels of a name, which must be in lower case. `namespace` is that of Consul's names.
+pub(super) fn parse(labels: &[&str], namespace: &Namespace) -> Option<(Zone, Target)> {
+    match labels {
+        [labels @ .., "roster"] => Some((Zone::Roster, parse_roster(labels))),
+        [labels @ .., "dc1", "consul"] | [labels @ .., "consul"] => {
+            Some((Zone::Consul, parse_consul(labels, namespace)))
+        }
+        _ => None,
+    }
+}
+
+fn parse_roster(labels: &[&str]) -> Target {
+    let (mut labels, namespace) = match labels {
+        [] | ["svc" | "addr"] | [_, "svc"] => return Target::Parent,
+        [hex, "addr"] => return parse_address(hex),
+        [labels @ .., namespace, "svc"] => (labels, namespace),
+        _ => return Target::Unknown,
+    };
+    let mut lookup = Lookup {
+        namespace: (*namespace).into(),
+        ..Lookup::default()
+    };
+    let is_marker = |label: &&str| ["_tcp", "_udp", "_tag", "_zone"].contains(label);
+    // A service can't start with an underscore. The value of a filter may contain dots, as in `_v1.2._tag`.
+    while labels.first().is_some_and(|label| label.starts_with('_')) {
+        let Some(end) = labels.iter().skip(1).position(is_marker).map(|index| index + 1) else {
+            return if is_marker(&labels[0]) {
+                Target::Parent
+            } else {
+                Target::Unknown
+            };
+        };
+        let value = labels[..end].join(".").split_off(1);
+        match labels[end] {
+            "_tag" => lookup.tags.push(value),
+            "_zone" => lookup.zones.push(value),
+            _ => lookup.port = Some(value),
+        }
+        labels = &labels[end + 1..];
+    }
+    lookup.service = labels.join(".");
+    Target::Service(vec![lookup])
+}
+
+fn parse_consul(labels: &[&str], namespace: &Namespace) -> Target {
+    let lookup = |service: &[&str], tag: String| Lookup {
+        namespace: namespace.to_string(),
+        service: service.join("."),
+        tags: Vec::from_iter((!tag.is_empty()).then_some(tag)),
+        ..Lookup::default()
+    };
+    match labels {
+        [] | ["service" | "addr"] => Target::Parent,
+        [hex, "addr"] => parse_address(hex),
+        [label, "service"] if label.starts_with('_') => Target::Parent,
+        // RFC 2782, where Consul takes any protocol other than TCP for a tag.
+        [service @ .., protocol, "service"] if protocol.starts_with('_') && service[0].starts_with('_') => {
+            let tag = Some(&protocol[1..]).filter(|tag| *tag != "tcp").unwrap_or_default();
+            Target::Service(vec![lookup(&[&service.join(".")[1..]], tag.into())])
+        }
+        [labels @ .., "service"] => {
+            let splits = (0..labels.len()).map(|index| labels.split_at(index));
+            Target::Service(splits.map(|(tag, service)| lookup(service, tag.join("."))).collect())
+        }
+        _ => Target::Unknown,
+    }
+}
+
+fn parse_address(hex: &str) -> Target {
+    let address = match hex.len() {
+        _ if hex.starts_with('+') => None,
+        8 => u32::from_str_radix(hex, 16)
+            .ok()
+            .map(|bits| Ipv4Addr::from_bits(bits).into()),
+        32 => u128::from_str_radix(hex, 16)
+            .ok()
+            .map(|bits| Ipv6Addr::from_bits(bits).into()),
+        _ => None,
+    };
+    address.map_or(Target::Unknown, Target::Address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(name: &str) -> Target {
+        parse(&name.split('.').collect::<Vec<_>>(), &Namespace::default())
+            .unwrap()
+            .1
+    }
+
+    fn lookups(name: &str) -> Vec<String> {
+        let Target::Service(lookups) = target(name) else {
+            panic!("{name} is not a service")
+        };
+        let describe = |it: Lookup| {
+            format!(
+                "{}/{} {:?} {:?} {:?}",
+                it.namespace, it.service, it.port, it.tags, it.zones
+            )
+        };
+        lookups.into_iter().map(describe).collect()
+    }
+
+    #[test]
+    fn filters_precede_the_service() {
+        assert_eq!(
+            lookups("_http._tcp._v1.2._tag._a._zone.pay.v1.prod.svc.roster"),
+            [r#"prod/pay.v1 Some("http") ["v1.2"] ["a"]"#]
+        );
+        assert_eq!(lookups("_web._tcp.service.dc1.consul"), ["default/web None [] []"]);
+    }
+
+    #[test]
+    fn consul_names_prefer_the_longest_service() {
+        assert_eq!(
+            lookups("a.b.service.consul"),
+            ["default/a.b None [] []", r#"default/b None ["a"] []"#]
+        );
+    }
+
+    #[test]
+    fn names_above_services_are_parents() {
+        for name in [
+            "roster",
+            "default.svc.roster",
+            "_tcp.web.default.svc.roster",
+            "_tcp.service.consul",
+        ] {
+            assert_eq!(target(name), Target::Parent, "{name}");
+        }
+    }
+
+    #[test]
+    fn address_names_resolve_to_their_address() {
+        for (zone, address) in [(Zone::Roster, "10.0.0.7"), (Zone::Consul, "::1")] {
+            let address = address.parse().unwrap();
+            assert_eq!(target(&zone.address_name(address)), Target::Address(address));
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The errors of a request to the agent. Each adapter translates them to its own protocol.
+
+use tonic::Code;
+
+use crate::wire::Reason;
+
+pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("the agent has not loaded the registry yet: check that it can reach a cluster with a quorum")]
+    NotLoaded,
+    #[error("the view is outdated: check that the agent can reach a cluster with a quorum")]
+    Outdated,
+    #[error("timed out waiting for the agent to catch up with the cluster; a write may have been applied")]
+    Behind,
+    #[error("timed out waiting for earlier writes: check that the agent can reach a cluster with a quorum")]
+    Busy,
+    #[error("cannot save the registrations: {0}")]
+    Save(#[from] std::io::Error),
+    #[error("the agent is stopping: {0}")]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Call(Box<roster_client::Error>),
+}
+
+impl From<roster_client::Error> for Error {
+    fn from(error: roster_client::Error) -> Self {
+        Self::Call(Box::new(error))
+    }
+}
+
+impl Error {
+    pub(super) fn reason(&self) -> Option<Reason> {
+        match self {
+            Self::Call(error) => error.reason(),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the request may succeed later without a change.
+    pub(super) fn is_temporary(&self) -> bool {
+        match self {
+            Self::Invalid(_) | Self::NotFound(_) => false,
+            Self::NotLoaded | Self::Outdated | Self::Behind | Self::Busy | Self::Save(_) | Self::Task(_) => true,
+            Self::Call(error) => error.code() != Code::InvalidArgument,
+        }
+    }
+
+    /// Returns an incarnation that the registry will accept, if the error is `FENCED`. A new incarnation is only fenced
+    /// if the last owner of the record had a clock that was ahead of this one.
+    pub(super) fn next_incarnation(&self) -> Option<i64> {
+        let Self::Call(error) = self else { return None };
+        let detail = error.detail().filter(|detail| detail.reason == Reason::Fenced)?;
+        detail.metadata.get("incarnation")?.parse::<i64>().ok()?.checked_add(1)
+    }
+}

@@ -1,0 +1,209 @@
+//! The checks of a local service: probes that the agent runs, and TTL checks that the service updates.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use tokio::{sync::watch, time::Instant};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::health_check::{Health, HealthCheck};
+
+/// The status of a check, with Consul's names. Only `Critical` takes an instance out of service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(in crate::agent) enum CheckStatus {
+    Passing,
+    Warning,
+    #[default]
+    Critical,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(in crate::agent) enum CheckKind {
+    Probe(HealthCheck),
+    /// Becomes critical unless its status is set again within this time.
+    Ttl(Duration),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::agent) struct CheckSpec {
+    pub(in crate::agent) id: String,
+    pub(in crate::agent) name: String,
+    pub(in crate::agent) notes: String,
+    pub(in crate::agent) kind: CheckKind,
+    /// The status until the first result.
+    pub(in crate::agent) status: CheckStatus,
+    /// The service is deregistered once the check has been critical for this long.
+    pub(in crate::agent) deregister_after: Option<Duration>,
+}
+
+impl CheckSpec {
+    pub(in crate::agent) fn new(id: String, kind: CheckKind) -> Self {
+        Self {
+            name: id.clone(),
+            id,
+            notes: String::new(),
+            kind,
+            status: CheckStatus::default(),
+            deregister_after: None,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct State {
+    status: CheckStatus,
+    output: String,
+    /// True until the first probe has finished.
+    is_pending: bool,
+    updated_at: Instant,
+    critical_since: Option<Instant>,
+}
+
+impl State {
+    fn set(&mut self, status: CheckStatus, output: String) {
+        let now = Instant::now();
+        self.critical_since = (status == CheckStatus::Critical).then(|| self.critical_since.unwrap_or(now));
+        (self.status, self.output, self.is_pending, self.updated_at) = (status, output, false, now);
+    }
+}
+
+/// A running check. It is saved as its spec with the current status, and starts again when it is loaded. Dropping the
+/// last clone stops it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(from = "CheckSpec", into = "CheckSpec")]
+pub(in crate::agent) struct Check {
+    pub(in crate::agent) spec: Arc<CheckSpec>,
+    state: watch::Sender<State>,
+    _probes: Option<Arc<AbortOnDropHandle<()>>>,
+}
+
+impl From<CheckSpec> for Check {
+    fn from(spec: CheckSpec) -> Self {
+        let now = Instant::now();
+        let state = watch::Sender::new(State {
+            status: spec.status,
+            output: String::new(),
+            is_pending: matches!(spec.kind, CheckKind::Probe(_)),
+            updated_at: now,
+            critical_since: (spec.status == CheckStatus::Critical).then_some(now),
+        });
+        let probes = match &spec.kind {
+            CheckKind::Probe(check) => Some(tokio::spawn(run_probes(check.clone(), state.clone()))),
+            CheckKind::Ttl(_) => None,
+        };
+        Self {
+            spec: Arc::new(spec),
+            state,
+            _probes: probes.map(|task| Arc::new(AbortOnDropHandle::new(task))),
+        }
+    }
+}
+
+impl From<Check> for CheckSpec {
+    fn from(check: Check) -> Self {
+        Self {
+            status: check.status().0,
+            ..Self::clone(&check.spec)
+        }
+    }
+}
+
+async fn run_probes(check: HealthCheck, state: watch::Sender<State>) {
+    let on_change = |health: &Health| {
+        let (status, output) = match health {
+            Health::Up => (CheckStatus::Passing, String::new()),
+            Health::Down(reason) | Health::Starting(Some(reason)) => (CheckStatus::Critical, reason.clone()),
+            Health::Starting(None) => return,
+        };
+        state.send_modify(|state| state.set(status, output));
+    };
+    match check.run(on_change).await {}
+}
+
+impl Check {
+    /// Returns true if `spec` describes this check, whatever its status.
+    pub(super) fn has_spec(&self, spec: &CheckSpec) -> bool {
+        let status = self.spec.status;
+        *self.spec == CheckSpec { status, ..spec.clone() }
+    }
+
+    /// Returns the time at which a TTL check expired, if it has.
+    fn expired_at(&self) -> Option<Instant> {
+        let CheckKind::Ttl(ttl) = self.spec.kind else {
+            return None;
+        };
+        let deadline = self.state.borrow().updated_at.checked_add(ttl);
+        deadline.filter(|deadline| *deadline < Instant::now())
+    }
+
+    /// Returns the status and the output.
+    pub(in crate::agent) fn status(&self) -> (CheckStatus, String) {
+        if self.expired_at().is_some() {
+            return (CheckStatus::Critical, "TTL expired".into());
+        }
+        let state = self.state.borrow();
+        (state.status, state.output.clone())
+    }
+
+    /// Returns a short reason if the check is critical. It omits a client's output, which may differ each time.
+    pub(super) fn failure(&self) -> Option<String> {
+        let (status, output) = self.status();
+        (status == CheckStatus::Critical).then(|| match self.spec.kind {
+            CheckKind::Probe(_) if output.is_empty() => "no result yet".into(),
+            CheckKind::Ttl(_) if self.expired_at().is_none() => "TTL check is critical".into(),
+            _ => output,
+        })
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        self.state.borrow().is_pending
+    }
+
+    pub(super) async fn wait_for_result(&self) {
+        // The channel can't close, because `self` owns a sender.
+        let _ = self.state.subscribe().wait_for(|state| !state.is_pending).await;
+    }
+
+    /// Returns true if the check has been critical for so long that its service must be deregistered.
+    pub(super) fn is_due_for_deregistration(&self) -> bool {
+        let critical_since = self.state.borrow().critical_since;
+        let since = critical_since.or_else(|| self.expired_at());
+        (since.zip(self.spec.deregister_after)).is_some_and(|(since, limit)| since.elapsed() > limit)
+    }
+
+    /// Sets the status of a TTL check, and restarts it. Returns true if the status may differ from the saved one.
+    pub(super) fn update(&self, status: CheckStatus, output: String) -> bool {
+        let is_changed = self.status().0 != status || self.expired_at().is_some();
+        self.state.send_modify(|state| state.set(status, output));
+        is_changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn expired_ttl_fails_and_later_deregisters() {
+        let seconds = Duration::from_secs;
+        let check = Check::from(CheckSpec {
+            deregister_after: Some(seconds(60)),
+            ..CheckSpec::new("a".into(), CheckKind::Ttl(seconds(10)))
+        });
+        assert_eq!(check.failure().as_deref(), Some("TTL check is critical"));
+        assert!(check.update(CheckStatus::Warning, "slow".into()));
+        for (elapsed, failure, is_due_for_deregistration) in [
+            (9, None, false),
+            (60, Some("TTL expired"), false),
+            (2, Some("TTL expired"), true),
+        ] {
+            tokio::time::advance(seconds(elapsed)).await;
+            assert_eq!(
+                (check.failure().as_deref(), check.is_due_for_deregistration()),
+                (failure, is_due_for_deregistration)
+            );
+        }
+    }
+}

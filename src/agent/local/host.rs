@@ -1,0 +1,249 @@
+//! The services and checks of one host, and the records that follow from them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::check::{Check, CheckSpec};
+use crate::{
+    health_check::{Health, REASON_KEY, apply_health},
+    model::{Instance, InstanceKey, LeaseId, Namespace, Status, Ttl},
+    wire::{
+        instance::{key_from_proto, key_to_proto, spec_from_proto, spec_to_proto},
+        v1,
+    },
+};
+
+/// The TTL of each service's lease.
+pub(super) const TTL: Ttl = Ttl::DEFAULT;
+/// The room that a record must leave for the reason of a failed check.
+const REASON_MAX_BYTES: usize = 64;
+
+/// A service as its owner describes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::agent) struct ServiceDefinition {
+    /// The id, which is unique only on its host.
+    pub(in crate::agent) id: String,
+    pub(in crate::agent) name: String,
+    pub(in crate::agent) address: String,
+    pub(in crate::agent) port: Option<u16>,
+    pub(in crate::agent) weight: Option<u32>,
+    pub(in crate::agent) tags: Vec<String>,
+    pub(in crate::agent) metadata: BTreeMap<String, String>,
+}
+
+impl ServiceDefinition {
+    fn key_to_proto(&self, namespace: &Namespace, host: &str) -> v1::InstanceKey {
+        v1::InstanceKey {
+            namespace: namespace.to_string(),
+            service: self.name.clone(),
+            id: format!("{}:{host}", self.id),
+        }
+    }
+
+    /// Returns the key of the record, or `None` if a name is invalid.
+    pub(super) fn key(&self, namespace: &Namespace, host: &str) -> Option<InstanceKey> {
+        key_from_proto(Some(self.key_to_proto(namespace, host))).ok()
+    }
+
+    fn to_record(&self, key: v1::InstanceKey) -> v1::Instance {
+        v1::Instance {
+            key: Some(key),
+            address: self.address.clone(),
+            ports: Vec::from_iter(self.port.map(|number| v1::Port {
+                number: number.into(),
+                ..Default::default()
+            })),
+            weight: self.weight,
+            tags: self.tags.clone(),
+            metadata: self.metadata.clone().into_iter().collect(),
+            status: v1::instance::Status::Up.into(),
+            ..Default::default()
+        }
+    }
+
+    /// Checks that the registry can hold the service, and returns the key of its record.
+    pub(super) fn validate(&self, namespace: &Namespace, host: &str) -> Result<InstanceKey, String> {
+        let mut record = self.to_record(self.key_to_proto(namespace, host));
+        if (record.metadata.insert(REASON_KEY.into(), "x".repeat(REASON_MAX_BYTES))).is_some() {
+            return Err(format!(
+                "the metadata key {REASON_KEY:?} is reserved for the result of checks"
+            ));
+        }
+        spec_from_proto(record)
+            .map(|spec| spec.key)
+            .map_err(|errors| errors.to_string())
+    }
+}
+
+/// A service and the checks to add to it.
+#[derive(Clone, Debug)]
+pub(in crate::agent) struct Registration {
+    pub(in crate::agent) definition: ServiceDefinition,
+    pub(in crate::agent) checks: Vec<CheckSpec>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::agent) struct LocalService {
+    pub(in crate::agent) definition: ServiceDefinition,
+    pub(in crate::agent) checks: BTreeMap<String, Check>,
+    /// The reason for maintenance mode, while it is on.
+    pub(in crate::agent) maintenance: Option<String>,
+    pub(super) incarnation: i64,
+    /// True if the service is from the configuration file.
+    pub(super) is_configured: bool,
+    /// Nonzero if the next write must rebuild the record from the definition, which discards an operator's edits. It is a
+    /// counter, so that a change during a write isn't lost.
+    pub(super) pending_rewrites: u64,
+}
+
+/// Starts checks. Those that `old` already runs keep their status.
+pub(super) fn start_checks(specs: Vec<CheckSpec>, old: Option<&LocalService>) -> BTreeMap<String, Check> {
+    let start = |spec: CheckSpec| {
+        let running = old
+            .and_then(|old| old.checks.get(&spec.id))
+            .filter(|check| check.has_spec(&spec));
+        (spec.id.clone(), running.cloned().unwrap_or_else(|| spec.into()))
+    };
+    specs.into_iter().map(start).collect()
+}
+
+impl LocalService {
+    /// Returns the service that replaces `old`.
+    pub(super) fn new(
+        definition: ServiceDefinition,
+        checks: BTreeMap<String, Check>,
+        old: Option<&Self>,
+        incarnation: i64,
+    ) -> Self {
+        let is_unchanged = |old: &&Self| old.definition == definition;
+        Self {
+            pending_rewrites: old.filter(is_unchanged).map_or(1, |old| old.pending_rewrites),
+            definition,
+            checks,
+            maintenance: old.and_then(|old| old.maintenance.clone()),
+            incarnation,
+            is_configured: old.is_some_and(|old| old.is_configured),
+        }
+    }
+
+    pub(super) fn request_rewrite(&mut self) {
+        self.pending_rewrites += 1;
+    }
+
+    /// Returns the lease of `record` if this service wrote the record.
+    pub(in crate::agent) fn lease_if_owner(&self, record: &Instance) -> Option<LeaseId> {
+        let (lease_id, ttl) = record.lease?;
+        let is_own = record.spec.incarnation.as_i64() == self.incarnation && ttl == TTL && !lease_id.is_caller_chosen();
+        is_own.then_some(lease_id)
+    }
+}
+
+/// The write that brings the record of a service up to date.
+#[derive(Debug, PartialEq)]
+pub(super) enum Action {
+    Register(Box<v1::Instance>),
+    /// A check has been critical for too long.
+    Deregister,
+    /// The service has been registered again elsewhere.
+    Forget,
+}
+
+/// The registrations of one caller: the agent's own host, or a remote address.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::agent) struct Host {
+    pub(in crate::agent) services: BTreeMap<String, LocalService>,
+    /// The checks that apply to all services of the host.
+    pub(in crate::agent) checks: BTreeMap<String, Check>,
+    /// The reason for maintenance mode of all services, while it is on.
+    pub(in crate::agent) maintenance: Option<String>,
+}
+
+impl Host {
+    pub(super) fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.checks.is_empty() && self.maintenance.is_none()
+    }
+
+    /// Turns maintenance mode on or off, for one service or for all. Returns the ids of the services.
+    pub(super) fn set_maintenance(&mut self, id: Option<&str>, reason: Option<String>) -> Option<Vec<String>> {
+        let maintenance = match id {
+            Some(id) => &mut self.services.get_mut(id)?.maintenance,
+            None => &mut self.maintenance,
+        };
+        let has_ended = maintenance.is_some() && reason.is_none();
+        *maintenance = reason;
+        let affected = self
+            .services
+            .iter_mut()
+            .filter(|(own, _)| id.is_none_or(|id| id == *own));
+        let ids = affected.map(|(id, service)| {
+            // A passing check never clears DRAINING, so ending maintenance must rewrite the record.
+            if has_ended {
+                service.request_rewrite();
+            }
+            id.clone()
+        });
+        Some(ids.collect())
+    }
+
+    /// Returns all checks, each with its service.
+    pub(in crate::agent) fn all_checks(&self) -> impl Iterator<Item = (Option<&LocalService>, &Check)> {
+        let services = self.services.values();
+        let of_services = services.flat_map(|service| service.checks.values().map(move |check| (Some(service), check)));
+        self.checks.values().map(|check| (None, check)).chain(of_services)
+    }
+
+    /// Returns a check, and the ids of the services that it applies to.
+    pub(super) fn find_check(&self, id: &str) -> Option<(Check, Vec<String>)> {
+        let (service, check) = self.all_checks().find(|(_, check)| check.spec.id == id)?;
+        let all = || self.services.keys().cloned().collect();
+        Some((
+            check.clone(),
+            service.map_or_else(all, |service| vec![service.definition.id.clone()]),
+        ))
+    }
+
+    /// Removes a check, and returns the ids of the services that it applied to.
+    pub(super) fn remove_check(&mut self, id: &str) -> Option<Vec<String>> {
+        let (_, affected) = self.find_check(id)?;
+        self.checks.remove(id);
+        self.services
+            .values_mut()
+            .for_each(|service| drop(service.checks.remove(id)));
+        Some(affected)
+    }
+
+    /// Compares a service with its `record`, and returns what to do, if anything.
+    pub(super) fn plan(&self, service: &LocalService, key: &InstanceKey, record: Option<&Instance>) -> Option<Action> {
+        if record.is_some_and(|record| record.spec.incarnation.as_i64() > service.incarnation) {
+            return Some(Action::Forget);
+        }
+        if service.checks.values().any(Check::is_due_for_deregistration) {
+            return Some(Action::Deregister);
+        }
+        let checks = || service.checks.values().chain(self.checks.values());
+        let health = checks().find_map(Check::failure).map_or(Health::Up, Health::Down);
+        let is_draining = service.maintenance.is_some() || self.maintenance.is_some();
+        let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
+        let current = match own {
+            // A restarted agent must not take an instance out of service before it has probed it.
+            Some(_) if checks().any(Check::is_pending) && !is_draining => return None,
+            // Most services are healthy, so don't convert their records.
+            Some(record) if health == Health::Up && !is_draining && is_healthy(record) => return None,
+            own => own.map(|record| spec_to_proto(&record.spec)),
+        };
+        let mut wanted = current.clone().unwrap_or_else(|| v1::Instance {
+            incarnation: service.incarnation,
+            ..service.definition.to_record(key_to_proto(key))
+        });
+        if is_draining {
+            wanted.set_status(v1::instance::Status::Draining);
+        }
+        apply_health(&health, &mut wanted);
+        (current.as_ref() != Some(&wanted)).then(|| Action::Register(Box::new(wanted)))
+    }
+}
+
+fn is_healthy(record: &Instance) -> bool {
+    record.spec.status == Status::Up && record.spec.metadata.get(REASON_KEY).is_none()
+}

@@ -1,0 +1,328 @@
+//! The services that the agent keeps registered: those of Consul clients, and those in its configuration file.
+
+mod check;
+mod host;
+mod reconcile;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher as _, RandomState},
+    io,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use roster_client::new_incarnation;
+use tokio::{
+    sync::{Mutex as AsyncMutex, MutexGuard},
+    time::timeout,
+};
+
+pub(super) use self::{
+    check::{Check, CheckKind, CheckSpec, CheckStatus},
+    host::{Host, LocalService, Registration, ServiceDefinition},
+};
+use self::{host::start_checks, store::Store};
+use super::{
+    Config, StartError,
+    backend::Backend,
+    error::{Error, Result},
+};
+use crate::{
+    blocking,
+    model::{Instance, InstanceKey, Namespace},
+    throttle::Throttle,
+    wire::{Reason, instance::key_to_proto, text::truncate, v1},
+};
+
+/// The maximum number of services. One request renews all of their leases.
+const SERVICES_MAX: usize = 5_000;
+const CHECKS_MAX: usize = 10_000;
+/// The time for which a registration waits for its first probes, so that a healthy service is listed at once.
+const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCKS: usize = 64;
+
+/// The fate of a service's checks that a new registration doesn't mention.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExistingChecks {
+    Keep,
+    Replace,
+}
+
+pub(super) struct LocalState {
+    backend: Arc<Backend>,
+    namespace: Namespace,
+    hosts: Mutex<BTreeMap<String, Host>>,
+    store: Option<Arc<AsyncMutex<Store>>>,
+    /// The locks that order the changes and writes of each service. LocalState share them by their hash.
+    locks: [AsyncMutex<()>; LOCKS],
+    hasher: RandomState,
+}
+
+impl LocalState {
+    /// Loads the saved services, and replaces those from the configuration file.
+    pub(super) async fn open(config: &Config, backend: Arc<Backend>) -> Result<Self, StartError> {
+        let to_error = |error| {
+            let path = config.data_dir.clone().unwrap_or_default();
+            StartError::DataDir { path, error }
+        };
+        let opened = config.data_dir.as_deref().map(Store::open).transpose();
+        let (store, hosts) = opened.map_err(to_error)?.unzip();
+        let mut hosts: BTreeMap<String, Host> = hosts.unwrap_or_default();
+        let mut configured = BTreeMap::new();
+        for Registration { definition, checks } in &config.services {
+            let invalid = |reason| StartError::InvalidService(format!("invalid service {:?}: {reason}", definition.id));
+            definition.validate(&config.namespace, &config.name).map_err(invalid)?;
+            let old = hosts
+                .get(&config.name)
+                .and_then(|host| host.services.get(&definition.id));
+            let incarnation = old.map_or_else(new_incarnation, |old| old.incarnation);
+            let mut service =
+                LocalService::new(definition.clone(), start_checks(checks.clone(), old), old, incarnation);
+            service.is_configured = true;
+            if configured.insert(definition.id.clone(), service).is_some() {
+                return Err(invalid("it is listed twice: give each one an `id`".into()));
+            }
+        }
+        for host in hosts.values_mut() {
+            host.services.retain(|_, service| !service.is_configured);
+        }
+        hosts
+            .entry(config.name.clone())
+            .or_default()
+            .services
+            .extend(configured);
+        let services = Self {
+            backend,
+            namespace: config.namespace.clone(),
+            hosts: Mutex::new(hosts),
+            store: store.map(|store| Arc::new(AsyncMutex::new(store))),
+            locks: std::array::from_fn(|_| AsyncMutex::default()),
+            hasher: RandomState::new(),
+        };
+        // The failure has been logged. Reads and renewals need no disk, so the agent can still run.
+        let _ = services.save().await;
+        Ok(services)
+    }
+
+    /// Reads or changes the registrations of a host.
+    pub(super) fn with_host<T>(&self, name: &str, use_host: impl FnOnce(&mut Host) -> T) -> T {
+        let mut hosts = self.hosts.lock();
+        let host = hosts.entry(name.into()).or_default();
+        let result = use_host(host);
+        if host.is_empty() {
+            hosts.remove(name);
+        }
+        result
+    }
+
+    /// Registers a service, or replaces the one with its id. If that fails, the previous one stays.
+    pub(super) async fn register(
+        &self,
+        host: &str,
+        registration: Registration,
+        existing: ExistingChecks,
+    ) -> Result<()> {
+        let Registration { definition, checks } = registration;
+        let key = definition.validate(&self.namespace, host).map_err(Error::Invalid)?;
+        let id = definition.id.clone();
+        let old = self.with_host(host, |host| host.services.get(&id).cloned());
+        self.ensure_capacity(usize::from(old.is_none()), checks.len())?;
+        let new_checks = start_checks(checks, old.as_ref());
+        // A check without a result keeps its initial status.
+        let _ = timeout(
+            FIRST_PROBE_TIMEOUT,
+            join_all(new_checks.values().map(Check::wait_for_result)),
+        )
+        .await;
+
+        let _guard = self.lock(host, &id).await?;
+        let snapshot = self.backend.view.sync().await?;
+        let old = self.with_host(host, |host| {
+            let old = host.services.get(&id);
+            let kept = old
+                .filter(|_| existing == ExistingChecks::Keep)
+                .map(|old| old.checks.clone());
+            let checks = kept.into_iter().flatten().chain(new_checks).collect();
+            let incarnation = choose_incarnation(old, snapshot.instance(&key).map(Arc::as_ref));
+            let service = LocalService::new(definition, checks, old, incarnation);
+            host.services.insert(id.clone(), service)
+        });
+        if let Err(error) = self.save_and_write(host, &id).await {
+            self.with_host(host, |host| {
+                let failed = host.services.remove(&id);
+                let Some(mut old) = old else { return };
+                // The failed write may have been applied.
+                if failed.is_some_and(|failed| failed.definition != old.definition) {
+                    old.request_rewrite();
+                }
+                host.services.insert(id, old);
+            });
+            self.save().await?;
+            return Err(error);
+        }
+        match old.and_then(|old| Some((old.definition.key(&self.namespace, host)?, old.incarnation))) {
+            // The id now belongs to a service with another name.
+            Some((old_key, incarnation)) if old_key != key => self.remove_record(&old_key, incarnation).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn save_and_write(&self, host: &str, id: &str) -> Result<()> {
+        self.save().await?;
+        let result = self.reconcile_locked(host, id).await;
+        let Some(incarnation) = result.as_ref().err().and_then(Error::next_incarnation) else {
+            return result;
+        };
+        self.edit(host, id, |service| service.incarnation = incarnation)?;
+        self.save().await?;
+        self.reconcile_locked(host, id).await
+    }
+
+    /// Deregisters a service. If the cluster is unavailable, this fails, but the record still expires.
+    pub(super) async fn deregister(&self, host: &str, id: &str) -> Result<()> {
+        let _guard = self.lock(host, id).await?;
+        self.remove(host, id).await
+    }
+
+    /// Turns maintenance mode on or off, for one service or for all of a host.
+    pub(super) async fn set_maintenance(&self, host: &str, id: Option<&str>, reason: Option<String>) -> Result<()> {
+        let affected = self.with_host(host, |host| host.set_maintenance(id, reason));
+        let affected = affected.ok_or_else(|| unknown_id_error("service", id.unwrap_or_default()))?;
+        self.save().await?;
+        self.reconcile_all(host, affected).await
+    }
+
+    /// Adds a check to a service, or to all services of the host. It replaces any check with its id.
+    pub(super) async fn add_check(&self, host: &str, service_id: Option<&str>, spec: CheckSpec) -> Result<()> {
+        self.ensure_capacity(0, 1)?;
+        let (id, check) = (spec.id.clone(), Check::from(spec));
+        let _ = timeout(FIRST_PROBE_TIMEOUT, check.wait_for_result()).await;
+        let affected = self.with_host(host, |host| {
+            if let Some(service_id) = service_id.filter(|service_id| !host.services.contains_key(*service_id)) {
+                return Err(unknown_id_error("service", service_id));
+            }
+            host.remove_check(&id);
+            let service = service_id.and_then(|service_id| host.services.get_mut(service_id));
+            service
+                .map_or(&mut host.checks, |service| &mut service.checks)
+                .insert(id.clone(), check);
+            Ok(host.find_check(&id).map(|(_, affected)| affected).unwrap_or_default())
+        })?;
+        self.save().await?;
+        self.reconcile_all(host, affected).await
+    }
+
+    pub(super) async fn remove_check(&self, host: &str, id: &str) -> Result<()> {
+        let affected = self.with_host(host, |host| host.remove_check(id));
+        let affected = affected.ok_or_else(|| unknown_id_error("check", id))?;
+        self.save().await?;
+        self.reconcile_all(host, affected).await
+    }
+
+    /// Sets the status of a TTL check.
+    pub(super) async fn update_check(&self, host: &str, id: &str, status: CheckStatus, output: String) -> Result<()> {
+        let found = self.with_host(host, |host| host.find_check(id));
+        let (check, affected) = found.ok_or_else(|| unknown_id_error("check", id))?;
+        if !matches!(check.spec.kind, CheckKind::Ttl(_)) {
+            return Err(Error::Invalid(format!("check {id:?} is not a TTL check")));
+        }
+        if check.update(status, output) {
+            self.save().await?;
+        }
+        self.reconcile_all(host, affected).await
+    }
+
+    async fn remove(&self, host: &str, id: &str) -> Result<()> {
+        let service = self.with_host(host, |host| host.services.remove(id));
+        let service = service.ok_or_else(|| unknown_id_error("service", id))?;
+        let saved = self.save().await;
+        if let Some(key) = service.definition.key(&self.namespace, host) {
+            self.remove_record(&key, service.incarnation).await?;
+        }
+        Ok(saved?)
+    }
+
+    async fn remove_record(&self, key: &InstanceKey, incarnation: i64) -> Result<()> {
+        let request = v1::DeregisterRequest {
+            key: Some(key_to_proto(key)),
+            incarnation,
+            ..Default::default()
+        };
+        match self.backend.deregister(request).await {
+            // The record belongs to a later registration.
+            Err(error) if error.reason() == Some(Reason::Fenced) => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn forget(&self, host: &str, id: &str) -> Result<()> {
+        tracing::info!(
+            host,
+            id,
+            "dropping a service: it was deregistered, or replaced through another agent"
+        );
+        self.with_host(host, |host| host.services.remove(id));
+        Ok(self.save().await?)
+    }
+
+    fn edit(&self, host: &str, id: &str, change: impl FnOnce(&mut LocalService)) -> Result<()> {
+        let edited = self.with_host(host, |host| host.services.get_mut(id).map(change));
+        edited.ok_or_else(|| unknown_id_error("service", id))
+    }
+
+    async fn lock(&self, host: &str, id: &str) -> Result<MutexGuard<'_, ()>> {
+        let [hash, ..] = self.hasher.hash_one((host, id)).to_le_bytes();
+        let guard = timeout(LOCK_TIMEOUT, self.locks[usize::from(hash) % LOCKS].lock()).await;
+        guard.map_err(|_| Error::Busy)
+    }
+
+    fn ensure_capacity(&self, new_services: usize, new_checks: usize) -> Result<()> {
+        let hosts = self.hosts.lock();
+        let services: usize = hosts.values().map(|host| host.services.len()).sum();
+        let checks = hosts.values().flat_map(Host::all_checks).count();
+        if services + new_services > SERVICES_MAX || checks + new_checks > CHECKS_MAX {
+            let limits = format!("{SERVICES_MAX} services and {CHECKS_MAX} checks");
+            return Err(Error::Invalid(format!(
+                "an agent holds at most {limits}: use more agents"
+            )));
+        }
+        Ok(())
+    }
+
+    async fn save(&self) -> io::Result<()> {
+        let Some(store) = &self.store else { return Ok(()) };
+        // Encode while holding the lock, so that an older state can't overwrite a newer one.
+        let store = Arc::clone(store).lock_owned().await;
+        let json = serde_json::to_vec(&*self.hosts.lock())?;
+        static ERRORS: Throttle = Throttle::new(Duration::from_secs(30));
+        let result = blocking::run(move || store.save(&json)).await?;
+        if let Some(error) = result.as_ref().err().filter(|_| ERRORS.allow()) {
+            tracing::error!(%error, "cannot save the registrations: new ones fail until --data-dir is writable");
+        }
+        result
+    }
+}
+
+/// Keeps the incarnation if the agent already owns the record. Otherwise, a higher one makes the previous owner let go.
+fn choose_incarnation(old: Option<&LocalService>, record: Option<&Instance>) -> i64 {
+    match (old, record) {
+        (Some(old), Some(record)) if old.lease_if_owner(record).is_some() => old.incarnation,
+        (_, Some(record)) => new_incarnation().max(record.spec.incarnation.as_i64().saturating_add(1)),
+        (_, None) => new_incarnation(),
+    }
+}
+
+/// Returns the error for an unknown id. Clients look for the start of Consul's text.
+pub(super) fn unknown_id_error(kind: &str, id: &str) -> Error {
+    Error::NotFound(format!(
+        "Unknown {kind} ID {:?}: it is not registered with this agent",
+        truncate(id)
+    ))
+}

@@ -1,0 +1,189 @@
+//! Compares each local service with its record in the view, and writes the record if they differ.
+//!
+//! The lease ids come from the view as well. A restarted agent therefore takes over its records without writing them,
+//! and an expired record is simply missing and gets registered again.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::sleep;
+
+use super::{
+    CheckKind, CheckStatus, Host, LocalService, LocalState,
+    host::{Action, TTL},
+};
+use crate::{
+    agent::{backend::CONCURRENCY, error::Result, snapshot::Snapshot},
+    health_check::REASON_KEY,
+    model::{InstanceKey, LeaseMode},
+    mount::requests,
+    throttle::Throttle,
+    wire::{Reason, v1::renew_result::Outcome},
+};
+
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
+/// A fifth of the TTL, which leaves 12 s to restart the agent.
+const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+impl LocalState {
+    /// Renews the leases, and keeps the records up to date.
+    pub(in crate::agent) async fn run(&self) -> Infallible {
+        self.backend.view.wait_until_loaded().await;
+        // If a record has expired, the agent was gone for long, and the saved status of a TTL check means nothing.
+        let expired = self.filter_map_services(|snapshot, _, _, service, key| {
+            snapshot
+                .instance(key)
+                .is_none()
+                .then(|| service.checks.values().cloned().collect::<Vec<_>>())
+        });
+        for check in expired
+            .iter()
+            .flatten()
+            .filter(|check| matches!(check.spec.kind, CheckKind::Ttl(_)))
+        {
+            check.update(CheckStatus::Critical, "no update since the agent started".into());
+        }
+        tokio::select! {
+            never = self.renew_leases() => never,
+            never = self.reconcile_periodically() => never,
+        }
+    }
+
+    async fn renew_leases(&self) -> Infallible {
+        let client = self.backend.client.with_timeout(RENEW_INTERVAL);
+        let warnings = Throttle::new(WARNING_INTERVAL);
+        loop {
+            let lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
+                Some(service.lease_if_owner(snapshot.instance(key)?)?.as_i64())
+            });
+            let error = if lease_ids.is_empty() {
+                None
+            } else {
+                match client.renew(lease_ids).await {
+                    Ok(response) => (response.results.iter())
+                        .any(|result| result.outcome() == Outcome::Unconfirmed)
+                        .then(|| "no quorum has confirmed the renewals".into()),
+                    Err(error) => Some(error.to_string()),
+                }
+            };
+            if let Some(error) = error.as_ref().filter(|_| warnings.allow()) {
+                tracing::warn!(error, "cannot renew leases");
+            }
+            sleep(if error.is_some() { RETRY_DELAY } else { RENEW_INTERVAL }).await;
+        }
+    }
+
+    async fn reconcile_periodically(&self) -> Infallible {
+        let warnings = &Throttle::new(WARNING_INTERVAL);
+        loop {
+            let outdated = self.filter_map_services(|snapshot, name, host, service, key| {
+                host.plan(service, key, snapshot.instance(key).map(Arc::as_ref))?;
+                Some((name.to_owned(), service.definition.id.clone()))
+            });
+            let update = |(host, id): (String, String)| async move {
+                if let Err(error) = self.reconcile(&host, &id).await {
+                    if warnings.allow() {
+                        tracing::warn!(host, id, %error, "cannot update an instance");
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+            };
+            stream::iter(outdated).for_each_concurrent(CONCURRENCY, update).await;
+            sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+
+    /// Calls `visit` for each service with the view, the host's name, the host and the record's key.
+    fn filter_map_services<T>(
+        &self,
+        visit: impl Fn(&Snapshot, &str, &Host, &LocalService, &InstanceKey) -> Option<T>,
+    ) -> Vec<T> {
+        let Ok(snapshot) = self.backend.view.snapshot() else {
+            return Vec::new();
+        };
+        let mut results = Vec::new();
+        for (name, host) in self.hosts.lock().iter() {
+            results.extend(host.services.values().filter_map(|service| {
+                visit(
+                    &snapshot,
+                    name,
+                    host,
+                    service,
+                    &service.definition.key(&self.namespace, name)?,
+                )
+            }));
+        }
+        results
+    }
+
+    pub(super) async fn reconcile_all(&self, host: &str, ids: Vec<String>) -> Result<()> {
+        let update = |id: String| async move { self.reconcile(host, &id).await };
+        stream::iter(ids)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENCY, update)
+            .await
+    }
+
+    /// Writes the record of a service if it is outdated.
+    async fn reconcile(&self, host: &str, id: &str) -> Result<()> {
+        if self.plan(&*self.backend.view.snapshot()?, host, id).is_none() {
+            return Ok(());
+        }
+        let _guard = self.lock(host, id).await?;
+        match self.reconcile_locked(host, id).await {
+            Err(error) if error.reason() == Some(Reason::Fenced) => self.forget(host, id).await,
+            // An operator's edits have made the record too large for the check's reason, so rebuild it.
+            Err(error) if error.reason() == Some(Reason::InvalidField) => {
+                self.edit(host, id, LocalService::request_rewrite)?;
+                self.reconcile_locked(host, id).await
+            }
+            result => result,
+        }
+    }
+
+    fn plan(&self, snapshot: &Snapshot, name: &str, id: &str) -> Option<(InstanceKey, Action)> {
+        self.with_host(name, |host| {
+            let service = host.services.get(id)?;
+            let key = service.definition.key(&self.namespace, name)?;
+            let action = host.plan(service, &key, snapshot.instance(&key).map(Arc::as_ref))?;
+            Some((key, action))
+        })
+    }
+
+    /// Carries out the action of a service. The caller must hold its lock.
+    pub(super) async fn reconcile_locked(&self, host: &str, id: &str) -> Result<()> {
+        let attempt = |snapshot: Arc<Snapshot>| async move {
+            let rewrites = self.with_host(host, |host| {
+                host.services.get(id).map_or(0, |service| service.pending_rewrites)
+            });
+            match self.plan(&snapshot, host, id) {
+                Some((key, Action::Register(record))) => {
+                    let current = snapshot.instance(&key).map(Arc::as_ref);
+                    let (status, reason) = (record.status().as_str_name(), record.metadata.get(REASON_KEY).cloned());
+                    let request = requests::register(*record, LeaseMode::Dedicated { ttl: TTL }, current);
+                    // Failures to save are logged, and must not keep a failing instance in service.
+                    if reason.is_some() {
+                        // A restart must not bring back the status that a TTL check had before it expired.
+                        let _ = self.save().await;
+                    }
+                    self.backend.register(request).await?;
+                    tracing::info!(%key, status, reason, "instance written");
+                    if rewrites > 0 {
+                        self.edit(host, id, |service| service.pending_rewrites -= rewrites)?;
+                        let _ = self.save().await;
+                    }
+                    Ok(())
+                }
+                Some((key, Action::Deregister)) => {
+                    tracing::info!(%key, "deregistering a service: a check has been critical for too long");
+                    self.remove(host, id).await
+                }
+                Some((_, Action::Forget)) => self.forget(host, id).await,
+                None => Ok(()),
+            }
+        };
+        self.backend.retry_on_conflict(attempt).await
+    }
+}

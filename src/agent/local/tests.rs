@@ -1,0 +1,79 @@
+//! Tests of the decisions that keep a record up to date.
+
+use std::time::Duration;
+
+use super::{host::Action, *};
+use crate::{
+    health_check::{HealthCheck, Probe},
+    model::Instance,
+    wire::{instance::instance_from_proto, v1::instance::Status},
+};
+
+/// Returns a service of incarnation 5 whose record has been written.
+fn service(kind: CheckKind, status: CheckStatus) -> LocalService {
+    let definition = ServiceDefinition {
+        id: "a".into(),
+        name: "web".into(),
+        address: "h".into(),
+        port: None,
+        weight: None,
+        tags: Vec::new(),
+        metadata: BTreeMap::new(),
+    };
+    let checks = start_checks(
+        vec![CheckSpec {
+            status,
+            ..CheckSpec::new("c".into(), kind)
+        }],
+        None,
+    );
+    LocalService {
+        pending_rewrites: 0,
+        ..LocalService::new(definition, checks, None, 5)
+    }
+}
+
+fn plan(service: &LocalService, record: Option<&Instance>) -> Option<Action> {
+    let key = service.definition.key(&Namespace::default(), "host").unwrap();
+    Host::default().plan(service, &key, record)
+}
+
+fn record(service: &LocalService, status: Status, incarnation: i64) -> Instance {
+    let Some(Action::Register(mut record)) = plan(service, None) else {
+        panic!("a missing record must be registered")
+    };
+    (record.status, record.incarnation, record.lease_id) = (status.into(), incarnation, 1);
+    record.ttl = Some(roster_api::time::duration_to_proto(host::TTL.as_duration()));
+    record.metadata.clear();
+    instance_from_proto(*record).unwrap()
+}
+
+#[tokio::test]
+async fn passing_check_does_not_end_a_drain() {
+    let mut service = service(CheckKind::Ttl(Duration::from_secs(60)), CheckStatus::Passing);
+    let drained = record(&service, Status::Draining, 5);
+    assert_eq!(plan(&service, Some(&drained)), None);
+    service.request_rewrite();
+    assert!(matches!(plan(&service, Some(&drained)), Some(Action::Register(new)) if new.status() == Status::Up));
+}
+
+#[tokio::test]
+async fn higher_incarnation_drops_the_service() {
+    let service = service(CheckKind::Ttl(Duration::from_secs(60)), CheckStatus::Passing);
+    assert_eq!(
+        plan(&service, Some(&record(&service, Status::Up, 6))),
+        Some(Action::Forget)
+    );
+}
+
+#[tokio::test]
+async fn pending_probe_keeps_the_record() {
+    // The probe doesn't run, because this test never yields.
+    let check = HealthCheck::new(
+        Probe::Tcp { address: "h:1".into() },
+        Duration::from_secs(1),
+        Duration::from_secs(1),
+    );
+    let service = service(CheckKind::Probe(check), CheckStatus::Critical);
+    assert_eq!(plan(&service, Some(&record(&service, Status::Up, 5))), None);
+}

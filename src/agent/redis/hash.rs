@@ -1,0 +1,232 @@
+//! Hashes: one key for each service, with a field for each instance.
+//!
+//! The TTL of a key is a shared lease whose id follows from the key and the TTL, so every agent finds the same lease.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use roster_api::time::duration_from_proto;
+
+use super::{ConnectionState, keys, resp::Reply, unknown_command};
+use crate::{
+    agent::{
+        backend::{Backend, CONCURRENCY, lease_id_for},
+        error::{Error, Result},
+        snapshot::Snapshot,
+    },
+    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Namespace, Ttl},
+    mount::{Expire, Mount},
+    wire::v1,
+};
+
+/// With `expire = "field"`, the TTL of a new field until EXPIRE sets another.
+const FIELD_TTL_DEFAULT_MS: u64 = 60_000;
+
+impl ConnectionState {
+    pub(super) async fn run_on_hash(&mut self, name: &str, key: &str, arguments: &[&str]) -> Result<Reply> {
+        let hash = self.hash(key)?;
+        Ok(match (name, arguments, arguments.as_chunks::<2>()) {
+            ("hset" | "hmset", _, (pairs @ [_, ..], [])) => {
+                let added = hash.set(pairs, None).await?;
+                self.last_written = (key.into(), pairs.iter().map(|[field, _]| (*field).into()).collect());
+                if name == "hset" { Reply::count(added) } else { Reply::OK }
+            }
+            ("hdel", [_, ..], _) => Reply::count(hash.remove(arguments).await?),
+            ("hget", [field], _) => hash.fields()?.remove(*field).into(),
+            ("hexists", [field], _) => Reply::Integer(hash.fields()?.contains_key(*field).into()),
+            ("hmget", [_, ..], _) => {
+                let fields = hash.fields()?;
+                arguments.iter().map(|field| fields.get(*field).cloned()).collect()
+            }
+            ("hgetall", [], _) => Reply::Map(
+                hash.fields()?
+                    .into_iter()
+                    .map(|(field, value)| (field.into(), value.into()))
+                    .collect(),
+            ),
+            ("hkeys", [], _) => hash.fields()?.into_keys().collect(),
+            ("hvals", [], _) => hash.fields()?.into_values().collect(),
+            ("hlen", [], _) => Reply::count(hash.fields()?.len()),
+            _ => return Err(unknown_command(name)),
+        })
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Hash<'a> {
+    pub(super) backend: &'a Backend,
+    pub(super) mount: &'a Mount,
+    pub(super) key: &'a str,
+}
+
+impl Hash<'_> {
+    /// Returns the fields and their values.
+    pub(super) fn fields(self) -> Result<BTreeMap<String, String>> {
+        let entries = self.backend.view.snapshot()?.entries(self.mount, self.key).into_iter();
+        let fields = entries.filter_map(|(mut path, entry)| {
+            let value = self.mount.value_of(entry.visible()?);
+            Some((path.split_off(self.key.len() + 1), value))
+        });
+        Ok(fields.collect())
+    }
+
+    /// Sets fields, and also the TTL if there is one. Returns the number of new fields.
+    pub(super) async fn set(self, pairs: &[[&str; 2]], ttl: Option<Ttl>) -> Result<usize> {
+        let parse = |[field, value]: &[&str; 2]| {
+            let path = self.path(field);
+            Ok((
+                self.mount
+                    .parse_record(&path, value.as_bytes())
+                    .map_err(Error::Invalid)?,
+                path,
+            ))
+        };
+        let mut added = 0;
+        for (spec, path) in &pairs.iter().map(parse).collect::<Result<Vec<_>>>()? {
+            let attempt = |snapshot: Arc<Snapshot>| async move {
+                let lease = self.lease_for(&snapshot, spec, ttl).await?;
+                self.backend.put(&snapshot, spec, lease).await?;
+                Ok(snapshot.entry(self.mount, path).visible().is_none())
+            };
+            added += usize::from(self.backend.retry_on_conflict(attempt).await?);
+        }
+        if let Some(ttl) = ttl.filter(|_| self.mount.expire() == Expire::Key) {
+            self.expire(ttl, &[]).await?;
+        }
+        Ok(added)
+    }
+
+    async fn lease_for(self, snapshot: &Snapshot, spec: &InstanceSpec, ttl: Option<Ttl>) -> Result<LeaseMode> {
+        Ok(match (self.mount.expire(), ttl) {
+            (Expire::Field, ttl) => {
+                let current = snapshot.instance(&spec.key).and_then(|current| current.lease);
+                let default = || Ttl::from_ms(FIELD_TTL_DEFAULT_MS).expect("the default is valid");
+                let ttl = ttl.or(current.map(|(_, ttl)| ttl)).unwrap_or_else(default);
+                LeaseMode::Dedicated { ttl }
+            }
+            (Expire::Key, Some(ttl)) => {
+                let lease_id = self.lease_id(&spec.key.namespace, ttl);
+                self.backend.grant(lease_id, ttl).await?;
+                LeaseMode::Shared { lease_id }
+            }
+            (Expire::Key, None) => {
+                let lease_id = self.current_lease(snapshot);
+                lease_id.map_or(LeaseMode::Permanent, |lease_id| LeaseMode::Shared { lease_id })
+            }
+        })
+    }
+
+    /// Removes fields. Returns the number of those that were visible.
+    pub(super) async fn remove(self, fields: &[&str]) -> Result<usize> {
+        let paths: Vec<String> = fields.iter().map(|field| self.path(field)).collect();
+        keys::remove(self.backend, self.mount, self.key, |path, _| {
+            paths.iter().any(|wanted| wanted == path)
+        })
+        .await
+    }
+
+    /// Sets the TTL. With `expire = "field"`, this only applies to `last_written`. Returns true if the key exists.
+    pub(super) async fn expire(self, ttl: Ttl, last_written: &[String]) -> Result<bool> {
+        let attempt = |snapshot: Arc<Snapshot>| async move {
+            let records = self.records(&snapshot);
+            let exists = records.iter().any(|(_, record)| record.is_serving());
+            let moves: Vec<(&InstanceSpec, LeaseMode)> = if self.mount.expire() == Expire::Field {
+                let is_outdated = |record: &Instance| record.lease.is_some_and(|(_, own)| own != ttl);
+                let records = records.iter().filter(|(path, record)| {
+                    is_outdated(record) && last_written.iter().any(|field| self.path(field) == *path)
+                });
+                records
+                    .map(|(_, record)| (&record.spec, LeaseMode::Dedicated { ttl }))
+                    .collect()
+            } else {
+                let own: Vec<_> = records
+                    .iter()
+                    .filter(|(path, record)| self.was_written_here(path, record))
+                    .collect();
+                let Some((_, first)) = own.first() else {
+                    return Ok(exists);
+                };
+                let lease_id = self.lease_id(&first.key().namespace, ttl);
+                self.backend.grant(lease_id, ttl).await?;
+                let others = own
+                    .into_iter()
+                    .filter(|(_, record)| record.lease_id() != Some(lease_id));
+                others
+                    .map(|(_, record)| (&record.spec, LeaseMode::Shared { lease_id }))
+                    .collect()
+            };
+            let snapshot = &snapshot;
+            let put = |(spec, lease)| self.backend.put(snapshot, spec, lease);
+            stream::iter(moves)
+                .map(Ok)
+                .try_for_each_concurrent(CONCURRENCY, put)
+                .await?;
+            Ok(exists)
+        };
+        self.backend.retry_on_conflict(attempt).await
+    }
+
+    /// Returns the remaining seconds, -1 if the key has no TTL, or -2 if it doesn't exist.
+    pub(super) async fn time_to_live(self) -> Result<Reply> {
+        let snapshot = self.backend.view.snapshot()?;
+        let Some(lease_id) = self.current_lease(&snapshot) else {
+            return Ok(Reply::Integer(if self.fields()?.is_empty() { -2 } else { -1 }));
+        };
+        let request = v1::GetLeaseRequest {
+            lease_id: lease_id.as_i64(),
+            page_size: 1,
+            ..Default::default()
+        };
+        let lease = self.backend.client.lease(request).await?.lease.unwrap_or_default();
+        let remaining = lease.remaining.and_then(duration_from_proto).unwrap_or_default();
+        Ok(Reply::Integer(
+            i64::try_from((remaining.as_millis() + 500) / 1_000).unwrap_or(i64::MAX),
+        ))
+    }
+
+    fn path(self, field: &str) -> String {
+        format!("{}/{field}", self.key)
+    }
+
+    fn records(self, snapshot: &Snapshot) -> Vec<(String, Arc<Instance>)> {
+        let entries = snapshot.entries(self.mount, self.key).into_iter();
+        entries
+            .flat_map(|(path, entry)| {
+                entry
+                    .all()
+                    .to_vec()
+                    .into_iter()
+                    .map(move |record| (path.clone(), record))
+            })
+            .collect()
+    }
+
+    fn lease_id(self, namespace: &Namespace, ttl: Ttl) -> LeaseId {
+        lease_id_for(format!("redis {namespace} {} {}", ttl.as_ms(), self.key).as_bytes())
+    }
+
+    fn has_key_lease(self, record: &Instance) -> bool {
+        (record.lease).is_some_and(|(lease_id, ttl)| lease_id == self.lease_id(&record.key().namespace, ttl))
+    }
+
+    fn current_lease(self, snapshot: &Snapshot) -> Option<LeaseId> {
+        let mut records = self.records(snapshot).into_iter().map(|(_, record)| record);
+        records.rfind(|record| self.has_key_lease(record))?.lease_id()
+    }
+
+    /// Returns true if the record has the key's TTL, or has none and is exactly what HSET would have written. The key's
+    /// TTL must neither keep alive nor remove the instances of other protocols.
+    fn was_written_here(self, path: &str, record: &Instance) -> bool {
+        let is_same = |written: InstanceSpec| {
+            let (status, incarnation) = (record.spec.status, record.spec.incarnation);
+            incarnation.0 > 0
+                && InstanceSpec {
+                    status,
+                    incarnation,
+                    ..written
+                } == record.spec
+        };
+        let written = || self.mount.parse_record(path, self.mount.value_of(record).as_bytes());
+        self.has_key_lease(record) || (record.lease.is_none() && written().is_ok_and(is_same))
+    }
+}

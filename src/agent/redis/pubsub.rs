@@ -1,0 +1,179 @@
+//! Subscriptions. Messages are generated from changes of the view, so they cover the writes of every protocol.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
+
+use super::resp::Reply;
+use crate::{
+    agent::{
+        Context,
+        error::{Error, Result},
+        snapshot::PathChange,
+        view::Cursor,
+    },
+    mount::Adapter,
+};
+
+/// The maximum size of the messages for one change of the view.
+const MESSAGES_MAX_BYTES: usize = 16 << 20;
+const SUBSCRIPTIONS_MAX: usize = 1_000;
+pub(super) const PATTERN_MAX_BYTES: usize = 512;
+
+#[derive(Default)]
+pub(super) struct Subscriptions {
+    channels: BTreeSet<String>,
+    patterns: BTreeSet<String>,
+    /// The state that the messages so far lead to. `None` without subscriptions.
+    cursor: Option<Cursor>,
+}
+
+impl Subscriptions {
+    pub(super) fn is_active(&self) -> bool {
+        self.cursor.is_some()
+    }
+
+    /// Runs `subscribe`, `psubscribe`, `unsubscribe` or `punsubscribe`.
+    pub(super) fn change(&mut self, context: &Context, command: &str, names: &[&str]) -> Result<Reply> {
+        let (is_pattern, is_removal) = (command.starts_with('p'), command.ends_with("unsubscribe"));
+        if !is_removal {
+            if self.count() + names.len() > SUBSCRIPTIONS_MAX || names.iter().any(|name| name.len() > PATTERN_MAX_BYTES)
+            {
+                let limits = format!("{SUBSCRIPTIONS_MAX} subscriptions of {PATTERN_MAX_BYTES} bytes each");
+                return Err(Error::Invalid(format!("a connection can have at most {limits}")));
+            }
+            self.cursor = Some(self.cursor.take().map_or_else(|| context.backend.view.cursor(), Ok)?);
+        }
+        let names: Vec<String> = match names {
+            [] => self.names(is_pattern).iter().cloned().collect(),
+            names => names.iter().copied().map(String::from).collect(),
+        };
+        let mut replies = Vec::new();
+        for name in names {
+            match is_removal {
+                true => self.names(is_pattern).remove(&name),
+                false => self.names(is_pattern).insert(name.clone()),
+            };
+            replies.push(vec![command.into(), name.into(), Reply::count(self.count())]);
+        }
+        if replies.is_empty() {
+            replies.push(vec![command.into(), Reply::Null, Reply::count(self.count())]);
+        }
+        if self.count() == 0 {
+            self.cursor = None;
+        }
+        Ok(Reply::Pushes(replies))
+    }
+
+    fn names(&mut self, is_pattern: bool) -> &mut BTreeSet<String> {
+        if is_pattern {
+            &mut self.patterns
+        } else {
+            &mut self.channels
+        }
+    }
+
+    fn count(&self) -> usize {
+        self.channels.len() + self.patterns.len()
+    }
+
+    /// Waits for a change of the view, and returns its messages. Fails if they are too large, and Redis would also
+    /// disconnect the subscriber. Cancel-safe.
+    pub(super) async fn next(&mut self, context: &Context) -> io::Result<Reply> {
+        let Some(cursor) = &mut self.cursor else {
+            return std::future::pending().await;
+        };
+        let previous = cursor.advance().await;
+        let (mut pushes, mut bytes) = (Vec::new(), 0);
+        let mut patterns_of: BTreeMap<String, Vec<&String>> = BTreeMap::new();
+        for mount in context
+            .config
+            .mounts
+            .of(Adapter::RedisHash)
+            .filter(|mount| mount.publishes())
+        {
+            for PathChange { before, after, .. } in cursor.snapshot.path_changes(&previous, mount, |_| true) {
+                let message = match (before, after) {
+                    (Some(before), Some(after)) if mount.has_same_value(&before, &after) => None,
+                    (_, Some(after)) => mount.message("register", &after),
+                    (before, None) => before.and_then(|before| mount.message("deregister", &before)),
+                };
+                let Some((channel, text)) = message else { continue };
+                let (channel, text) = (channel.as_str(), text.as_str());
+                let matching = || {
+                    self.patterns
+                        .iter()
+                        .filter(|pattern| matches_glob(pattern, channel))
+                        .collect()
+                };
+                let patterns = patterns_of.entry(channel.into()).or_insert_with(matching);
+                let is_subscribed = self.channels.contains(channel);
+                bytes += (patterns.len() + usize::from(is_subscribed)) * (text.len() + PATTERN_MAX_BYTES);
+                if bytes > MESSAGES_MAX_BYTES {
+                    return Err(io::Error::other("too many messages for one subscriber"));
+                }
+                if is_subscribed {
+                    pushes.push(["message", channel, text].map(Reply::from).into());
+                }
+                for pattern in patterns {
+                    pushes.push(["pmessage", pattern, channel, text].map(Reply::from).into());
+                }
+            }
+        }
+        Ok(Reply::Pushes(pushes))
+    }
+}
+
+/// Matches text against a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.
+pub fn matches_glob(pattern: &str, text: &str) -> bool {
+    let (mut pattern, mut text) = (pattern.as_bytes(), text.as_bytes());
+    // Only the last `*` ever has to take more text, which keeps the time polynomial.
+    let mut last_star = None;
+    loop {
+        match (pattern, text) {
+            ([], []) => return true,
+            ([b'*', rest @ ..], _) => (pattern, last_star) = (rest, Some((rest, text))),
+            (_, [byte, remaining @ ..]) if let Some(rest) = match_byte(pattern, *byte) => {
+                (pattern, text) = (rest, remaining);
+            }
+            _ => match last_star {
+                Some((rest, [_, remaining @ ..])) => {
+                    (pattern, text, last_star) = (rest, remaining, Some((rest, remaining)));
+                }
+                _ => return false,
+            },
+        }
+    }
+}
+
+/// Returns the rest of the pattern if its first element matches the byte.
+fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    match pattern {
+        [b'?', rest @ ..] => Some(rest),
+        [b'[', rest @ ..] if let Some(end) = rest.iter().position(|byte| *byte == b']') => {
+            let negated = rest[..end].strip_prefix(b"^");
+            let class = negated.unwrap_or(&rest[..end]);
+            let is_in_range = |range: &[u8]| range[1] == b'-' && (range[0]..=range[2]).contains(&byte);
+            let is_member = class.contains(&byte) || class.windows(3).any(is_in_range);
+            (is_member != negated.is_some()).then_some(&rest[end + 1..])
+        }
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
+        [] => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn globs_match_as_in_redis() {
+        for pattern in ["*", "a:b:c", "a:*", "*:c", "a*b*c*", "?:[a-c]:[^x]", r"a\:b:c"] {
+            assert!(matches_glob(pattern, "a:b:c"), "{pattern}");
+        }
+        for pattern in ["", "a:b", "a:b:c?", "*b", "a:[^b]:c", r"a:b:\*", "[a"] {
+            assert!(!matches_glob(pattern, "a:b:c"), "{pattern}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Scripts. There is no interpreter: the agent knows some scripts by their SHA-1, and runs their commands itself.
+
+use sha1::{Digest as _, Sha1};
+
+use super::{ConnectionState, is_one_of, parse_ttl, resp::Reply, unknown_command};
+use crate::agent::error::{Error, Result};
+
+/// The SHA-1 of the script with which hertz runs HSET and EXPIRE.
+const HERTZ_REGISTER: &str = "4bd117fec1b841554056d0dedc0b94d25af7f399";
+/// The SHA-1 of the script with which hertz runs HDEL.
+const HERTZ_DEREGISTER: &str = "754453807129723dd74624bc436513113d4e9345";
+
+impl ConnectionState {
+    pub(super) async fn run_script_command(&self, name: &str, arguments: &[&str]) -> Result<Reply> {
+        match (name, arguments) {
+            ("eval", [script, rest @ ..]) => self.run_script(&sha1(script), rest).await,
+            ("evalsha", [hash, rest @ ..]) if is_known_script(hash) => {
+                self.run_script(&hash.to_ascii_lowercase(), rest).await
+            }
+            ("evalsha", [_, ..]) => Ok(Reply::Error(format!("NOSCRIPT {}", unknown_script()))),
+            ("script", [action, script]) if is_one_of(action, &["load"]) => {
+                let hash = Some(sha1(script)).filter(|hash| is_known_script(hash));
+                hash.map(Reply::from).ok_or_else(unknown_script)
+            }
+            ("script", [action, hashes @ ..]) if is_one_of(action, &["exists"]) => Ok(hashes
+                .iter()
+                .map(|hash| Reply::Integer(is_known_script(hash).into()))
+                .collect()),
+            _ => Err(unknown_command(name)),
+        }
+    }
+
+    async fn run_script(&self, hash: &str, arguments: &[&str]) -> Result<Reply> {
+        match (hash, arguments) {
+            (HERTZ_REGISTER, ["1", key, field, value, seconds]) => {
+                let ttl = parse_ttl(seconds)?.ok_or_else(|| Error::Invalid("the TTL must be positive".into()))?;
+                self.hash(key)?.set(&[[field, value]], Some(ttl)).await?
+            }
+            (HERTZ_DEREGISTER, ["1", key, field]) => self.hash(key)?.remove(&[field]).await?,
+            _ => return Err(unknown_script()),
+        };
+        Ok(Reply::Null)
+    }
+}
+
+fn sha1(script: &str) -> String {
+    format!("{:x}", Sha1::digest(script))
+}
+
+fn is_known_script(hash: &str) -> bool {
+    is_one_of(hash, &[HERTZ_REGISTER, HERTZ_DEREGISTER])
+}
+
+fn unknown_script() -> Error {
+    Error::Invalid("scripts are not supported, except for the two of hertz's registry".into())
+}

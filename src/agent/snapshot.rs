@@ -1,0 +1,290 @@
+//! The registry at one revision, as the agent sees it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use imbl::{OrdMap, ordmap::DiffItem};
+use roster_api::time::duration_from_proto;
+use roster_client::Step;
+use tokio::time::Instant;
+
+use crate::{
+    model::{Instance, InstanceId, InstanceKey, Revision, Scope, Selector, ServiceKey},
+    mount::{Mount, PathRecords},
+    wire::{
+        instance::{instance_from_proto, key_from_proto},
+        v1,
+    },
+};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct ServiceInstances {
+    pub(super) instances: OrdMap<InstanceId, Arc<Instance>>,
+    /// An upper bound on the revision of the last change.
+    changed_at: Revision,
+}
+
+impl PartialEq for ServiceInstances {
+    /// Returns true if both are copies of the same version. This keeps a diff of two snapshots cheap.
+    fn eq(&self, other: &Self) -> bool {
+        self.instances.ptr_eq(&other.instances)
+    }
+}
+
+/// The registry at one revision. Clones share their contents.
+#[derive(Clone, Debug, Default)]
+pub struct Snapshot {
+    pub(super) cluster_id: String,
+    pub(super) revision: Revision,
+    pub(super) services: OrdMap<ServiceKey, ServiceInstances>,
+    /// An upper bound on the revision of the last change of any instance.
+    changed_at: Revision,
+    /// An upper bound on the last revision at which a service lost its last instance.
+    emptied_at: Revision,
+    /// The last time at which the snapshot is known to have been current.
+    current_at: Option<Instant>,
+    /// Counts the changes of the view. Unlike the revision, it also grows when another cluster takes over.
+    pub(super) sequence: u64,
+}
+
+/// A change of the record that clients see at a path.
+pub(super) struct PathChange {
+    pub(super) path: String,
+    pub(super) before: Option<Arc<Instance>>,
+    pub(super) after: Option<Arc<Instance>>,
+}
+
+impl Snapshot {
+    pub(super) fn instance(&self, key: &InstanceKey) -> Option<&Arc<Instance>> {
+        self.services.get(&key.service_key())?.instances.get(&key.id)
+    }
+
+    pub(super) fn service_instances(&self, key: &ServiceKey) -> impl Iterator<Item = &Arc<Instance>> + use<'_> {
+        let service = self.services.get(key).into_iter();
+        service.flat_map(|service| service.instances.values())
+    }
+
+    pub(super) fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        self.services.values().flat_map(|service| service.instances.values())
+    }
+
+    pub(super) fn select<'a>(&'a self, selector: &'a Selector) -> Box<dyn Iterator<Item = &'a Arc<Instance>> + 'a> {
+        if let Some(key) = only_service(selector) {
+            return Box::new(self.service_instances(&key));
+        }
+        Box::new(self.instances().filter(|instance| selector.covers(instance.key())))
+    }
+
+    /// Returns an upper bound on the revision of the last change of the selected instances. It never decreases.
+    pub(super) fn changed_at(&self, selector: &Selector) -> Revision {
+        only_service(selector).map_or(self.changed_at, |key| {
+            let service = self.services.get(&key);
+            service.map_or(self.emptied_at, |service| service.changed_at)
+        })
+    }
+
+    /// Returns an upper bound on the age, if one is known.
+    pub(super) fn age(&self) -> Option<Duration> {
+        self.current_at.map(|time| time.elapsed())
+    }
+
+    /// Returns the paths at and below `path`, with their records.
+    pub(super) fn entries(&self, mount: &Mount, path: &str) -> BTreeMap<String, PathRecords> {
+        let selector = mount.selector_below(path);
+        let mut entries = mount.entries(selector.iter().flat_map(|selector| self.select(selector)));
+        entries.retain(|other, _| is_within(other, path));
+        entries
+    }
+
+    /// Returns the visible paths at and below `path`, but at most `per_service` of each service.
+    pub(super) fn visible_paths(&self, mount: &Mount, path: &str, per_service: usize) -> Vec<String> {
+        let Some(selector) = mount.selector_below(path) else {
+            return Vec::new();
+        };
+        let services: Vec<_> = match only_service(&selector) {
+            Some(key) => self.services.get(&key).into_iter().collect(),
+            None => self.services.values().collect(),
+        };
+        let paths = services.into_iter().flat_map(|service| {
+            let selected = service
+                .instances
+                .values()
+                .take_while(|instance| selector.covers(instance.key()));
+            let paths = selected
+                .filter(|instance| instance.is_serving())
+                .filter_map(|it| mount.path_of(&it.spec));
+            paths.filter(|other| is_within(other, path)).take(per_service)
+        });
+        paths.collect()
+    }
+
+    /// Returns the records at `path`.
+    pub(super) fn entry(&self, mount: &Mount, path: &str) -> PathRecords {
+        let selector = mount.selector_below(path);
+        mount.entry(path, selector.iter().flat_map(|selector| self.select(selector)))
+    }
+
+    /// Returns the paths that show another record than in `older`, among those for which `is_wanted` returns true.
+    pub(super) fn path_changes(
+        &self,
+        older: &Self,
+        mount: &Mount,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Vec<PathChange> {
+        let (empty, mut changes) = (ServiceInstances::default(), Vec::new());
+        for difference in older.services.diff(&self.services) {
+            let [old, new] = sides(&difference).map(|service| &service.unwrap_or(&empty).instances);
+            let changed = old.diff(new).flat_map(|difference| sides(&difference)).flatten();
+            let with_path = changed.filter_map(|instance| Some((mount.path_of(&instance.spec)?, instance)));
+            let fields = mount.path_fingerprint();
+            let (paths, wanted_fields): (BTreeSet<_>, BTreeSet<_>) = with_path
+                .filter(|(path, _)| is_wanted(path))
+                .map(|(path, instance)| (path, fields(&instance.spec)))
+                .unzip();
+            if paths.is_empty() {
+                continue;
+            }
+            let entries = [old, new].map(|instances| {
+                mount.entries(
+                    instances
+                        .values()
+                        .filter(|instance| wanted_fields.contains(&fields(&instance.spec))),
+                )
+            });
+            changes.extend(paths.into_iter().filter_map(|path| {
+                let [before, after] = entries.each_ref().map(|entries| entries.get(&path)?.visible().cloned());
+                (before != after).then_some(PathChange { path, before, after })
+            }));
+        }
+        changes
+    }
+
+    /// Applies the changes that lead to `revision`.
+    pub fn apply<'a>(&mut self, changes: impl IntoIterator<Item = &'a v1::Change>, revision: Revision) {
+        for change in changes {
+            let key = change
+                .instance
+                .as_ref()
+                .map_or(&change.removed, |instance| &instance.key);
+            let Ok(key) = key_from_proto(key.clone()) else { continue };
+            let service = self.services.entry(key.service_key()).or_default();
+            service.changed_at = revision;
+            match change.instance.clone().map(instance_from_proto) {
+                Some(Ok(instance)) => drop(service.instances.insert(key.id.clone(), Arc::new(instance))),
+                Some(Err(error)) => {
+                    tracing::warn!(%key, %error, "hiding an instance that this version cannot read");
+                    service.instances.remove(&key.id);
+                }
+                None => drop(service.instances.remove(&key.id)),
+            }
+            if service.instances.is_empty() {
+                self.services.remove(&key.service_key());
+                self.emptied_at = revision;
+            }
+        }
+        (self.revision, self.changed_at) = (revision, revision);
+        self.sequence += 1;
+    }
+
+    pub(super) fn apply_step(&mut self, step: &Step) {
+        let Some(last) = step.messages.last() else { return };
+        self.note_progress(last);
+        if step.snapshot {
+            self.services.clear();
+            self.emptied_at = self.revision;
+        }
+        self.apply(step.changes(), self.revision);
+    }
+
+    pub(super) fn note_progress(&mut self, message: &v1::WatchResponse) {
+        if let Some(position) = &message.position {
+            self.cluster_id.clone_from(&position.cluster_id);
+            self.revision = Revision::from_i64(position.revision);
+        }
+        let age = message
+            .header
+            .as_ref()
+            .and_then(|header| duration_from_proto(header.age?));
+        self.current_at = self.current_at.max(age.and_then(|age| Instant::now().checked_sub(age)));
+    }
+}
+
+fn is_within(path: &str, ancestor: &str) -> bool {
+    (path.strip_prefix(ancestor)).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn only_service(selector: &Selector) -> Option<ServiceKey> {
+    match (&selector.namespace, &selector.scope) {
+        (Some(namespace), Scope::Services(names)) if names.len() == 1 => {
+            Some((namespace.clone(), names.first()?.clone()))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the old and the new value of a difference.
+fn sides<'a, K, V>(difference: &DiffItem<'a, 'a, K, V>) -> [Option<&'a V>; 2] {
+    match *difference {
+        DiffItem::Add(_, new) => [None, Some(new)],
+        DiffItem::Update { old, new } => [Some(old.1), Some(new.1)],
+        DiffItem::Remove(_, old) => [Some(old), None],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mount::{Adapter, MountConfig, Mounts};
+
+    /// Returns the snapshot after a change of the instance `id`, which is at `h:1`.
+    fn after(snapshot: &Snapshot, id: &str, exists: bool) -> Snapshot {
+        let (mut next, revision) = (snapshot.clone(), snapshot.revision.next());
+        let key = Some(v1::InstanceKey {
+            namespace: String::new(),
+            service: "web".into(),
+            id: id.into(),
+        });
+        let instance = exists.then(|| v1::Instance {
+            key: key.clone(),
+            address: "h".into(),
+            ports: vec![v1::Port {
+                number: 1,
+                ..Default::default()
+            }],
+            mod_revision: revision.as_i64(),
+            ..Default::default()
+        });
+        next.apply(
+            &[v1::Change {
+                instance,
+                removed: key,
+                ..Default::default()
+            }],
+            revision,
+        );
+        next
+    }
+
+    #[test]
+    fn path_stays_while_another_record_shares_it() {
+        let mounts = Mounts::new(MountConfig::agent_defaults()).unwrap();
+        let mount = mounts.of(Adapter::Zookeeper).next().unwrap();
+        let mut snapshot = Snapshot::default();
+        for (id, exists, expected) in [
+            ("a", true, Some([None, Some("a")])),
+            ("b", true, Some([Some("a"), Some("b")])),
+            ("a", false, None),
+            ("b", false, Some([Some("b"), None])),
+        ] {
+            let next = after(&snapshot, id, exists);
+            let change = next.path_changes(&snapshot, mount, |_| true).pop();
+            let sides = change.as_ref().map(|change| [&change.before, &change.after]);
+            let ids = sides.map(|sides| sides.map(|side| side.as_ref().map(|it| it.key().id.as_str())));
+            assert_eq!(ids, expected, "{id} {exists}");
+            snapshot = next;
+        }
+    }
+}

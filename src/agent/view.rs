@@ -1,0 +1,206 @@
+//! The agent's copy of the registry, from which all adapters answer reads.
+//!
+//! One watch keeps the copy current. It never goes back in time: a new agent shows nothing until it has caught up with a
+//! linearizable read, and the watch resumes where it stopped. Without a quorum, the last state stays readable.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use roster_api::time::duration_to_proto;
+use roster_client::{Client, WatchEvent, Watcher};
+use tokio::{
+    sync::{broadcast, watch},
+    time::{sleep, timeout},
+};
+
+use super::{
+    error::{Error, Result},
+    snapshot::Snapshot,
+};
+use crate::{throttle::Throttle, wire::v1};
+
+/// A revision that changes no instance, such as a new lease, only reaches the view with a progress message. Writes wait
+/// for the view, so the interval is as short as the API allows.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The watch moves to another node if its node is silent, or out of contact with a quorum, for this long.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a write waits for the view. It leaves room for one failover of the watch.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The agent warns if its view is older than this.
+const AGE_WARNING_THRESHOLD: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The number of snapshots that are kept for slow cursors. A slower one skips some.
+const CURSOR_BACKLOG: usize = 256;
+
+/// The current snapshot, and the task that updates it.
+pub(super) struct View {
+    client: Client,
+    /// `None` until the agent has loaded the registry.
+    current: watch::Sender<Option<Arc<Snapshot>>>,
+    changes: broadcast::Sender<Arc<Snapshot>>,
+    warnings: Throttle,
+}
+
+impl View {
+    pub(super) fn new(client: Client) -> Self {
+        Self {
+            client,
+            current: watch::Sender::new(None),
+            changes: broadcast::Sender::new(CURSOR_BACKLOG),
+            warnings: Throttle::new(WARNING_INTERVAL),
+        }
+    }
+
+    /// Returns the last known state.
+    pub(super) fn snapshot(&self) -> Result<Arc<Snapshot>> {
+        self.current.borrow().clone().ok_or(Error::NotLoaded)
+    }
+
+    /// Fails unless the view is loaded and recent.
+    pub(super) fn ensure_recent(&self) -> Result<()> {
+        let is_recent = self.snapshot()?.age().is_some_and(|age| age <= AGE_WARNING_THRESHOLD);
+        if is_recent { Ok(()) } else { Err(Error::Outdated) }
+    }
+
+    /// Returns a state that includes every write that was acknowledged before this call. Fails without a quorum.
+    pub(super) async fn sync(&self) -> Result<Arc<Snapshot>> {
+        let header = self.read_header().await?;
+        self.wait_for_revision(&header.cluster_id, header.revision).await
+    }
+
+    /// Waits until the view includes a revision.
+    pub(super) async fn wait_for_revision(&self, cluster_id: &str, revision: i64) -> Result<Arc<Snapshot>> {
+        let has_reached = |view: &Snapshot| view.cluster_id == cluster_id && view.revision.as_i64() >= revision;
+        let result = timeout(CATCH_UP_TIMEOUT, self.wait_for(has_reached)).await;
+        result.map_err(|_| Error::Behind)
+    }
+
+    pub(super) async fn wait_until_loaded(&self) -> Arc<Snapshot> {
+        self.wait_for(|_| true).await
+    }
+
+    async fn wait_for(&self, condition: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
+        let mut current = self.current.subscribe();
+        let result = current.wait_for(|view| view.as_deref().is_some_and(&condition)).await;
+        (result.ok().and_then(|view| view.clone())).expect("`self` holds the sender, and the condition excludes `None`")
+    }
+
+    /// Returns a cursor at the last known state.
+    pub(super) fn cursor(&self) -> Result<Cursor> {
+        // Subscribe first, so that no later snapshot is missed.
+        let changes = self.changes.subscribe();
+        let snapshot = self.snapshot()?;
+        Ok(Cursor { snapshot, changes })
+    }
+
+    /// Keeps the view current.
+    pub(super) async fn run(&self) -> Infallible {
+        loop {
+            let Err(error) = self.follow().await;
+            self.warn_if_outdated(&error);
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn follow(&self) -> Result<Infallible, roster_client::Error> {
+        let target = self.read_header().await?;
+        let request = v1::WatchRequest {
+            selector: Some(v1::Selector {
+                all_namespaces: true,
+                scope: Some(v1::selector::Scope::AllServices(true)),
+                ..Default::default()
+            }),
+            start: None,
+            progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
+            max_age: Some(duration_to_proto(FAILOVER_TIMEOUT)),
+        };
+        let watcher = Watcher::new(self.client.clone(), request);
+        let mut watcher = watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT);
+        let mut next = self.snapshot().as_deref().cloned().unwrap_or_default();
+        loop {
+            match watcher.next().await? {
+                WatchEvent::Step(step) => next.apply_step(&step),
+                WatchEvent::Progress(message) => next.note_progress(&message),
+                WatchEvent::Interrupted(error) => self.warn_if_outdated(&error),
+                WatchEvent::Resumed(node) => tracing::info!(%node, "watch resumed"),
+            }
+            let has_caught_up = next.cluster_id != target.cluster_id || next.revision.as_i64() >= target.revision;
+            if has_caught_up && watcher.position().is_some() {
+                self.publish(Arc::new(next.clone()));
+            }
+        }
+    }
+
+    fn publish(&self, snapshot: Arc<Snapshot>) {
+        self.current.send_modify(|current| {
+            if let Some(current) = current
+                .as_ref()
+                .filter(|current| current.cluster_id != snapshot.cluster_id)
+            {
+                tracing::warn!(
+                    old = current.cluster_id,
+                    new = snapshot.cluster_id,
+                    "the cluster has been replaced"
+                );
+            }
+            if current
+                .as_ref()
+                .is_none_or(|current| current.sequence != snapshot.sequence)
+            {
+                // This only fails if there is no cursor.
+                let _ = self.changes.send(Arc::clone(&snapshot));
+            }
+            *current = Some(snapshot);
+        });
+    }
+
+    /// Makes a linearizable read that returns next to nothing.
+    async fn read_header(&self) -> Result<v1::Header, roster_client::Error> {
+        let request = v1::ListNamespacesRequest {
+            page_size: 1,
+            ..Default::default()
+        };
+        Ok(self.client.list_namespaces(request).await?.header.unwrap_or_default())
+    }
+
+    fn warn_if_outdated(&self, error: &roster_client::Error) {
+        let age = self.snapshot().ok().and_then(|snapshot| snapshot.age());
+        if age.is_none_or(|age| age > AGE_WARNING_THRESHOLD) && self.warnings.allow() {
+            tracing::warn!(age_s = age.map(|age| age.as_secs()), %error, "the view is outdated: cannot watch the cluster");
+        }
+    }
+}
+
+/// Yields the view's snapshots in order. A slow reader skips some.
+pub(super) struct Cursor {
+    pub(super) snapshot: Arc<Snapshot>,
+    changes: broadcast::Receiver<Arc<Snapshot>>,
+}
+
+impl Cursor {
+    /// Waits for a change, moves to the new snapshot and returns the previous one. Cancel-safe.
+    pub(super) async fn advance(&mut self) -> Arc<Snapshot> {
+        loop {
+            match self.changes.recv().await {
+                Ok(next) if next.sequence > self.snapshot.sequence => {
+                    return std::mem::replace(&mut self.snapshot, next);
+                }
+                Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
+                Err(broadcast::error::RecvError::Closed) => return std::future::pending().await,
+            }
+        }
+    }
+
+    /// Like [`Cursor::advance`], but returns `None` if the cursor has seen all changes.
+    pub(super) fn try_advance(&mut self) -> Option<Arc<Snapshot>> {
+        loop {
+            match self.changes.try_recv() {
+                Ok(next) if next.sequence > self.snapshot.sequence => {
+                    return Some(std::mem::replace(&mut self.snapshot, next));
+                }
+                Ok(_) | Err(broadcast::error::TryRecvError::Lagged(_)) => {}
+                Err(_) => return None,
+            }
+        }
+    }
+}

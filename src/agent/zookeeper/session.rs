@@ -1,0 +1,167 @@
+//! Sessions. Each is a shared lease whose id is a hash of the session's random password, so any agent can verify the
+//! password and resume the session without sharing a secret.
+
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    io,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::wire::{Connect, encode_connected};
+use crate::{
+    agent::backend::{Backend, Renewal, lease_id_for},
+    model::{LeaseId, Ttl},
+};
+
+const TIMEOUT_MIN_MS: u64 = 4_000;
+const TIMEOUT_MAX_MS: u64 = 40_000;
+const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The current connection of each session. A delayed request on an earlier connection must not undo a later one.
+#[derive(Default)]
+pub(in crate::agent) struct Sessions(Mutex<BTreeMap<LeaseId, CancellationToken>>);
+
+/// A connection's claim to a session. Dropping it frees the session's entry.
+pub(super) struct Claim<'a> {
+    sessions: &'a Sessions,
+    lease_id: LeaseId,
+    token: CancellationToken,
+}
+
+impl Sessions {
+    /// Takes a session away from its previous connection.
+    pub(super) fn claim(&self, lease_id: LeaseId) -> Claim<'_> {
+        let token = CancellationToken::new();
+        if let Some(previous) = self.0.lock().insert(lease_id, token.clone()) {
+            previous.cancel();
+        }
+        Claim {
+            sessions: self,
+            lease_id,
+            token,
+        }
+    }
+}
+
+impl Claim<'_> {
+    pub(super) async fn cancelled(&self) {
+        self.token.cancelled().await;
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut sessions = self.sessions.0.lock();
+        if !self.token.is_cancelled() {
+            sessions.remove(&self.lease_id);
+        }
+    }
+}
+
+pub(super) struct Session {
+    pub(super) lease_id: LeaseId,
+    pub(super) timeout: Duration,
+    password: Bytes,
+    /// True if the session has, or may have, ephemeral nodes.
+    has_nodes: AtomicBool,
+    activity: Notify,
+}
+
+impl Session {
+    /// Creates or resumes a session. Returns `None` if it has expired.
+    pub(super) async fn open(backend: &Backend, request: Connect) -> io::Result<Option<Self>> {
+        let is_new = request.session_id == 0;
+        let password = if is_new {
+            rand::random::<[u8; 16]>().to_vec().into()
+        } else {
+            request.password
+        };
+        let lease_id = lease_id_for(&[b"zookeeper ", &password[..]].concat());
+        let (timeout, has_nodes) = if is_new {
+            let timeout_ms = u64::try_from(request.timeout_ms)
+                .unwrap_or(0)
+                .clamp(TIMEOUT_MIN_MS, TIMEOUT_MAX_MS);
+            let ttl = Ttl::from_ms(timeout_ms).expect("the limits are valid TTLs");
+            backend.grant(lease_id, ttl).await.map_err(io::Error::other)?;
+            (ttl.as_duration(), false)
+        } else if lease_id.as_i64() != request.session_id {
+            return Ok(None);
+        } else {
+            match backend.renew(lease_id, RESUME_TIMEOUT).await {
+                Renewal::Renewed { ttl, has_instances } => (ttl, has_instances),
+                Renewal::NotFound => return Ok(None),
+                Renewal::Unconfirmed => return Err(io::Error::other("cannot renew the session")),
+            }
+        };
+        // The client must not see an older state than it saw through its previous agent.
+        if !backend
+            .view
+            .snapshot()
+            .is_ok_and(|snapshot| snapshot.revision.as_i64() >= request.last_zxid)
+        {
+            backend.view.sync().await.map_err(io::Error::other)?;
+        }
+        Ok(Some(Self {
+            lease_id,
+            timeout,
+            password,
+            has_nodes: has_nodes.into(),
+            activity: Notify::new(),
+        }))
+    }
+
+    pub(super) fn encode_connect_response(&self) -> Vec<u8> {
+        let timeout_ms = self.timeout.as_millis().try_into().unwrap_or(i32::MAX);
+        encode_connected(timeout_ms, self.lease_id.as_i64(), &self.password)
+    }
+
+    pub(super) fn note_node(&self) {
+        self.has_nodes.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that the client is alive.
+    pub(super) fn note_activity(&self) {
+        self.activity.notify_one();
+    }
+
+    /// Keeps the session alive while the agent works on a request, and doesn't read the client's pings.
+    pub(super) async fn renew_during_request(&self) -> Infallible {
+        loop {
+            sleep(self.timeout / 4).await;
+            self.note_activity();
+        }
+    }
+
+    /// Renews the lease after each activity. Returns the reason to close the connection.
+    pub(super) async fn keep_alive(&self, backend: &Backend) -> io::Error {
+        loop {
+            self.activity.notified().await;
+            let deadline = Instant::now() + self.timeout / 3;
+            loop {
+                match backend.renew(self.lease_id, self.timeout / 6).await {
+                    Renewal::Renewed { .. } => break,
+                    Renewal::NotFound => return io::Error::other("the session has expired"),
+                    Renewal::Unconfirmed if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                    // The client still has time to save its nodes through another agent.
+                    Renewal::Unconfirmed if self.has_nodes.load(Ordering::Relaxed) => {
+                        return io::Error::other("cannot renew the session");
+                    }
+                    // A client that only reads has nothing to lose, and keeps reading the last known state.
+                    Renewal::Unconfirmed => break,
+                }
+            }
+            sleep(self.timeout / 8).await;
+        }
+    }
+}

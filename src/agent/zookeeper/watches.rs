@@ -1,0 +1,117 @@
+//! The watches of a connection.
+
+use std::{collections::BTreeMap, iter};
+
+use super::{
+    tree::Tree,
+    wire::{ErrorCode, Event, RestoredWatch, WatchKind},
+};
+use crate::{
+    agent::snapshot::{PathChange, Snapshot},
+    mount::{Adapter, PATH_MAX_BYTES},
+};
+
+const WATCHED_PATHS_MAX: usize = 10_000;
+
+#[derive(Default)]
+pub(super) struct Watches {
+    kinds: BTreeMap<String, Vec<WatchKind>>,
+    /// The events that have fired, but haven't been sent.
+    pub(super) events: Vec<(Event, String)>,
+}
+
+impl Watches {
+    pub(super) fn is_empty(&self) -> bool {
+        self.kinds.is_empty()
+    }
+
+    pub(super) fn add(&mut self, kind: WatchKind, path: &str) -> Result<(), ErrorCode> {
+        if path.len() > PATH_MAX_BYTES || (self.kinds.len() >= WATCHED_PATHS_MAX && !self.kinds.contains_key(path)) {
+            return Err(ErrorCode::BadArguments);
+        }
+        let kinds = self.kinds.entry(path.into()).or_default();
+        if !kinds.contains(&kind) {
+            kinds.push(kind);
+        }
+        Ok(())
+    }
+
+    /// Removes the watches of these kinds. Returns true if there was one.
+    pub(super) fn remove(&mut self, removed: &[WatchKind], path: &str) -> bool {
+        let Some(kinds) = self.kinds.get_mut(path) else {
+            return false;
+        };
+        let existed = kinds.extract_if(.., |kind| removed.contains(kind)).count() > 0;
+        if kinds.is_empty() {
+            self.kinds.remove(path);
+        }
+        existed
+    }
+
+    fn has(&self, kind: WatchKind, path: &str) -> bool {
+        self.kinds.get(path).is_some_and(|kinds| kinds.contains(&kind))
+    }
+
+    /// Restores a watch after a reconnect, or fires it if its node has changed since `zxid`.
+    pub(super) fn restore(&mut self, tree: Tree<'_>, zxid: i64, watch: RestoredWatch) -> Result<(), ErrorCode> {
+        let RestoredWatch { kind, path, existed } = watch;
+        let event = match (kind, tree.node(&path).map(|node| node.stat)) {
+            (WatchKind::Data, Some(_)) if !existed => Event::Created,
+            (WatchKind::Data | WatchKind::Children, None) if existed => Event::Deleted,
+            (WatchKind::Data, Some(stat)) if stat.modified_zxid > zxid => Event::DataChanged,
+            (WatchKind::Children, Some(stat)) if stat.children_zxid > zxid => Event::ChildrenChanged,
+            _ => return self.add(kind, &path),
+        };
+        self.events.push((event, path));
+        Ok(())
+    }
+
+    /// Fires the watches for the changes from `older` to `tree`.
+    pub(super) fn fire(&mut self, tree: Tree<'_>, older: &Snapshot) {
+        let is_watched = |path: &str| self_and_ancestors(path).any(|path| self.kinds.contains_key(path));
+        let mounts = tree.mounts.of(Adapter::Zookeeper);
+        let changes: Vec<_> = mounts
+            .flat_map(|mount| tree.snapshot.path_changes(older, mount, is_watched))
+            .collect();
+        // For each ancestor of a created or deleted node, whether it is the parent.
+        let mut ancestors = BTreeMap::new();
+        for PathChange { path, before, after } in &changes {
+            let event = match (before, after) {
+                (None, _) => Event::Created,
+                (_, None) => Event::Deleted,
+                _ => Event::DataChanged,
+            };
+            let once: &[_] = if event == Event::Deleted {
+                &[WatchKind::Data, WatchKind::Children]
+            } else {
+                &[WatchKind::Data]
+            };
+            let is_covered = self_and_ancestors(path).any(|path| self.has(WatchKind::Recursive, path));
+            if self.remove(once, path) || is_covered || self.has(WatchKind::Persistent, path) {
+                self.events.push((event, path.clone()));
+            }
+            if event != Event::DataChanged {
+                ancestors.extend(
+                    self_and_ancestors(path)
+                        .skip(1)
+                        .zip(iter::once(true).chain(iter::repeat(false))),
+                );
+            }
+        }
+        for (path, is_parent) in ancestors {
+            let children = |snapshot| Tree { snapshot, ..tree }.inner_node(path).map(|node| node.children);
+            if (self.has(WatchKind::Children, path) || self.has(WatchKind::Persistent, path))
+                && (is_parent || children(older) != children(tree.snapshot))
+            {
+                self.remove(&[WatchKind::Children], path);
+                self.events.push((Event::ChildrenChanged, path.into()));
+            }
+        }
+    }
+}
+
+/// Returns a path and its ancestors, up to the root.
+fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
+    let ancestors = path.rmatch_indices('/').map(|(slash, _)| &path[..slash.max(1)]);
+    iter::once(path).chain(ancestors)
+}

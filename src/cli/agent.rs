@@ -1,0 +1,101 @@
+//! `roster agent`. The `agent` module defines its settings and serves the protocols.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use clap::Args;
+use roster_client::{Client, Endpoints, Options};
+use rustix::process::Signal;
+
+use super::{failure::Failure, instance::local_address, session::Session, signals::Signals};
+use crate::{
+    agent::{Agent, Settings},
+    file_limit,
+    model::Namespace,
+    telemetry,
+    throttle::Throttle,
+};
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Serves the protocols of Consul, DNS, Redis and ZooKeeper
+///
+/// Programs that were written for these systems register and discover instances through the agent, which is an ordinary
+/// client of the cluster. It also runs the health checks of Consul's services. Nodes serve etcd's API themselves.
+///
+/// The file passed to --config can contain these options, `[[mounts]]` that describe a program's keys and values, and
+/// `[[services]]` to register and check. See docs/agent.md.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster agent --all --data-dir /var/lib/roster-agent
+  roster agent --dns 127.0.0.1:8600 --endpoints n1:7400,n2:7400,n3:7400
+  roster agent --config /etc/roster-agent.toml")]
+pub(super) struct AgentArgs {
+    #[command(flatten)]
+    settings: Settings,
+    /// TOML file with settings, mounts and services
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+impl AgentArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let settings = match &self.config {
+            Some(path) => self.settings.with_file(path).map_err(Failure::Usage)?,
+            None => self.settings,
+        };
+        let filter = telemetry::parse_filter(settings.log.as_deref().unwrap_or_default());
+        let filter = filter.map_err(|error| Failure::Usage(format!("--log: {error}")))?;
+        let namespace = session.namespace.as_deref().map(Namespace::parse).transpose();
+        let namespace = namespace.map_err(|error| Failure::Usage(format!("--namespace: {error}")))?;
+        let validate = |address| {
+            let result = settings
+                .clone()
+                .validate(namespace.clone().unwrap_or_default(), address);
+            result.map_err(Failure::Usage)
+        };
+        let mut config = validate(Ipv4Addr::LOCALHOST.to_string())?;
+
+        let result = telemetry::start(filter, settings.log_json.unwrap_or(false));
+        result.map_err(|error| Failure::Other(format!("cannot start logging: {error}")))?;
+        telemetry::abort_on_panic();
+        if settings.needs_default_address() {
+            config = validate(wait_for_address(session.client.endpoints()).await.to_string())?;
+        }
+        file_limit::raise_limit();
+        let mut signals = Signals::listen(&[Signal::INT, Signal::TERM])?;
+        // Many agents have the same endpoints, and should spread over the nodes.
+        let options = Options {
+            random_start: true,
+            ..session.client.options().clone()
+        };
+        let agent = Agent::start(config, Client::new(session.client.endpoints().clone(), options)).await;
+        let agent = agent.map_err(|error| Failure::Other(error.to_string()))?;
+        tokio::select! {
+            never = agent.run() => match never {},
+            _ = signals.next() => tracing::info!("stopped"),
+        }
+        telemetry::flush();
+        Ok(())
+    }
+}
+
+/// Returns the address with which this host reaches the cluster. While the host boots, there may be no route yet.
+async fn wait_for_address(endpoints: &Endpoints) -> IpAddr {
+    let warnings = Throttle::new(WARNING_INTERVAL);
+    loop {
+        match local_address(endpoints).await {
+            Ok(address) => return address,
+            Err(error) if warnings.allow() => {
+                tracing::warn!(error, "waiting for this host's address; or set --address");
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,50 @@
+//! Opens the TCP ports of nodes and agents.
+
+use std::{io, net::SocketAddr};
+
+use tokio::net::{TcpListener, TcpSocket};
+
+/// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
+/// restart. A dropped SYN is retransmitted after 1, 3 and 7 s, which is long enough for short leases to expire.
+const BACKLOG: u32 = 4_096;
+
+pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // Let a restarted process bind while the previous one's connections are still in TIME_WAIT.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address).map_err(add_hint)?;
+    socket.listen(BACKLOG)
+}
+
+fn add_hint(error: io::Error) -> io::Error {
+    let hint = match error.kind() {
+        io::ErrorKind::AddrInUse => "the port is in use, possibly by another Roster process",
+        io::ErrorKind::PermissionDenied => "choose port 1024 or higher",
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{error}; {hint}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, net::TcpStream, time::Duration};
+
+    use super::*;
+
+    /// The number of simultaneous clients, chosen to exceed tokio's default listen backlog of 128.
+    const CLIENTS: usize = 500;
+
+    #[tokio::test]
+    async fn listener_accepts_many_clients_at_once() {
+        let somaxconn = fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let clients = CLIENTS.min(somaxconn.trim().parse().unwrap());
+        let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let connect = |_| TcpStream::connect_timeout(&address, Duration::from_millis(900));
+        let connections: Result<Vec<_>, _> = (0..clients).map(connect).collect();
+        connections.unwrap();
+    }
+}

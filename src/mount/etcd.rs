@@ -1,0 +1,256 @@
+//! Converts records to etcd's key-value pairs, and their changes to its watch events.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use super::{Adapter, Mount, Mounts, PathRecords};
+use crate::{
+    model::{Instance, InstanceKey, LeaseId, Revision, Scope, Selector},
+    registry::{Change, State},
+    wire::etcd::{Event, KeyValue, event::EventType},
+};
+
+/// A key, or the keys from `start` up to `end`. An end of `\0` means no limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyRange {
+    pub start: Vec<u8>,
+    pub end: Vec<u8>,
+}
+
+impl KeyRange {
+    pub fn new(start: &[u8], end: &[u8]) -> Self {
+        let (start, end) = (start.into(), end.into());
+        Self { start, end }
+    }
+
+    fn contains(&self, key: &str) -> bool {
+        match self.end.as_slice() {
+            [] => key.as_bytes() == self.start,
+            end => key.as_bytes() >= self.start.as_slice() && (end == [0] || key.as_bytes() < end),
+        }
+    }
+
+    /// Returns a text that all keys of the range start with.
+    fn prefix(&self) -> &str {
+        let common = self.start.iter().zip(&self.end).take_while(|(a, b)| a == b).count();
+        let length = match (self.start.get(common), &self.end[common..]) {
+            _ if self.end.is_empty() => self.start.len(),
+            _ if self.end == [0] => 0,
+            // The end of a prefix is the prefix with its last byte increased by one.
+            (Some(byte), [end]) if byte.checked_add(1) == Some(*end) => common + 1,
+            _ => common,
+        };
+        self.start[..length]
+            .utf8_chunks()
+            .next()
+            .map_or("", |chunk| chunk.valid())
+    }
+
+    /// Returns the mounts that may have keys in this range, each with a selector that covers these keys.
+    fn mounts<'a>(&self, mounts: &'a Mounts) -> impl Iterator<Item = (&'a Mount, Selector)> {
+        (mounts.of(Adapter::Etcd)).filter_map(|mount| Some((mount, mount.selector_for_prefix(self.prefix())?)))
+    }
+
+    /// Returns one selector that covers all keys of the range.
+    pub fn selector(&self, mounts: &Mounts) -> Selector {
+        let selectors = self.mounts(mounts).map(|(_, selector)| selector);
+        let union = selectors.reduce(|a, b| if a == b { a } else { Selector::new(None, Scope::All) });
+        union.unwrap_or_else(|| Selector::new(None, Scope::Services(BTreeSet::new())))
+    }
+
+    /// Returns the keys of the range in `state`, after undoing the `later` changes that led to it.
+    pub fn entries<'a>(
+        &self,
+        mounts: &'a Mounts,
+        state: &State,
+        later: &[Change],
+    ) -> BTreeMap<String, (&'a Mount, PathRecords)> {
+        let mut keys = BTreeMap::new();
+        for (mount, selector) in self.mounts(mounts) {
+            let records = rewind(state.select(&selector, None), later);
+            let entries = match str::from_utf8(&self.start) {
+                Ok(key) if self.end.is_empty() => [(key.into(), mount.entry(key, records))].into(),
+                _ => mount.entries(records),
+            };
+            let entries = entries.into_iter().filter(|(key, _)| self.contains(key));
+            keys.extend(entries.map(|(key, entry)| (key, (mount, entry))));
+        }
+        keys
+    }
+
+    /// Returns the events of the first `count` of `all_changes`, which led to `state`, in the order of their revisions.
+    pub fn events(
+        &self,
+        mounts: &Mounts,
+        state: &State,
+        all_changes: &[Change],
+        count: usize,
+        with_previous: bool,
+    ) -> Vec<Event> {
+        let changes = &all_changes[..count];
+        let mut events = Vec::new();
+        for (mount, _) in self.mounts(mounts) {
+            let key_of = |record: &Instance| mount.path_of(&record.spec).filter(|key| self.contains(key));
+            // Other records may share a key with the changed ones, and keep it from being deleted.
+            let changed = changes
+                .iter()
+                .flat_map(|change| [&change.before, &change.after])
+                .flatten();
+            let fields = mount.path_fingerprint();
+            let (services, changed): (BTreeSet<_>, BTreeSet<_>) = changed
+                .map(|record| (record.key().service_key(), fields(&record.spec)))
+                .unzip();
+            let records = services
+                .iter()
+                .flat_map(|(namespace, service)| state.service_instances(namespace, service));
+            let mut entries =
+                mount.entries(rewind(records, all_changes).filter(|record| changed.contains(&fields(&record.spec))));
+            for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
+                let mut previous = BTreeMap::new();
+                for change in changes {
+                    for (record, is_added) in [(&change.before, false), (&change.after, true)] {
+                        let Some((key, record)) = record.as_ref().and_then(|it| Some((key_of(it)?, it))) else {
+                            continue;
+                        };
+                        let entry = entries.entry(key.clone()).or_default();
+                        previous.entry(key).or_insert_with(|| entry.visible().cloned());
+                        entry.0.retain(|other| other.key() != record.key());
+                        entry.0.extend(is_added.then(|| Arc::clone(record)));
+                    }
+                }
+                events.extend(previous.into_iter().filter_map(|(key, before)| {
+                    let after = entries[&key].visible();
+                    (before.as_ref() != after).then(|| Event {
+                        prev_kv: before
+                            .as_ref()
+                            .filter(|_| with_previous)
+                            .map(|it| key_value(mount, &key, it)),
+                        ..event(mount, &key, changes[0].revision, before.as_ref(), after)
+                    })
+                }));
+            }
+        }
+        events.sort_by_key(revision_of);
+        events
+    }
+}
+
+/// Returns the records as they were before `changes`.
+fn rewind<'a>(
+    records: impl Iterator<Item = &'a Arc<Instance>>,
+    changes: &'a [Change],
+) -> impl Iterator<Item = &'a Arc<Instance>> {
+    // Iterate in reverse, so that the map keeps each record's earliest `before`.
+    let originals = changes
+        .iter()
+        .rev()
+        .map(|change| (change.key(), change.before.as_ref()));
+    let originals: BTreeMap<&InstanceKey, _> = originals.collect();
+    let restored: Vec<_> = originals.values().flatten().copied().collect();
+    records
+        .filter(move |record| !originals.contains_key(record.key()))
+        .chain(restored)
+}
+
+fn event(
+    mount: &Mount,
+    key: &str,
+    revision: Revision,
+    before: Option<&Arc<Instance>>,
+    after: Option<&Arc<Instance>>,
+) -> Event {
+    let kv = KeyValue {
+        key: key.into(),
+        // Clients resume a watch after this revision, even if an older record has taken the key's place.
+        mod_revision: revision.as_i64(),
+        ..after.map(|record| key_value(mount, key, record)).unwrap_or_default()
+    };
+    Event {
+        r#type: if after.is_some() {
+            EventType::Put
+        } else {
+            EventType::Delete
+        }
+        .into(),
+        kv: Some(match (before, after) {
+            // Clients recognize a new key by these fields, and a key is also new to them if it was hidden.
+            (None, Some(_)) => KeyValue {
+                create_revision: kv.mod_revision,
+                version: 1,
+                ..kv
+            },
+            _ => kv,
+        }),
+        prev_kv: None,
+    }
+}
+
+pub fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// Returns the key-value pair that clients see, if any.
+pub fn visible_key_value(mount: &Mount, key: &str, records: &PathRecords) -> Option<KeyValue> {
+    records.visible().map(|record| key_value(mount, key, record))
+}
+
+pub fn key_value(mount: &Mount, key: &str, record: &Instance) -> KeyValue {
+    KeyValue {
+        value: mount.value_of(record).into(),
+        ..without_value(key, record)
+    }
+}
+
+pub fn without_value(key: &str, record: &Instance) -> KeyValue {
+    let (create_revision, mod_revision) = (record.create_revision.as_i64(), record.mod_revision.as_i64());
+    KeyValue {
+        key: key.into(),
+        create_revision,
+        mod_revision,
+        // Records have no version. This one starts at 1 and grows with each change, though not by 1.
+        version: mod_revision - create_revision + 1,
+        value: Vec::new(),
+        lease: record.lease_id().map_or(0, lease_to_etcd),
+    }
+}
+
+/// Roster reserves the ids from 2^62 on for callers, whereas etcd's clients choose small ones. Flipping that bit maps
+/// each kind to the other.
+pub fn lease_to_etcd(id: LeaseId) -> i64 {
+    LeaseId(id.0 ^ LeaseId::FIRST_CALLER_CHOSEN.0).as_i64()
+}
+
+pub fn lease_from_etcd(id: i64) -> Option<LeaseId> {
+    let id = u64::try_from(id).ok().filter(|id| *id > 0)? ^ LeaseId::FIRST_CALLER_CHOSEN.0;
+    (id > 0).then_some(LeaseId(id))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn prefix_is_found_in_ranges_and_pages() {
+        for (start, end, prefix) in [
+            ("/a/b", "", "/a/b"),
+            ("/a/", "/a0", "/a/"),
+            ("/a/x\0", "/a0", "/a/"),
+            ("/ab", "/ad", "/a"),
+            ("\0", "\0", ""),
+        ] {
+            assert_eq!(KeyRange::new(start.as_bytes(), end.as_bytes()).prefix(), prefix);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_key_of_a_range_has_its_prefix(start in "[\0a-c]{1,3}", end in "[\0a-c]{0,3}", key in "[\0a-c]{1,4}") {
+            let range = KeyRange::new(start.as_bytes(), end.as_bytes());
+            prop_assert!(!range.contains(&key) || key.starts_with(range.prefix()));
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Mounts map instances to keys and values in etcd, ZooKeeper or Redis, in the format that a program expects.
+//!
+//! A [`Mount`] translates between records and pairs of a path and a value. It stores nothing and does no I/O.
+//! `docs/mounts.md` is the guide for users, and ADR 23 has the rationale.
+
+mod config;
+pub mod etcd;
+mod mounts;
+pub mod requests;
+mod template;
+#[cfg(test)]
+mod tests;
+mod value;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+pub use self::{
+    config::{Adapter, Expire, MountConfig, PublishConfig},
+    mounts::Mounts,
+    value::ValueConfig,
+};
+use self::{
+    template::{Placeholder, Template, Times},
+    value::{Fields, ValueFormat},
+};
+use crate::{
+    model::{Instance, InstanceSpec, Namespace, Scope, Selector},
+    wire::text::truncate,
+};
+
+pub const PATH_MAX_BYTES: usize = 1 << 10;
+const PATH_PLACEHOLDERS: [Placeholder; 7] = [
+    Placeholder::Namespace,
+    Placeholder::Service,
+    Placeholder::Id,
+    Placeholder::Host,
+    Placeholder::Port,
+    Placeholder::Version,
+    Placeholder::Zone,
+];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mount {
+    config: MountConfig,
+    /// The parts of the path between slashes.
+    segments: Vec<Template>,
+    value: ValueFormat,
+    /// The namespace of all instances, or `None` if the path contains the namespace.
+    namespace: Option<Namespace>,
+}
+
+impl Mount {
+    fn new(config: MountConfig) -> Result<Self, String> {
+        let default = if config.adapter == Adapter::RedisZset {
+            "{host}:{port}"
+        } else {
+            ""
+        };
+        let mut mount = Self {
+            segments: config.path.split('/').map(Template::parse).collect::<Result<_, _>>()?,
+            value: ValueFormat::new(config.value.as_ref().unwrap_or(&ValueConfig::Text(default.into())))?,
+            namespace: None,
+            config,
+        };
+        mount.namespace = match (&mount.config.namespace, mount.path_has(Placeholder::Namespace)) {
+            (Some(_), true) => return Err("`namespace` must not be set if the path has {namespace}".into()),
+            (Some(name), false) => Some(name.parse().map_err(|error| format!("`namespace` {error}"))?),
+            (None, is_in_path) => (!is_in_path).then(Namespace::default),
+        };
+        mount.validate()?;
+        Ok(mount)
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let require = |condition: bool, reason: &str| condition.then_some(()).ok_or_else(|| reason.to_owned());
+        let MountConfig { adapter, path, .. } = &self.config;
+        let mut in_path = self.segments.iter().flat_map(Template::placeholders);
+        if let Some(placeholder) = in_path.find(|placeholder| !PATH_PLACEHOLDERS.contains(placeholder)) {
+            return Err(format!("{{{}}} is not allowed in a path", placeholder.name()));
+        }
+        let mut in_key = self.key_segments().iter().flat_map(Template::placeholders);
+        require(
+            in_key.any(|placeholder| placeholder == Placeholder::Service),
+            "the path must contain {service}; for redis-hash, it is KEY/FIELD with {service} in KEY",
+        )?;
+        let hosts = [Placeholder::Host, Placeholder::Endpoints, Placeholder::Instance];
+        let has_host = hosts.into_iter().any(|placeholder| self.has(placeholder));
+        require(has_host, "the path or the value must contain {host}")?;
+        require(
+            *adapter != Adapter::Zookeeper || (path.starts_with('/') && !path.ends_with('/') && !path.contains("//")),
+            "a ZooKeeper path must start with a slash, and have no empty segments",
+        )?;
+        require(
+            *adapter != Adapter::RedisZset || !(self.has(Placeholder::Updated) || self.has(Placeholder::Now)),
+            "the member of a sorted set must not contain {updated} or {now}",
+        )?;
+        require(
+            *adapter == Adapter::RedisHash || (self.config.publish.is_none() && self.config.expire.is_none()),
+            "`publish` and `expire` are only allowed for redis-hash",
+        )?;
+        let publish = self.config.publish.iter();
+        let mut texts = publish.flat_map(|publish| [&publish.channel, &publish.message]);
+        texts.try_for_each(|text| message_pieces(text, "").try_for_each(|piece| piece.map(drop)))
+    }
+
+    pub fn adapter(&self) -> Adapter {
+        self.config.adapter
+    }
+
+    pub fn expire(&self) -> Expire {
+        self.config.expire.unwrap_or(Expire::Key)
+    }
+
+    pub fn publishes(&self) -> bool {
+        self.config.publish.is_some()
+    }
+
+    fn path_has(&self, wanted: Placeholder) -> bool {
+        let mut placeholders = self.segments.iter().flat_map(Template::placeholders);
+        placeholders.any(|placeholder| placeholder == wanted)
+    }
+
+    fn has(&self, placeholder: Placeholder) -> bool {
+        self.path_has(placeholder) || self.value.has(placeholder)
+    }
+
+    /// Returns the segments of the path, except for the field of a Redis hash.
+    fn key_segments(&self) -> &[Template] {
+        &self.segments[..self.segments.len() - usize::from(self.adapter() == Adapter::RedisHash)]
+    }
+
+    /// Returns true if `key` is a key of this mount. For a Redis hash, that is a path without its field.
+    pub fn matches_key(&self, key: &str) -> bool {
+        key.split('/').count() == self.key_segments().len() && self.selector_below(key).is_some()
+    }
+
+    /// Returns true if `path` is above the paths of this mount, such as `/services` and `/services/web`.
+    pub fn is_ancestor_path(&self, path: &str) -> bool {
+        path.split('/').count() < self.segments.len() && self.selector_below(path).is_some()
+    }
+
+    /// Returns the name of the child that a parent has even without instances.
+    pub fn constant_child(&self, parent: &str) -> Option<&str> {
+        let depth = parent.split('/').count();
+        let child = self.segments.get(depth).filter(|_| depth + 1 < self.segments.len())?;
+        child.as_literal().filter(|_| self.is_ancestor_path(parent))
+    }
+
+    /// Returns true if all instances of a service are below the same child of `parent`.
+    pub fn has_one_child_per_service(&self, parent: &str) -> bool {
+        let mut placeholders = self
+            .segments
+            .iter()
+            .take(parent.split('/').count() + 1)
+            .flat_map(Template::placeholders);
+        placeholders.all(|placeholder| matches!(placeholder, Placeholder::Namespace | Placeholder::Service))
+    }
+
+    /// Returns a selector that covers the instances at `path` and below it, or `None` if there can't be any.
+    pub fn selector_below(&self, path: &str) -> Option<Selector> {
+        self.selector_for_prefix(&format!("{path}/"))
+    }
+
+    /// Returns a selector that covers the instances whose paths start with `prefix`, or `None` if there can't be any.
+    pub fn selector_for_prefix(&self, prefix: &str) -> Option<Selector> {
+        // The prefix may be a whole path and a slash.
+        if prefix.len() > PATH_MAX_BYTES + 1 {
+            return None;
+        }
+        let mut selector = Selector::new(self.namespace.clone(), Scope::All);
+        let (mut texts, mut segments) = (prefix.split('/'), self.segments.iter());
+        let incomplete = texts.next_back()?;
+        for text in texts {
+            for (placeholder, text) in segments.next()?.capture(text)? {
+                match placeholder {
+                    Placeholder::Namespace => selector.namespace = Some(text.parse().ok()?),
+                    Placeholder::Service => selector.scope = Scope::Services([text.parse().ok()?].into()),
+                    _ => {}
+                }
+            }
+        }
+        let next = segments.next();
+        let is_possible = next.map_or(incomplete.is_empty(), |segment| segment.may_start_with(incomplete));
+        is_possible.then_some(selector)
+    }
+
+    /// Returns the path of a record, whatever its status, or `None` if this mount can't express the record.
+    pub fn path_of(&self, spec: &InstanceSpec) -> Option<String> {
+        let is_in_namespace = self.namespace.as_ref().is_none_or(|name| *name == spec.key.namespace);
+        if !is_in_namespace || (spec.ports.is_empty() && self.has(Placeholder::Port)) {
+            return None;
+        }
+        let render = |segment: &Template| {
+            let text = segment.render(spec, Times::default());
+            // Reject a segment that parses back to different values, because a lookup would miss it.
+            let is_same = |(placeholder, text): (Placeholder, &str)| placeholder.text(spec, Times::default()) == text;
+            let is_valid = || !text.is_empty() && !text.contains('/');
+            let is_plain = segment.as_placeholder().is_some();
+            let is_readable = || is_plain || segment.capture(&text).is_some_and(|all| all.into_iter().all(is_same));
+            (segment.as_literal().is_some() || (is_valid() && is_readable())).then_some(text)
+        };
+        let segments: Option<Vec<String>> = self.segments.iter().map(render).collect();
+        Some(segments?.join("/")).filter(|path| path.len() <= PATH_MAX_BYTES)
+    }
+
+    /// Returns some of the fields in a record's path. It is a cheap way to rule out that two records share a path.
+    pub fn path_fingerprint(&self) -> impl Fn(&InstanceSpec) -> [&str; 2] + use<> {
+        let (has_id, has_host) = (self.path_has(Placeholder::Id), self.path_has(Placeholder::Host));
+        move |spec| {
+            let id = if has_id { spec.key.id.as_str() } else { "" };
+            [id, if has_host { spec.host() } else { "" }]
+        }
+    }
+
+    /// Returns the records among `instances` that have this path.
+    pub fn entry<'a>(&self, path: &str, instances: impl Iterator<Item = &'a Arc<Instance>>) -> PathRecords {
+        let fields = self.path_fingerprint();
+        let candidates = instances.filter(|instance| fields(&instance.spec).iter().all(|text| path.contains(text)));
+        self.entries(candidates).remove(path).unwrap_or_default()
+    }
+
+    pub fn value_of(&self, instance: &Instance) -> String {
+        self.value.render(instance, Times::of(instance))
+    }
+
+    /// Returns true if two records have the same value, apart from times.
+    pub fn has_same_value(&self, a: &Instance, b: &Instance) -> bool {
+        self.value.render(a, Times::default()) == self.value.render(b, Times::default())
+    }
+
+    /// Groups records by their paths, and omits those that this mount can't express.
+    pub fn entries<'a>(&self, instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> BTreeMap<String, PathRecords> {
+        let mut entries: BTreeMap<String, PathRecords> = BTreeMap::new();
+        for instance in instances {
+            if let Some(path) = self.path_of(&instance.spec) {
+                entries.entry(path).or_default().0.push(Arc::clone(instance));
+            }
+        }
+        entries
+    }
+
+    /// Returns the record that a client describes with a path and a value.
+    pub fn parse_record(&self, path: &str, value: &[u8]) -> Result<InstanceSpec, String> {
+        let shown = truncate(path);
+        let invalid = |reason| format!("invalid path {shown:?} for the mount {}: {reason}", self.config.path);
+        if path.len() > PATH_MAX_BYTES || path.split('/').count() != self.segments.len() {
+            return Err(invalid("it is too long, or has another number of slashes".into()));
+        }
+        let mut fields = Fields::default();
+        for (segment, text) in self.segments.iter().zip(path.split('/')) {
+            fields.capture(segment, text).map_err(invalid)?;
+        }
+        let result = self.value.parse(value, &mut fields);
+        result.map_err(|reason| format!("invalid value for {shown:?}: {reason}"))?;
+        let spec = fields.into_spec(&self.namespace.clone().unwrap_or_default());
+        let spec = spec.map_err(|reason| format!("invalid instance at {shown:?}: {reason}"))?;
+        match self.path_of(&spec) {
+            Some(canonical) if canonical == path => Ok(spec),
+            Some(canonical) => Err(invalid(format!("write it as {canonical:?}"))),
+            None => Err(invalid(
+                "the port is missing, or the namespace differs from the mount's".into(),
+            )),
+        }
+    }
+
+    /// Returns the channel and the text of the message for an event, if the mount publishes messages.
+    pub fn message(&self, event: &str, instance: &Instance) -> Option<(String, String)> {
+        let render = |text: &str| {
+            let pieces = message_pieces(text, event).flatten();
+            let pieces: Vec<_> = pieces
+                .map(|piece| piece.render(&instance.spec, Times::of(instance)))
+                .collect();
+            pieces.join(&self.value_of(instance))
+        };
+        let PublishConfig { channel, message } = self.config.publish.as_ref()?;
+        Some((render(channel), render(message)))
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        let (own, others) = (self.key_segments(), other.key_segments());
+        let may_collide = match (self.adapter(), other.adapter()) {
+            // A node can't be both an instance and a parent, so paths of different lengths collide too.
+            (Adapter::Zookeeper, Adapter::Zookeeper) => true,
+            (Adapter::Etcd, Adapter::Etcd)
+            | (Adapter::RedisHash | Adapter::RedisZset, Adapter::RedisHash | Adapter::RedisZset) => {
+                own.len() == others.len()
+            }
+            _ => false,
+        };
+        may_collide && own.iter().zip(others).all(|(own, other)| own.may_overlap(other))
+    }
+}
+
+/// Parses the text of a channel or a message into the pieces between occurrences of `{value}`.
+fn message_pieces(text: &str, event: &str) -> impl Iterator<Item = Result<Template, String>> {
+    (text.split("{value}")).map(move |piece| Template::parse(&piece.replace("{event}", event)))
+}
+
+/// The records that have the same path, including those that aren't serving.
+#[derive(Clone, Debug, Default)]
+pub struct PathRecords(Vec<Arc<Instance>>);
+
+impl PathRecords {
+    /// Returns the records, including hidden ones. Deletes must use this, or a drained program could never deregister.
+    pub fn all(&self) -> &[Arc<Instance>] {
+        &self.0
+    }
+
+    /// Returns the record that clients see: of those that are serving, the one that changed last.
+    pub fn visible(&self) -> Option<&Arc<Instance>> {
+        let serving = self.0.iter().filter(|instance| instance.is_serving());
+        serving.max_by_key(|instance| (instance.mod_revision, instance.key()))
+    }
+}

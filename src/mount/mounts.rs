@@ -1,0 +1,72 @@
+//! The set of mounts of a node or an agent.
+
+use std::sync::Arc;
+
+use sha2::{Digest as _, Sha256};
+
+use super::{Adapter, Mount, MountConfig};
+use crate::wire::text::truncate;
+
+const MOUNTS_MAX: usize = 64;
+
+/// A set of mounts that don't overlap. Clones are cheap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mounts(Arc<[Mount]>);
+
+impl Mounts {
+    pub fn built_in_only() -> Self {
+        Self::new(Vec::new()).expect("the built-in mount is valid")
+    }
+
+    /// Validates mounts, and adds the built-in one.
+    pub fn new(configs: Vec<MountConfig>) -> Result<Self, String> {
+        if configs.len() > MOUNTS_MAX {
+            return Err(format!(
+                "there are {} mounts; at most {MOUNTS_MAX} are allowed",
+                configs.len()
+            ));
+        }
+        let mut mounts: Vec<Mount> = Vec::new();
+        for config in [MountConfig::built_in()].into_iter().chain(configs) {
+            let path = config.path.clone();
+            let mount = Mount::new(config).map_err(|reason| format!("invalid mount {path:?}: {reason}"))?;
+            if let Some(other) = mounts.iter().find(|other| other.overlaps(&mount)) {
+                return Err(format!("invalid mount {path:?}: it overlaps {:?}", other.config.path));
+            }
+            mounts.push(mount);
+        }
+        Ok(Self(mounts.into()))
+    }
+
+    pub fn of(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
+        self.0.iter().filter(move |mount| mount.adapter() == adapter)
+    }
+
+    /// Returns the mount that has `key`. The error names the setting that is missing.
+    pub fn find(&self, adapter: Adapter, key: &str) -> Result<&Mount, String> {
+        self.of(adapter).find(|mount| mount.matches_key(key)).ok_or_else(|| {
+            let paths: Vec<&str> = self.of(adapter).map(|mount| mount.config.path.as_str()).collect();
+            let owner = if adapter == Adapter::Etcd {
+                "each node"
+            } else {
+                "the agent"
+            };
+            format!(
+                "{:?} matches no mount, or has an invalid name: add [[mounts]] with adapter = {} to the --config file \
+                 of {owner}; the current paths are {paths:?}",
+                truncate(key),
+                serde_json::json!(adapter),
+            )
+        })
+    }
+
+    /// Returns a short hash of an adapter's mounts, which doesn't depend on their order.
+    pub fn hash(&self, adapter: Adapter) -> String {
+        let configs = self
+            .of(adapter)
+            .map(|mount| serde_json::json!(mount.config).to_string());
+        let mut configs: Vec<String> = configs.collect();
+        configs.sort();
+        format!("{:.16x}", Sha256::digest(configs.concat()))
+    }
+}

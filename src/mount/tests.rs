@@ -1,0 +1,142 @@
+//! Tests of mounts.
+
+use std::sync::OnceLock;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::model::{Revision, Status};
+
+fn mounts(toml: &str) -> Result<Mounts, String> {
+    let file: BTreeMap<String, Vec<MountConfig>> = toml::from_str(&format!("mounts = [{toml}]")).unwrap();
+    Mounts::new(file.into_values().flatten().collect())
+}
+
+fn etcd_mount(path: &str, value: &str) -> Mount {
+    let mounts = mounts(&format!("{{ adapter = 'etcd', path = '{path}', value = {value} }}")).unwrap();
+    mounts.of(Adapter::Etcd).last().unwrap().clone()
+}
+
+fn record(spec: InstanceSpec, revision: u64) -> Arc<Instance> {
+    Arc::new(Instance {
+        spec,
+        lease: None,
+        create_revision: Revision(1),
+        mod_revision: Revision(revision),
+        registered_at_ms: 0,
+        updated_at_ms: 7_900,
+        encoded: OnceLock::new(),
+    })
+}
+
+#[test]
+fn written_values_are_read_back() {
+    for (template, format, path, value, id) in [
+        (
+            "/s/{service}/{host}:{port}",
+            "{ port = '{port}', t = '{updated}', x = '{_}' }",
+            "/s/web/[::1]:80",
+            r#"{"port":80,"t":7,"x":null}"#,
+            "0::1:80",
+        ),
+        ("{service}/{id}", "'{host}:{port}'", "user.rpc/75", "h:1", "75"),
+        (
+            "/m/{service}/{id}",
+            "{ e = '{endpoints}', m = '{metadata}', n = 'tcp', t = '{tags}', w = '{weight}' }",
+            "/m/web/a",
+            r#"{"e":["http://a:1","grpc://b:2"],"m":{"k":"v"},"n":"tcp","t":["x"],"w":10}"#,
+            "a",
+        ),
+    ] {
+        let mount = etcd_mount(template, format);
+        let instance = record(mount.parse_record(path, value.as_bytes()).unwrap(), 1);
+        assert_eq!(instance.key().id.as_str(), id);
+        assert_eq!(mount.path_of(&instance.spec).as_deref(), Some(path));
+        assert_eq!(mount.value_of(&instance), value);
+    }
+}
+
+#[test]
+fn built_in_mount_reads_its_own_values() {
+    let mounts = Mounts::built_in_only();
+    let mount = mounts.find(Adapter::Etcd, "/roster/prod/web/a").unwrap();
+    let spec = mount
+        .parse_record("/roster/prod/web/a", br#"{"address":"h","zone":"z"}"#)
+        .unwrap();
+    let value = mount.value_of(&record(spec.clone(), 1));
+    assert_eq!(mount.parse_record("/roster/prod/web/a", value.as_bytes()), Ok(spec));
+    assert!(mount.parse_record("/roster/prod/web/b", value.as_bytes()).is_err());
+}
+
+#[test]
+fn nothing_is_dropped_silently() {
+    let mount = etcd_mount("/s/{service}/{host}:{port}", "{ port = '{port}', net = 'tcp' }");
+    for (path, value, error) in [
+        ("/s/web/h:1", r#"{"colour":"red"}"#, "member \"colour\""),
+        ("/s/web/h:1", r#"{"port":2}"#, "two different values"),
+        ("/s/web/h:1", r#"{"net":"udp"}"#, "member \"net\""),
+        ("/s/web/h:1", "text", "expects JSON"),
+        ("/s/web/h:01", "{}", "write it as \"/s/web/h:1\""),
+        ("/s/web/h:70000", "{}", "between 1 and 65535"),
+        ("/s/w b/h:1", "{}", "key.service"),
+        ("/s/web/h", "{}", "invalid path"),
+    ] {
+        let actual = mount.parse_record(path, value.as_bytes()).unwrap_err();
+        assert!(actual.contains(error), "{actual}");
+    }
+}
+
+#[test]
+fn invalid_mounts_are_rejected() {
+    let zookeeper = |path: &str| format!("{{ adapter = 'zookeeper', path = '{path}', value = '{{host}}' }},");
+    for (toml, error) in [
+        (zookeeper("/a/{id}"), "must contain {service}"),
+        (zookeeper("a/{service}"), "start with a slash"),
+        (zookeeper("/{service}{id}"), "must be separated"),
+        (zookeeper("/{service}/{_}"), "not allowed in a path"),
+        (zookeeper("/{service}/{name}"), "unknown placeholder"),
+        (zookeeper("/a/{service}") + &zookeeper("/{service}/b/{id}"), "overlaps"),
+        (
+            "{ adapter = 'etcd', path = '/{service}/a/b/{host}' }".into(),
+            "overlaps",
+        ),
+        (
+            "{ adapter = 'etcd', path = '{service}/{id}' }".into(),
+            "must contain {host}",
+        ),
+        (
+            "{ adapter = 'redis-hash', path = 'a/{service}:{host}' }".into(),
+            "KEY/FIELD",
+        ),
+    ] {
+        let actual = mounts(&toml).unwrap_err();
+        assert!(actual.contains(error), "{toml}: {actual}");
+    }
+    mounts(&(zookeeper("/a-{service}") + &zookeeper("/b-{service}"))).unwrap();
+    Mounts::new(MountConfig::agent_defaults()).unwrap();
+}
+
+#[test]
+fn latest_serving_record_is_visible() {
+    let mount = etcd_mount("/s/{service}/{host}", "'{id}'");
+    let spec = |id: &str| mount.parse_record("/s/web/h", id.as_bytes()).unwrap();
+    let down = InstanceSpec {
+        status: Status::Down,
+        ..spec("c")
+    };
+    let records = [record(spec("a"), 2), record(spec("b"), 1), record(down, 3)];
+    let entries = mount.entries(&records);
+    assert_eq!(entries["/s/web/h"].visible(), Some(&records[0]));
+}
+
+proptest! {
+    #[test]
+    fn selector_covers_every_path_with_the_prefix(path in "/s/[ab:-]{1,5}/[ab:1]{1,5}", length in 0..16_usize) {
+        let mount = etcd_mount("/s/{service}-{zone}/{host}:{port}", "''");
+        if let Ok(spec) = mount.parse_record(&path, b"") {
+            let selector = mount.selector_for_prefix(&path[..length.min(path.len())]);
+            prop_assert!(selector.unwrap().covers(&spec.key));
+            prop_assert!(mount.matches_key(&path));
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! etcd's Lease service, on Roster's shared leases.
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use roster_api::time::duration_to_proto;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{EtcdService, error};
+use crate::{
+    model::limits::{TTL_MAX_MS, TTL_MIN_MS},
+    mount::{
+        Adapter,
+        etcd::{lease_from_etcd, lease_to_etcd},
+    },
+    node::NodeError,
+    registry::{Outcome, RenewalOutcome},
+    service::{
+        call::{ResponseStream, RpcResult, deadline, reserve, scan, spawn_stream},
+        registry::unexpected_outcome,
+    },
+    wire::{
+        command::WriteRequest,
+        etcd::{
+            LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+            LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+            LeaseTimeToLiveResponse, lease_server::Lease,
+        },
+        v1,
+    },
+};
+
+/// The number of renewals of one stream that are in flight at a time. Go's client renews all leases on one stream.
+const RENEWALS_IN_FLIGHT_MAX: usize = 256;
+
+fn to_seconds(duration: Duration) -> i64 {
+    duration.as_secs().try_into().unwrap_or(i64::MAX)
+}
+
+#[tonic::async_trait]
+impl Lease for EtcdService {
+    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
+        let (deadline, LeaseGrantRequest { ttl, id }) = (deadline(request.metadata()), request.into_inner());
+        let chosen = lease_from_etcd(id).filter(|id| id.is_caller_chosen());
+        match chosen {
+            None if id != 0 => return Err(Status::invalid_argument("invalid lease id: expected 1 to 2^62 - 1")),
+            // Roster would renew the lease, but etcd's clients expect an error.
+            Some(id) if self.read(deadline).await?.lease(id).is_some() => return Err(error::lease_exists()),
+            _ => {}
+        }
+        let ttl_ms = u64::try_from(ttl)
+            .unwrap_or(0)
+            .saturating_mul(1_000)
+            .clamp(TTL_MIN_MS, TTL_MAX_MS);
+        let request = v1::GrantLeaseRequest {
+            lease_id: chosen.unwrap_or_default().as_i64(),
+            ttl: Some(duration_to_proto(Duration::from_millis(ttl_ms))),
+            request_id: roster_client::request_id(),
+        };
+        let result = self.write(WriteRequest::GrantLease(request), deadline).await?;
+        let (revision, Outcome::Granted(lease)) = result.map_err(error::from_node)? else {
+            return Err(unexpected_outcome());
+        };
+        Ok(Response::new(LeaseGrantResponse {
+            header: self.header(revision),
+            id: lease_to_etcd(lease.lease_id),
+            ttl: to_seconds(lease.ttl.as_duration()),
+        }))
+    }
+
+    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> RpcResult<LeaseRevokeResponse> {
+        let deadline = deadline(request.metadata());
+        let request = v1::RevokeLeaseRequest {
+            lease_id: lease_from_etcd(request.get_ref().id)
+                .ok_or_else(error::lease_not_found)?
+                .as_i64(),
+            request_id: roster_client::request_id(),
+        };
+        match self
+            .write(WriteRequest::RevokeLease(request), deadline)
+            .await?
+            .map_err(error::from_node)?
+        {
+            (revision, Outcome::Revoked { existed: true, .. }) => {
+                let header = self.header(revision);
+                Ok(Response::new(LeaseRevokeResponse { header }))
+            }
+            _ => Err(error::lease_not_found()),
+        }
+    }
+
+    type LeaseKeepAliveStream = ResponseStream<LeaseKeepAliveResponse>;
+
+    async fn lease_keep_alive(
+        &self,
+        requests: Request<Streaming<LeaseKeepAliveRequest>>,
+    ) -> RpcResult<Self::LeaseKeepAliveStream> {
+        let (service, stop) = (self.clone(), self.node.stopping());
+        Ok(Response::new(spawn_stream(RENEWALS_IN_FLIGHT_MAX, |tx| async move {
+            let renewals = requests
+                .into_inner()
+                .map(|request| async { service.renew(request?.id).await });
+            let mut responses = renewals.buffered(RENEWALS_IN_FLIGHT_MAX);
+            let serve = async {
+                while let Some(response) = responses.next().await {
+                    reserve(&tx, "keep-alive stream")
+                        .await
+                        .map_err(|error| error.into_status())?
+                        .send(response?);
+                }
+                Ok(())
+            };
+            let result = stop.run_until_cancelled(serve).await;
+            result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
+        })))
+    }
+
+    async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> RpcResult<LeaseTimeToLiveResponse> {
+        let state = self.read(deadline(request.metadata())).await?;
+        let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
+        let lease = lease_from_etcd(id).and_then(|id| state.lease(id));
+        let (header, mounts) = (self.header(state.revision()), self.node.mounts().clone());
+        let keys = match lease.filter(|_| with_keys) {
+            Some(lease) => {
+                scan(move || {
+                    let records = state
+                        .lease_instances(lease.lease_id, None)
+                        .filter_map(|key| state.instance(key));
+                    let serving = records.filter(|record| record.is_serving());
+                    let keys = serving
+                        .flat_map(|record| mounts.of(Adapter::Etcd).filter_map(|mount| mount.path_of(&record.spec)));
+                    keys.map(String::into_bytes).collect()
+                })
+                .await?
+            }
+            None => Vec::new(),
+        };
+        Ok(Response::new(LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: lease.map_or(-1, |lease| to_seconds(lease.remaining)),
+            granted_ttl: lease.map_or(0, |lease| to_seconds(lease.ttl.as_duration())),
+            keys,
+        }))
+    }
+
+    async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> RpcResult<LeaseLeasesResponse> {
+        let state = self.read(deadline(request.metadata())).await?;
+        let header = self.header(state.revision());
+        let list = move || {
+            state
+                .leases(None)
+                .map(|lease| LeaseStatus {
+                    id: lease_to_etcd(lease.lease_id),
+                })
+                .collect()
+        };
+        Ok(Response::new(LeaseLeasesResponse {
+            header,
+            leases: scan(list).await?,
+        }))
+    }
+}
+
+impl EtcdService {
+    /// Renews a lease. The TTL of an unknown lease is 0. An error ends the stream, so that the client asks another node.
+    async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+        let (revision, outcomes) = match lease_from_etcd(id) {
+            Some(lease_id) => self.node.renew(vec![lease_id]).await.map_err(|_| error::timed_out())?,
+            None => (self.node.revision(), Some(Vec::new())),
+        };
+        let ttl = match outcomes.ok_or_else(error::timed_out)?.first() {
+            Some(RenewalOutcome::Renewed { ttl, .. }) => to_seconds(ttl.as_duration()),
+            Some(RenewalOutcome::NotFound) | None => 0,
+        };
+        let header = self.header(revision);
+        Ok(LeaseKeepAliveResponse { header, id, ttl })
+    }
+}

@@ -1,0 +1,180 @@
+//! Puts and deletes, as conditional writes of records.
+
+use std::{collections::BTreeMap, future, sync::Arc};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use roster_client::{new_incarnation, request_id};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{EtcdService, count_to_i64, error, run_inline_or_scan};
+use crate::{
+    model::{Instance, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
+    mount::{
+        Adapter, Mounts,
+        etcd::{KeyRange, lease_from_etcd, visible_key_value, without_value},
+        requests,
+    },
+    node::NodeError,
+    registry::{Outcome, Rejection, State},
+    wire::{
+        command::WriteRequest,
+        etcd::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse},
+    },
+};
+
+const CONCURRENT_DELETES: usize = 64;
+
+/// The reason why an attempt has ended without a response.
+pub(super) enum Abort {
+    /// A record has changed since it was read.
+    Conflict,
+    Failed(Status),
+}
+
+impl From<Status> for Abort {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
+}
+
+impl From<NodeError> for Abort {
+    fn from(error: NodeError) -> Self {
+        match error {
+            NodeError::Rejected {
+                rejection: Rejection::RevisionMismatch { .. } | Rejection::Fenced { .. },
+                ..
+            } => Self::Conflict,
+            error => Self::Failed(error::from_node(error)),
+        }
+    }
+}
+
+impl EtcdService {
+    /// Returns the revision after the write, and the response.
+    pub(super) async fn write_put(
+        &self,
+        state: &State,
+        request: &PutRequest,
+        is_conditional: bool,
+        deadline: Instant,
+    ) -> Result<(Revision, PutResponse), Abort> {
+        let key = str::from_utf8(&request.key).map_err(|_| Status::invalid_argument("the key is not UTF-8"))?;
+        let mounts = self.node.mounts();
+        let mount = mounts.find(Adapter::Etcd, key).map_err(Status::invalid_argument)?;
+        let previous = match is_conditional || request.prev_kv || request.ignore_value || request.ignore_lease {
+            true => self.read_key(state, &request.key).await?,
+            false => None,
+        };
+        let kept = || previous.as_ref().ok_or_else(|| error::invalid("key not found"));
+        let value = if request.ignore_value {
+            &kept()?.value
+        } else {
+            &request.value
+        };
+        let lease_id = if request.ignore_lease {
+            kept()?.lease
+        } else {
+            request.lease
+        };
+        let lease = match lease_from_etcd(lease_id) {
+            Some(lease_id) => LeaseMode::Shared { lease_id },
+            None if lease_id == 0 => LeaseMode::Permanent,
+            None => return Err(error::lease_not_found().into()),
+        };
+        let spec = mount.parse_record(key, value).map_err(Status::invalid_argument)?;
+        let current = state.instance(&spec.key).map(Arc::as_ref);
+        let is_shown = |kv: &KeyValue| {
+            current.is_some_and(|it| {
+                without_value(key, it)
+                    == KeyValue {
+                        value: Vec::new(),
+                        ..kv.clone()
+                    }
+            })
+        };
+        if is_conditional && !previous.as_ref().is_none_or(is_shown) {
+            // The write would be guarded by another record than the one that was compared.
+            let reason = "it shows an instance that was registered under another id: use a put without a comparison";
+            return Err(Status::failed_precondition(format!("cannot swap {key:?}: {reason}")).into());
+        }
+        let put = |incarnation| {
+            let mut request = requests::put(&spec, lease, current, incarnation);
+            request.request_id = request_id();
+            self.write(WriteRequest::Register(request), deadline)
+        };
+        let (revision, _) = match put(new_incarnation()).await? {
+            // The last owner of a removed record had a clock that was ahead of this one.
+            Err(NodeError::Rejected {
+                rejection: Rejection::Fenced { current, .. },
+                ..
+            }) => put(current.as_i64().saturating_add(1)).await?,
+            result => result,
+        }?;
+        let (header, prev_kv) = (self.header(revision), previous.filter(|_| request.prev_kv));
+        Ok((revision, PutResponse { header, prev_kv }))
+    }
+
+    /// Returns the revision after the writes, and the response.
+    pub(super) async fn write_delete(
+        &self,
+        state: &State,
+        request: &DeleteRangeRequest,
+        deadline: Instant,
+    ) -> Result<(Revision, DeleteRangeResponse), Abort> {
+        let range = KeyRange::new(&request.key, &request.range_end);
+        let selector = range.selector(self.node.mounts());
+        let (mounts, scanned) = (self.node.mounts().clone(), state.clone());
+        let find = move || find_deleted(&range, &mounts, &scanned);
+        let (records, previous) = run_inline_or_scan(state, &selector, find).await??;
+        let (is_range, is_single) = (!request.range_end.is_empty(), records.len() == 1);
+        let deregister = |record: Arc<Instance>| async move {
+            let mut request = requests::delete(&record);
+            request.request_id = request_id();
+            // A range can't start again after a conflict, because it would forget the keys that it has deleted.
+            request.expected_mod_revision.take_if(|_| is_range);
+            match self.write(WriteRequest::Deregister(request), deadline).await? {
+                // Of two clients that delete a key, only one may be told that it did.
+                Ok((_, Outcome::Deregistered { existed: false })) if is_single => Err(Abort::Conflict),
+                // The instance has been registered again since, which counts as happening after the delete.
+                Err(NodeError::Rejected {
+                    rejection: Rejection::Fenced { .. },
+                    revision,
+                }) if is_range => Ok(revision),
+                result => Ok(result?.0),
+            }
+        };
+        let revisions = stream::iter(records)
+            .map(deregister)
+            .buffer_unordered(CONCURRENT_DELETES);
+        let latest = revisions.try_fold(state.revision(), |a, b| future::ready(Ok(a.max(b))));
+        let revision = latest.await?;
+        let response = DeleteRangeResponse {
+            header: self.header(revision),
+            deleted: count_to_i64(previous.len()),
+            prev_kvs: if request.prev_kv { previous } else { Vec::new() },
+        };
+        Ok((revision, response))
+    }
+}
+
+/// Returns the records in a range, and the key-value pairs that clients see there.
+fn find_deleted(
+    range: &KeyRange,
+    mounts: &Mounts,
+    state: &State,
+) -> Result<(Vec<Arc<Instance>>, Vec<KeyValue>), Status> {
+    let entries = range.entries(mounts, state, &[]);
+    // A record may have keys in several mounts.
+    let records = entries.values().flat_map(|(_, records)| records.all());
+    let records: BTreeMap<_, _> = records.map(|record| (record.key(), Arc::clone(record))).collect();
+    if records.len() > BATCH_SIZE_MAX {
+        return Err(Status::invalid_argument(format!(
+            "a delete may remove at most {BATCH_SIZE_MAX} instances"
+        )));
+    }
+    let visible = entries
+        .iter()
+        .filter_map(|(key, (mount, records))| visible_key_value(mount, key, records));
+    Ok((records.into_values().collect(), visible.collect()))
+}

@@ -1,0 +1,142 @@
+//! Fuzzes mounts: their settings, the paths and values that clients write, and etcd's ranges and events.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use roster::{
+    model::Instance,
+    mount::{
+        Adapter, MountConfig, Mounts,
+        etcd::{KeyRange, key_value, revision_of},
+    },
+    registry::{Change, Registry, State},
+    wire::etcd::event::EventType,
+};
+
+use super::{Verdict, apply::generate_entries, input::FuzzInput, sample};
+
+fn parse_mounts(text: &str) -> Option<Mounts> {
+    let file: BTreeMap<String, Vec<MountConfig>> = toml::from_str(text).ok()?;
+    Mounts::new(file.into_values().flatten().collect()).ok()
+}
+
+/// Runs the target on a path, a value and a TOML file, each starting on a new line. Whatever a mount accepts must be
+/// found under its path, and under each prefix of it.
+pub(crate) fn run(bytes: &[u8]) -> Verdict {
+    let text = String::from_utf8_lossy(bytes);
+    let [path, value, toml] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else {
+        return Verdict::Rejected;
+    };
+    let Some(mounts) = parse_mounts(toml) else {
+        return Verdict::Rejected;
+    };
+    let adapters = [
+        Adapter::Etcd,
+        Adapter::Zookeeper,
+        Adapter::RedisHash,
+        Adapter::RedisZset,
+    ];
+    let mut verdict = Verdict::Rejected;
+    for mount in adapters.into_iter().flat_map(|adapter| mounts.of(adapter)) {
+        let Ok(spec) = mount.parse_record(path, value.as_bytes()) else {
+            continue;
+        };
+        for (end, _) in path.char_indices() {
+            assert!(
+                mount
+                    .selector_for_prefix(&path[..end])
+                    .is_some_and(|selector| selector.covers(&spec.key))
+            );
+        }
+        assert!(
+            mount
+                .selector_below(path)
+                .is_some_and(|selector| selector.covers(&spec.key))
+        );
+        let sample = sample::record("a", "a", None);
+        let record = Instance {
+            spec,
+            encoded: Default::default(),
+            ..*sample
+        };
+        let _message = mount.message("register", &record);
+        let _value = mount.value_of(&record);
+        assert_eq!(mount.entry(path, [record.into()].iter()).all().len(), 1);
+        verdict = Verdict::Accepted;
+    }
+    verdict
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let seeds = [
+        r#"/roster/prod/web/a
+{"address":"h","ports":[{"number":1}],"status":"UP","ttl":"1.5s","updatedAt":"2026-01-01T00:00:00Z","leaseId":"7"}
+"#,
+        r#"s:web/[::1]:80
+{"w":10,"t":["a"],"m":{"k":"v"},"u":1.5,"n":"tcp"}
+[[mounts]]
+adapter = "redis-hash"
+path = "s:{service}/{host}:{port}"
+value = { w = "{weight}", t = "{tags}", m = "{metadata}", u = "{updated}", n = "tcp" }
+publish = { channel = "{event}:{service}", message = "{value}" }"#,
+        r#"/prod/web-v1/a
+["grpc://h:1","http://[::1]:2"]
+mounts = [{ adapter = "zookeeper", path = "/{namespace}/{service}-{version}/{id}", value = "{endpoints}" }]"#,
+        r#"s:web
+h:1|z|x
+mounts = [{ adapter = "redis-zset", path = "s:{service}", value = "{host}:{port}|{zone}|{_}", namespace = "a" }]"#,
+    ];
+    seeds.map(Vec::from).into()
+}
+
+/// Runs the target on the start and the end of a range, each ended by a line break, and the input of the entry
+/// generator. The events of the range must lead from its keys before the last entries to its keys after them.
+pub(crate) fn run_etcd(bytes: &[u8]) -> Verdict {
+    static MOUNTS: LazyLock<Mounts> = LazyLock::new(|| {
+        let mounts = r#"mounts = [{ adapter = "etcd", path = "/s/{service}/{host}:{port}", value = "{id} {weight}" }]"#;
+        parse_mounts(mounts).expect("valid mounts")
+    });
+    let [start, end, rest] = bytes.splitn(3, |byte| *byte == b'\n').collect::<Vec<_>>()[..] else {
+        return Verdict::Rejected;
+    };
+    let (range, entries) = (KeyRange::new(start, end), generate_entries(FuzzInput::new(rest)));
+    let keys = |state: &State, later: &[Change]| -> BTreeMap<_, _> {
+        let entries = range.entries(&MOUNTS, state, later).into_iter();
+        let kvs = entries.filter_map(|(key, (mount, entry))| Some(key_value(mount, &key, entry.visible()?)));
+        kvs.map(|kv| (kv.key, kv.value)).collect()
+    };
+    let (mut registry, (earlier, later)) = (Registry::new(), entries.split_at(entries.len() / 3));
+    earlier.iter().for_each(|entry| drop(registry.apply(entry)));
+    let mut view = keys(registry.state(), &[]);
+    let selector = range.selector(&MOUNTS);
+    let changes = later.iter().flat_map(|entry| registry.apply(entry).changes);
+    let changes: Vec<_> = changes.filter(|change| selector.covers(change.key())).collect();
+    assert_eq!(keys(registry.state(), &changes), view);
+    // Build the events in two batches.
+    let half = changes.partition_point(|change| change.revision < changes[changes.len() / 2].revision);
+    let mut events = range.events(&MOUNTS, registry.state(), &changes, half, true);
+    events.extend(range.events(&MOUNTS, registry.state(), &changes[half..], changes.len() - half, true));
+    assert!(events.is_sorted_by_key(revision_of));
+    for event in events {
+        let (kind, kv) = (event.r#type(), event.kv.expect("an event has a key"));
+        let previous = if kind == EventType::Put {
+            view.insert(kv.key, kv.value)
+        } else {
+            view.remove(&kv.key)
+        };
+        assert_eq!(previous, event.prev_kv.map(|kv| kv.value));
+    }
+    assert_eq!(keys(registry.state(), &[]), view);
+    Verdict::from_bool(!view.is_empty())
+}
+
+pub(crate) fn etcd_seeds() -> Vec<Vec<u8>> {
+    let generated = |seed: u32| {
+        (0..600_u32).map(move |index| (index + seed).wrapping_pow(2).wrapping_mul(2_654_435_761).to_be_bytes()[0])
+    };
+    let seed = |(range, number): (&[u8], u32)| range.iter().copied().chain(generated(number)).collect::<Vec<u8>>();
+    let ranges = [&b"\0\n\0\n"[..], b"/s/\n/s0\n", b"/roster/\n/roster0\n"];
+    let candidates = (0..30).map(|number| seed((ranges[number as usize % 3], 1_000 * number)));
+    let seeds: Vec<_> = candidates.filter(|seed| run_etcd(seed) == Verdict::Accepted).collect();
+    assert!(!seeds.is_empty(), "the generator should register serving instances");
+    seeds
+}

@@ -1,0 +1,181 @@
+//! Tests of etcd's API with the crate `etcd-client`. `tests/clients/etcd` has many more, with other clients.
+
+use std::time::Duration;
+
+use etcd_client::{
+    Client, Compare, CompareOp, DeleteOptions, Error, EventType, GetOptions, PutOptions, SortOrder, SortTarget, Txn,
+    TxnOp, WatchOptions,
+};
+use futures_util::future::{join_all, try_join_all};
+use roster::wire::v1::{self, batch_register_request::Hold};
+use tokio::time::timeout;
+use tonic::Code;
+
+use crate::{TIMEOUT, harness::processes::Cluster, support::new_instance};
+
+const PREFIX: &str = "/roster/default/web/";
+const VALUE: &str = r#"{"address": "10.0.0.7"}"#;
+
+fn key(id: impl std::fmt::Display) -> String {
+    format!("{PREFIX}{id}")
+}
+
+async fn connect(cluster: &Cluster, node: usize) -> Client {
+    Client::connect([cluster.nodes[node].url()], None).await.unwrap()
+}
+
+/// Registers instances of the service `web` through Roster's own API, under a lease of etcd's.
+async fn register_many(cluster: &Cluster, count: usize, bytes: usize, etcd_lease: i64) {
+    let ids: Vec<usize> = (0..count).collect();
+    for ids in ids.chunks(1_000.min(1_000_000 / bytes)) {
+        let request = v1::BatchRegisterRequest {
+            instances: ids
+                .iter()
+                .map(|id| new_instance("web", &id.to_string(), bytes))
+                .collect(),
+            hold: Some(Hold::LeaseId(etcd_lease ^ (1 << 62))),
+            request_id: String::new(),
+        };
+        cluster.nodes[0].registry().await.batch_register(request).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leased_key_is_seen_on_every_node() {
+    let cluster = Cluster::start(3).await;
+    let (mut writer, mut reader) = (connect(&cluster, 0).await, connect(&cluster, 1).await);
+    let options = WatchOptions::new().with_prefix().with_prev_key().with_start_revision(1);
+    let mut watch = connect(&cluster, 2).await.watch(PREFIX, Some(options)).await.unwrap();
+
+    let lease = writer.lease_grant(60, None).await.unwrap().id();
+    writer
+        .put(key("a"), VALUE, Some(PutOptions::new().with_lease(lease)))
+        .await
+        .unwrap();
+    let (mut keeper, mut renewals) = reader.lease_keep_alive(lease).await.unwrap();
+    keeper.keep_alive().await.unwrap();
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl(), 60);
+    let found = reader.get(PREFIX, Some(GetOptions::new().with_prefix())).await.unwrap();
+    let found: Vec<_> = found
+        .kvs()
+        .iter()
+        .map(|kv| (kv.key_str().unwrap(), kv.lease()))
+        .collect();
+    assert_eq!(found, [(key("a").as_str(), lease)]);
+    assert_eq!(reader.member_list().await.unwrap().members().len(), 3);
+
+    writer.lease_revoke(lease).await.unwrap();
+    let mut events = Vec::new();
+    while events.len() < 2 {
+        let response = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
+        events.extend(
+            response
+                .events()
+                .iter()
+                .map(|event| (event.event_type(), event.prev_kv().is_some())),
+        );
+    }
+    assert_eq!(events, [(EventType::Put, false), (EventType::Delete, true)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_one_concurrent_create_succeeds() {
+    let cluster = Cluster::start(3).await;
+    let create = async |node| {
+        let is_absent = Compare::create_revision(key("a"), CompareOp::Equal, 0);
+        let txn = Txn::new()
+            .when([is_absent])
+            .and_then([TxnOp::put(key("a"), VALUE, None)]);
+        connect(&cluster, node).await.txn(txn).await.unwrap().succeeded()
+    };
+    let results = join_all((0..12).map(|index| create(index % 3))).await;
+    assert_eq!(results.iter().filter(|succeeded| **succeeded).count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unguarded_transaction_changes_nothing() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    let future = Some(GetOptions::new().with_revision(1 << 30));
+    for read in [
+        TxnOp::get(key("b"), None),
+        TxnOp::get("", None),
+        TxnOp::get(key("a"), future),
+    ] {
+        let result = client
+            .txn(Txn::new().and_then([TxnOp::put(key("a"), VALUE, None), read]))
+            .await;
+        assert!(
+            matches!(&result, Err(Error::GRpcStatus(status)) if status.code() == Code::Unimplemented),
+            "{result:?}"
+        );
+    }
+    assert_eq!(client.get(key("a"), None).await.unwrap().count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn range_delete_counts_keys_that_change_meanwhile() {
+    let cluster = Cluster::start(1).await;
+    let (mut deleter, mut writer) = (connect(&cluster, 0).await, connect(&cluster, 0).await);
+    let lease = writer.lease_grant(600, None).await.unwrap().id();
+    register_many(&cluster, 300, 10, lease).await;
+    let delete = deleter.delete(PREFIX, Some(DeleteOptions::new().with_prefix()));
+    let (deleted, written) = tokio::join!(delete, writer.put(key(99), VALUE, None));
+    written.unwrap();
+    assert_eq!(deleted.unwrap().deleted(), 300);
+}
+
+/// A node that does this work on its async threads stalls, and can't confirm a renewal within a quarter of the TTL.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_requests_do_not_stop_renewals() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    let (large, renewed) = (
+        client.lease_grant(600, None).await.unwrap().id(),
+        client.lease_grant(60, None).await.unwrap().id(),
+    );
+    register_many(&cluster, 5_000, 1_000, large).await;
+    let (mut keeper, mut renewals) = connect(&cluster, 0).await.lease_keep_alive(renewed).await.unwrap();
+    let renew = async {
+        loop {
+            keeper.keep_alive().await.unwrap();
+            timeout(Duration::from_secs(3), renewals.message())
+                .await
+                .expect("the node stalled")
+                .unwrap();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let load = async {
+        let sorted = GetOptions::new()
+            .with_prefix()
+            .with_limit(1)
+            .with_sort(SortTarget::Value, SortOrder::Ascend);
+        let sort = async |_| client.clone().get(PREFIX, Some(sorted.clone())).await;
+        try_join_all((0..4).map(sort)).await.unwrap();
+
+        let mut watch = client
+            .watch(PREFIX, Some(WatchOptions::new().with_prefix()))
+            .await
+            .unwrap();
+        let mut created = 0;
+        for _ in 1..10 {
+            watch
+                .watch(PREFIX, Some(WatchOptions::new().with_prefix()))
+                .await
+                .unwrap();
+        }
+        while created < 10 {
+            created += usize::from(watch.message().await.unwrap().unwrap().created());
+        }
+        client.lease_revoke(large).await.unwrap();
+        let mut deletions = 0;
+        while deletions < 10 * 5_000 {
+            deletions += watch.message().await.unwrap().unwrap().events().len();
+        }
+    };
+    tokio::select! {
+        () = renew => {}
+        result = timeout(4 * TIMEOUT, load) => result.unwrap(),
+    }
+}
