@@ -1,7 +1,8 @@
 # Defines the paths that all scripts use, so that they build, run and test the same binary.
 #
 # Sets ROSTER_ROOT (the checkout), ROSTER_CACHE (a cache shared by all checkouts), CARGO_TARGET_DIR, ROSTER_BIN (a
-# symlink to the built binary), and ROSTER_VENV and ROSTER_PYTHON (the virtualenv for the tests and its interpreter).
+# symlink to the built binary), ROSTER_VENV and ROSTER_PYTHON (the virtualenv for the tests and its interpreter), and
+# ROSTER_OLD_VENV (a virtualenv with the oldest supported clients).
 
 ROSTER_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 ROSTER_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/roster
@@ -27,10 +28,11 @@ esac
 ROSTER_BIN=${ROSTER_BIN:-$ROSTER_ROOT/bin/roster}
 ROSTER_VENV=$ROSTER_CACHE/python
 ROSTER_PYTHON=$ROSTER_VENV/bin/python
+ROSTER_OLD_VENV=$ROSTER_CACHE/python-old
 
 # has_custom_binary: succeeds if the caller has chosen a binary with ROSTER_BIN.
 has_custom_binary() { [ "$ROSTER_BIN" != "$ROSTER_ROOT/bin/roster" ]; }
 # ensure_binary [OPTION]: runs scripts/build, unless the caller has chosen a binary.
 ensure_binary() { has_custom_binary || "$ROSTER_ROOT/scripts/build" "$@"; }
 
-export PATH ROSTER_ROOT ROSTER_CACHE ROSTER_BIN ROSTER_VENV ROSTER_PYTHON
+export PATH ROSTER_ROOT ROSTER_CACHE ROSTER_BIN ROSTER_VENV ROSTER_PYTHON ROSTER_OLD_VENV

@@ -1,4 +1,4 @@
-"""The demo that `scripts/demo-clients` runs."""
+"""The second part of `scripts/demo-clients`: gRPC and Envoy follow a service while servers and the leader fail."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from envoy.service.status.v3.csds_pb2_grpc import ClientStatusDiscoveryServiceSt
 from prove.checks import CheckFailed, poll, require
 from prove.client import CHANNEL_OPTIONS
 from prove.cluster import Process, Server, free_port
-from prove.runner import new_harness
+from prove.runner import Harness, new_harness
 
 from .mesh import TIMEOUT_S, Caller, Mesh
 from .support import CURL, EventStream, parse_events, url
@@ -226,17 +226,13 @@ class Demo:
             require(not any(failed for failed, _ in result.calls.values()), f"calls failed in the step: {result.step}")
 
 
-def main() -> int:
-    harness = new_harness("clients")
-    signal.signal(signal.SIGHUP, lambda *_: sys.exit(129))
-    mesh, keep_logs = None, False
-    try:
-        heading("1. Start a cluster of three nodes")
-        cluster = harness.new_cluster("cluster").start()
-        node = cluster.follower()
-        print(f"   {cluster.endpoints}")
-        explain(f"{cluster.leader().name} is the leader; the clients will use {node.name}")
-        mesh = Mesh(harness, cluster, node.client_address)
+def demonstrate(harness: Harness) -> None:
+    heading("1. Start a cluster of three nodes")
+    cluster = harness.new_cluster("cluster").start()
+    node = cluster.follower()
+    print(f"   {cluster.endpoints}")
+    explain(f"{cluster.leader().name} is the leader; the clients will use {node.name}")
+    with Mesh(harness, cluster, node.client_address) as mesh:
         demo = Demo(mesh, node)
         demo.run()
         demo.show_results()
@@ -247,7 +243,16 @@ def main() -> int:
             print(f"\nThe nodes and servers run until Ctrl-C. Open {url(node, '/ui/')}, or in another terminal:")
             print(f"\n  export ROSTER_ENDPOINTS={cluster.endpoints}\n  {harness.binary} list {SERVICE}")
             signal.pause()
-        print("\nNext: scripts/demo-clients --keep leaves the web UI running; docs/xds.md shows how to set this up.")
+    print("\nNext: scripts/demo-clients --keep leaves the web UI running; docs/xds.md shows how to set this up.")
+
+
+def run_demo(steps: Callable[[Harness], None]) -> int:
+    """Runs the steps of a demo, cleans up, and returns the exit code."""
+    harness = new_harness("clients")
+    signal.signal(signal.SIGHUP, lambda *_: sys.exit(129))
+    keep_logs = False
+    try:
+        steps(harness)
         return 0
     except CheckFailed as failed:
         keep_logs = True
@@ -257,12 +262,10 @@ def main() -> int:
         return 130
     finally:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        if mesh:
-            mesh.close()
         harness.close()
         if not keep_logs:
             shutil.rmtree(harness.root, ignore_errors=True)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_demo(demonstrate))

@@ -24,8 +24,8 @@ from pathlib import Path
 
 from prove.checks import CheckFailed, CheckSkipped, assert_equal, check, http_get, poll, require
 from prove.cluster import Process, child_env, free_port
-from prove.runner import REPO_ROOT
 
+from . import support
 from .support import run_suite
 
 TIMEOUT_S = 30
@@ -35,10 +35,7 @@ SYSTEM_PATH = os.environ["PATH"] + ":/usr/sbin"
 
 def example(name: str, replacements: dict | None = None) -> str:
     """Returns an example. Each text to replace must occur in it."""
-    page = (REPO_ROOT / "docs" / "integrations.md").read_text()
-    found = re.findall(rf"<!-- example: {name} -->\n```[a-z]*\n(.*?)```\n", page, re.DOTALL)
-    assert_equal(len(found), 1, f"number of examples called {name}")
-    return replace_all(found[0], replacements or {})
+    return replace_all(support.example("docs/integrations.md", name), replacements or {})
 
 
 def replace_all(text: str, replacements: dict) -> str:

@@ -166,6 +166,10 @@ class Mesh:
         self.greeters.append(Greeter(name, port, self._spawn(name, command)))
         return self.greeters[-1]
 
+    def start_server(self, name: str, port: int) -> Process:
+        """Starts a greeter that nobody registers."""
+        return self._spawn(name, [sys.executable, "-m", "clients.greeter", name, port])
+
     def wait_for_statuses(self, service: str, **expected: str) -> dict:
         """Waits until the service has exactly the given instances and statuses. Returns the instances by id."""
 

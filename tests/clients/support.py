@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import json
 import random
+import re
 import socket
 import subprocess
 import sys
@@ -68,6 +69,14 @@ def registry_state(cluster: Cluster) -> dict:
     leases = [(lease["leaseId"], lease["ttl"]) for lease in request(server, "GET", "/v1/leases").ok()["leases"]]
     settings = request(server, "GET", "/v1/settings").ok()["settings"]
     return {"revision": revision, "instances": instances, "leases": leases, "settings": settings}
+
+
+def example(page: str, name: str) -> str:
+    """Returns the code block that follows `<!-- example: NAME -->` in a page of the documentation."""
+    text = (runner.REPO_ROOT / page).read_text()
+    found = re.search(rf"^<!-- example: {name} -->\n```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    require(found, f"{page} has no example {name}")
+    return found[1]
 
 
 def url(server: Server, path: str = "") -> str:

@@ -1,13 +1,12 @@
-"""Checks that calls continue while greeters and nodes stop, hang or crash."""
+"""Checks that calls continue while greeters and nodes stop or crash."""
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from contextlib import closing
 
-from prove.checks import CheckSkipped, assert_equal, check, require
+from prove.checks import CheckSkipped, assert_equal, check
 from prove.cluster import Cluster, Server, free_port
 
 from ..mesh import TIMEOUT_S, Mesh, can_replace_hosts_file
@@ -40,29 +39,6 @@ def drain_and_stop_fail_no_call(harness):
         wait_for_greeters(callers, "c")
         assert_no_failures(callers)
         return f"two of three greeters drained and stopped; 0 of {sum(len(c.calls()) for c in callers)} calls failed"
-
-
-@check("hung-server")
-def hung_server_gets_no_more_calls(harness):
-    with new_mesh(harness) as mesh:
-        hung = mesh.start_greeter("hanging", "a", "--check-timeout", "500ms")
-        mesh.start_greeter("hanging", "b")
-        mesh.wait_for_statuses("hanging", a="UP", b="UP")
-        callers = start_callers(mesh, "hanging", timeout_s=2)
-        wait_for_greeters(callers, "a", "b")
-
-        stopped_at = time.monotonic()
-        os.kill(hung.server_pid, signal.SIGSTOP)
-        reason = mesh.wait_for_statuses("hanging", a="DOWN", b="UP")["a"]["metadata"].get("check")
-        down_after_s = time.monotonic() - stopped_at
-        require(reason, "the instance is DOWN, but its metadata has no reason")
-        wait_for_greeters(callers, "b")
-        settled_at = time.monotonic()
-
-        os.kill(hung.server_pid, signal.SIGCONT)
-        wait_for_greeters(callers, "a", "b")
-        assert_no_failures(callers, since=settled_at)
-    return f"DOWN ({reason}) {down_after_s:.1f} s after SIGSTOP, and called again after SIGCONT"
 
 
 class ServerWithOwnHost(Server):

@@ -1,0 +1,1 @@
+"""Checks the agent's Consul API with py-consul and plain HTTP."""

@@ -1,0 +1,1 @@
+"""Checks the agent's Redis adapter with redis-py, go-redis and redis-cli."""

@@ -1,0 +1,1 @@
+"""Checks the agent's ZooKeeper adapter with kazoo and zkCli."""
