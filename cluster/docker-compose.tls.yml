@@ -24,8 +24,13 @@ services:
       dockerfile: cluster/Dockerfile
     user: root
     network_mode: none
-    entrypoint: [sh, -c, "roster cert /certs n1=n1 n2=n2 n3=n3 && chown -R roster /certs/n1 /certs/n2 /certs/n3"]
-    volumes: ["ca:/certs", "n1-tls:/certs/n1", "n2-tls:/certs/n2", "n3-tls:/certs/n3"]
+    entrypoint:
+      - sh
+      - -c
+      - >-
+        roster cert /certs n1=n1 n2=n2 n3=n3 && chown -R roster /certs/n1 /certs/n2 /certs/n3
+        && install -m 644 /certs/ca.crt /agent
+    volumes: ["ca:/certs", "agent-tls:/agent", "n1-tls:/certs/n1", "n2-tls:/certs/n2", "n3-tls:/certs/n3"]
   n1:
     <<: *node
     extends: {file: docker-compose.yml, service: n1}
@@ -38,8 +43,17 @@ services:
     <<: *node
     extends: {file: docker-compose.yml, service: n3}
     volumes: ["n3-tls:/etc/roster-tls:ro"]
+  # The agent uses TLS towards the nodes. Its own ports have none.
+  agent:
+    extends: {file: docker-compose.yml, service: agent}
+    depends_on: [certs]
+    environment:
+      ROSTER_CA: /etc/roster-tls/ca.crt
+    volumes: ["agent-tls:/etc/roster-tls:ro"]
 
 volumes:
+  agent:
+  agent-tls:
   ca:
   n1:
   n1-tls:

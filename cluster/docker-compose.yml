@@ -1,10 +1,14 @@
-# A cluster of three nodes on one machine. Works with docker-compose 1.27 and later, and with `docker compose`.
+# A cluster of three nodes and an agent on one machine. Works with `docker compose`, and docker-compose 1.27 or later.
 #
 #   docker compose -f cluster/docker-compose.yml up --build     (the first run compiles Roster, which takes a while)
 #
 # Clients on this machine connect to 127.0.0.1:7400, 7401 and 7402 (change them with ROSTER_N1_PORT … ROSTER_N3_PORT).
 # Containers on the same network connect to n1:7400, n2:7400 and n3:7400. Nothing is encrypted or authenticated, so
 # publish the ports beyond this machine only on a trusted network. docker-compose.tls.yml adds TLS.
+#
+# Programs for other systems use their usual ports: etcd 2379 on a node, and Consul 8500, DNS 8600, Redis 6379 and
+# ZooKeeper 2181 on `agent`. If a port is taken on this machine, change it with ROSTER_ETCD_PORT, ROSTER_REDIS_PORT and so
+# on. mounts.toml describes the keys that these programs use.
 #
 # To replace a node whose volume is lost, see docs/integrations.md.
 
@@ -20,6 +24,7 @@ x-node: &node
     # Lets a node with an empty volume join the running cluster, once its predecessor has been removed.
     ROSTER_JOIN: n1:7500,n2:7500,n3:7500
     ROSTER_INSECURE: "true"
+    ROSTER_CONFIG: /etc/roster-mounts.toml
   # This also restarts a removed node, which exits again at once. `on-failure` wouldn't, but it also wouldn't start the
   # nodes after a reboot.
   restart: unless-stopped
@@ -38,30 +43,49 @@ services:
     hostname: n1
     command: >-
       server --name n1
-      --client-addr 0.0.0.0:7400 --client-advertise-addr n1:7400
+      --client-addr 0.0.0.0:7400,0.0.0.0:2379 --client-advertise-addr n1:7400
       --peer-addr 0.0.0.0:7500 --peer-advertise-addr n1:7500
-    ports: ["127.0.0.1:${ROSTER_N1_PORT:-7400}:7400"]
-    volumes: ["n1:/var/lib/roster"]
+    ports: ["127.0.0.1:${ROSTER_N1_PORT:-7400}:7400", "127.0.0.1:${ROSTER_ETCD_PORT:-2379}:2379"]
+    volumes: ["n1:/var/lib/roster", "./mounts.toml:/etc/roster-mounts.toml:ro"]
   n2:
     <<: *node
     hostname: n2
     command: >-
       server --name n2
-      --client-addr 0.0.0.0:7400 --client-advertise-addr n2:7400
+      --client-addr 0.0.0.0:7400,0.0.0.0:2379 --client-advertise-addr n2:7400
       --peer-addr 0.0.0.0:7500 --peer-advertise-addr n2:7500
     ports: ["127.0.0.1:${ROSTER_N2_PORT:-7401}:7400"]
-    volumes: ["n2:/var/lib/roster"]
+    volumes: ["n2:/var/lib/roster", "./mounts.toml:/etc/roster-mounts.toml:ro"]
   n3:
     <<: *node
     hostname: n3
     command: >-
       server --name n3
-      --client-addr 0.0.0.0:7400 --client-advertise-addr n3:7400
+      --client-addr 0.0.0.0:7400,0.0.0.0:2379 --client-advertise-addr n3:7400
       --peer-addr 0.0.0.0:7500 --peer-advertise-addr n3:7500
     ports: ["127.0.0.1:${ROSTER_N3_PORT:-7402}:7400"]
-    volumes: ["n3:/var/lib/roster"]
+    volumes: ["n3:/var/lib/roster", "./mounts.toml:/etc/roster-mounts.toml:ro"]
+  agent:
+    image: ${ROSTER_IMAGE:-roster:local}
+    hostname: agent
+    command: >-
+      agent --endpoints n1:7400,n2:7400,n3:7400 --address agent --data-dir /var/lib/roster --insecure
+      --consul 0.0.0.0:8500 --dns 0.0.0.0:8600 --redis 0.0.0.0:6379 --zookeeper 0.0.0.0:2181
+      --config /etc/roster-mounts.toml
+    build:
+      context: ..
+      dockerfile: cluster/Dockerfile
+    restart: unless-stopped
+    ports:
+      - 127.0.0.1:${ROSTER_CONSUL_PORT:-8500}:8500
+      - 127.0.0.1:${ROSTER_DNS_PORT:-8600}:8600/tcp
+      - 127.0.0.1:${ROSTER_DNS_PORT:-8600}:8600/udp
+      - 127.0.0.1:${ROSTER_REDIS_PORT:-6379}:6379
+      - 127.0.0.1:${ROSTER_ZOOKEEPER_PORT:-2181}:2181
+    volumes: ["agent:/var/lib/roster", "./mounts.toml:/etc/roster-mounts.toml:ro"]
 
 volumes:
+  agent:
   n1:
   n2:
   n3:
