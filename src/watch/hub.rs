@@ -99,6 +99,8 @@ struct Inner {
     index: GroupIndex,
     overflows: u64,
     resets: u64,
+    /// The number of times that an installed snapshot has replaced the state.
+    replacements: u64,
 }
 
 impl Hub {
@@ -138,8 +140,12 @@ impl Hub {
         }
         let start = inner.history.end;
         inner.history.append(diff.into_iter());
-        let to_wake = inner.index_changes(start, Some(&previous), &self.limits);
+        inner.index_changes(start, Some(&previous), &self.limits);
         inner.history.compact_all(state.revision());
+        // Even if the diff has nothing for a watch without coalescing, it must learn that it may have missed changes.
+        inner.replacements += 1;
+        let groups = inner.groups.iter();
+        let to_wake = groups.map(|(_, group)| Arc::clone(&group.notify)).collect();
         self.finish_publish(inner, View { state, applied }, to_wake);
     }
 
@@ -269,6 +275,7 @@ impl Hub {
             diff_base: None,
             is_drained: false,
             coalesces: true,
+            replacements: inner.replacements,
         }
     }
 
@@ -383,11 +390,13 @@ pub struct Watch {
     diff_base: Option<Arc<View>>,
     is_drained: bool,
     coalesces: bool,
+    /// The hub's number of replacements at the last delivery.
+    replacements: u64,
 }
 
 impl Watch {
-    /// Makes the watch deliver a snapshot whenever it has lagged. This is for watchers that read the current state
-    /// after a delivery. They may have seen a record whose creation and removal would be coalesced into nothing.
+    /// Makes the watch deliver a snapshot whenever it has lagged, or the node has installed a snapshot. This is for
+    /// watchers that may have seen a record whose creation and removal would be coalesced into nothing.
     #[must_use]
     pub fn without_coalescing(mut self) -> Self {
         self.coalesces = false;
@@ -417,8 +426,16 @@ impl Watch {
         }
         let diff_base = self.diff_base.take();
         let result = {
-            let Inner { groups, history, .. } = &mut *self.hub.inner.lock();
-            groups[self.group_id].next_step(self.id, history, &self.hub.limits)
+            let inner = &mut *self.hub.inner.lock();
+            let is_replaced = std::mem::replace(&mut self.replacements, inner.replacements) < inner.replacements;
+            if is_replaced && !self.coalesces {
+                Err(ResumePoint {
+                    revision: self.position,
+                    diff_base: None,
+                })
+            } else {
+                inner.groups[self.group_id].next_step(self.id, &mut inner.history, &self.hub.limits)
+            }
         };
         let step = match result {
             Ok(step) => step?,
@@ -548,5 +565,20 @@ mod tests {
             panic!("expected a snapshot")
         };
         assert_eq!(reset, Some(ResetReason::Compacted));
+    }
+
+    #[test]
+    fn snapshot_with_an_empty_diff_wakes_a_watch_without_coalescing() {
+        let hub = Hub::new(HubLimits::default());
+        let mut coalescing = hub.watch(select_all(), Start::Now).unwrap();
+        let mut exact = hub.watch(select_all(), Start::Now).unwrap().without_coalescing();
+        let notify = Arc::clone(&exact.notify);
+        let wakeup = notify.notified();
+        hub.replace(State::default(), LogIndex(9));
+
+        assert!(futures_util::FutureExt::now_or_never(wakeup).is_some());
+        assert!(matches!(exact.try_next(), Some(Delivery::Snapshot { .. })));
+        assert!(exact.try_next().is_none());
+        assert!(coalescing.try_next().is_none());
     }
 }
