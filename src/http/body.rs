@@ -10,11 +10,13 @@ use http::{HeaderValue, StatusCode, header, request::Parts};
 use tonic::Status;
 
 use super::{
-    budget,
     error::{Error, Result},
     grpc,
 };
-use crate::{model::limits::MESSAGE_MAX_BYTES, service::READ_TIMEOUT};
+use crate::{
+    model::limits::MESSAGE_MAX_BYTES,
+    service::{READ_TIMEOUT, budget},
+};
 
 /// The highest compression ratio that gzip can achieve.
 const GZIP_RATIO_MAX: usize = 1_032;

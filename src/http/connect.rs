@@ -12,12 +12,15 @@ use tonic::Status;
 
 use super::{
     body::read_body,
-    browser, budget,
+    browser,
     call::REQUEST_ID_HEADER,
     error::{Error, Result},
     grpc, media_type,
 };
-use crate::{service::Api, wire::text::parse_digits};
+use crate::{
+    service::{Api, budget},
+    wire::text::parse_digits,
+};
 
 pub(super) const PATH_PREFIX: &str = "/roster.v1.";
 const PROTOBUF: &str = "application/proto";

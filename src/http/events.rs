@@ -14,16 +14,18 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tonic::Streaming;
 
 use super::{
-    budget,
     call::Call,
     error::{Error, Result},
     grpc, params,
 };
-use crate::wire::{
-    ApiError, Reason,
-    json::Json,
-    text::{PositionArg, format_position},
-    v1::{self, watch_request::Start},
+use crate::{
+    service::budget,
+    wire::{
+        ApiError, Reason,
+        json::Json,
+        text::{PositionArg, format_position},
+        v1::{self, watch_request::Start},
+    },
 };
 
 pub(super) const MEDIA_TYPE: &str = "text/event-stream";
@@ -97,7 +99,7 @@ async fn next_event(messages: &mut Streaming<Bytes>, descriptor: MessageDescript
         let id = position(&message).map(|position| format!("id: {}\n", format_position(&position)));
         event(&id.unwrap_or_default(), &Json::from(message))
     });
-    budget::charge(conversion.await?).map(Some)
+    Ok(Some(budget::charge(conversion.await?)?))
 }
 
 /// Returns the position of a message that completes a step of a watch.

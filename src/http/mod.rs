@@ -10,7 +10,6 @@
 //! | `reads`, `writes`, `events`, `prometheus` | the handlers of the short URLs |
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
 //! | `body` | request bodies, their limits and their compression |
-//! | `budget` | the limit on the memory of unread responses |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
 //! | `error` | errors and their HTTP statuses |
 //! | `browser` | protection against requests from foreign web pages |
@@ -18,7 +17,6 @@
 
 mod body;
 mod browser;
-mod budget;
 mod call;
 mod connect;
 mod error;

@@ -32,6 +32,11 @@ impl KeyRange {
         }
     }
 
+    pub fn has_key_of(&self, mounts: &Mounts, record: &Instance) -> bool {
+        let mut keys = mounts.of(Adapter::Etcd).filter_map(|mount| mount.path_of(&record.spec));
+        keys.any(|key| self.contains(&key))
+    }
+
     /// Returns a text that all keys of the range start with.
     fn prefix(&self) -> &str {
         let common = self.start.iter().zip(&self.end).take_while(|(a, b)| a == b).count();
@@ -189,11 +194,6 @@ fn event(
 
 pub fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
-}
-
-/// Returns the key-value pair that clients see, if any.
-pub fn visible_key_value(mount: &Mount, key: &str, records: &PathRecords) -> Option<KeyValue> {
-    records.visible().map(|record| key_value(mount, key, record))
 }
 
 pub fn key_value(mount: &Mount, key: &str, record: &Instance) -> KeyValue {

@@ -87,6 +87,10 @@ impl Mount {
         let has_host = hosts.into_iter().any(|placeholder| self.has(placeholder));
         require(has_host, "the path or the value must contain {host}")?;
         require(
+            *adapter != Adapter::Etcd || self.path_has(Placeholder::Id) || self.path_has(Placeholder::Host),
+            "an etcd path must contain {id} or {host}",
+        )?;
+        require(
             *adapter != Adapter::Zookeeper || (path.starts_with('/') && !path.ends_with('/') && !path.contains("//")),
             "a ZooKeeper path must start with a slash, and have no empty segments",
         )?;
@@ -122,6 +126,14 @@ impl Mount {
 
     fn has(&self, placeholder: Placeholder) -> bool {
         self.path_has(placeholder) || self.value.has(placeholder)
+    }
+
+    /// Returns true if all writes to a path affect the same record, whatever their values.
+    pub fn path_determines_id(&self) -> bool {
+        use Placeholder::{Endpoints, Host, Id, Instance, Port};
+        let is_only_in_value = |placeholder| self.has(placeholder) && !self.path_has(placeholder);
+        let has_address = self.path_has(Host) && (self.path_has(Port) || !self.has(Endpoints));
+        self.path_has(Id) || (has_address && ![Id, Instance, Port].into_iter().any(is_only_in_value))
     }
 
     /// Returns the segments of the path, except for the field of a Redis hash.
@@ -180,6 +192,10 @@ impl Mount {
             }
         }
         let next = segments.next();
+        let is_in_service = next.and_then(Template::as_placeholder) == Some(Placeholder::Service);
+        if is_in_service && !incomplete.is_empty() && selector.scope == Scope::All {
+            selector.scope = Scope::Prefix(incomplete.into());
+        }
         let is_possible = next.map_or(incomplete.is_empty(), |segment| segment.may_start_with(incomplete));
         is_possible.then_some(selector)
     }

@@ -105,6 +105,10 @@ fn invalid_mounts_are_rejected() {
             "must contain {host}",
         ),
         (
+            "{ adapter = 'etcd', path = '/primary/{service}', value = '{host}' }".into(),
+            "must contain {id} or {host}",
+        ),
+        (
             "{ adapter = 'redis-hash', path = 'a/{service}:{host}' }".into(),
             "KEY/FIELD",
         ),
@@ -127,6 +131,29 @@ fn latest_serving_record_is_visible() {
     let records = [record(spec("a"), 2), record(spec("b"), 1), record(down, 3)];
     let entries = mount.entries(&records);
     assert_eq!(entries["/s/web/h"].visible(), Some(&records[0]));
+}
+
+#[test]
+fn id_may_depend_on_the_value() {
+    for (path, value, is_determined) in [
+        ("/s/{service}/{id}", "'{host}:{port}'", true),
+        ("/s/{service}/{host}:{port}", "{ port = '{port}' }", true),
+        ("/s/{service}/{host}:{port}", "'{id}'", false),
+        ("/s/{service}/{host}", "'{port}'", false),
+        ("/s/{service}/{host}", "'{endpoints}'", false),
+    ] {
+        assert_eq!(
+            etcd_mount(path, value).path_determines_id(),
+            is_determined,
+            "{path} {value}"
+        );
+    }
+}
+
+#[test]
+fn start_of_a_service_name_narrows_the_selector() {
+    let selector = etcd_mount("/s/{service}/{id}", "'{host}'").selector_for_prefix("/s/web");
+    assert_eq!(selector.unwrap().scope, Scope::Prefix("web".into()));
 }
 
 proptest! {

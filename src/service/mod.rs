@@ -24,11 +24,13 @@
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
+//! | `budget` | the limit on the memory of unread responses, for HTTP and etcd |
 //! | `forward_handler` | requests that other nodes forward to this one |
 //! | `read_timeout` | the timeout for receiving a request message |
 
 mod api;
 mod backup;
+pub(crate) mod budget;
 mod call;
 mod cluster;
 mod etcd;

@@ -7,9 +7,13 @@ use etcd_client::{
     TxnOp, WatchOptions,
 };
 use futures_util::future::{join_all, try_join_all};
-use roster::wire::v1::{self, batch_register_request::Hold};
+use roster::wire::{
+    etcd::{RangeRequest, RangeResponse},
+    v1::{self, batch_register_request::Hold},
+};
 use tokio::time::timeout;
-use tonic::Code;
+use tonic::{Code, Request, client::Grpc, transport::Endpoint};
+use tonic_prost::ProstCodec;
 
 use crate::{TIMEOUT, harness::processes::Cluster, support::new_instance};
 
@@ -21,7 +25,8 @@ fn key(id: impl std::fmt::Display) -> String {
 }
 
 async fn connect(cluster: &Cluster, node: usize) -> Client {
-    Client::connect([cluster.nodes[node].url()], None).await.unwrap()
+    let client = Client::connect([cluster.nodes[node].url()], None).await;
+    client.expect("the node is reachable")
 }
 
 /// Registers instances of the service `web` through Roster's own API, under a lease of etcd's.
@@ -36,7 +41,8 @@ async fn register_many(cluster: &Cluster, count: usize, bytes: usize, etcd_lease
             hold: Some(Hold::LeaseId(etcd_lease ^ (1 << 62))),
             request_id: String::new(),
         };
-        cluster.nodes[0].registry().await.batch_register(request).await.unwrap();
+        let response = cluster.nodes[0].registry().await.batch_register(request).await;
+        response.expect("the batch is valid");
     }
 }
 
@@ -123,6 +129,65 @@ async fn range_delete_counts_keys_that_change_meanwhile() {
     let (deleted, written) = tokio::join!(delete, writer.put(key(99), VALUE, None));
     written.unwrap();
     assert_eq!(deleted.unwrap().deleted(), 300);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_on_a_new_cluster_has_a_revision_to_resume_from() {
+    let cluster = Cluster::start(1).await;
+    let mut watch = connect(&cluster, 0).await.watch(key("a"), None).await.unwrap();
+    let created = watch.message().await.unwrap().unwrap();
+    assert_eq!((created.created(), created.header().unwrap().revision()), (true, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_responses_are_refused() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    let lease = client.lease_grant(600, None).await.unwrap().id();
+    register_many(&cluster, 900, 20_000, lease).await;
+    let options = DeleteOptions::new().with_prefix().with_prev_key();
+    let result = client.delete(PREFIX, Some(options)).await;
+    assert!(
+        matches!(&result, Err(Error::GRpcStatus(status)) if status.code() == Code::ResourceExhausted),
+        "{result:?}"
+    );
+    let count = GetOptions::new().with_prefix().with_count_only();
+    assert_eq!(client.get(PREFIX, Some(count)).await.unwrap().count(), 900);
+
+    let options = WatchOptions::new().with_prefix().with_prev_key();
+    let mut watch = client.watch(PREFIX, Some(options)).await.unwrap();
+    assert!(watch.message().await.unwrap().unwrap().created());
+    let revoked = client.lease_revoke(lease).await.unwrap().header().unwrap().revision();
+    let response = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
+    assert_eq!((response.canceled(), response.compact_revision()), (true, revoked + 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_responses_are_limited() {
+    let cluster = Cluster::start(1).await;
+    let lease = connect(&cluster, 0).await.lease_grant(600, None).await.unwrap().id();
+    register_many(&cluster, 500, 20_000, lease).await;
+    let endpoint = Endpoint::from_shared(cluster.nodes[0].url()).unwrap();
+    let mut grpc = Grpc::new(endpoint.connect().await.unwrap());
+    let request = RangeRequest {
+        key: PREFIX.into(),
+        range_end: vec![0],
+        ..Default::default()
+    };
+    // A streaming call returns before it has read the response.
+    let mut unread = Vec::new();
+    let status = loop {
+        assert!(unread.len() < 20, "the node holds 200 MB of responses");
+        grpc.ready().await.unwrap();
+        let path = "/etcdserverpb.KV/Range".parse().unwrap();
+        let codec = ProstCodec::<RangeRequest, RangeResponse>::default();
+        match grpc.server_streaming(Request::new(request.clone()), path, codec).await {
+            Ok(response) => unread.push(response),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
+    assert_eq!(connect(&cluster, 0).await.get(key(1), None).await.unwrap().count(), 1);
 }
 
 /// A node that does this work on its async threads stalls, and can't confirm a renewal within a quarter of the TTL.

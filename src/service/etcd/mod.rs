@@ -7,13 +7,15 @@ mod range;
 mod watch;
 mod write;
 
-use std::sync::Arc;
+use std::{future, sync::Arc};
 
-use axum::Router;
+use axum::{Router, body::Body, middleware::map_response};
+use http_body_util::{BodyExt as _, Full};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, service::Routes};
 
 use super::{
+    budget,
     call::{RpcResult, scan},
     registry::validate_write,
 };
@@ -53,13 +55,32 @@ struct EtcdService {
 /// Returns the router for all calls in [`PACKAGE`].
 pub(super) fn router(node: Node) -> Router {
     let service = EtcdService { node };
-    let routes = Routes::new(KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+    let kv = Routes::new(KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES));
+    let routes = Routes::from(kv.into_axum_router().route_layer(map_response(charge)))
         .add_service(WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(LeaseServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(ClusterServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(MaintenanceServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(AuthServer::new(service).max_decoding_message_size(MESSAGE_MAX_BYTES));
     routes.prepare().into_axum_router()
+}
+
+/// Counts a unary response towards the node's budget until the client has read it.
+async fn charge(response: http::Response<Body>) -> http::Response<Body> {
+    if response.headers().contains_key(Status::GRPC_STATUS) {
+        return response;
+    }
+    let (head, body) = response.into_parts();
+    let charged = body.collect().await.ok().and_then(|body| {
+        let trailers = body.trailers().cloned().map(Ok);
+        let message = budget::charge(body.to_bytes().into()).ok()?;
+        Some(Body::new(Full::new(message).with_trailers(future::ready(trailers))))
+    });
+    match charged {
+        Some(body) => http::Response::from_parts(head, body),
+        // A delete may have been applied, so the error must not be a definite one.
+        None => Status::unavailable("too many large responses are pending: try again, or set a limit").into_http(),
+    }
 }
 
 impl EtcdService {

@@ -1,13 +1,15 @@
 //! Reads of keys and of ranges of keys.
 
+use std::collections::BTreeMap;
+
 use prost::Message as _;
 use tonic::Status;
 
 use super::{EtcdService, count_to_i64, error, run_inline_or_scan};
 use crate::{
-    model::{Instance, Revision},
+    model::Revision,
     mount::{
-        Mount,
+        Mount, PathRecords,
         etcd::{KeyRange, key_value, without_value},
     },
     node::NodeError,
@@ -54,12 +56,9 @@ impl EtcdService {
                 history.map_err(|_| error::compacted())?
             };
             let entries = range.entries(service.node.mounts(), &state, &later);
-            let visible = entries
-                .iter()
-                .filter_map(|(key, (mount, records))| Some((key.as_str(), *mount, &**records.visible()?)));
             Ok(RangeResponse {
                 header: service.header(current),
-                ..build_response(&request, visible.collect())?
+                ..build_response(&request, &entries)?
             })
         };
         if requested < current {
@@ -70,7 +69,14 @@ impl EtcdService {
 }
 
 /// Filters, sorts and limits the keys of a range.
-fn build_response(request: &RangeRequest, mut keys: Vec<(&str, &Mount, &Instance)>) -> Result<RangeResponse, Status> {
+pub(super) fn build_response(
+    request: &RangeRequest,
+    entries: &BTreeMap<String, (&Mount, PathRecords)>,
+) -> Result<RangeResponse, Status> {
+    let mut keys: Vec<_> = entries
+        .iter()
+        .filter_map(|(key, (mount, records))| Some((key.as_str(), *mount, records.visible()?)))
+        .collect();
     let count = count_to_i64(keys.len());
     let is_within = |revision: Revision, min, max| revision.as_i64() >= min && (max == 0 || revision.as_i64() <= max);
     keys.retain(|(_, _, record)| {

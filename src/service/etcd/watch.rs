@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, future, time::Duration};
 
 use futures_util::future::select_all;
+use prost::Message as _;
 use tokio::{
     sync::mpsc::Sender,
     task::yield_now,
@@ -13,7 +14,7 @@ use tokio::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{EtcdService, error};
+use super::{EtcdService, error, range::RESPONSE_MAX_BYTES};
 use crate::{
     blocking::SerialQueue,
     model::{Revision, Selector, limits::WATCHES_PER_STREAM_MAX},
@@ -41,6 +42,8 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TARGET_BYTES: usize = 512 << 10;
 /// An estimate of the bytes that an event needs besides its record.
 const EVENT_OVERHEAD_BYTES: usize = 512;
+/// A watch that is more revisions behind than this is replaying the history.
+const LIVE_REVISIONS_MAX: u64 = 1_000;
 const KEY_MAX_BYTES: usize = 4 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -180,7 +183,8 @@ impl WatchStream {
                 position,
             },
         );
-        self.send(revision, id, response).await?;
+        // Clients resume from this revision, inclusive. They would take the 0 of a new cluster to mean "from now".
+        self.send(revision.max(Revision(1)), id, response).await?;
         self.send_events(id, position).await
     }
 
@@ -240,8 +244,10 @@ impl WatchStream {
 
     /// Sends the events after a revision, up to the current one.
     async fn send_events(&mut self, id: i64, mut after: Revision) -> Result<(), Status> {
-        // Even one revision may have many changes, so events are never built on the async threads.
-        static BUILDS: SerialQueue = SerialQueue::new();
+        // Even one revision may have many changes, so events are never built on the async threads. Replays have their
+        // own queue, so that they can't delay live watches.
+        static LIVE: SerialQueue = SerialQueue::new();
+        static REPLAYS: SerialQueue = SerialQueue::new();
         let end = self.service.node.revision();
         while let Some(watch) = self.watches.get_mut(&id).filter(|_| after < end) {
             let (node, request, selector) = (
@@ -249,7 +255,12 @@ impl WatchStream {
                 watch.request.clone(),
                 watch.wakeups.selector().clone(),
             );
-            let built = BUILDS.run(move || next_events(&node, &request, &selector, after)).await;
+            let queue = if end.0 - after.0 > LIVE_REVISIONS_MAX {
+                &REPLAYS
+            } else {
+                &LIVE
+            };
+            let built = queue.run(move || next_events(&node, &request, &selector, after)).await;
             let events;
             (events, after) = match built.map_err(|_| error::from_node(NodeError::ShuttingDown))? {
                 Ok(built) => built,
@@ -305,14 +316,15 @@ async fn next_delivery(watches: &mut BTreeMap<i64, KeyWatch>) -> (i64, Delivery)
     select_all(deliveries.collect::<Vec<_>>()).await.0
 }
 
-/// Returns the events for one response, and the revision that they lead to. If the history has been compacted, fails with
-/// the revision after which it starts.
+/// Returns the events for one response, and the revision that they lead to. If the history has been compacted, or a
+/// revision is too large for a response, fails with the revision after which the watch could continue.
 fn next_events(
     node: &Node,
     request: &WatchCreateRequest,
     selector: &Selector,
     after: Revision,
 ) -> Result<(Vec<Event>, Revision), Revision> {
+    let range = KeyRange::new(&request.key, &request.range_end);
     let (changes, state) = node.hub().changes_after(after, selector)?;
     let (mut count, mut bytes) = (0, 0);
     for revision in changes.chunk_by(|a, b| a.revision == b.revision) {
@@ -321,6 +333,7 @@ fn next_events(
             .flat_map(|change| [&change.before, &change.after])
             .flatten();
         bytes += records
+            .filter(|record| range.has_key_of(node.mounts(), record))
             .map(|record| record.spec.encoded_bytes() + EVENT_OVERHEAD_BYTES)
             .sum::<usize>();
         if bytes > RESPONSE_TARGET_BYTES && count > 0 {
@@ -328,7 +341,6 @@ fn next_events(
         }
         count += revision.len();
     }
-    let range = KeyRange::new(&request.key, &request.range_end);
     let mut events = range.events(node.mounts(), &state, &changes, count, request.prev_kv);
     events.retain(|event| {
         let unwanted = if event.r#type() == EventType::Put {
@@ -343,5 +355,8 @@ fn next_events(
     } else {
         state.revision()
     };
+    if events.iter().map(Event::encoded_len).sum::<usize>() > RESPONSE_MAX_BYTES {
+        return Err(reached);
+    }
     Ok((events, reached))
 }

@@ -7,19 +7,19 @@ use roster_client::{new_incarnation, request_id};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{EtcdService, count_to_i64, error, run_inline_or_scan};
+use super::{EtcdService, count_to_i64, error, range::build_response, run_inline_or_scan};
 use crate::{
     model::{Instance, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
     mount::{
         Adapter, Mounts,
-        etcd::{KeyRange, lease_from_etcd, visible_key_value, without_value},
+        etcd::{KeyRange, lease_from_etcd, without_value},
         requests,
     },
     node::NodeError,
     registry::{Outcome, Rejection, State},
     wire::{
         command::WriteRequest,
-        etcd::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse},
+        etcd::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest},
     },
 };
 
@@ -62,6 +62,11 @@ impl EtcdService {
         let key = str::from_utf8(&request.key).map_err(|_| Status::invalid_argument("the key is not UTF-8"))?;
         let mounts = self.node.mounts();
         let mount = mounts.find(Adapter::Etcd, key).map_err(Status::invalid_argument)?;
+        if is_conditional && !mount.path_determines_id() {
+            // Concurrent writes could be guarded by different records, and all succeed.
+            let reason = "its mount takes the instance's id from the value: put {id} into the path";
+            return Err(Status::failed_precondition(format!("cannot swap {key:?}: {reason}")).into());
+        }
         let previous = match is_conditional || request.prev_kv || request.ignore_value || request.ignore_lease {
             true => self.read_key(state, &request.key).await?,
             false => None,
@@ -125,29 +130,22 @@ impl EtcdService {
         let range = KeyRange::new(&request.key, &request.range_end);
         let selector = range.selector(self.node.mounts());
         let (mounts, scanned) = (self.node.mounts().clone(), state.clone());
-        let find = move || find_deleted(&range, &mounts, &scanned);
-        let (records, previous) = run_inline_or_scan(state, &selector, find).await??;
-        let (is_range, is_single) = (!request.range_end.is_empty(), records.len() == 1);
-        let deregister = |record: Arc<Instance>| async move {
-            let mut request = requests::delete(&record);
-            request.request_id = request_id();
-            // A range can't start again after a conflict, because it would forget the keys that it has deleted.
-            request.expected_mod_revision.take_if(|_| is_range);
-            match self.write(WriteRequest::Deregister(request), deadline).await? {
-                // Of two clients that delete a key, only one may be told that it did.
-                Ok((_, Outcome::Deregistered { existed: false })) if is_single => Err(Abort::Conflict),
-                // The instance has been registered again since, which counts as happening after the delete.
-                Err(NodeError::Rejected {
-                    rejection: Rejection::Fenced { .. },
-                    revision,
-                }) if is_range => Ok(revision),
-                result => Ok(result?.0),
+        let with_values = request.prev_kv;
+        let find = move || find_deleted(&range, &mounts, &scanned, with_values);
+        let (mut records, previous) = run_inline_or_scan(state, &selector, find).await??;
+        let mut revision = state.revision();
+        // A delete can't start again after it has removed a record. So only a single key has a guard, on the record that
+        // clients see, and that one is removed first.
+        if request.range_end.is_empty() {
+            records.sort_by_key(|record| (record.is_serving(), record.mod_revision));
+            if let Some(visible) = records.pop() {
+                revision = self.deregister_if_unchanged(&visible, deadline).await?;
             }
-        };
+        }
         let revisions = stream::iter(records)
-            .map(deregister)
+            .map(|record| self.deregister(record, deadline))
             .buffer_unordered(CONCURRENT_DELETES);
-        let latest = revisions.try_fold(state.revision(), |a, b| future::ready(Ok(a.max(b))));
+        let latest = revisions.try_fold(revision, |a, b| future::ready(Ok(a.max(b))));
         let revision = latest.await?;
         let response = DeleteRangeResponse {
             header: self.header(revision),
@@ -156,6 +154,30 @@ impl EtcdService {
         };
         Ok((revision, response))
     }
+
+    async fn deregister_if_unchanged(&self, record: &Instance, deadline: Instant) -> Result<Revision, Abort> {
+        let mut request = requests::delete(record);
+        request.request_id = request_id();
+        match self.write(WriteRequest::Deregister(request), deadline).await?? {
+            // Of two clients that delete a key, only one may be told that it did.
+            (_, Outcome::Deregistered { existed: false }) => Err(Abort::Conflict),
+            (revision, _) => Ok(revision),
+        }
+    }
+
+    async fn deregister(&self, record: Arc<Instance>, deadline: Instant) -> Result<Revision, Status> {
+        let mut request = requests::delete(&record);
+        (request.request_id, request.expected_mod_revision) = (request_id(), None);
+        match self.write(WriteRequest::Deregister(request), deadline).await? {
+            // If the instance has been registered again since, that counts as happening after the delete.
+            Ok((revision, _))
+            | Err(NodeError::Rejected {
+                rejection: Rejection::Fenced { .. },
+                revision,
+            }) => Ok(revision),
+            Err(error) => Err(error::from_node(error)),
+        }
+    }
 }
 
 /// Returns the records in a range, and the key-value pairs that clients see there.
@@ -163,6 +185,7 @@ fn find_deleted(
     range: &KeyRange,
     mounts: &Mounts,
     state: &State,
+    with_values: bool,
 ) -> Result<(Vec<Arc<Instance>>, Vec<KeyValue>), Status> {
     let entries = range.entries(mounts, state, &[]);
     // A record may have keys in several mounts.
@@ -173,8 +196,9 @@ fn find_deleted(
             "a delete may remove at most {BATCH_SIZE_MAX} instances"
         )));
     }
-    let visible = entries
-        .iter()
-        .filter_map(|(key, (mount, records))| visible_key_value(mount, key, records));
-    Ok((records.into_values().collect(), visible.collect()))
+    let request = RangeRequest {
+        keys_only: !with_values,
+        ..Default::default()
+    };
+    Ok((records.into_values().collect(), build_response(&request, &entries)?.kvs))
 }

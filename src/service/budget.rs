@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tonic::Status;
 
-use super::error::Result;
 use crate::wire::{ApiError, Reason};
 
 const BUDGET_BYTES: usize = 128 << 20;
@@ -14,12 +14,12 @@ const EXEMPT_MAX_BYTES: usize = 320 << 10;
 static BUDGET: Semaphore = Semaphore::const_new(BUDGET_BYTES);
 
 /// A part of the budget, which is returned when this is dropped.
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     _permit: SemaphorePermit<'static>,
 }
 
 /// Reserves memory for `bytes` of a message. Fails with `OVERLOADED` if the budget is used up.
-pub(super) fn reserve(bytes: usize) -> Result<Reservation> {
+pub(crate) fn reserve(bytes: usize) -> Result<Reservation, Status> {
     let counted = if bytes > EXEMPT_MAX_BYTES { bytes } else { 0 };
     let permit = BUDGET
         .try_acquire_many(u32::try_from(counted).unwrap_or(u32::MAX))
@@ -31,7 +31,7 @@ pub(super) fn reserve(bytes: usize) -> Result<Reservation> {
 }
 
 /// Returns `body` as bytes that count towards the budget until they have been sent.
-pub(super) fn charge(body: Vec<u8>) -> Result<Bytes> {
+pub(crate) fn charge(body: Vec<u8>) -> Result<Bytes, Status> {
     struct Charged {
         body: Vec<u8>,
         _reservation: Reservation,
