@@ -46,6 +46,7 @@ impl Backend {
     {
         for _ in 1..ATTEMPTS_MAX {
             match attempt(self.view.sync().await?).await {
+                Err(Error::Conflict) => {}
                 Err(error) if matches!(error.reason(), Some(Reason::RevisionMismatch | Reason::LeaseNotFound)) => {}
                 result => return result,
             }
@@ -58,10 +59,11 @@ impl Backend {
         let current = snapshot.instance(&spec.key).map(Arc::as_ref);
         let put = |incarnation| self.register(requests::put(spec, lease, current, incarnation));
         let result = put(new_incarnation()).await;
-        match result.as_ref().err().and_then(Error::next_incarnation) {
+        let result = match result.as_ref().err().and_then(Error::next_incarnation) {
             Some(incarnation) if current.is_none() => put(incarnation).await,
             _ => result,
-        }
+        };
+        result.map_err(fenced_to_conflict)
     }
 
     pub(super) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
@@ -78,6 +80,7 @@ impl Backend {
         stream::iter(requests)
             .try_for_each_concurrent(CONCURRENCY, |request| self.deregister(request))
             .await
+            .map_err(fenced_to_conflict)
     }
 
     pub(super) async fn deregister(&self, request: v1::DeregisterRequest) -> Result<()> {
@@ -121,6 +124,14 @@ impl Backend {
             .wait_for_revision(&header.cluster_id, header.revision)
             .await
             .map(drop)
+    }
+}
+
+/// A write through a mount has the incarnation of the record that it saw. If it is fenced, that record has changed.
+fn fenced_to_conflict(error: Error) -> Error {
+    match error.reason() {
+        Some(Reason::Fenced) => Error::Conflict,
+        _ => error,
     }
 }
 

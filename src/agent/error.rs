@@ -20,6 +20,8 @@ pub(super) enum Error {
     Behind,
     #[error("timed out waiting for earlier writes: check that the agent can reach a cluster with a quorum")]
     Busy,
+    #[error("the instance keeps changing")]
+    Conflict,
     #[error("cannot save the registrations: {0}")]
     Save(#[from] std::io::Error),
     #[error("the agent is stopping: {0}")]
@@ -46,8 +48,8 @@ impl Error {
     pub(super) fn is_temporary(&self) -> bool {
         match self {
             Self::Invalid(_) | Self::NotFound(_) => false,
-            Self::NotLoaded | Self::Outdated | Self::Behind | Self::Busy | Self::Save(_) | Self::Task(_) => true,
             Self::Call(error) => error.code() != Code::InvalidArgument,
+            _ => true,
         }
     }
 

@@ -20,6 +20,7 @@ use self::{probe::NO_FILE_DESCRIPTORS, tracker::Tracker};
 pub(crate) use self::{
     probe::{Probe, ProbeSpec},
     publish::{Publisher, REASON_KEY, apply_health},
+    tracker::FLAPPING_REASON,
 };
 
 /// The first interval between the probes of a starting instance. It doubles until it reaches the normal interval.

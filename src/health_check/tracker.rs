@@ -13,7 +13,7 @@ const FLAP_WINDOW: Duration = Duration::from_secs(60);
 const HOLD_MIN: Duration = Duration::from_secs(60);
 /// The longest hold. After this long without a hold, the next one is again [`HOLD_MIN`].
 const HOLD_MAX: Duration = Duration::from_secs(600);
-const FLAPPING_REASON: &str = "flapping";
+pub(crate) const FLAPPING_REASON: &str = "flapping";
 
 #[derive(Debug)]
 pub(super) struct Tracker {

@@ -25,7 +25,7 @@ class Agent:
         self.ports = {protocol: free_port() for protocol in PROTOCOLS}
         self.process = harness.new_process("agent")
         directory = harness.new_dir("agent")
-        self._command = [harness.binary, "agent", "--endpoints", endpoints, "--name", name, *flags]
+        self._command = [harness.binary, "agent", "--endpoints", endpoints, *flags]
         self.data_dir = directory / "data"
         self._command += ["--data-dir", self.data_dir]
         for protocol in PROTOCOLS:
@@ -41,7 +41,7 @@ class Agent:
     def start(self, wait: bool = True) -> "Agent":
         """Starts the agent, and waits until it has loaded the registry."""
         offset = len(self.process.output())
-        self.process.spawn(self._command, child_env())
+        self.process.spawn([*self._command, "--name", self.name], child_env())
 
         def is_ready():
             output = self.process.output()[offset:]

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use roster_client::host_port;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 
@@ -227,12 +228,12 @@ fn probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
                 probe.ok_or("HTTP: expected http://HOST[:PORT]/PATH; HTTPS is not supported")?
             }
             (None, Some(target), None) => Probe::Tcp {
-                address: socket_address("TCP", &target)?,
+                address: socket_address("TCP", &target, address)?,
             },
             (None, None, Some(target)) => {
                 let (target, service) = target.split_once('/').unwrap_or((&target, ""));
                 Probe::Grpc {
-                    address: socket_address("GRPC", target)?,
+                    address: socket_address("GRPC", target, address)?,
                     service: service.into(),
                 }
             }
@@ -241,13 +242,13 @@ fn probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
     ))
 }
 
-/// Validates `HOST:PORT`. Without a host, Consul connects to its own.
-fn socket_address(field: &str, text: &str) -> Result<String> {
+/// Validates `HOST:PORT`. The host defaults to the service's address.
+fn socket_address(field: &str, text: &str, address: &str) -> Result<String> {
     match text
         .rsplit_once(':')
-        .filter(|(_, port)| parse_digits::<u16>(port).is_some())
+        .and_then(|(host, port)| Some((host, parse_digits::<u16>(port)?)))
     {
-        Some(("", port)) => Ok(format!("localhost:{port}")),
+        Some(("", port)) => Ok(host_port(address, port.into())),
         Some(_) => Ok(text.into()),
         None => Err(format!("{field}: expected HOST:PORT")),
     }
@@ -273,6 +274,10 @@ mod tests {
             (probe.id.as_str(), probe.deregister_after),
             ("service:web:1", Some(DEREGISTER_AFTER_MIN))
         );
+        let tcp = Probe::Tcp {
+            address: "10.0.0.7:80".into(),
+        };
+        assert!(matches!(probe.kind, CheckKind::Probe(check) if check.probe == tcp));
         assert_eq!(timer.kind, CheckKind::Ttl(Duration::from_millis(1_500)));
     }
 

@@ -5,7 +5,7 @@ mod input;
 mod output;
 mod params;
 
-use std::{convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use super::{
     Context,
     connection::{Connection, EvictionGuard, READ_TIMEOUT, REQUEST_MAX_BYTES},
     error::{Error, Result},
-    local::{CheckStatus, ExistingChecks, unknown_id_error},
+    local::{CheckStatus, ExistingChecks, remote_host, unknown_id_error},
 };
 use crate::{
     allowed_hosts::requested_host,
@@ -71,11 +71,10 @@ struct Caller {
 pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::Result<()> {
     let is_local =
         connection.peer.is_loopback() || connection.stream.local_addr()?.ip().to_canonical() == connection.peer;
-    let (host, address) = match connection.peer {
-        _ if is_local => (context.config.name.clone(), context.config.address.clone()),
-        IpAddr::V4(address) => (address.to_string(), address.to_string()),
-        // The host is the part of an id after its last colon.
-        IpAddr::V6(address) => (format!("{:x}.ip6", address.to_bits()), address.to_string()),
+    let (host, address) = if is_local {
+        (context.config.name.clone(), context.config.address.clone())
+    } else {
+        (remote_host(connection.peer), connection.peer.to_string())
     };
     let eviction_guard = Mutex::new(connection.eviction_guard);
     let caller = Arc::new(Caller {

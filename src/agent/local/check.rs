@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::health_check::{Health, HealthCheck};
+use crate::health_check::{FLAPPING_REASON, Health, HealthCheck};
 
 /// The status of a check, with Consul's names. Only `Critical` takes an instance out of service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +59,8 @@ struct State {
     is_pending: bool,
     updated_at: Instant,
     critical_since: Option<Instant>,
+    /// The last time that the check's service was registered.
+    registered_at: Instant,
 }
 
 impl State {
@@ -66,6 +68,18 @@ impl State {
         let now = Instant::now();
         self.critical_since = (status == CheckStatus::Critical).then(|| self.critical_since.unwrap_or(now));
         (self.status, self.output, self.is_pending, self.updated_at) = (status, output, false, now);
+    }
+
+    fn set_health(&mut self, health: &Health) {
+        match health {
+            Health::Up => self.set(CheckStatus::Passing, String::new()),
+            Health::Down(reason) | Health::Starting(Some(reason)) => self.set(CheckStatus::Critical, reason.clone()),
+            Health::Starting(None) => {}
+        }
+        // The probes may well succeed while a flapping instance is held down, so that time doesn't count.
+        if self.output == FLAPPING_REASON {
+            self.critical_since = None;
+        }
     }
 }
 
@@ -88,6 +102,7 @@ impl From<CheckSpec> for Check {
             is_pending: matches!(spec.kind, CheckKind::Probe(_)),
             updated_at: now,
             critical_since: (spec.status == CheckStatus::Critical).then_some(now),
+            registered_at: now,
         });
         let probes = match &spec.kind {
             CheckKind::Probe(check) => Some(tokio::spawn(run_probes(check.clone(), state.clone()))),
@@ -111,15 +126,9 @@ impl From<Check> for CheckSpec {
 }
 
 async fn run_probes(check: HealthCheck, state: watch::Sender<State>) {
-    let on_change = |health: &Health| {
-        let (status, output) = match health {
-            Health::Up => (CheckStatus::Passing, String::new()),
-            Health::Down(reason) | Health::Starting(Some(reason)) => (CheckStatus::Critical, reason.clone()),
-            Health::Starting(None) => return,
-        };
-        state.send_modify(|state| state.set(status, output));
-    };
-    match check.run(on_change).await {}
+    match check
+        .run(|health| state.send_modify(|state| state.set_health(health)))
+        .await {}
 }
 
 impl Check {
@@ -168,9 +177,29 @@ impl Check {
 
     /// Returns true if the check has been critical for so long that its service must be deregistered.
     pub(super) fn is_due_for_deregistration(&self) -> bool {
-        let critical_since = self.state.borrow().critical_since;
-        let since = critical_since.or_else(|| self.expired_at());
+        let State {
+            critical_since,
+            registered_at,
+            ..
+        } = *self.state.borrow();
+        let since = critical_since
+            .or_else(|| self.expired_at())
+            .map(|since| since.max(registered_at));
         (since.zip(self.spec.deregister_after)).is_some_and(|(since, limit)| since.elapsed() > limit)
+    }
+
+    /// Gives a service that has registered again the full time to pass this check.
+    pub(super) fn restart_deregistration_timer(&self) {
+        self.state.send_modify(|state| state.registered_at = Instant::now());
+    }
+
+    /// Makes the check critical, unless it has been probed since it was loaded.
+    pub(super) fn discard_saved_status(&self) {
+        self.state.send_modify(|state| match self.spec.kind {
+            CheckKind::Ttl(_) => state.set(CheckStatus::Critical, "no update since the agent started".into()),
+            CheckKind::Probe(_) if state.is_pending => state.status = CheckStatus::Critical,
+            CheckKind::Probe(_) => {}
+        });
     }
 
     /// Sets the status of a TTL check, and restarts it. Returns true if the status may differ from the saved one.
@@ -184,6 +213,7 @@ impl Check {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::health_check::Probe;
 
     #[tokio::test(start_paused = true)]
     async fn expired_ttl_fails_and_later_deregisters() {
@@ -204,6 +234,37 @@ mod tests {
                 (check.failure().as_deref(), check.is_due_for_deregistration()),
                 (failure, is_due_for_deregistration)
             );
+        }
+        check.restart_deregistration_timer();
+        assert!(!check.is_due_for_deregistration());
+        tokio::time::advance(seconds(61)).await;
+        assert!(check.is_due_for_deregistration());
+    }
+
+    #[tokio::test]
+    async fn saved_status_of_a_pending_probe_is_discarded() {
+        let (probe, second) = (Probe::Tcp { address: "h:1".into() }, Duration::from_secs(1));
+        // The probe doesn't run, because this test never yields.
+        let check = Check::from(CheckSpec {
+            status: CheckStatus::Passing,
+            ..CheckSpec::new("a".into(), CheckKind::Probe(HealthCheck::new(probe, second, second)))
+        });
+        check.discard_saved_status();
+        assert_eq!(check.failure().as_deref(), Some("no result yet"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flapping_does_not_deregister() {
+        let check = Check::from(CheckSpec {
+            deregister_after: Some(Duration::from_secs(60)),
+            ..CheckSpec::new("a".into(), CheckKind::Ttl(Duration::MAX))
+        });
+        for (reason, is_due) in [(FLAPPING_REASON, false), ("timeout", true)] {
+            check
+                .state
+                .send_modify(|state| state.set_health(&Health::Down(reason.into())));
+            tokio::time::advance(Duration::from_secs(61)).await;
+            assert_eq!(check.is_due_for_deregistration(), is_due);
         }
     }
 }

@@ -102,7 +102,8 @@ pub(super) fn start_checks(specs: Vec<CheckSpec>, old: Option<&LocalService>) ->
     let start = |spec: CheckSpec| {
         let running = old
             .and_then(|old| old.checks.get(&spec.id))
-            .filter(|check| check.has_spec(&spec));
+            .filter(|check| check.has_spec(&spec))
+            .inspect(|check| check.restart_deregistration_timer());
         (spec.id.clone(), running.cloned().unwrap_or_else(|| spec.into()))
     };
     specs.into_iter().map(start).collect()
@@ -201,6 +202,12 @@ impl Host {
             check.clone(),
             service.map_or_else(all, |service| vec![service.definition.id.clone()]),
         ))
+    }
+
+    /// Returns true if a check of the host, or of a service other than `service_id`, has the id.
+    pub(super) fn is_check_id_taken(&self, id: &str, service_id: &str) -> bool {
+        let is_other = |service: Option<&LocalService>| service.is_none_or(|it| it.definition.id != service_id);
+        (self.all_checks()).any(|(service, check)| check.spec.id == id && is_other(service))
     }
 
     /// Removes a check, and returns the ids of the services that it applied to.

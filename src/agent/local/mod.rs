@@ -11,6 +11,7 @@ use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, RandomState},
     io,
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -47,6 +48,7 @@ const CHECKS_MAX: usize = 10_000;
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCKS: usize = 64;
+const IPV6_SUFFIX: &str = ".ip6";
 
 /// The fate of a service's checks that a new registration doesn't mention.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,7 +62,7 @@ pub(super) struct LocalState {
     namespace: Namespace,
     hosts: Mutex<BTreeMap<String, Host>>,
     store: Option<Arc<AsyncMutex<Store>>>,
-    /// The locks that order the changes and writes of each service. LocalState share them by their hash.
+    /// The locks that order the changes and writes of each service. Services share them by their hash.
     locks: [AsyncMutex<()>; LOCKS],
     hasher: RandomState,
 }
@@ -75,6 +77,11 @@ impl LocalState {
         let opened = config.data_dir.as_deref().map(Store::open).transpose();
         let (store, hosts) = opened.map_err(to_error)?.unzip();
         let mut hosts: BTreeMap<String, Host> = hosts.unwrap_or_default();
+        // The agent's name changes with the host name. Its records under the old name expire.
+        let old_name = hosts.keys().find(|name| **name != config.name && !is_remote_host(name));
+        if let Some(own) = old_name.cloned().and_then(|name| hosts.remove(&name)) {
+            hosts.entry(config.name.clone()).or_insert(own);
+        }
         let mut configured = BTreeMap::new();
         for Registration { definition, checks } in &config.services {
             let invalid = |reason| StartError::InvalidService(format!("invalid service {:?}: {reason}", definition.id));
@@ -134,6 +141,13 @@ impl LocalState {
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
         self.ensure_capacity(usize::from(old.is_none()), checks.len())?;
+        let is_taken = |check: &&CheckSpec| self.with_host(host, |host| host.is_check_id_taken(&check.id, &id));
+        if let Some(check) = checks.iter().find(is_taken) {
+            let check_id = truncate(&check.id);
+            return Err(Error::Invalid(format!(
+                "CheckID: {check_id:?} is already in use: choose another, or deregister that check or its service"
+            )));
+        }
         let new_checks = start_checks(checks, old.as_ref());
         // A check without a result keeps its initial status.
         let _ = timeout(
@@ -308,6 +322,18 @@ impl LocalState {
         }
         result
     }
+}
+
+/// Returns the name under which a remote caller registers. It has no colon, because it follows the last one in an id.
+pub(super) fn remote_host(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(address) => format!("{:x}{IPV6_SUFFIX}", address.to_bits()),
+    }
+}
+
+fn is_remote_host(name: &str) -> bool {
+    name.parse::<IpAddr>().is_ok() || name.ends_with(IPV6_SUFFIX)
 }
 
 /// Keeps the incarnation if the agent already owns the record. Otherwise, a higher one makes the previous owner let go.

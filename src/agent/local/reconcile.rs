@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::sleep;
 
 use super::{
-    CheckKind, CheckStatus, Host, LocalService, LocalState,
+    Check, Host, LocalService, LocalState,
     host::{Action, TTL},
 };
 use crate::{
@@ -31,20 +31,14 @@ impl LocalState {
     /// Renews the leases, and keeps the records up to date.
     pub(in crate::agent) async fn run(&self) -> Infallible {
         self.backend.view.wait_until_loaded().await;
-        // If a record has expired, the agent was gone for long, and the saved status of a TTL check means nothing.
+        // If a record has expired, the agent was gone for long, and the saved status of a check means nothing.
         let expired = self.filter_map_services(|snapshot, _, _, service, key| {
             snapshot
                 .instance(key)
                 .is_none()
                 .then(|| service.checks.values().cloned().collect::<Vec<_>>())
         });
-        for check in expired
-            .iter()
-            .flatten()
-            .filter(|check| matches!(check.spec.kind, CheckKind::Ttl(_)))
-        {
-            check.update(CheckStatus::Critical, "no update since the agent started".into());
-        }
+        expired.iter().flatten().for_each(Check::discard_saved_status);
         tokio::select! {
             never = self.renew_leases() => never,
             never = self.reconcile_periodically() => never,

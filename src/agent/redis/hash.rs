@@ -21,6 +21,7 @@ use crate::{
 
 /// With `expire = "field"`, the TTL of a new field until EXPIRE sets another.
 const FIELD_TTL_DEFAULT_MS: u64 = 60_000;
+const HMGET_MAX_BYTES: usize = 1 << 20;
 
 impl ConnectionState {
     pub(super) async fn run_on_hash(&mut self, name: &str, key: &str, arguments: &[&str]) -> Result<Reply> {
@@ -36,7 +37,12 @@ impl ConnectionState {
             ("hexists", [field], _) => Reply::Integer(hash.fields()?.contains_key(*field).into()),
             ("hmget", [_, ..], _) => {
                 let fields = hash.fields()?;
-                arguments.iter().map(|field| fields.get(*field).cloned()).collect()
+                let values = || arguments.iter().map(|field| fields.get(*field));
+                // A short request could otherwise get a huge reply by repeating a field.
+                if values().flatten().map(String::len).sum::<usize>() > HMGET_MAX_BYTES {
+                    return Err(Error::Invalid("the reply is too large: ask for fewer fields".into()));
+                }
+                values().map(Option::<&String>::cloned).collect()
             }
             ("hgetall", [], _) => Reply::Map(
                 hash.fields()?
@@ -130,18 +136,19 @@ impl Hash<'_> {
         let attempt = |snapshot: Arc<Snapshot>| async move {
             let records = self.records(&snapshot);
             let exists = records.iter().any(|(_, record)| record.is_serving());
+            let is_last_written = |path: &str| last_written.iter().any(|field| self.path(field) == path);
             let moves: Vec<(&InstanceSpec, LeaseMode)> = if self.mount.expire() == Expire::Field {
                 let is_outdated = |record: &Instance| record.lease.is_some_and(|(_, own)| own != ttl);
-                let records = records.iter().filter(|(path, record)| {
-                    is_outdated(record) && last_written.iter().any(|field| self.path(field) == *path)
-                });
+                let records = records
+                    .iter()
+                    .filter(|(path, record)| is_outdated(record) && is_last_written(path));
                 records
                     .map(|(_, record)| (&record.spec, LeaseMode::Dedicated { ttl }))
                     .collect()
             } else {
                 let own: Vec<_> = records
                     .iter()
-                    .filter(|(path, record)| self.was_written_here(path, record))
+                    .filter(|(path, record)| self.was_written_here(path, record, is_last_written(path)))
                     .collect();
                 let Some((_, first)) = own.first() else {
                     return Ok(exists);
@@ -216,10 +223,11 @@ impl Hash<'_> {
 
     /// Returns true if the record has the key's TTL, or has none and is exactly what HSET would have written. The key's
     /// TTL must neither keep alive nor remove the instances of other protocols.
-    fn was_written_here(self, path: &str, record: &Instance) -> bool {
+    fn was_written_here(self, path: &str, record: &Instance, is_last_written: bool) -> bool {
         let is_same = |written: InstanceSpec| {
             let (status, incarnation) = (record.spec.status, record.spec.incarnation);
-            incarnation.0 > 0
+            // HSET keeps the incarnation of a record that it replaces, even if that has none.
+            (incarnation.0 > 0 || is_last_written)
                 && InstanceSpec {
                     status,
                     incarnation,

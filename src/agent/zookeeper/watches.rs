@@ -75,12 +75,10 @@ impl Watches {
             .collect();
         // For each ancestor of a created or deleted node, whether it is the parent.
         let mut ancestors = BTreeMap::new();
-        for PathChange { path, before, after } in &changes {
-            let event = match (before, after) {
-                (None, _) => Event::Created,
-                (_, None) => Event::Deleted,
-                _ => Event::DataChanged,
-            };
+        for (event, path) in changes
+            .iter()
+            .flat_map(|change| events_of(change).iter().copied().zip(iter::repeat(&change.path)))
+        {
             let once: &[_] = if event == Event::Deleted {
                 &[WatchKind::Data, WatchKind::Children]
             } else {
@@ -107,6 +105,20 @@ impl Watches {
                 self.events.push((Event::ChildrenChanged, path.into()));
             }
         }
+    }
+}
+
+fn events_of(change: &PathChange) -> &'static [Event] {
+    match (&change.before, &change.after) {
+        (None, _) => &[Event::Created],
+        (_, None) => &[Event::Deleted],
+        // A view that has lagged skips the state in between.
+        (Some(before), Some(after))
+            if before.key() == after.key() && before.create_revision != after.create_revision =>
+        {
+            &[Event::Deleted, Event::Created]
+        }
+        _ => &[Event::DataChanged],
     }
 }
 

@@ -115,3 +115,11 @@ def hostile_connections_harm_nobody_else(harness):
         assert_equal(passing(agent, "unharmed"), ["unharmed"], "passing instances")
         put(agent, "agent/service/deregister/unharmed")
     return "served beside 150 stalled connections, after 400 mutated requests"
+
+
+@check("duplicate-check-id")
+def check_id_belongs_to_one_service(harness):
+    agent, checked = shared_agent(harness), {"Name": "twins", "Check": {"CheckID": "twin", "TTL": "1h"}}
+    for id, status in (("first", 200), ("first", 200), ("second", 400)):
+        assert_equal(call(agent, "PUT", "agent/service/register", {**checked, "ID": id}).status, status, id)
+    put(agent, "agent/service/deregister/first")

@@ -180,3 +180,16 @@ def hanging_probes_do_not_stop_other_checks(harness):
             for number in range(8):
                 register(agent, "hanging", ID=str(number), Checks=[hanging] * 32)
         wait_for_statuses(cluster, "beside", {"beside:host10": "DOWN"})
+
+
+@check("agent-renamed")
+def renamed_agent_still_owns_its_services(harness):
+    cluster = harness.healthy_cluster()
+    with own_agent(harness, cluster, name="before") as agent:
+        register(agent, "renamed")
+        agent.close()
+        agent.name = "after"
+        agent.start()
+        poll("the service has the new name", lambda: "renamed:after" in instances(cluster, "renamed"), TIMEOUT_S)
+        put(agent, "agent/service/deregister/renamed")
+        require("renamed:after" not in instances(cluster, "renamed"), "the service is still registered")

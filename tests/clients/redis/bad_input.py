@@ -5,16 +5,24 @@ from __future__ import annotations
 import json
 import socket
 import time
-from contextlib import ExitStack, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 
 from redis.exceptions import ResponseError
 
 from prove.checks import assert_equal, check
 
-from ..agent import shared_agent
+from ..agent import Agent, shared_agent
 from ..mounted import TIMEOUT_S, A, B, raises, records, send_until_closed, value_of
 from ..support import mutate
 from .support import PROTOCOLS, REGISTER_SCRIPT, connect, encode
+
+METADATA_MOUNT = """
+[[mounts]]
+adapter = "redis-hash"
+path = "large:{service}/{id}"
+value = { host = "{host}", metadata = "{metadata}" }
+"""
 
 
 @check("rejected-commands")
@@ -87,3 +95,23 @@ def bad_connections_harm_nobody(harness):
                 connection.recv(4096)
         assert_equal(connect(agent).zadd("services:garbage", {A: "+inf"}), 1, "ZADD")
     return "300 mutated commands, 100 stalled connections and one that never reads"
+
+
+@check("racing-writes")
+def add_and_remove_do_not_fence_each_other(harness):
+    adder, remover, key = connect(shared_agent(harness)), connect(shared_agent(harness)), "services:racing"
+    with ThreadPoolExecutor() as pool:
+        for _ in range(100):
+            adder.zadd(key, {A: time.time() + 600})
+            added = pool.submit(adder.zadd, key, {A: "+inf"})
+            remover.zrem(key, A)
+            added.result()
+
+
+@check("large-reply")
+def repeated_fields_cannot_inflate_a_reply(harness):
+    with closing(Agent(harness, harness.healthy_cluster().endpoints, config=METADATA_MOUNT).start()) as agent:
+        client = connect(agent)
+        client.hset("large:inflated", "a", json.dumps({"host": "h", "metadata": {"k": "x" * 4000}}))
+        with raises(ResponseError, "HMGET", "too large"):
+            client.hmget("large:inflated", ["a"] * 1000)

@@ -84,3 +84,12 @@ def field_leases_drop_dead_siblings(harness):
         wait_for("fields", lambda: register(live, "live", A), {"live": A})
         assert_equal(records(cluster, "fields"), before, "instances after renewals")
         wait_for_ids(cluster, "fields")
+
+
+@check("expiry-after-takeover")
+def expire_covers_a_field_that_replaced_another_record(harness):
+    cluster, client, key = harness.healthy_cluster(), connect(shared_agent(harness)), "service:taken"
+    add_instance(cluster, "taken", A, A, "ttl=1h")
+    client.hset(key, A, value_of(A))
+    client.expire(key, 600)
+    assert_equal(records(cluster, "taken")[A].get("ttl"), "600s", "TTL")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import struct
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -11,7 +12,7 @@ from kazoo.security import OPEN_ACL_UNSAFE
 
 from prove.checks import CheckFailed, assert_equal, check, poll
 
-from ..agent import shared_agent
+from ..agent import Agent, shared_agent
 from ..mounted import TIMEOUT_S, A, B, C, add_instance, call, raises, value_of, wait_for
 from .support import Connection, connect, frame
 
@@ -131,3 +132,21 @@ def persistent_watches_fire_repeatedly(harness):
         call(cluster, "DELETE", "/v1/services/persistent/a")
         assert_equal(events_so_far(plain), [("CHILD", parent)], "later events")
         assert_equal(events_so_far(recursive), [("DELETED", f"{parent}/{A}")], "later recursive events")
+
+
+@check("watches-after-lag")
+def recreated_node_is_reported_as_deleted(harness):
+    cluster, parent, events = harness.healthy_cluster(), "/services/recreated", []
+    add_instance(cluster, "recreated", "a", A)
+    with closing(Agent(harness, cluster.endpoints).start()) as agent, connect(agent, timeout_s=40) as client:
+        client.get_children(parent, lambda event: events.append(event.type))
+        client.get(f"{parent}/{A}", lambda event: events.append(event.type))
+        agent.process.signal(signal.SIGSTOP)
+        # These changes overflow the agent's watch, so the node coalesces the following ones.
+        for number in range(400):
+            add_instance(cluster, "filler", "a", B, metadata={f"k{key}": f"{number:4000}" for key in range(14)})
+        call(cluster, "DELETE", "/v1/services/filler/a")
+        call(cluster, "DELETE", "/v1/services/recreated/a")
+        add_instance(cluster, "recreated", "a", A)
+        agent.process.signal(signal.SIGCONT)
+        wait_for("events", lambda: events, ["DELETED", "CHILD"])
