@@ -32,9 +32,13 @@ impl KeyRange {
         }
     }
 
-    pub fn has_key_of(&self, mounts: &Mounts, record: &Instance) -> bool {
-        let mut keys = mounts.of(Adapter::Etcd).filter_map(|mount| mount.path_of(&record.spec));
-        keys.any(|key| self.contains(&key))
+    /// Returns a function that tests whether a record has a key in this range.
+    pub fn key_filter<'a>(&'a self, mounts: &'a Mounts) -> impl Fn(&Instance) -> bool + 'a {
+        let mounts: Vec<_> = self.mounts(mounts).map(|(mount, _)| mount).collect();
+        move |record| {
+            let mut keys = mounts.iter().filter_map(|mount| mount.path_of(&record.spec));
+            keys.any(|key| self.contains(&key))
+        }
     }
 
     /// Returns a text that all keys of the range start with.

@@ -184,6 +184,11 @@ pub(super) struct HistoryRange {
 }
 
 impl HistoryRange {
+    /// Returns the number of changes, rounded up to whole segments.
+    pub(super) fn approximate_len(&self) -> usize {
+        self.segments.len() * SEGMENT_LEN
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (Offset, &Change)> {
         let entries = self.segments.iter().flat_map(|segment| segment.iter());
         (self.base..)

@@ -305,6 +305,12 @@ impl Hub {
         Ok((changes.cloned().collect(), view.state.clone()))
     }
 
+    /// Returns roughly the number of changes after a revision, or 0 if some have been compacted.
+    pub fn history_len_after(&self, after: Revision) -> usize {
+        let range = self.inner.lock().history.since(after);
+        range.map_or(0, |range| range.approximate_len())
+    }
+
     pub fn watch_count(&self) -> usize {
         self.watch_count.load(Ordering::Relaxed)
     }

@@ -6,7 +6,10 @@ use etcd_client::{
     Client, Compare, CompareOp, DeleteOptions, Error, EventType, GetOptions, PutOptions, SortOrder, SortTarget, Txn,
     TxnOp, WatchOptions,
 };
-use futures_util::future::{join_all, try_join_all};
+use futures_util::{
+    FutureExt as _,
+    future::{join_all, try_join_all},
+};
 use roster::wire::{
     etcd::{RangeRequest, RangeResponse},
     v1::{self, batch_register_request::Hold},
@@ -188,6 +191,31 @@ async fn unread_responses_are_limited() {
     };
     assert_eq!(status.code(), Code::Unavailable, "{status}");
     assert_eq!(connect(&cluster, 0).await.get(key(1), None).await.unwrap().count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn live_watch_overtakes_replays() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    let lease = client.lease_grant(600, None).await.unwrap().id();
+    register_many(&cluster, 20_000, 10, lease).await;
+    let live_key = "/roster/default/other/a";
+    let mut live = client.watch(live_key, None).await.unwrap();
+    assert!(live.message().await.unwrap().unwrap().created());
+    let start_replay = async |_| {
+        let options = WatchOptions::new().with_start_revision(1);
+        let mut replay = client.clone().watch(key(0), Some(options)).await.unwrap();
+        assert!(replay.message().await.unwrap().unwrap().created());
+        replay
+    };
+    let mut replays = join_all((0..200).map(start_replay)).await;
+
+    client.put(live_key, VALUE, None).await.unwrap();
+    timeout(TIMEOUT, live.message()).await.unwrap().unwrap().unwrap();
+    let finished = replays
+        .iter_mut()
+        .filter_map(|replay| tokio::task::unconstrained(replay.message()).now_or_never());
+    assert!(finished.count() < 150, "the live watch waited for the replays");
 }
 
 /// A node that does this work on its async threads stalls, and can't confirm a renewal within a quarter of the TTL.

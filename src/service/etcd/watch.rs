@@ -42,8 +42,8 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TARGET_BYTES: usize = 512 << 10;
 /// An estimate of the bytes that an event needs besides its record.
 const EVENT_OVERHEAD_BYTES: usize = 512;
-/// A watch that is more revisions behind than this is replaying the history.
-const LIVE_REVISIONS_MAX: u64 = 1_000;
+/// A watch that is more changes behind than this is replaying the history.
+const LIVE_CHANGES_MAX: usize = 4_096;
 const KEY_MAX_BYTES: usize = 4 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -255,11 +255,8 @@ impl WatchStream {
                 watch.request.clone(),
                 watch.wakeups.selector().clone(),
             );
-            let queue = if end.0 - after.0 > LIVE_REVISIONS_MAX {
-                &REPLAYS
-            } else {
-                &LIVE
-            };
+            let is_live = node.hub().history_len_after(after) <= LIVE_CHANGES_MAX;
+            let queue = if is_live { &LIVE } else { &REPLAYS };
             let built = queue.run(move || next_events(&node, &request, &selector, after)).await;
             let events;
             (events, after) = match built.map_err(|_| error::from_node(NodeError::ShuttingDown))? {
@@ -326,6 +323,7 @@ fn next_events(
 ) -> Result<(Vec<Event>, Revision), Revision> {
     let range = KeyRange::new(&request.key, &request.range_end);
     let (changes, state) = node.hub().changes_after(after, selector)?;
+    let has_key = range.key_filter(node.mounts());
     let (mut count, mut bytes) = (0, 0);
     for revision in changes.chunk_by(|a, b| a.revision == b.revision) {
         let records = revision
@@ -333,7 +331,7 @@ fn next_events(
             .flat_map(|change| [&change.before, &change.after])
             .flatten();
         bytes += records
-            .filter(|record| range.has_key_of(node.mounts(), record))
+            .filter(|record| has_key(record))
             .map(|record| record.spec.encoded_bytes() + EVENT_OVERHEAD_BYTES)
             .sum::<usize>();
         if bytes > RESPONSE_TARGET_BYTES && count > 0 {
