@@ -407,6 +407,15 @@ fn max_clock_lag(input: &CheckInput<'_>, call: &Call, age: u64) -> u64 {
         .faults
         .iter()
         .filter(|(_, _, fault)| slows(&fault.kind) && includes_node(&fault.nodes));
-    let overlaps = faults.filter(|(begin, end, _)| *begin <= call.ended && *end >= from);
-    overlaps.map(|(begin, end, _)| end - begin).sum()
+    let mut earlier: Vec<_> = faults.filter(|(begin, _, _)| *begin <= call.ended).collect();
+    earlier.sort_by_key(|(_, end, _)| *end);
+    // Each fault moves the real start of the age back, which may bring an earlier fault into reach.
+    let add = |lag: u64, (begin, end, _): &&(u64, u64, _)| {
+        if end.saturating_add(lag) >= from {
+            lag + (end - begin)
+        } else {
+            lag
+        }
+    };
+    earlier.iter().rev().fold(0, add)
 }
