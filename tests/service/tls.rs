@@ -177,7 +177,7 @@ async fn exchange(address: SocketAddr, request: &[u8]) -> Vec<u8> {
     response
 }
 
-fn metric(cluster: &Cluster, index: usize, name: &str) -> f64 {
+fn metric(cluster: &Cluster, index: usize, name: &str) -> Option<f64> {
     let mut curl = Command::new("curl");
     let socket = cluster.nodes[index].data_dir.join("admin.sock");
     curl.args(["-sS", "http://localhost/metrics", "--unix-socket"])
@@ -186,7 +186,7 @@ fn metric(cluster: &Cluster, index: usize, name: &str) -> f64 {
     let value = page
         .lines()
         .find_map(|line| line.strip_prefix(&format!("roster_{name} ")));
-    value.and_then(|value| value.parse().ok()).expect("the metric exists")
+    value?.parse().ok()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -368,7 +368,7 @@ async fn invalid_files_leave_the_old_certificate_in_use() {
     let mut cluster = start(1, &ca).await;
     let (pair, other) = (ca.issue(|_| {}), ca.issue(|_| {}));
     let wait_until_failing = async |cluster: &Cluster, value: f64| {
-        let has_value = async || (metric(cluster, 0, "certificate_reload_failing") == value).then_some(());
+        let has_value = async || (metric(cluster, 0, "certificate_reload_failing")? == value).then_some(());
         eventually("the metric", has_value).await;
     };
     write(&cluster, 0, "tls.key", &other.key);
@@ -413,7 +413,9 @@ async fn node_with_expired_certificate_returns_after_renewal() {
         is_expected(client.members().await.ok()?.members.pop()?.lag?).then_some(())
     };
     eventually("the node is back", async || third_lags(|lag| lag <= 1).await).await;
-    assert!(metric(&cluster, 2, "certificate_expiry_seconds") < 8.0);
+    // The lag may be from before the restart, so the node may still be starting.
+    let time_left = eventually("the metric", async || metric(&cluster, 2, "certificate_expiry_seconds")).await;
+    assert!(time_left < 8.0);
     eventually("the expiry", async || (SystemTime::now() > expires_at).then_some(())).await;
     eventually("the node is cut off", async || third_lags(|lag| lag > 50).await).await;
     install(&cluster, 2, &ca.issue(|_| {}));
