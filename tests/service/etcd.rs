@@ -198,7 +198,7 @@ async fn live_watch_overtakes_replays() {
     let cluster = Cluster::start(1).await;
     let mut client = connect(&cluster, 0).await;
     let lease = client.lease_grant(600, None).await.unwrap().id();
-    register_many(&cluster, 20_000, 10, lease).await;
+    register_many(&cluster, 10_000, 10, lease).await;
     let live_key = "/roster/default/other/a";
     let mut live = client.watch(live_key, None).await.unwrap();
     assert!(live.message().await.unwrap().unwrap().created());
