@@ -7,7 +7,7 @@ use tonic::Status;
 use crate::wire::{ApiError, Reason};
 
 const BUDGET_BYTES: usize = 128 << 20;
-/// Smaller responses don't count. This includes all responses to writes, which must not fail after they were
+/// Smaller responses don't count. This includes all responses to HTTP writes, which must not fail after they were
 /// applied. Only a renewal of thousands of leases is larger, and that is safe to repeat.
 const EXEMPT_MAX_BYTES: usize = 320 << 10;
 

@@ -119,7 +119,8 @@ def hostile_connections_harm_nobody_else(harness):
 
 @check("duplicate-check-id")
 def check_id_belongs_to_one_service(harness):
-    agent, checked = shared_agent(harness), {"Name": "twins", "Check": {"CheckID": "twin", "TTL": "1h"}}
+    agent = shared_agent(harness)
+    service = {"Name": "duplicate", "Check": {"CheckID": "heartbeat", "TTL": "1h"}}
     for id, status in (("first", 200), ("first", 200), ("second", 400)):
-        assert_equal(call(agent, "PUT", "agent/service/register", {**checked, "ID": id}).status, status, id)
+        assert_equal(call(agent, "PUT", "agent/service/register", {**service, "ID": id}).status, status, id)
     put(agent, "agent/service/deregister/first")
