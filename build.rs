@@ -4,7 +4,7 @@
 //! The public API's message types are in the `roster-api` crate. This script generates:
 //! 1. the server stubs for the public API, whose most frequent responses carry pre-encoded records (`wire::raw`);
 //! 2. the internal message types for log entries, snapshots and peer communication;
-//! 3. the messages and the server stubs of xDS and of etcd's API.
+//! 3. the messages and the stubs of xDS and of etcd's API.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -68,6 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".roster.internal.v1.Entry.commands")
         .bytes(".roster.internal.v1.Command.request_id")
         .bytes(".roster.internal.v1.RequestItem.request_id")
+        .bytes(".roster.internal.v1.KeyItem.value")
         .bytes(".roster.internal.v1.Registered.instance")
         .bytes(".roster.internal.v1.Updated.instance")
         // Box the instance fields. Otherwise, every snapshot item would be as large as an instance and expensive to
@@ -80,8 +81,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .compile_fds(internal)?;
 
     tonic_prost_build::configure()
-        .build_client(false)
         .out_dir(out)
+        .bytes(".etcdserverpb.KeyValue.value")
         .btree_map(".")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .compile_fds(protox::compile(["envoy/xds.proto", "etcd/rpc.proto"], ["proto"])?)?;

@@ -18,12 +18,13 @@ const FORMAT_MAX_SETTING: &str = "format-max";
 Settings:
   instances             maximum number of instances in the cluster ({})
   leases                maximum number of leases in the cluster ({})
-  instances-per-lease   maximum number of instances per lease ({})
+  instances-per-lease   maximum number of instances and keys per lease ({})
   tombstones            maximum number of tombstones ({}); the oldest are evicted first.
                         A tombstone stores the incarnation of a removed instance,
                         so that an outdated process cannot register the instance again
   remembered-requests   maximum number of recent request ids ({}); the oldest are evicted first.
                         The cluster stores these ids so that a retried write is applied only once
+  key-bytes             maximum total size of the stored keys and their values ({})
   format-max            highest log format version to use; auto = the highest that all nodes support
 
 Examples:
@@ -36,6 +37,7 @@ Examples:
     format_range(&limits::INSTANCES_PER_LEASE_MAX_RANGE),
     format_range(&limits::TOMBSTONES_MAX_RANGE),
     format_range(&limits::REMEMBERED_REQUESTS_MAX_RANGE),
+    format_range(&limits::KEY_BYTES_MAX_RANGE),
 ))]
 pub(super) struct SettingsArgs {
     /// Settings to change
@@ -69,7 +71,7 @@ fn format_range(range: &RangeInclusive<i64>) -> String {
     format!("{} to {}", range.start(), range.end())
 }
 
-fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] {
+fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 6] {
     let v1::Settings {
         max_instances,
         max_leases,
@@ -77,6 +79,7 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         max_tombstones,
         format_max: _,
         max_remembered_requests,
+        max_key_bytes,
     } = settings;
     [
         ("instances", max_instances),
@@ -84,6 +87,7 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         ("instances-per-lease", max_instances_per_lease),
         ("tombstones", max_tombstones),
         ("remembered-requests", max_remembered_requests),
+        ("key-bytes", max_key_bytes),
     ]
 }
 

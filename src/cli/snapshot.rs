@@ -174,6 +174,7 @@ fn print_summary(backup: &Backup, checksum: Option<u32>, session: &mut Session) 
         ("last term", "lastTerm", Some(term.to_string())),
         ("last index", "lastIndex", Some(index.to_string())),
         ("instances", "instances", Some(state.instance_count().to_string())),
+        ("keys", "keys", Some(state.keys().count().to_string())),
         ("leases", "leases", Some(state.lease_count().to_string())),
         ("log format", "format", Some(state.format().number.to_string())),
         ("version", "version", version),

@@ -1,4 +1,4 @@
-//! The types that all modules share: ids, names, revisions, instances, leases and selectors.
+//! The types that all modules share: ids, names, revisions, instances, keys, leases and selectors.
 //!
 //! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
 //! here depends on gRPC, clocks or I/O.
@@ -10,6 +10,7 @@ mod lease;
 mod member;
 mod name;
 mod selector;
+mod stored_key;
 mod text;
 
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
@@ -20,4 +21,5 @@ pub use member::{ADMIN_SOCKET_FILE, Member, Position};
 pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName};
 pub use roster_api::limits;
 pub use selector::{Match, MatchField, MatchOp, Scope, Selector};
+pub use stored_key::{KeyRange, StoredKey};
 pub use text::{Metadata, Tags, Text};

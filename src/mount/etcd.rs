@@ -5,31 +5,32 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Bytes;
+
 use super::{Adapter, Mount, Mounts, PathRecords};
 use crate::{
-    model::{Instance, InstanceKey, LeaseId, Revision, Scope, Selector},
+    model::{Instance, InstanceKey, KeyRange, LeaseId, Revision, Scope, Selector},
     registry::{Change, State},
     wire::etcd::{Event, KeyValue, event::EventType},
 };
 
-/// A key, or the keys from `start` up to `end`. An end of `\0` means no limit.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyRange {
-    pub start: Vec<u8>,
-    pub end: Vec<u8>,
-}
-
+/// The part of a range that lies in mounts.
 impl KeyRange {
-    pub fn new(start: &[u8], end: &[u8]) -> Self {
-        let (start, end) = (start.into(), end.into());
-        Self { start, end }
+    /// Returns true if all keys of the range belong to mounts, so that it can't have stored keys.
+    pub fn is_inside_mount(&self, mounts: &Mounts) -> bool {
+        if self.is_single_key() {
+            return mounts.has_etcd_key(&self.start);
+        }
+        let mut prefixes = mounts.of(Adapter::Etcd).filter_map(Mount::reserved_prefix);
+        prefixes.any(|prefix| self.prefix().starts_with(prefix))
     }
 
-    fn contains(&self, key: &str) -> bool {
-        match self.end.as_slice() {
-            [] => key.as_bytes() == self.start,
-            end => key.as_bytes() >= self.start.as_slice() && (end == [0] || key.as_bytes() < end),
+    /// Returns false if no key of the range can show an instance.
+    pub fn overlaps_mount(&self, mounts: &Mounts) -> bool {
+        if self.is_single_key() {
+            return mounts.has_etcd_key(&self.start);
         }
+        self.mounts(mounts).next().is_some()
     }
 
     /// Returns a function that tests whether a record has a key in this range.
@@ -37,7 +38,7 @@ impl KeyRange {
         let mounts: Vec<_> = self.mounts(mounts).map(|(mount, _)| mount).collect();
         move |record| {
             let mut keys = mounts.iter().filter_map(|mount| mount.path_of(&record.spec));
-            keys.any(|key| self.contains(&key))
+            keys.any(|key| self.contains(key.as_bytes()))
         }
     }
 
@@ -46,7 +47,7 @@ impl KeyRange {
         let common = self.start.iter().zip(&self.end).take_while(|(a, b)| a == b).count();
         let length = match (self.start.get(common), &self.end[common..]) {
             _ if self.end.is_empty() => self.start.len(),
-            _ if self.end == [0] => 0,
+            _ if self.end == Self::UNBOUNDED => 0,
             // The end of a prefix is the prefix with its last byte increased by one.
             (Some(byte), [end]) if byte.checked_add(1) == Some(*end) => common + 1,
             _ => common,
@@ -83,7 +84,7 @@ impl KeyRange {
                 Ok(key) if self.end.is_empty() => [(key.into(), mount.entry(key, records))].into(),
                 _ => mount.entries(records),
             };
-            let entries = entries.into_iter().filter(|(key, _)| self.contains(key));
+            let entries = entries.into_iter().filter(|(key, _)| self.contains(key.as_bytes()));
             keys.extend(entries.map(|(key, entry)| (key, (mount, entry))));
         }
         keys
@@ -101,7 +102,7 @@ impl KeyRange {
         let changes = &all_changes[..count];
         let mut events = Vec::new();
         for (mount, _) in self.mounts(mounts) {
-            let key_of = |record: &Instance| mount.path_of(&record.spec).filter(|key| self.contains(key));
+            let key_of = |record: &Instance| mount.path_of(&record.spec).filter(|key| self.contains(key.as_bytes()));
             // Other records may share a key with the changed ones, and keep it from being deleted.
             let changed = changes
                 .iter()
@@ -215,7 +216,7 @@ pub fn without_value(key: &str, record: &Instance) -> KeyValue {
         mod_revision,
         // Records have no version. This one starts at 1 and grows with each change, though not by 1.
         version: mod_revision - create_revision + 1,
-        value: Vec::new(),
+        value: Bytes::new(),
         lease: record.lease_id().map_or(0, lease_to_etcd),
     }
 }
@@ -254,7 +255,7 @@ mod tests {
         #[test]
         fn every_key_of_a_range_has_its_prefix(start in "[\0a-c]{1,3}", end in "[\0a-c]{0,3}", key in "[\0a-c]{1,4}") {
             let range = KeyRange::new(start.as_bytes(), end.as_bytes());
-            prop_assert!(!range.contains(&key) || key.starts_with(range.prefix()));
+            prop_assert!(!range.contains(key.as_bytes()) || key.starts_with(range.prefix()));
         }
     }
 }

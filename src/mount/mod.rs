@@ -146,6 +146,13 @@ impl Mount {
         key.split('/').count() == self.key_segments().len() && self.selector_below(key).is_some()
     }
 
+    /// Returns the text before the first placeholder of the path, unless it only has slashes. No stored key may start
+    /// with it.
+    fn reserved_prefix(&self) -> Option<&str> {
+        let prefix = self.config.path.split('{').next()?;
+        prefix.contains(|character| character != '/').then_some(prefix)
+    }
+
     /// Returns true if `path` is above the paths of this mount, such as `/services` and `/services/web`.
     pub fn is_ancestor_path(&self, path: &str) -> bool {
         path.split('/').count() < self.segments.len() && self.selector_below(path).is_some()

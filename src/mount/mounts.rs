@@ -42,6 +42,14 @@ impl Mounts {
         self.0.iter().filter(move |mount| mount.adapter() == adapter)
     }
 
+    /// Returns true if a key of etcd's API belongs to a mount. All other keys are stored keys.
+    pub fn has_etcd_key(&self, key: &[u8]) -> bool {
+        self.of(Adapter::Etcd).any(|mount| match mount.reserved_prefix() {
+            Some(prefix) => key.starts_with(prefix.as_bytes()),
+            None => str::from_utf8(key).is_ok_and(|key| mount.matches_key(key)),
+        })
+    }
+
     /// Returns the mount that has `key`. The error names the setting that is missing.
     pub fn find(&self, adapter: Adapter, key: &str) -> Result<&Mount, String> {
         self.of(adapter).find(|mount| mount.matches_key(key)).ok_or_else(|| {

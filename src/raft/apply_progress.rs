@@ -67,6 +67,7 @@ struct GrowthCounters {
     renewals: u64,
     instances: usize,
     dedup_bytes: u64,
+    key_bytes: u64,
 }
 
 impl LogGrowth {
@@ -83,13 +84,14 @@ impl LogGrowth {
         reclaimable_bytes > threshold || self.current.renewals >= SNAPSHOT_AFTER_RENEWALS
     }
 
-    /// Estimates how many bytes of the last snapshot are obsolete: removed instances and expired request ids.
+    /// Estimates how many bytes of the last snapshot are obsolete: removed instances and keys, and expired request ids.
     fn obsolete_bytes(&self) -> u64 {
         let (before, now) = (self.last_snapshot, self.current);
         let removed = before.instances.saturating_sub(now.instances) as u128;
         let instance_bytes = u128::from(self.last_snapshot_bytes) * removed / before.instances.max(1) as u128;
         let request_bytes = before.dedup_bytes.saturating_sub(now.dedup_bytes);
-        request_bytes.saturating_add(u64::try_from(instance_bytes).unwrap_or(u64::MAX))
+        let key_bytes = before.key_bytes.saturating_sub(now.key_bytes);
+        (request_bytes + key_bytes).saturating_add(u64::try_from(instance_bytes).unwrap_or(u64::MAX))
     }
 }
 
@@ -170,11 +172,12 @@ impl ApplyProgress {
         Some(receiver)
     }
 
-    /// Records the next expiry time and the size of the request deduplication table.
+    /// Records the next expiry time, and the sizes of the stored keys and of the request deduplication table.
     pub(super) fn update_from_registry(&self, registry: &mut Registry) {
         let mut growth = self.growth.lock();
         let state = registry.state();
         growth.current.dedup_bytes = state.dedup_bytes();
+        growth.current.key_bytes = state.keys().size_bytes();
         let worth_reclaiming = state.dedup_bytes().max(growth.last_snapshot.dedup_bytes) > RECLAIM_MIN_BYTES;
         // Request ids expire on the same replicated clock as leases, and an idle cluster only advances that clock while
         // a deadline is pending. Report their expiry as a deadline so that they get evicted even when there are no

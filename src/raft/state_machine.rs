@@ -23,7 +23,7 @@ use super::{
 use crate::{
     blocking,
     model::{LogIndex, Term},
-    registry::{ApplyResult, Change, Registry, State},
+    registry::{ApplyResult, Change, KeyChange, Registry, State},
     storage::SnapshotStore,
     watch::Hub,
 };
@@ -57,6 +57,7 @@ struct Batch {
     /// The last entry of the batch, or `None` if the batch is empty.
     last: Option<LogId>,
     changes: Vec<Change>,
+    key_changes: Vec<KeyChange>,
     responses: Vec<(ApplyResponder<TypeConfig>, ApplyResult)>,
 }
 
@@ -93,7 +94,7 @@ impl StateMachine {
         let end = log.read_committed().await?.max(covered).next_index();
         if let Some(Snapshot { meta, snapshot }) = snapshot {
             self.load_snapshot(&meta, snapshot).await?;
-            self.hub.start_history_at(self.registry.state().revision());
+            self.hub.start_history_at(self.registry.state());
         }
         if let Some(covered) = covered {
             self.progress
@@ -152,7 +153,7 @@ impl StateMachine {
                 } else {
                     BATCH_MAX_CHANGES
                 };
-                if batch.changes.len() >= changes_max {
+                if batch.changes.len() + batch.key_changes.len() >= changes_max {
                     self.publish(&mut batch);
                 }
             }
@@ -198,6 +199,7 @@ impl StateMachine {
                 self.progress
                     .record_growth(entry.size_bytes(), entry.entry().renewals.len(), instances);
                 batch.changes.extend(std::mem::take(&mut applied.changes));
+                batch.key_changes.append(&mut applied.key_changes);
             }
             EntryPayload::Membership(membership) => self.membership = StoredMembership::new(Some(id), membership),
         }
@@ -216,7 +218,8 @@ impl StateMachine {
         let batch = std::mem::take(batch);
         let Some(applied) = batch.last else { return };
         let state = self.registry.state().clone();
-        self.hub.publish(state, LogIndex(applied.index()), batch.changes);
+        self.hub
+            .publish(state, LogIndex(applied.index()), batch.changes, &batch.key_changes);
         self.progress.update_from_registry(&mut self.registry);
         for (responder, applied) in batch.responses {
             responder.send(applied);

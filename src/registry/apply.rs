@@ -1,14 +1,17 @@
 //! Applies log entries. Each entry advances the replicated clock, renews leases, expires overdue leases and then runs
 //! its commands, in that order.
 //!
-//! This file implements the commands that change instances and leases. See `settings.rs` for the commands that change
-//! the settings or the format version.
+//! This file implements the commands that change instances and leases. See `txn.rs` for stored keys, and `settings.rs`
+//! for the commands that change the settings or the format version.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use super::{
-    ApplyResult, BatchRegister, Change, Command, CommandReply, Deregister, Entry, InvalidFieldReason, Outcome,
-    Register, RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_heap::ExpiryHeap,
+    ApplyResult, BatchRegister, Change, Command, CommandReply, Deregister, Entry, InvalidFieldReason, KeyChange,
+    Outcome, Register, RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_heap::ExpiryHeap,
     leases::LeaseKeys, requests::DedupIndex,
 };
 use crate::model::{
@@ -16,8 +19,8 @@ use crate::model::{
     limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
-/// The maximum number of instances that one log entry removes because their leases expired. A lease without instances
-/// counts as one instance. At least one overdue lease expires per entry, even if it has more instances than this.
+/// The maximum number of instances and keys that one log entry removes because their leases expired. An empty lease
+/// counts as one. At least one overdue lease expires per entry, even if it has more than this.
 ///
 /// The remaining leases expire in later entries, so that a mass expiry doesn't delay other writes. In benchmarks, a
 /// limit of 1,000 tripled renewal latency. The limit isn't configurable, because nodes with different limits would
@@ -65,6 +68,7 @@ impl Registry {
             dedup_index: &mut self.dedup_index,
             wall_ms: entry.wall_ms,
             changes: Vec::with_capacity(entry.requests.len()),
+            key_changes: Vec::new(),
         };
         applier.expire_leases();
         let replies = entry
@@ -72,12 +76,13 @@ impl Registry {
             .iter()
             .map(|request| applier.apply_request(request))
             .collect();
-        let changes = applier.changes;
+        let (changes, key_changes) = (applier.changes, applier.key_changes);
         self.expiry_heap.compact(&self.state.leases);
         ApplyResult {
             renewals,
             replies,
             changes,
+            key_changes,
             revision: self.state.revision,
         }
     }
@@ -104,6 +109,7 @@ pub(super) struct Applier<'a> {
     /// The leader's wall-clock time, in Unix milliseconds. Only used for the timestamps in records.
     wall_ms: u64,
     changes: Vec<Change>,
+    pub(super) key_changes: Vec<KeyChange>,
 }
 
 /// The validated form of a [`LeaseMode`]: the lease to attach an instance to, if any.
@@ -123,9 +129,12 @@ impl Applier<'_> {
     fn expire_leases(&mut self) {
         let mut budget = REMOVALS_PER_ENTRY;
         while let Some((deadline, id)) = self.expiry_heap.earliest(&self.state.leases) {
-            let removals = self.state.leases.get(id).map_or(0, |lease| lease.instances).max(1);
+            if deadline >= self.state.clock {
+                return;
+            }
+            let removals = self.state.lease_size(id).max(1);
             let is_first = budget == REMOVALS_PER_ENTRY;
-            if deadline >= self.state.clock || (removals > budget && !is_first) {
+            if removals > budget && !is_first {
                 return;
             }
             self.remove_lease(id, RemoveReason::Expired);
@@ -143,10 +152,12 @@ impl Applier<'_> {
             Command::BatchRegister(command) => self.batch_register(command),
             Command::Update(command) => self.update(command),
             Command::Deregister(command) => self.deregister(command),
+            Command::BatchDeregister(commands) => self.batch_deregister(commands),
             Command::GrantLease { lease_id, ttl } => self.grant_lease(*lease_id, *ttl).map(Outcome::Granted),
             Command::RevokeLease { lease_id } => Ok(self.revoke_lease(*lease_id)),
             Command::SetFormat(format) => self.set_format(format),
             Command::ChangeSettings(change) => self.change_settings(change),
+            Command::Txn(txn) => self.txn(txn),
         };
         let revision = self.state.revision;
         let reply = CommandReply { revision, result };
@@ -313,11 +324,37 @@ impl Applier<'_> {
         }
         check_revision(Some(&record), key, command.expected_mod_revision)?;
         self.state.revision = self.next_revision();
-        if let Some(lease_id) = record.lease_id() {
-            self.state.leases.detach(lease_id, key);
-        }
-        self.remove(key, RemoveReason::Deregistered, Some(command.incarnation));
+        self.remove_deregistered(&record, command.incarnation);
         Ok(Outcome::Deregistered { existed: true })
+    }
+
+    fn batch_deregister(&mut self, commands: &[Deregister]) -> Result<Outcome, Rejection> {
+        let mut removals = BTreeMap::new();
+        for command in commands {
+            let (key, record) = (&command.key, self.state.instance(&command.key));
+            let record = record.filter(|record| command.lease_id.is_none_or(|id| record.lease_id() == Some(id)));
+            let record = record.ok_or_else(|| Rejection::InstanceNotFound(key.clone()))?;
+            if command.incarnation.0 > 0 {
+                self.state.check_incarnation(Some(record), key, command.incarnation)?;
+            }
+            check_revision(Some(record), key, command.expected_mod_revision)?;
+            removals.insert(key, (Arc::clone(record), command.incarnation));
+        }
+        let existed = !removals.is_empty();
+        if existed {
+            self.state.revision = self.next_revision();
+        }
+        for (record, incarnation) in removals.values() {
+            self.remove_deregistered(record, *incarnation);
+        }
+        Ok(Outcome::Deregistered { existed })
+    }
+
+    fn remove_deregistered(&mut self, record: &Instance, incarnation: Incarnation) {
+        if let Some(lease_id) = record.lease_id() {
+            self.state.leases.detach(lease_id, record.key());
+        }
+        self.remove(record.key(), RemoveReason::Deregistered, Some(incarnation));
     }
 
     /// Handles a Deregister for an instance that was already removed because its lease expired or was revoked. Updates
@@ -450,14 +487,15 @@ impl Applier<'_> {
         });
     }
 
-    /// Removes a lease and its instances, in key order and in one revision. Returns the number of instances, or `None`
-    /// if the lease doesn't exist.
+    /// Removes a lease, its instances and its stored keys, in key order and in one revision. Returns the number of
+    /// instances, or `None` if the lease doesn't exist.
     fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
         let keys = self.state.leases.remove(id)?;
         self.state.revision = self.next_revision();
         for key in keys.to_vec() {
             self.remove(&key, reason, None);
         }
+        self.delete_keys_of_lease(id);
         Some(keys.len())
     }
 }
@@ -493,6 +531,12 @@ impl State {
     }
 
     fn resolve_shared_lease(&self, lease_id: LeaseId) -> Result<TargetLease, Rejection> {
+        let ttl = self.shared_lease_ttl(lease_id)?;
+        Ok(TargetLease::Shared { lease_id, ttl })
+    }
+
+    /// Returns the TTL of a lease. Rejects a lease that doesn't exist or isn't shared.
+    pub(super) fn shared_lease_ttl(&self, lease_id: LeaseId) -> Result<Ttl, Rejection> {
         let ttl = self.leases.get(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?.ttl;
         if self.is_dedicated_lease(lease_id) {
             return Err(Rejection::invalid_field(
@@ -500,7 +544,21 @@ impl State {
                 InvalidFieldReason::LeaseNotShared(lease_id),
             ));
         }
-        Ok(TargetLease::Shared { lease_id, ttl })
+        Ok(ttl)
+    }
+
+    /// Returns the number of instances and stored keys that are attached to a lease.
+    pub(super) fn lease_size(&self, id: LeaseId) -> u32 {
+        self.leases.get(id).map_or(0, |lease| lease.instances) + self.keys.count_of_lease(id)
+    }
+
+    /// Checks that `added` more instances or keys can be attached to a lease.
+    pub(super) fn check_lease_capacity(&self, id: LeaseId, added: usize) -> Result<(), Rejection> {
+        let (lease_id, limit) = (Some(id), self.settings.max_instances_per_lease);
+        if added > 0 && u64::from(self.lease_size(id)) + added as u64 > limit {
+            return Err(Rejection::TooManyInstances { lease_id, limit });
+        }
+        Ok(())
     }
 
     fn is_dedicated_lease(&self, lease_id: LeaseId) -> bool {
@@ -535,15 +593,8 @@ impl State {
                 if frees_lease { Ok(()) } else { self.check_lease_limit() }
             }
             TargetLease::Shared { lease_id, .. } => {
-                let attached_count = self.leases.keys(lease_id).map_or(0, LeaseKeys::len) as usize;
                 let unattached = records().filter(|record| record.and_then(Instance::lease_id) != Some(lease_id));
-                let added_count = unattached.count();
-                let limit = self.settings.max_instances_per_lease;
-                if added_count > 0 && (attached_count + added_count) as u64 > limit {
-                    let lease_id = Some(lease_id);
-                    return Err(Rejection::TooManyInstances { lease_id, limit });
-                }
-                Ok(())
+                self.check_lease_capacity(lease_id, unattached.count())
             }
         }
     }

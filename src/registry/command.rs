@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Format, Rejection, Settings, SettingsChange};
+use super::{Format, KeyChange, Rejection, Settings, SettingsChange, Txn};
 use crate::model::{
     Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, RequestId, Revision,
     Status, Ttl,
@@ -57,25 +57,34 @@ pub enum Command {
     Update(Update),
     /// Removes an instance. It isn't an error if the instance doesn't exist.
     Deregister(Deregister),
+    /// Removes instances in one revision, or none if one of them is missing or fails a condition.
+    BatchDeregister(Vec<Deregister>),
     /// Creates a shared lease, or renews the existing one if it has the same TTL.
     GrantLease {
         /// The id that the caller chose, or `None` to assign the next id in sequence.
         lease_id: Option<LeaseId>,
         ttl: Ttl,
     },
-    /// Revokes a lease and removes its instances. It isn't an error if the lease doesn't exist.
+    /// Revokes a lease and removes its instances and keys. It isn't an error if the lease doesn't exist.
     RevokeLease { lease_id: LeaseId },
     /// Upgrades the cluster's log and snapshot format. Does nothing if a newer format is in use.
     SetFormat(Format),
     /// Changes replicated settings.
     ChangeSettings(SettingsChange),
+    /// Compares and writes stored keys.
+    Txn(Txn),
 }
 
 impl Command {
     pub fn adds_data(&self) -> bool {
         match self {
             Self::Register(_) | Self::BatchRegister(_) | Self::Update(_) | Self::GrantLease { .. } => true,
-            Self::Deregister(_) | Self::RevokeLease { .. } | Self::SetFormat(_) | Self::ChangeSettings(_) => false,
+            Self::Txn(txn) => txn.has_put(),
+            Self::Deregister(_)
+            | Self::BatchDeregister(_)
+            | Self::RevokeLease { .. }
+            | Self::SetFormat(_)
+            | Self::ChangeSettings(_) => false,
         }
     }
 }
@@ -131,6 +140,8 @@ pub struct ApplyResult {
     pub replies: Vec<CommandReply>,
     /// The changes ordered by (revision, key).
     pub changes: Vec<Change>,
+    /// The changes to stored keys, in the order in which they were made.
+    pub key_changes: Vec<KeyChange>,
     /// The registry's revision after the entry.
     pub revision: Revision,
 }
@@ -187,6 +198,12 @@ pub enum Outcome {
     },
     /// The complete settings after the change.
     SettingsChanged(Settings),
+    Txn {
+        /// True if all comparisons held.
+        succeeded: bool,
+        /// The number of deleted keys, for each write of the branch that ran.
+        deleted: Vec<u32>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

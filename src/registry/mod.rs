@@ -1,8 +1,8 @@
 //! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
-//! The state is in memory: instances, leases, tombstones, outcomes of recent requests, counts by service and namespace,
-//! the revision and lease time. *Lease time* is the replicated clock that decides expiry. Each entry advances it to the
-//! entry's timestamp, which comes from the leader's lease clock.
+//! The state is in memory: instances, stored keys, leases, tombstones, outcomes of recent requests, counts by service
+//! and namespace, the revision and lease time. *Lease time* is the replicated clock that decides expiry. Each entry
+//! advances it to the entry's timestamp, which comes from the leader's lease clock.
 //!
 //! Invariants:
 //!
@@ -11,8 +11,9 @@
 //! - `apply` can't fail. A command may be rejected, in which case it has no effect.
 //! - Each command that changes something creates one revision. A no-op creates no revision and is invisible to
 //!   watchers.
-//! - Expiring or revoking a lease removes all of its instances in one revision, in key order.
+//! - Expiring or revoking a lease removes all of its instances and keys in one revision, in key order.
 //! - Each instance's lease exists, and a dedicated lease (`own_lease`) has exactly one instance.
+//! - Each stored key's lease exists, and is shared.
 //!
 //! This module does no I/O, blocking or logging, and is independent of Raft, gRPC and the wire encoding. Callers must
 //! validate individual fields and fill in the default lease and instance id beforehand.
@@ -25,6 +26,7 @@ pub(crate) mod fixture;
 #[cfg(test)]
 #[path = "../../tests/registry/support/invariants.rs"]
 pub(crate) mod invariants;
+mod keys;
 mod lease_map;
 mod leases;
 mod query;
@@ -36,15 +38,18 @@ mod sort_key;
 mod state;
 mod summary;
 mod tombstones;
+mod txn;
 
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;
+pub use keys::{KeyChange, Keys};
 pub use rejection::{InvalidFieldReason, Rejection};
 pub use requests::{CachedOutcome, DedupEntry};
 pub use settings::{Format, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceSummary};
+pub use txn::{Compare, CompareTarget, EXAMINED_KEYS_MAX, KeyWrite, PutKey, Relation, Txn};
 
 #[cfg(test)]
 mod tests {
@@ -56,5 +61,6 @@ mod tests {
     fn limits_of_format_1_are_unchanged() {
         assert_eq!(tombstones::MAX_TOMBSTONE_REMOVALS_PER_ENTRY, 1_000);
         assert_eq!(requests::CACHED_RECORDS_MAX_BYTES, 64 << 20);
+        assert_eq!(EXAMINED_KEYS_MAX, 100_000);
     }
 }

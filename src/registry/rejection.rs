@@ -3,7 +3,7 @@
 //! Rejections are stored to deduplicate retries, so they are part of the replicated state. They hold structured data
 //! rather than message strings, so that rewording an error in a new release can't make nodes diverge.
 
-use super::requests::DEDUP_RETENTION;
+use super::{EXAMINED_KEYS_MAX, requests::DEDUP_RETENTION};
 use crate::model::{
     Incarnation, InstanceKey, LeaseId, Revision, Ttl,
     limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX},
@@ -32,7 +32,7 @@ pub enum Rejection {
         /// The record's incarnation. If the record was removed, this is the highest incarnation that is rejected.
         current: Incarnation,
     },
-    #[error("too many instances for {}: the limit is {limit}", describe_scope(*lease_id))]
+    #[error("too many {}: the limit is {limit}", describe_scope(*lease_id))]
     TooManyInstances {
         /// The lease that is at its limit, or `None` for the cluster-wide limit.
         lease_id: Option<LeaseId>,
@@ -84,8 +84,17 @@ pub enum InvalidFieldReason {
     AboveFormatMax(u64),
     #[error("must be 0 (auto) or at least {0}, the log format version in use; downgrades are not supported")]
     BelowFormatInUse(u64),
+    #[error("must exist, because the put keeps its value or lease")]
+    KeyNotFound,
+    #[error("would make the stored keys larger than the max_key_bytes setting ({0})")]
+    KeyQuotaExceeded(u64),
+    #[error("would compare or delete more than {EXAMINED_KEYS_MAX} keys; use smaller ranges")]
+    TooManyKeysExamined,
 }
 
 fn describe_scope(lease_id: Option<LeaseId>) -> String {
-    lease_id.map_or_else(|| "the cluster".to_owned(), |id| format!("lease {id}"))
+    match lease_id {
+        Some(id) => format!("instances and keys for lease {id}"),
+        None => "instances for the cluster".to_owned(),
+    }
 }

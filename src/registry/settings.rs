@@ -11,12 +11,15 @@ use crate::model::limits;
 pub struct Settings {
     pub max_instances: u64,
     pub max_leases: u64,
+    /// The maximum number of instances and stored keys that share a lease.
     pub max_instances_per_lease: u64,
     pub max_tombstones: u64,
     /// The highest format version that the cluster may upgrade to, or 0 for the highest one that all members support.
     pub format_max: u32,
     /// The capacity of the deduplication table.
     pub max_remembered_requests: u64,
+    /// The maximum total size of the stored keys.
+    pub max_key_bytes: u64,
 }
 
 impl Default for Settings {
@@ -28,6 +31,7 @@ impl Default for Settings {
             max_tombstones: limits::TOMBSTONES_MAX_DEFAULT,
             format_max: 0,
             max_remembered_requests: limits::REMEMBERED_REQUESTS_MAX_DEFAULT,
+            max_key_bytes: limits::KEY_BYTES_MAX_DEFAULT,
         }
     }
 }
@@ -41,6 +45,7 @@ pub struct SettingsChange {
     pub max_tombstones: Option<u64>,
     pub format_max: Option<u32>,
     pub max_remembered_requests: Option<u64>,
+    pub max_key_bytes: Option<u64>,
 }
 
 impl SettingsChange {
@@ -53,6 +58,7 @@ impl SettingsChange {
             max_tombstones,
             format_max,
             max_remembered_requests,
+            max_key_bytes,
         } = *self;
         Settings {
             max_instances: max_instances.unwrap_or(before.max_instances),
@@ -61,6 +67,7 @@ impl SettingsChange {
             max_tombstones: max_tombstones.unwrap_or(before.max_tombstones),
             format_max: format_max.unwrap_or(before.format_max),
             max_remembered_requests: max_remembered_requests.unwrap_or(before.max_remembered_requests),
+            max_key_bytes: max_key_bytes.unwrap_or(before.max_key_bytes),
         }
     }
 }
@@ -110,8 +117,9 @@ impl Applier<'_> {
     pub(super) fn change_settings(&mut self, change: &SettingsChange) -> Result<Outcome, Rejection> {
         let state = &*self.state;
         let largest_lease = || {
-            let instances = state.leases.iter_after(None).map(|(_, _, lease)| lease.instances);
-            instances.max().unwrap_or_default() as usize
+            let leases = state.leases.iter_after(None);
+            let sizes = leases.map(|(id, _, lease)| lease.instances + state.keys.count_of_lease(id));
+            sizes.max().unwrap_or_default().into()
         };
         let SettingsChange {
             max_instances,
@@ -120,11 +128,13 @@ impl Applier<'_> {
             max_tombstones,
             format_max,
             max_remembered_requests: _,
+            max_key_bytes,
         } = *change;
-        check_limit("max_instances", max_instances, || state.instance_count())?;
-        check_limit("max_leases", max_leases, || state.lease_count())?;
+        check_limit("max_instances", max_instances, || state.instance_count() as u64)?;
+        check_limit("max_leases", max_leases, || state.lease_count() as u64)?;
         check_limit("max_instances_per_lease", max_instances_per_lease, largest_lease)?;
-        check_limit("max_tombstones", max_tombstones, || state.tombstones.len())?;
+        check_limit("max_tombstones", max_tombstones, || state.tombstones.len() as u64)?;
+        check_limit("max_key_bytes", max_key_bytes, || state.keys.size_bytes())?;
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
             let reason = InvalidFieldReason::BelowFormatInUse(format.into());
@@ -140,9 +150,9 @@ impl Applier<'_> {
 }
 
 /// Rejects a limit below the current usage.
-fn check_limit(field: &str, limit: Option<u64>, count: impl FnOnce() -> usize) -> Result<(), Rejection> {
+fn check_limit(field: &str, limit: Option<u64>, count: impl FnOnce() -> u64) -> Result<(), Rejection> {
     let Some(limit) = limit else { return Ok(()) };
-    let count = count() as u64;
+    let count = count();
     if count > limit {
         let reason = InvalidFieldReason::BelowCurrentUsage(count);
         return Err(Rejection::invalid_field(format!("settings.{field}"), reason));

@@ -1,9 +1,9 @@
 //! Converts a state to a sequence of snapshot items and back.
 //!
 //! The order is canonical: the format (omitted for format 1), the counters and settings, leases by id, instances by
-//! key, tombstones by key, deduplication entries oldest first. Equal states have equal sequences, so nodes can compare
-//! their states by hash. Everything that can be derived from the items is left out: summaries, the instances of each
-//! lease, and the heap of deadlines.
+//! key, tombstones by key, stored keys in ascending order, deduplication entries oldest first. Equal states have equal
+//! sequences, so nodes can compare their states by hash. Everything that can be derived from the items is left out:
+//! summaries, the instances and keys of each lease, and the heap of deadlines.
 //!
 //! Snapshots are read from disk or received from other nodes, so they may be corrupt. Restoring validates the items and
 //! rejects any that violate the state machine's invariants.
@@ -11,11 +11,11 @@
 use std::{iter, sync::Arc};
 
 use super::{
-    CachedOutcome, DedupEntry, Format, Settings, State,
+    CachedOutcome, DedupEntry, Format, KeyChange, Settings, State,
     leases::{Lease, LeaseKeys, Leases},
     tombstones::{self, Tombstone},
 };
-use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, Ttl};
+use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, StoredKey, Ttl};
 
 /// A snapshot whose items contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,6 +70,7 @@ pub enum SnapshotItem {
         incarnation: Incarnation,
         expires_at: LeaseTime,
     },
+    Key(Arc<StoredKey>),
     Request(DedupEntry),
 }
 
@@ -101,6 +102,7 @@ impl State {
                 .chain(self.leases.iter_after(None).map(lease))
                 .chain(self.instances.values().cloned().map(SnapshotItem::Instance))
                 .chain(self.tombstones.iter().map(tombstone))
+                .chain(self.keys.iter().cloned().map(SnapshotItem::Key))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
         )
     }
@@ -199,6 +201,7 @@ struct StateBuilder {
     leases: Vec<PendingLease>,
     last_instance_key: Option<InstanceKey>,
     last_tombstone_key: Option<InstanceKey>,
+    last_stored_key: Option<Arc<[u8]>>,
     request_ids: Vec<u128>,
 }
 
@@ -206,6 +209,11 @@ impl StateBuilder {
     fn add(&mut self, item: SnapshotItem) -> ValidationResult {
         let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
         ensure!(in_order, "contents are out of order: request ids must come last");
+        let in_order = self.state.keys.count() == 0 || matches!(item, SnapshotItem::Key(_) | SnapshotItem::Request(_));
+        ensure!(
+            in_order,
+            "contents are out of order: only request ids may follow stored keys"
+        );
         match item {
             SnapshotItem::Format(_) => bail!("the log format version must come before the snapshot header"),
             SnapshotItem::State { .. } => bail!("duplicate snapshot header"),
@@ -221,6 +229,7 @@ impl StateBuilder {
                 incarnation,
                 expires_at,
             } => self.add_tombstone(key, incarnation, expires_at),
+            SnapshotItem::Key(stored) => self.add_key(stored),
             SnapshotItem::Request(request) => self.add_request(request),
         }
     }
@@ -309,6 +318,34 @@ impl StateBuilder {
             "more than {limit} tombstones"
         );
         self.last_tombstone_key = Some(key);
+        Ok(())
+    }
+
+    fn add_key(&mut self, stored: Arc<StoredKey>) -> ValidationResult {
+        let key = stored.key.escape_ascii();
+        let in_order = self.last_stored_key.as_ref().is_none_or(|last| *last < stored.key);
+        ensure!(in_order, "stored key {key} is out of order");
+        let (create_revision, revision) = (stored.create_revision, stored.mod_revision);
+        let is_valid = [Revision(1), create_revision, revision, self.state.revision].is_sorted()
+            && (1..=revision.0 - create_revision.0 + 1).contains(&stored.version);
+        ensure!(is_valid, "stored key {key} has invalid revisions or an invalid version");
+        if let Some(id) = stored.lease_id {
+            let keys = self.find_lease(id).and_then(|lease| lease.keys.as_ref());
+            let is_shared = keys.is_some_and(|keys| !keys.is_dedicated());
+            ensure!(
+                is_shared,
+                "stored key {key} refers to lease {id}, which isn't a shared lease"
+            );
+        }
+        self.last_stored_key = Some(Arc::clone(&stored.key));
+        self.state.keys.apply(&KeyChange {
+            revision,
+            before: None,
+            after: Some(stored),
+        });
+        let limit = self.state.settings.max_key_bytes;
+        let fits = self.state.keys.size_bytes() <= limit;
+        ensure!(fits, "the stored keys have more than {limit} bytes");
         Ok(())
     }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{Format, Settings, leases::Leases, requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones};
+use super::{
+    Format, Keys, Settings, leases::Leases, requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones,
+};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
@@ -18,6 +20,7 @@ pub struct State {
     pub(super) format: Format,
     pub(super) settings: Settings,
     pub(super) instances: OrdMap<InstanceKey, Arc<Instance>>,
+    pub(super) keys: Keys,
     pub(super) leases: Leases,
     pub(super) tombstones: Tombstones,
     pub(super) requests: DedupTable,
@@ -44,6 +47,10 @@ impl State {
 
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    pub fn keys(&self) -> &Keys {
+        &self.keys
     }
 
     pub fn instance_count(&self) -> usize {
@@ -100,10 +107,11 @@ impl State {
         replaced_bytes.min(self.record_bytes)
     }
 
-    /// Drops the tombstones and the deduplication table, which list requests don't need.
+    /// Drops the stored keys, the tombstones and the deduplication table, which list requests don't need.
     #[must_use]
     pub fn trim_for_listing(self) -> Self {
         Self {
+            keys: Keys::default(),
             tombstones: Tombstones::default(),
             requests: DedupTable::default(),
             ..self

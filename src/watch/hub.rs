@@ -14,14 +14,14 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 use super::{
-    Delivery, ResetReason, Start, WatchError, filter,
+    Delivery, KeyHistory, ResetReason, Start, WatchError, filter,
     group::{ChangeRef, ResumePoint, WatcherGroup, WatcherId, WatcherState, key_hash},
     history::{Entry, History, HistoryRange, Offset},
     index::{GroupId, GroupIndex},
 };
 use crate::{
     model::{InstanceKey, LogIndex, Revision, Selector, limits},
-    registry::{Change, State},
+    registry::{Change, KeyChange, State},
 };
 
 /// The limits on a node's history and watches. Sizes refer to encoded records.
@@ -90,6 +90,10 @@ pub struct Hub {
     /// without the lock.
     inner: Mutex<Inner>,
     applied_tx: tokio::sync::watch::Sender<LogIndex>,
+    /// Written before `view`, so that it has all changes up to the published revision.
+    key_history: ArcSwap<KeyHistory>,
+    /// Signals changes of `key_history`, once `view` has them too.
+    keys_changed_tx: tokio::sync::watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -113,23 +117,33 @@ impl Hub {
 
     /// Publishes a state, and wakes the affected watchers that are waiting in [`Watch::next`].
     ///
-    /// `changes` must be all changes since the last published state, in revision order.
-    pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>) {
+    /// `changes` and `key_changes` must be all changes since the last published state, in revision order.
+    pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>, key_changes: &[KeyChange]) {
+        if !key_changes.is_empty() {
+            let mut history = KeyHistory::clone(&self.key_history.load());
+            history.append(state.keys(), key_changes, &self.limits);
+            self.key_history.store(Arc::new(history));
+        }
         let mut inner = self.inner.lock();
         let start = inner.history.end;
         inner.history.append(changes.into_iter().map(Entry::from));
         let to_wake = inner.index_changes(start, None, &self.limits);
         self.finish_publish(inner, View { state, applied }, to_wake);
+        if !key_changes.is_empty() {
+            self.keys_changed_tx.send_replace(());
+        }
     }
 
-    /// Starts the history at the revision of a restored snapshot. Must be called before anything is published.
-    pub fn start_history_at(&self, revision: Revision) {
-        self.inner.lock().history.compact_all(revision);
+    /// Starts the histories at a restored snapshot. Must be called before anything is published.
+    pub fn start_history_at(&self, state: &State) {
+        self.inner.lock().history.compact_all(state.revision());
+        self.key_history.store(Arc::new(KeyHistory::starting_at(state)));
     }
 
     /// Publishes the state from an installed snapshot. Clears the history, and delivers the diff from the previous
     /// state to open watches in a single batch.
     pub fn replace(&self, state: State, applied: LogIndex) {
+        self.key_history.store(Arc::new(KeyHistory::starting_at(&state)));
         let previous = self.view();
         let mut diff = Vec::new();
         let mut inner = self.inner.lock();
@@ -147,6 +161,7 @@ impl Hub {
         let groups = inner.groups.iter();
         let to_wake = groups.map(|(_, group)| Arc::clone(&group.notify)).collect();
         self.finish_publish(inner, View { state, applied }, to_wake);
+        self.keys_changed_tx.send_replace(());
     }
 
     fn finish_publish(&self, mut inner: MutexGuard<'_, Inner>, view: View, to_wake: Vec<Arc<Notify>>) {
@@ -173,6 +188,23 @@ impl Hub {
         let mut rx = self.applied_tx.subscribe();
         let result = rx.wait_for(|applied| *applied >= index).await;
         drop(result.expect("the channel should stay open while `self` holds its sender"));
+    }
+
+    /// Waits until `revision` is visible to readers. Cancel-safe.
+    pub async fn wait_revision(&self, revision: Revision) {
+        let mut rx = self.applied_tx.subscribe();
+        let result = rx.wait_for(|_| self.revision() >= revision).await;
+        drop(result.expect("the channel should stay open while `self` holds its sender"));
+    }
+
+    /// Returns the history of the stored keys. It has all changes up to any revision that was read before this call.
+    pub fn key_history(&self) -> Arc<KeyHistory> {
+        self.key_history.load_full()
+    }
+
+    /// Returns a receiver that is notified when stored keys have changed.
+    pub fn subscribe_to_keys(&self) -> tokio::sync::watch::Receiver<()> {
+        self.keys_changed_tx.subscribe()
     }
 
     /// Opens a watch. Fails if the node has reached its limit of watches, or hasn't reached the start revision.
@@ -559,7 +591,7 @@ mod tests {
         });
         let publish = |revisions: std::ops::Range<u64>| {
             let changes = revisions.map(|revision| put(revision, "web", "a", "z1")).collect();
-            hub.publish(State::default(), LogIndex(0), changes);
+            hub.publish(State::default(), LogIndex(0), changes, &[]);
         };
         publish(1..1_001);
         let range = hub.inner.lock().history.since(Revision(0)).unwrap();

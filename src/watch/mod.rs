@@ -15,6 +15,8 @@
 //! * Resets don't loop. If the history is compacted again while a snapshot is being sent, the watcher receives a diff
 //!   between the snapshot and the current state.
 //!
+//! Stored keys have a [`KeyHistory`] of their own. Their watchers keep nothing but a position in it.
+//!
 //! This module has no tasks and no timers, and depends on neither gRPC nor Raft.
 
 mod delivery;
@@ -25,6 +27,8 @@ mod group;
 mod history;
 mod hub;
 mod index;
+mod key_history;
 
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, WatchChange, WatchError};
 pub use hub::{Hub, HubLimits, HubStats, View, Watch};
+pub use key_history::{KeyCursor, KeyHistory};

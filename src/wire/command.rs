@@ -125,7 +125,7 @@ impl WriteRequest {
             Self::GrantLease(request) => &mut request.request_id,
             Self::RevokeLease(request) => &mut request.request_id,
             Self::ChangeSettings(request) => &mut request.request_id,
-            Self::SetFormat(_) => return String::new(),
+            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Txn(_) => return String::new(),
         })
     }
 
@@ -145,6 +145,11 @@ impl Validator {
             WriteRequest::BatchRegister(request) => self.batch_register(request).map(Command::BatchRegister),
             WriteRequest::Update(request) => self.update(request).map(Command::Update),
             WriteRequest::Deregister(request) => self.deregister(request).map(Command::Deregister),
+            WriteRequest::BatchDeregister(internal::BatchDeregister { instances }) => {
+                let deregister = |validator: &mut Self, _: &Path<'_>, request| validator.deregister(request);
+                let commands = self.list(&Path::Root.field("instances"), instances, BATCH_SIZE_MAX, deregister);
+                commands.map(Command::BatchDeregister)
+            }
             WriteRequest::GrantLease(request) => self.grant_lease(&request),
             WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
                 lease_id,
@@ -162,6 +167,7 @@ impl Validator {
                 Some(Command::ChangeSettings(self.settings_change(&path, settings)))
             }
             WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
+            WriteRequest::Txn(txn) => self.txn(txn).map(Command::Txn),
         }
     }
 
@@ -384,6 +390,10 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
         }),
         Ok(Outcome::FormatSet { format }) => Proto::Format(*format),
         Ok(Outcome::SettingsChanged(settings)) => Proto::Settings(settings_to_proto(settings)),
+        Ok(Outcome::Txn { succeeded, deleted }) => Proto::Txn(internal::TxnResult {
+            succeeded: *succeeded,
+            deleted: deleted.clone(),
+        }),
         Err(rejection) => Proto::Rejection(rejection_to_proto(rejection)),
     };
     internal::CommandReply {
@@ -433,6 +443,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             // The reply includes every setting, so all of the defaults are overwritten.
             Ok(Outcome::SettingsChanged(settings.applied_to(&Settings::default())))
         }
+        Proto::Txn(internal::TxnResult { succeeded, deleted }) => Ok(Outcome::Txn { succeeded, deleted }),
         Proto::Rejection(rejection) => Err(rejection_from_proto(rejection)?),
     };
     let revision = Revision(revision);

@@ -12,6 +12,7 @@
 //! | [`codec`] | the server's gRPC codec |
 //! | [`page_token`] | opaque page tokens |
 //! | [`command`], `rejection` | validation and encoding of writes; encoding of their outcomes |
+//! | [`txn`] | validation of transactions; stored keys |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`] | replicated settings |
 //! | [`json`], [`text`] | JSON, and the values of options and URL parameters |
@@ -37,6 +38,7 @@ pub mod settings;
 pub mod snapshot;
 pub mod text;
 pub mod time;
+pub mod txn;
 
 use std::sync::LazyLock;
 
@@ -65,11 +67,11 @@ mod generated {
     pub mod internal {
         include!(concat!(env!("OUT_DIR"), "/internal/roster.internal.v1.rs"));
     }
-    /// The messages and the server stubs of etcd's API.
+    /// The messages and the stubs of etcd's API.
     pub mod etcd {
         include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
     }
-    /// The messages and the server stub of xDS.
+    /// The messages and the stubs of xDS.
     pub mod xds {
         include!(concat!(env!("OUT_DIR"), "/envoy.service.discovery.v3.rs"));
     }

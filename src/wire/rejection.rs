@@ -90,6 +90,9 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
         InvalidFieldReason::BelowCurrentUsage(number) => (Problem::BelowCurrentNumber, number),
         InvalidFieldReason::AboveFormatMax(max) => (Problem::AboveFormatMax, max),
         InvalidFieldReason::BelowFormatInUse(format) => (Problem::BelowFormatInUse, format),
+        InvalidFieldReason::KeyNotFound => (Problem::KeyNotFound, 0),
+        InvalidFieldReason::KeyQuotaExceeded(limit) => (Problem::KeyQuotaExceeded, limit),
+        InvalidFieldReason::TooManyKeysExamined => (Problem::TooManyKeysExamined, 0),
     }
 }
 
@@ -106,6 +109,9 @@ fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReaso
         Ok(Problem::BelowCurrentNumber) => InvalidFieldReason::BelowCurrentUsage(value),
         Ok(Problem::AboveFormatMax) => InvalidFieldReason::AboveFormatMax(value),
         Ok(Problem::BelowFormatInUse) => InvalidFieldReason::BelowFormatInUse(value),
+        Ok(Problem::KeyNotFound) => InvalidFieldReason::KeyNotFound,
+        Ok(Problem::KeyQuotaExceeded) => InvalidFieldReason::KeyQuotaExceeded(value),
+        Ok(Problem::TooManyKeysExamined) => InvalidFieldReason::TooManyKeysExamined,
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })
 }

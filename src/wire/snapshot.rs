@@ -23,9 +23,10 @@ use super::{
     instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     settings::{format_from_proto, format_to_proto},
+    txn::{stored_key_from_proto, stored_key_to_proto},
 };
 use crate::{
-    model::{Incarnation, LeaseId, LeaseTime, Revision},
+    model::{Incarnation, LeaseId, LeaseTime, Revision, limits::KEY_BYTES_MAX_DEFAULT},
     registry::{Settings, SnapshotItem, State},
 };
 
@@ -62,6 +63,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
                     max_tombstones,
                     format_max,
                     max_remembered_requests,
+                    max_key_bytes,
                 },
         } => Item::State(internal::StateItem {
             revision: revision.0,
@@ -73,6 +75,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             max_tombstones: *max_tombstones,
             format_max: *format_max,
             max_remembered_requests: *max_remembered_requests,
+            max_key_bytes: Some(*max_key_bytes).filter(|limit| *limit != KEY_BYTES_MAX_DEFAULT),
         }),
         SnapshotItem::Lease {
             lease_id,
@@ -97,6 +100,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             incarnation: incarnation.0,
             until_ns: expires_at.0,
         }),
+        SnapshotItem::Key(stored) => Item::Key(stored_key_to_proto(stored)),
         SnapshotItem::Request(request) => Item::Request(dedup_entry_to_proto(request)),
     };
     internal::SnapshotItem { item: Some(item) }
@@ -117,6 +121,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             max_tombstones,
             format_max,
             max_remembered_requests,
+            max_key_bytes,
         })) => SnapshotItem::State {
             revision: Revision(revision),
             clock: LeaseTime(clock_ns),
@@ -128,6 +133,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
                 max_tombstones,
                 format_max,
                 max_remembered_requests,
+                max_key_bytes: max_key_bytes.unwrap_or(KEY_BYTES_MAX_DEFAULT),
             },
         },
         Some(Item::Lease(internal::LeaseItem {
@@ -154,6 +160,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             incarnation: Incarnation(incarnation),
             expires_at: LeaseTime(until_ns),
         },
+        Some(Item::Key(item)) => SnapshotItem::Key(stored_key_from_proto(item)),
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)

@@ -12,7 +12,7 @@ use roster::{
     model::{
         ClusterId, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime,
         LogIndex, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, RequestId, Revision, Scope,
-        Selector, ServiceName, Status, Ttl,
+        Selector, ServiceName, Status, StoredKey, Ttl,
     },
     registry::{
         CachedOutcome, Command, CommandReply, DedupEntry, Format, InvalidFieldReason, Outcome, RegisterEffect,
@@ -136,7 +136,7 @@ fn format() -> impl Strategy<Value = Format> {
 fn settings_change() -> impl Strategy<Value = SettingsChange> {
     let limit = || option::of(non_negative_int64().prop_map(|limit| limit.max(1)));
     let limits = (limit(), limit(), limit(), limit(), limit());
-    (limits, option::of(any::<u32>())).prop_map(|(limits, format_max)| {
+    (limits, option::of(any::<u32>()), limit()).prop_map(|(limits, format_max, max_key_bytes)| {
         let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;
         SettingsChange {
             max_instances,
@@ -145,6 +145,7 @@ fn settings_change() -> impl Strategy<Value = SettingsChange> {
             max_tombstones,
             format_max,
             max_remembered_requests,
+            max_key_bytes,
         }
     })
 }
@@ -168,6 +169,20 @@ fn register() -> impl Strategy<Value = (Write, InstanceSpec)> {
     })
 }
 
+fn stored_key() -> impl Strategy<Value = Arc<StoredKey>> {
+    let fields = (any::<[Vec<u8>; 2]>(), option::of(lease_id()), any::<[u64; 3]>());
+    fields.prop_map(|([key, value], lease_id, [create_revision, mod_revision, version])| {
+        Arc::new(StoredKey {
+            key: key.into(),
+            value: value.into(),
+            lease_id,
+            create_revision: Revision(create_revision),
+            mod_revision: Revision(mod_revision),
+            version,
+        })
+    })
+}
+
 fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
     prop_oneof![
         format().prop_map(SnapshotItem::Format),
@@ -188,6 +203,7 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
             }
         }),
         record().prop_map(SnapshotItem::Instance),
+        stored_key().prop_map(SnapshotItem::Key),
         (key(), any::<u64>(), any::<u64>()).prop_map(|(key, incarnation, until)| SnapshotItem::Tombstone {
             key,
             incarnation: Incarnation(incarnation),
@@ -241,6 +257,8 @@ fn invalid_field_reason() -> impl Strategy<Value = InvalidFieldReason> {
             InvalidFieldReason::LeaseIdReserved,
             InvalidFieldReason::BatchWithOwnLease,
             InvalidFieldReason::DuplicateKey,
+            InvalidFieldReason::KeyNotFound,
+            InvalidFieldReason::TooManyKeysExamined,
         ]),
         lease_id().prop_map(InvalidFieldReason::LeaseNotShared),
         any::<u64>().prop_map(InvalidFieldReason::TooManyTags),
@@ -249,6 +267,7 @@ fn invalid_field_reason() -> impl Strategy<Value = InvalidFieldReason> {
         any::<u64>().prop_map(InvalidFieldReason::BelowCurrentUsage),
         any::<u64>().prop_map(InvalidFieldReason::AboveFormatMax),
         any::<u64>().prop_map(InvalidFieldReason::BelowFormatInUse),
+        any::<u64>().prop_map(InvalidFieldReason::KeyQuotaExceeded),
     ]
 }
 
@@ -282,6 +301,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         (any::<bool>(), any::<u32>()).prop_map(|(existed, removed)| Outcome::Revoked { existed, removed }),
         any::<u32>().prop_map(|format| Outcome::FormatSet { format }),
         settings().prop_map(Outcome::SettingsChanged),
+        any::<(bool, Vec<u32>)>().prop_map(|(succeeded, deleted)| Outcome::Txn { succeeded, deleted }),
     ]
 }
 

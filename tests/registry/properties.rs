@@ -99,6 +99,7 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
             .all(|change| change.before.is_some() || change.after.is_some())
     );
     let changed: BTreeSet<Revision> = sort_keys.into_iter().map(|(revision, _)| revision).collect();
+    let keys_changed: BTreeSet<Revision> = applied.key_changes.iter().map(|change| change.revision).collect();
     assert_eq!(applied.replies.len(), entry.requests.len());
     assert_eq!(applied.renewals.len(), entry.renewals.len());
     let mut last = None;
@@ -124,9 +125,11 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
                 Ok(Outcome::Granted(_)
                     | Outcome::Revoked { removed: 0, .. }
                     | Outcome::FormatSet { .. }
+                    | Outcome::Txn { .. }
                     | Outcome::SettingsChanged(_))
             );
             assert_eq!(changed.contains(&reply.revision), !makes_no_change);
+            assert!(keys_changed.contains(&reply.revision) || !matches!(reply.result, Ok(Outcome::Txn { .. })));
         }
         last = Some(reply.revision);
     }
@@ -234,6 +237,7 @@ proptest! {
             prop_assert_eq!(&normalize_rejections(applied), &naive.apply(entry));
             prop_assert_eq!(&watched, &view_of(registry.state()));
             prop_assert_eq!(watched.values().cloned().collect::<Vec<_>>(), naive.records());
+            prop_assert_eq!(registry.state().keys().iter().cloned().collect::<Vec<_>>(), naive.stored_keys());
         }
     }
 

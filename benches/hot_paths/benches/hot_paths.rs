@@ -232,7 +232,7 @@ fn deliver_to_1000_watchers(mut fixture: WatchFixture) -> WatchFixture {
     let changes = std::mem::take(&mut fixture.applied.changes);
     fixture
         .hub
-        .publish(fixture.registry.state().clone(), LogIndex(11), changes);
+        .publish(fixture.registry.state().clone(), LogIndex(11), changes, &[]);
     for watch in &mut fixture.watches {
         let delivery = watch.next().now_or_never();
         assert!(black_box(delivery).is_some());

@@ -488,7 +488,7 @@ pub struct Settings {
     /// The maximum number of leases in the cluster, including dedicated leases: 1 to 10,000,000. The default is 1,000,000.
     #[prost(int64, optional, tag = "2")]
     pub max_leases: ::core::option::Option<i64>,
-    /// The maximum number of instances per lease: 1 to 100,000. The default is 10,000.
+    /// The maximum number of instances and keys per lease: 1 to 100,000. The default is 10,000.
     #[prost(int64, optional, tag = "3")]
     pub max_instances_per_lease: ::core::option::Option<i64>,
     /// The maximum number of tombstones: 1,000 to 1,000,000. A tombstone rejects old incarnations of a removed
@@ -503,6 +503,10 @@ pub struct Settings {
     /// default is 250,000.
     #[prost(int64, optional, tag = "7")]
     pub max_remembered_requests: ::core::option::Option<i64>,
+    /// The maximum total size of the stored keys in bytes: 1 MiB to 4 GiB. Each key counts with its value and 256 more
+    /// bytes. The default is 256 MiB.
+    #[prost(int64, optional, tag = "8")]
+    pub max_key_bytes: ::core::option::Option<i64>,
 }
 impl ::prost::Name for Settings {
     const NAME: &'static str = "Settings";

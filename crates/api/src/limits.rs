@@ -97,3 +97,13 @@ pub const SELECTOR_SERVICES_MAX: usize = 1_000;
 pub const SELECTOR_MATCHES_MAX: usize = 32;
 /// The maximum number of values in a `Match` condition.
 pub const MATCH_VALUES_MAX: usize = 256;
+/// The maximum length of a stored key.
+pub const KEY_MAX_BYTES: usize = 4 << 10;
+/// The maximum length of a stored key's value.
+pub const VALUE_MAX_BYTES: usize = 512 << 10;
+/// The maximum number of comparisons in a transaction, and of operations in each of its branches.
+pub const TXN_OPERATIONS_MAX: usize = 128;
+/// The default limit on the total size of the stored keys (a replicated setting).
+pub const KEY_BYTES_MAX_DEFAULT: u64 = 256 << 20;
+/// The valid range of `max_key_bytes`.
+pub const KEY_BYTES_MAX_RANGE: RangeInclusive<i64> = (1 << 20)..=(4 << 30);

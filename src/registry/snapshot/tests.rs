@@ -90,6 +90,7 @@ fn state_round_trips_through_snapshot_items() {
             SnapshotItem::Lease { .. } => "lease",
             SnapshotItem::Instance(_) => "instance",
             SnapshotItem::Tombstone { .. } => "tombstone",
+            SnapshotItem::Key(_) => "key",
             SnapshotItem::Request(_) => "request",
         })
         .collect();

@@ -2,7 +2,11 @@
 
 use tonic::Status;
 
-use crate::{node::NodeError, registry::Rejection, wire::ApiError};
+use crate::{
+    node::NodeError,
+    registry::{InvalidFieldReason, Rejection},
+    wire::ApiError,
+};
 
 pub(super) fn from_node(error: NodeError) -> Status {
     match error {
@@ -17,22 +21,37 @@ pub(super) fn from_node(error: NodeError) -> Status {
         | NodeError::TooStale { .. } => timed_out(),
         NodeError::ShuttingDown => Status::unavailable("etcdserver: server stopped"),
         NodeError::Overloaded { .. } => Status::resource_exhausted("etcdserver: too many requests"),
-        NodeError::DiskFull => Status::resource_exhausted("etcdserver: mvcc: database space exceeded"),
-        NodeError::RevisionInFuture { .. } => {
-            Status::out_of_range("etcdserver: mvcc: required revision is a future revision")
+        NodeError::DiskFull => no_space(),
+        NodeError::RevisionInFuture { .. } => future_revision(),
+        NodeError::Rejected { rejection, .. } => from_rejection(&rejection),
+        NodeError::PageExpired | NodeError::TooManyWatches { .. } => ApiError::from(error).into_status(),
+    }
+}
+
+pub(super) fn from_rejection(rejection: &Rejection) -> Status {
+    match rejection {
+        Rejection::LeaseNotFound(_) => lease_not_found(),
+        Rejection::LeaseExists { .. } => lease_exists(),
+        Rejection::InvalidField { reason, .. } => match reason {
+            InvalidFieldReason::KeyNotFound => invalid("key not found"),
+            InvalidFieldReason::KeyQuotaExceeded(_) => no_space(),
+            _ => Status::invalid_argument(rejection.to_string()),
+        },
+        Rejection::TooManyInstances { .. } | Rejection::TooManyLeases { .. } => {
+            Status::resource_exhausted(rejection.to_string())
         }
-        NodeError::Rejected {
-            rejection: Rejection::LeaseNotFound(_),
-            ..
-        } => lease_not_found(),
-        NodeError::Rejected {
-            rejection: Rejection::LeaseExists { .. },
-            ..
-        } => lease_exists(),
-        NodeError::Rejected { .. } | NodeError::PageExpired | NodeError::TooManyWatches { .. } => {
-            ApiError::from(error).into_status()
+        Rejection::InstanceNotFound(_) | Rejection::RevisionMismatch { .. } | Rejection::Fenced { .. } => {
+            Status::aborted(rejection.to_string())
         }
     }
+}
+
+fn no_space() -> Status {
+    Status::resource_exhausted("etcdserver: mvcc: database space exceeded")
+}
+
+pub(super) fn future_revision() -> Status {
+    Status::out_of_range("etcdserver: mvcc: required revision is a future revision")
 }
 
 pub(super) fn no_leader() -> Status {

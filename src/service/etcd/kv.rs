@@ -1,38 +1,26 @@
-//! etcd's KV service.
-//!
-//! Each write is a transaction on one key. The node reads the current state, evaluates the comparisons, and sends a
-//! write that expects the revision of the record that it saw. If the record has changed by then, it starts again.
+//! etcd's KV service. It treats each write as a transaction, and decides whether that is on stored keys or on mounts.
 
-use std::cmp::Ordering;
+use std::sync::atomic::Ordering;
 
-use prost::Message as _;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::{EtcdService, error, range::RESPONSE_MAX_BYTES, write::Abort};
+use super::{EtcdService, error, has_few_instances, run_inline_or_scan};
 use crate::{
-    model::Revision,
-    mount::etcd::KeyRange,
-    registry::State,
+    model::{KeyRange, Revision, limits::TXN_OPERATIONS_MAX},
     service::{
         call::{RpcResult, deadline},
         registry::unexpected_outcome,
     },
     wire::{
         etcd::{
-            Compare, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest,
-            RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
-            compare::{CompareResult, CompareTarget},
-            kv_server::Kv,
-            request_op::Request as Operation,
-            response_op::Response as OpResponse,
+            CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+            RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, kv_server::Kv,
+            request_op::Request as Operation, response_op::Response as OpResponse,
         },
         request::{Consistency, ReadOptions},
     },
 };
-
-/// The maximum number of comparisons, and of operations in each branch of a transaction.
-const OPERATIONS_MAX: usize = 8;
 
 #[tonic::async_trait]
 impl Kv for EtcdService {
@@ -66,61 +54,55 @@ impl Kv for EtcdService {
 
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let (deadline, request) = (deadline(request.metadata()), request.into_inner());
-        validate(&request)?;
-        while Instant::now() < deadline {
-            match self.attempt(&request, deadline).await {
-                Ok(response) => return Ok(Response::new(response)),
-                Err(Abort::Failed(status)) => return Err(status),
-                Err(Abort::Conflict) => {}
-            }
+        let response = if self.uses_mounts(validate(&request)?, deadline).await? {
+            self.run_mounted_txn(&request, deadline).await
+        } else {
+            self.run_stored_txn(request, deadline).await
+        };
+        response.map(Response::new)
+    }
+
+    /// Hides older revisions from the clients of this node. It frees nothing, because the histories limit themselves.
+    async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
+        let current = self.read(deadline(request.metadata())).await?.revision();
+        let requested = Revision::from_i64(request.get_ref().revision);
+        if requested > current {
+            return Err(error::future_revision());
         }
-        Err(error::timed_out())
+        if self.compact_revision.fetch_max(requested.0, Ordering::Relaxed) >= requested.0.max(1) {
+            return Err(error::compacted());
+        }
+        let header = self.header(current);
+        Ok(Response::new(CompactionResponse { header }))
     }
 }
 
-/// Checks that one conditional write can carry out a transaction.
-fn validate(request: &TxnRequest) -> Result<(), Status> {
-    let unsupported = |reason: &str| {
-        Err(Status::unimplemented(format!(
-            "this transaction is not supported: {reason}"
-        )))
-    };
+/// Makes the checks that etcd has errors for, and returns the ranges of all comparisons and operations.
+fn validate(request: &TxnRequest) -> Result<Vec<KeyRange>, Status> {
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
-    if lengths.iter().any(|length| *length > OPERATIONS_MAX) {
+    if lengths.iter().any(|length| *length > TXN_OPERATIONS_MAX) {
         return Err(error::invalid("too many operations in txn request"));
     }
-    if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
-        return unsupported("it compares a range");
-    }
-    for branch in [&request.success, &request.failure] {
-        let (mut written, mut reads) = (Vec::new(), Vec::new());
-        for operation in branch {
-            match &operation.request {
-                Some(Operation::RequestRange(read)) => {
-                    reads.push((&read.key, read.range_end.is_empty() && read.revision <= 0));
-                }
-                Some(Operation::RequestPut(put)) => written.push(KeyRange::new(&put.key, &[])),
-                Some(Operation::RequestDeleteRange(delete)) => {
-                    written.push(KeyRange::new(&delete.key, &delete.range_end));
-                }
-                None => return unsupported("it contains a transaction"),
+    let compares = request.compare.iter();
+    let mut ranges: Vec<_> = compares.map(|it| KeyRange::new(&it.key, &it.range_end)).collect();
+    for operation in request.success.iter().chain(&request.failure) {
+        ranges.push(match &operation.request {
+            Some(Operation::RequestPut(put)) if put.ignore_value && !put.value.is_empty() => {
+                return Err(error::invalid("value is provided"));
             }
-        }
-        // The write only fails if its own key has changed, so nothing else may be read.
-        reads.extend(request.compare.iter().map(|compare| (&compare.key, true)));
-        let is_only_key = |range: &KeyRange| {
-            reads
-                .iter()
-                .all(|(key, is_plain)| *is_plain && **key == range.start && range.end.is_empty())
-        };
-        if written.len() > 1 || !written.iter().all(is_only_key) {
-            return unsupported("it may write only one key, and compare and read only that key");
-        }
-        if written.iter().any(|range| range.start.is_empty()) {
-            return Err(error::invalid("key is not provided"));
-        }
+            Some(Operation::RequestPut(put)) if put.ignore_lease && put.lease != 0 => {
+                return Err(error::invalid("lease is provided"));
+            }
+            Some(Operation::RequestPut(put)) => KeyRange::new(&put.key, &[]),
+            Some(Operation::RequestRange(read)) => KeyRange::new(&read.key, &read.range_end),
+            Some(Operation::RequestDeleteRange(delete)) => KeyRange::new(&delete.key, &delete.range_end),
+            None => return Err(Status::unimplemented("nested transactions are not supported")),
+        });
     }
-    Ok(())
+    if ranges.iter().any(|range| range.start.is_empty()) {
+        return Err(error::invalid("key is not provided"));
+    }
+    Ok(ranges)
 }
 
 impl EtcdService {
@@ -135,92 +117,33 @@ impl EtcdService {
         Ok(response.responses.pop().and_then(|response| response.response))
     }
 
-    async fn attempt(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, Abort> {
-        let state = self.read(deadline).await?;
-        let mut succeeded = true;
-        for compare in &request.compare {
-            succeeded &= evaluate(compare, self.read_key(&state, &compare.key).await?);
-        }
-        let (mut revision, mut responses) = (state.revision(), Vec::new());
-        let branch = if succeeded { &request.success } else { &request.failure };
-        let is_conditional = !request.compare.is_empty();
-        for operation in branch.iter().filter_map(|operation| operation.request.as_ref()) {
-            let response = match operation {
-                Operation::RequestRange(request) => {
-                    OpResponse::ResponseRange(self.read_in_txn(&state, revision, request.clone(), deadline).await?)
-                }
-                Operation::RequestPut(request) => {
-                    let response;
-                    (revision, response) = self.write_put(&state, request, is_conditional, deadline).await?;
-                    OpResponse::ResponsePut(response)
-                }
-                Operation::RequestDeleteRange(request) => {
-                    let response;
-                    (revision, response) = self.write_delete(&state, request, deadline).await?;
-                    OpResponse::ResponseDeleteRange(response)
-                }
-            };
-            responses.push(ResponseOp {
-                response: Some(response),
-            });
-            let is_read = matches!(operation, Operation::RequestRange(_));
-            if is_read && responses.iter().map(ResponseOp::encoded_len).sum::<usize>() > RESPONSE_MAX_BYTES {
-                return Err(error::response_too_large(RESPONSE_MAX_BYTES).into());
-            }
-        }
-        let header = self.header(revision);
-        Ok(TxnResponse {
-            header,
-            succeeded,
-            responses,
-        })
-    }
-
-    /// Reads at the revision that a transaction has reached, as if nothing had happened since.
-    async fn read_in_txn(
-        &self,
-        start: &State,
-        reached: Revision,
-        mut request: RangeRequest,
-        deadline: Instant,
-    ) -> Result<RangeResponse, Status> {
-        if request.revision <= 0 {
-            request.revision = reached.as_i64();
-        }
-        let state = if reached > start.revision() {
-            self.read(deadline).await?
-        } else {
-            start.clone()
-        };
-        // After a write, a definite error would be wrong.
-        let result = self.read_range(state, request).await;
-        result.map_err(|status| {
-            if reached > start.revision() {
-                error::timed_out()
+    /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that could
+    /// have both kinds counts as those that it has now.
+    async fn uses_mounts(&self, ranges: Vec<KeyRange>, deadline: Instant) -> Result<bool, Status> {
+        let (mut uses_mounts, mut uses_stored, mut state) = (false, false, None);
+        for range in ranges {
+            let mounts = self.node.mounts();
+            if range.is_inside_mount(mounts) {
+                uses_mounts = true;
+            } else if range.overlaps_mount(mounts) {
+                let state = match &state {
+                    Some(state) => state,
+                    None => state.insert(self.read(deadline).await?),
+                };
+                uses_stored |= state.keys().range(&range).next().is_some();
+                let is_small = has_few_instances(state, &range.selector(mounts));
+                let (mounts, state) = (mounts.clone(), state.clone());
+                let has_records = move || !range.entries(&mounts, &state, &[]).is_empty();
+                uses_mounts |= run_inline_or_scan(is_small, has_records).await?;
             } else {
-                status
+                uses_stored = true;
             }
-        })
-    }
-}
-
-/// Evaluates a comparison. For a missing key, all numbers are 0, and no comparison of the value holds.
-fn evaluate(compare: &Compare, current: Option<KeyValue>) -> bool {
-    if compare.target() == CompareTarget::Value && current.is_none() {
-        return false;
-    }
-    let kv = current.unwrap_or_default();
-    let ordering = match compare.target() {
-        CompareTarget::Version => kv.version.cmp(&compare.version),
-        CompareTarget::Create => kv.create_revision.cmp(&compare.create_revision),
-        CompareTarget::Mod => kv.mod_revision.cmp(&compare.mod_revision),
-        CompareTarget::Value => kv.value.cmp(&compare.value),
-        CompareTarget::Lease => kv.lease.cmp(&compare.lease),
-    };
-    match compare.result() {
-        CompareResult::Equal => ordering == Ordering::Equal,
-        CompareResult::Greater => ordering == Ordering::Greater,
-        CompareResult::Less => ordering == Ordering::Less,
-        CompareResult::NotEqual => ordering != Ordering::Equal,
+        }
+        if uses_mounts && uses_stored {
+            return Err(Status::invalid_argument(
+                "the request covers both stored keys and the keys of a mount: use separate requests, or a longer prefix",
+            ));
+        }
+        Ok(uses_mounts)
     }
 }

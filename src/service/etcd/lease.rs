@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use roster_api::time::duration_to_proto;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{EtcdService, error};
+use super::{EtcdService, error, range::RESPONSE_MAX_BYTES};
 use crate::{
     model::limits::{TTL_MAX_MS, TTL_MIN_MS},
     mount::{
@@ -129,9 +129,17 @@ impl Lease for EtcdService {
                     let serving = records.filter(|record| record.is_serving());
                     let keys = serving
                         .flat_map(|record| mounts.of(Adapter::Etcd).filter_map(|mount| mount.path_of(&record.spec)));
-                    keys.map(String::into_bytes).collect()
+                    let stored = state.keys().of_lease(lease.lease_id).map(|stored| stored.key.to_vec());
+                    let mut bytes = 0;
+                    let keys = keys.map(String::into_bytes).chain(stored).map(|key| {
+                        bytes += key.len();
+                        let fits = bytes <= RESPONSE_MAX_BYTES;
+                        fits.then_some(key)
+                            .ok_or_else(|| error::response_too_large(RESPONSE_MAX_BYTES))
+                    });
+                    keys.collect::<Result<_, _>>()
                 })
-                .await?
+                .await??
             }
             None => Vec::new(),
         };

@@ -1,13 +1,21 @@
-//! etcd's API (version 3), on the keys of the node's mounts. `docs/mounts.md` is the guide for users.
+//! etcd's API (version 3), on the stored keys and the keys of the node's mounts.
+//!
+//! `docs/coordination.md` and `docs/mounts.md` are the guides for users.
 
 mod error;
+mod events;
 mod kv;
 mod lease;
+mod mounted_txn;
+mod mounted_write;
 mod range;
+mod stored_txn;
 mod watch;
-mod write;
 
-use std::{future, sync::Arc};
+use std::{
+    future,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 use axum::{Router, body::Body, middleware::map_response};
 use http_body_util::{BodyExt as _, Full};
@@ -46,15 +54,22 @@ const VERSION: &str = "3.5.0";
 /// Work on more instances than this runs outside the async threads.
 const INLINE_INSTANCES_MAX: usize = 32;
 const INLINE_RECORD_MAX_BYTES: usize = 1 << 10;
+/// Work on more stored keys or changes than this runs outside the async threads.
+const INLINE_KEYS_MAX: usize = 256;
 
 #[derive(Clone)]
 struct EtcdService {
     node: Node,
+    /// The revision of the last `Compact` on this node. Reads and new watches before it fail.
+    compact_revision: Arc<AtomicU64>,
 }
 
 /// Returns the router for all calls in [`PACKAGE`].
 pub(super) fn router(node: Node) -> Router {
-    let service = EtcdService { node };
+    let service = EtcdService {
+        node,
+        compact_revision: Arc::default(),
+    };
     let kv = Routes::new(KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES));
     let routes = Routes::from(kv.into_axum_router().route_layer(map_response(charge)))
         .add_service(WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
@@ -78,7 +93,7 @@ async fn charge(response: http::Response<Body>) -> http::Response<Body> {
     });
     match charged {
         Some(body) => http::Response::from_parts(head, body),
-        // A delete may have been applied, so the error must not be a definite one.
+        // A write may have been applied, so the error must not be a definite one.
         None => Status::unavailable("too many large responses are pending: try again, or set a limit").into_http(),
     }
 }
@@ -108,24 +123,23 @@ impl EtcdService {
     }
 }
 
-/// Runs work on the selected instances. etcd's responses have no pages, so all but small ones are built where they can't
+/// Runs work that builds a response. etcd's responses have no pages, so all but small ones are built where they can't
 /// delay writes and renewals.
-async fn run_inline_or_scan<T>(
-    state: &State,
-    selector: &Selector,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status>
+async fn run_inline_or_scan<T>(is_small: bool, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status>
 where
     T: Send + 'static,
 {
+    if !is_small {
+        return scan(work).await;
+    }
+    Ok(work())
+}
+
+fn has_few_instances(state: &State, selector: &Selector) -> bool {
     let is_small = |(index, record): (usize, &Arc<Instance>)| {
         index < INLINE_INSTANCES_MAX && record.spec.encoded_bytes() <= INLINE_RECORD_MAX_BYTES
     };
-    if !state.select(selector, None).enumerate().all(is_small) {
-        return scan(work).await;
-    }
-    tokio::task::yield_now().await;
-    Ok(work())
+    state.select(selector, None).enumerate().all(is_small)
 }
 
 fn count_to_i64(count: usize) -> i64 {

@@ -1,20 +1,23 @@
-//! Reads of keys and of ranges of keys.
+//! Reads of keys and of ranges of keys. A range has both the stored keys and the keys of mounts.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
+use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{EtcdService, count_to_i64, error, run_inline_or_scan};
+use super::{EtcdService, INLINE_KEYS_MAX, count_to_i64, error, has_few_instances, run_inline_or_scan};
 use crate::{
-    model::Revision,
+    model::{Instance, KeyRange, Revision, StoredKey},
     mount::{
         Mount, PathRecords,
-        etcd::{KeyRange, key_value, without_value},
+        etcd::{lease_to_etcd, without_value},
     },
-    node::NodeError,
     registry::State,
-    service::call::scan,
+    watch::KeyCursor,
     wire::etcd::{
         KeyValue, RangeRequest, RangeResponse,
         range_request::{SortOrder, SortTarget},
@@ -22,6 +25,8 @@ use crate::{
 };
 
 pub(super) const RESPONSE_MAX_BYTES: usize = 16 << 20;
+
+type MountedEntries<'a> = BTreeMap<String, (&'a Mount, PathRecords)>;
 
 impl EtcdService {
     pub(super) async fn read_key(&self, state: &State, key: &[u8]) -> Result<Option<KeyValue>, Status> {
@@ -36,79 +41,203 @@ impl EtcdService {
         if request.key.is_empty() {
             return Err(error::invalid("key is not provided"));
         }
-        let current = state.revision();
-        let requested = if request.revision > 0 {
-            Revision::from_i64(request.revision)
-        } else {
-            current
-        };
-        if requested > current {
-            return Err(error::from_node(NodeError::RevisionInFuture { requested, current }));
-        }
+        let (current, mounts) = (state.revision(), self.node.mounts());
+        let past = self
+            .requested_revision(&request, current)?
+            .filter(|revision| *revision < current);
         let range = KeyRange::new(&request.key, &request.range_end);
-        let selector = range.selector(self.node.mounts());
-        let (service, scanned, scope) = (self.clone(), state.clone(), selector.clone());
-        let read = move || {
-            let (later, state) = if requested == current {
-                (Vec::new(), scanned)
-            } else {
-                let history = service.node.hub().changes_after(requested, &scope);
-                history.map_err(|_| error::compacted())?
-            };
-            let entries = range.entries(service.node.mounts(), &state, &later);
-            Ok(RangeResponse {
-                header: service.header(current),
-                ..build_response(&request, &entries)?
-            })
-        };
-        if requested < current {
-            return scan(read).await?;
+        let (has_mounted, has_stored) = (range.overlaps_mount(mounts), !range.is_inside_mount(mounts));
+        let is_small = past.is_none()
+            && !sorts_by_value(&request)
+            && (!has_stored || has_few_keys(&state, &range))
+            && (!has_mounted || has_few_instances(&state, &range.selector(mounts)));
+        if has_mounted {
+            // Rendering records is slow enough that the reads of a transaction must not run back to back.
+            tokio::task::yield_now().await;
         }
-        run_inline_or_scan(&state, &selector, read).await?
+        let service = self.clone();
+        let read = move || {
+            let (hub, mounts) = (service.node.hub(), service.node.mounts());
+            let mounted = match past {
+                _ if !has_mounted => BTreeMap::new(),
+                None => range.entries(mounts, &state, &[]),
+                Some(revision) => {
+                    let history = hub.changes_after(revision, &range.selector(mounts));
+                    let (later, state) = history.map_err(|_| error::compacted())?;
+                    range.entries(mounts, &state, &later)
+                }
+            };
+            let stored = match past {
+                _ if !has_stored => Vec::new(),
+                None => state.keys().range(&range).cloned().collect(),
+                Some(revision) => {
+                    let found = hub.key_history().range_at(KeyCursor::after(revision), &range);
+                    found.map_err(|_| error::compacted())?
+                }
+            };
+            service.respond_to_range(&request, current, &stored, &mounted)
+        };
+        run_inline_or_scan(is_small, read).await?
+    }
+
+    /// Reads stored keys for a transaction that has reached `cursor`, and whose result has `revision`.
+    pub(super) async fn read_stored_in_txn(
+        &self,
+        request: RangeRequest,
+        revision: Revision,
+        cursor: KeyCursor,
+    ) -> Result<RangeResponse, Status> {
+        let (cursor, missing_history) = match self.requested_revision(&request, revision)? {
+            Some(requested) => (
+                cursor.min(KeyCursor::after(requested)),
+                error::compacted as fn() -> Status,
+            ),
+            None => (cursor, error::timed_out as fn() -> Status),
+        };
+        let (history, range) = (
+            self.node.hub().key_history(),
+            KeyRange::new(&request.key, &request.range_end),
+        );
+        let is_small = !sorts_by_value(&request) && history.is_short(cursor, &range, INLINE_KEYS_MAX);
+        let service = self.clone();
+        let read = move || {
+            let stored = history.range_at(cursor, &range).map_err(|_| missing_history())?;
+            service.respond_to_range(&request, revision, &stored, &BTreeMap::new())
+        };
+        tokio::task::consume_budget().await;
+        run_inline_or_scan(is_small, read).await?
+    }
+
+    /// Returns the revision that a read names, if any.
+    fn requested_revision(&self, request: &RangeRequest, current: Revision) -> Result<Option<Revision>, Status> {
+        match Revision::from_i64(request.revision) {
+            Revision(0) => Ok(None),
+            requested if requested > current => Err(error::future_revision()),
+            requested if requested < self.compact_revision() => Err(error::compacted()),
+            requested => Ok(Some(requested)),
+        }
+    }
+
+    pub(super) fn compact_revision(&self) -> Revision {
+        Revision(self.compact_revision.load(Ordering::Relaxed))
+    }
+
+    fn respond_to_range(
+        &self,
+        request: &RangeRequest,
+        revision: Revision,
+        stored: &[Arc<StoredKey>],
+        mounted: &MountedEntries<'_>,
+    ) -> Result<RangeResponse, Status> {
+        // A key may have been stored before its mount was configured.
+        let visible = stored.iter().filter(|it| !self.node.mounts().has_etcd_key(&it.key));
+        let mut rows: Vec<_> = visible
+            .map(|it| Row::Stored(it))
+            .chain(Row::all_mounted(mounted))
+            .collect();
+        if !stored.is_empty() && !mounted.is_empty() {
+            rows.sort_by_key(Row::key);
+        }
+        Ok(RangeResponse {
+            header: self.header(revision),
+            ..build_response(request, rows)?
+        })
     }
 }
 
-/// Filters, sorts and limits the keys of a range.
-pub(super) fn build_response(
-    request: &RangeRequest,
-    entries: &BTreeMap<String, (&Mount, PathRecords)>,
-) -> Result<RangeResponse, Status> {
-    let mut keys: Vec<_> = entries
-        .iter()
-        .filter_map(|(key, (mount, records))| Some((key.as_str(), *mount, records.visible()?)))
-        .collect();
-    let count = count_to_i64(keys.len());
-    let is_within = |revision: Revision, min, max| revision.as_i64() >= min && (max == 0 || revision.as_i64() <= max);
-    keys.retain(|(_, _, record)| {
+fn has_few_keys(state: &State, range: &KeyRange) -> bool {
+    range.is_single_key() || state.keys().range(range).nth(INLINE_KEYS_MAX).is_none()
+}
+
+/// Returns true if a read compares values, which is slow even for a few large ones.
+fn sorts_by_value(request: &RangeRequest) -> bool {
+    request.sort_target() == SortTarget::Value
+}
+
+/// A key in a range, whose value hasn't been rendered yet.
+pub(super) enum Row<'a> {
+    Stored(&'a StoredKey),
+    Mounted(&'a str, &'a Mount, &'a Instance),
+}
+
+impl<'a> Row<'a> {
+    pub(super) fn all_mounted(entries: &'a MountedEntries<'a>) -> impl Iterator<Item = Self> {
+        let entries = entries.iter();
+        entries.filter_map(|(key, (mount, records))| Some(Self::Mounted(key, mount, records.visible()?)))
+    }
+
+    fn key(&self) -> &'a [u8] {
+        match self {
+            Self::Stored(stored) => &stored.key,
+            Self::Mounted(key, ..) => key.as_bytes(),
+        }
+    }
+
+    fn value(&self) -> Bytes {
+        match self {
+            Self::Stored(stored) => stored.value.clone(),
+            Self::Mounted(_, mount, record) => mount.value_of(record).into(),
+        }
+    }
+
+    /// Returns all fields except the key and the value.
+    fn numbers(&self) -> KeyValue {
+        match self {
+            Self::Stored(stored) => KeyValue {
+                create_revision: stored.create_revision.as_i64(),
+                mod_revision: stored.mod_revision.as_i64(),
+                version: stored.version.try_into().unwrap_or(i64::MAX),
+                lease: stored.lease_id.map_or(0, lease_to_etcd),
+                ..KeyValue::default()
+            },
+            Self::Mounted(_, _, record) => without_value("", record),
+        }
+    }
+
+    fn to_key_value(&self, with_value: bool) -> KeyValue {
+        KeyValue {
+            key: self.key().into(),
+            value: if with_value { self.value() } else { Bytes::new() },
+            ..self.numbers()
+        }
+    }
+}
+
+pub(super) fn stored_key_value(stored: &StoredKey) -> KeyValue {
+    Row::Stored(stored).to_key_value(true)
+}
+
+/// Filters, sorts and limits the keys of a range, which must be in ascending order.
+pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> Result<RangeResponse, Status> {
+    let count = count_to_i64(rows.len());
+    let is_within = |revision: i64, min, max| revision >= min && (max == 0 || revision <= max);
+    rows.retain(|row| {
+        let kv = row.numbers();
         !request.count_only
-            && is_within(record.mod_revision, request.min_mod_revision, request.max_mod_revision)
+            && is_within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
             && is_within(
-                record.create_revision,
+                kv.create_revision,
                 request.min_create_revision,
                 request.max_create_revision,
             )
     });
     match request.sort_target() {
         SortTarget::Key => {}
-        SortTarget::Version => keys.sort_by_key(|(_, _, record)| without_value("", record).version),
-        SortTarget::Create => keys.sort_by_key(|(_, _, record)| record.create_revision),
-        SortTarget::Mod => keys.sort_by_key(|(_, _, record)| record.mod_revision),
-        SortTarget::Value => keys.sort_by_cached_key(|(_, mount, record)| mount.value_of(record)),
+        SortTarget::Version => rows.sort_by_cached_key(|row| row.numbers().version),
+        SortTarget::Create => rows.sort_by_cached_key(|row| row.numbers().create_revision),
+        SortTarget::Mod => rows.sort_by_cached_key(|row| row.numbers().mod_revision),
+        SortTarget::Value => rows.sort_by_cached_key(Row::value),
     }
     if request.sort_order() == SortOrder::Descend {
-        keys.reverse();
+        rows.reverse();
     }
     let limit = usize::try_from(request.limit)
         .ok()
         .filter(|limit| *limit > 0)
         .unwrap_or(usize::MAX);
     let (mut kvs, mut bytes) = (Vec::new(), 0);
-    for (key, mount, record) in keys.iter().take(limit) {
-        let kv = if request.keys_only {
-            without_value(key, record)
-        } else {
-            key_value(mount, key, record)
-        };
+    for row in rows.iter().take(limit) {
+        let kv = row.to_key_value(!request.keys_only);
         bytes += kv.encoded_len();
         if bytes > RESPONSE_MAX_BYTES {
             return Err(error::response_too_large(RESPONSE_MAX_BYTES));
@@ -118,7 +247,7 @@ pub(super) fn build_response(
     Ok(RangeResponse {
         header: None,
         kvs,
-        more: keys.len() > limit,
+        more: rows.len() > limit,
         count,
     })
 }

@@ -1,34 +1,31 @@
 //! etcd's Watch service.
 //!
-//! Events need the previous record, so they come from the node's history. The hub's watch only signals new revisions. If
-//! the history no longer has them, the watch is canceled as compacted, and the client reads the keys again.
+//! A watch is a position in the node's histories. The hub only signals that there are new revisions. If a history no
+//! longer has them, the watch is canceled as compacted, and the client reads the keys again.
 
-use std::{collections::BTreeMap, future, time::Duration};
+use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 
 use futures_util::future::select_all;
-use prost::Message as _;
 use tokio::{
     sync::mpsc::Sender,
-    task::yield_now,
+    task::{consume_budget, yield_now},
     time::{Instant, interval_at, sleep},
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{EtcdService, error, range::RESPONSE_MAX_BYTES};
+use super::{EtcdService, error, events::EventFilter};
 use crate::{
-    blocking::SerialQueue,
-    model::{Revision, Selector, limits::WATCHES_PER_STREAM_MAX},
-    mount::etcd::KeyRange,
-    node::{Node, NodeError},
+    model::{
+        KeyRange, Revision,
+        limits::{KEY_MAX_BYTES, WATCHES_PER_STREAM_MAX},
+    },
+    node::NodeError,
     service::{
         call::{ResponseStream, RpcResult, reserve, spawn_stream},
         watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent},
     },
     watch::{self, Delivery},
-    wire::etcd::{
-        Event, WatchCreateRequest, WatchRequest, WatchResponse, event::EventType, watch_create_request::FilterType,
-        watch_request::RequestUnion, watch_server::Watch,
-    },
+    wire::etcd::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch},
 };
 
 /// The time for which a new watch waits for a quorum before it starts from the last known state.
@@ -38,13 +35,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// A stream that requires a leader ends once the node has had no contact with a quorum for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The size of a response, unless a single revision is larger.
-const RESPONSE_TARGET_BYTES: usize = 512 << 10;
-/// An estimate of the bytes that an event needs besides its record.
-const EVENT_OVERHEAD_BYTES: usize = 512;
-/// A watch that is more changes behind than this is replaying the history.
-const LIVE_CHANGES_MAX: usize = 4_096;
-const KEY_MAX_BYTES: usize = 4 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
 
@@ -74,10 +64,47 @@ impl Watch for EtcdService {
 }
 
 struct KeyWatch {
-    request: WatchCreateRequest,
+    filter: Arc<EventFilter>,
+    wants_progress: bool,
+    /// Signals changes of the instances in the range, and counts towards the node's limit of watches.
     wakeups: watch::Watch,
+    /// False if the range can only have stored keys.
+    overlaps_mount: bool,
     /// The revision up to which the client has all events.
     position: Revision,
+    /// All signalled changes of instances are after the first of these revisions, and not after the second.
+    signalled: (Revision, Revision),
+}
+
+impl KeyWatch {
+    /// Records which revisions a delivery has changes in.
+    fn note(&mut self, delivery: &Delivery) {
+        let (after, until) = match delivery {
+            Delivery::Changes { changes, revision } => {
+                let first = changes.first().map_or(0, |change| change.revision.0);
+                (Revision(first.saturating_sub(1)), *revision)
+            }
+            Delivery::Snapshot { state, .. } => (self.position, state.revision()),
+        };
+        let after = self.mounted_after().map_or(after, |earlier| earlier.min(after));
+        self.signalled = (after, until.max(self.signalled.1));
+    }
+
+    /// Reads the signals for all revisions up to `end`.
+    fn drain_wakeups(&mut self, end: Revision) {
+        while self.overlaps_mount
+            && self.signalled.1 <= end
+            && let Some(delivery) = self.wakeups.try_next()
+        {
+            self.note(&delivery);
+        }
+    }
+
+    /// Returns the revision after which the instances have changes that the client lacks, if there are any.
+    fn mounted_after(&self) -> Option<Revision> {
+        let (after, until) = self.signalled;
+        (self.overlaps_mount && until > self.position).then_some(after.max(self.position))
+    }
 }
 
 struct WatchStream {
@@ -92,10 +119,12 @@ impl WatchStream {
         let node = self.service.node.clone();
         let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         let mut leader_checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
+        let mut key_changes = node.hub().subscribe_to_keys();
         let mut is_open = true;
         while is_open || !self.watches.is_empty() {
             // Buffered requests are always ready, so a client could otherwise occupy the thread.
             yield_now().await;
+            let has_stored_keys = self.watches.values().any(|watch| watch.filter.has_stored_keys);
             tokio::select! {
                 biased;
                 request = requests.message(), if is_open => match request? {
@@ -104,7 +133,7 @@ impl WatchStream {
                 },
                 _ = progress.tick() => {
                     let revision = self.catch_up_all().await?;
-                    let ids = self.watches.iter().filter(|(_, watch)| watch.request.progress_notify && watch.position <= revision);
+                    let ids = self.watches.iter().filter(|(_, watch)| watch.wants_progress && watch.position <= revision);
                     for id in ids.map(|(id, _)| *id).collect::<Vec<_>>() {
                         self.send(revision, id, WatchResponse::default()).await?;
                     }
@@ -113,15 +142,19 @@ impl WatchStream {
                     let result = ensure_recent(&node, Some(LEADERLESS_MAX), Instant::now() + CATCH_UP_TIMEOUT).await;
                     result.map_err(|_| error::no_leader())?;
                 }
-                (id, delivery) = next_delivery(&mut self.watches) => {
-                    self.on_wakeup(id, &delivery).await?;
-                    self.catch_up_all().await?;
-                    let window = batching_window(node.hub().watch_count(), false);
-                    if window >= MIN_BATCH_WINDOW {
-                        sleep(window).await;
-                    }
-                }
+                () = next_wakeup(&mut self.watches) => self.deliver().await?,
+                Ok(()) = key_changes.changed(), if has_stored_keys => self.deliver().await?,
             }
+        }
+        Ok(())
+    }
+
+    /// Sends all new events. On a node with many watches, it then waits, so that later events are sent in batches.
+    async fn deliver(&mut self) -> Result<(), Status> {
+        self.catch_up_all().await?;
+        let window = batching_window(self.service.node.hub().watch_count(), false);
+        if window >= MIN_BATCH_WINDOW {
+            sleep(window).await;
         }
         Ok(())
     }
@@ -149,13 +182,14 @@ impl WatchStream {
         }
     }
 
-    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
+    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
         let node = self.service.node.clone();
         if request.start_revision <= 0 {
             // "From now" must not repeat changes that the client has already seen through another node.
             node.refresh_age(Instant::now() + CATCH_UP_TIMEOUT).await;
         }
-        let opened = self.open(&request);
+        let filter = Arc::new(EventFilter::new(&node, &request));
+        let opened = self.open(request.watch_id, &filter.range);
         let revision = node.revision();
         let mut response = WatchResponse {
             created: true,
@@ -172,38 +206,40 @@ impl WatchStream {
             start @ 1.. => Revision::from_i64(start - 1),
             _ => revision,
         };
-        // The request may repeat a filter any number of times.
-        let filters = [FilterType::Noput, FilterType::Nodelete].map(i32::from).into_iter();
-        request.filters = filters.filter(|filter| request.filters.contains(filter)).collect();
-        self.watches.insert(
-            id,
-            KeyWatch {
-                request,
-                wakeups,
-                position,
-            },
-        );
+        let watch = KeyWatch {
+            overlaps_mount: filter.range.overlaps_mount(node.mounts()),
+            filter,
+            wants_progress: request.progress_notify,
+            wakeups,
+            position,
+            signalled: (position, revision),
+        };
+        self.watches.insert(id, watch);
         // Clients resume from this revision, inclusive. They would take the 0 of a new cluster to mean "from now".
         self.send(revision.max(Revision(1)), id, response).await?;
-        self.send_events(id, position).await
+        let oldest = self.service.compact_revision();
+        if position.next() < oldest {
+            return self.cancel_compacted(id, oldest).await;
+        }
+        self.catch_up(id, node.revision()).await
     }
 
     /// Chooses the id of a watch, and opens it on the hub.
-    fn open(&mut self, request: &WatchCreateRequest) -> Result<(i64, watch::Watch), String> {
-        if request.watch_id > 0 && self.watches.contains_key(&request.watch_id) {
+    fn open(&mut self, chosen_id: i64, range: &KeyRange) -> Result<(i64, watch::Watch), String> {
+        if chosen_id > 0 && self.watches.contains_key(&chosen_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
         if self.watches.len() >= WATCHES_PER_STREAM_MAX {
             return Err(format!("too many watches: at most {WATCHES_PER_STREAM_MAX} per stream"));
         }
-        if request.key.len().max(request.range_end.len()) > KEY_MAX_BYTES {
+        if range.start.len().max(range.end.len()) > KEY_MAX_BYTES + 1 {
             return Err(format!("key too long: at most {KEY_MAX_BYTES} bytes"));
         }
         let node = &self.service.node;
-        let selector = KeyRange::new(&request.key, &request.range_end).selector(node.mounts());
+        let selector = range.selector(node.mounts());
         let wakeups = node.watch_from_now(selector).map_err(|error| error.to_string())?;
-        if request.watch_id > 0 {
-            return Ok((request.watch_id, wakeups));
+        if chosen_id > 0 {
+            return Ok((chosen_id, wakeups));
         }
         while self.watches.contains_key(&self.next_id) {
             self.next_id += 1;
@@ -216,75 +252,41 @@ impl WatchStream {
     async fn catch_up_all(&mut self) -> Result<Revision, Status> {
         let revision = self.service.node.revision();
         for id in self.watches.keys().copied().collect::<Vec<_>>() {
-            while let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.position < revision) {
-                let Some(delivery) = watch.wakeups.try_next() else {
-                    watch.position = revision;
-                    break;
-                };
-                self.on_wakeup(id, &delivery).await?;
-            }
+            self.catch_up(id, revision).await?;
         }
         Ok(revision)
     }
 
-    async fn on_wakeup(&mut self, id: i64, delivery: &Delivery) -> Result<(), Status> {
-        let Some(position) = self.watches.get(&id).map(|watch| watch.position) else {
-            return Ok(());
-        };
-        match delivery {
-            Delivery::Changes { revision, .. } if *revision <= position => Ok(()),
-            Delivery::Changes { changes, .. } => {
-                let first = changes.first().map_or(0, |change| change.revision.0);
-                self.send_events(id, position.max(Revision(first.saturating_sub(1))))
-                    .await
-            }
-            Delivery::Snapshot { .. } => self.send_events(id, position).await,
-        }
-    }
-
-    /// Sends the events after a revision, up to the current one.
-    async fn send_events(&mut self, id: i64, mut after: Revision) -> Result<(), Status> {
-        // Even one revision may have many changes, so events are never built on the async threads. Replays have their
-        // own queue, so that they can't delay live watches.
-        static LIVE: SerialQueue = SerialQueue::new();
-        static REPLAYS: SerialQueue = SerialQueue::new();
-        let end = self.service.node.revision();
-        while let Some(watch) = self.watches.get_mut(&id).filter(|_| after < end) {
-            let (node, request, selector) = (
-                self.service.node.clone(),
-                watch.request.clone(),
-                watch.wakeups.selector().clone(),
-            );
-            let is_live = node.hub().history_len_after(after) <= LIVE_CHANGES_MAX;
-            let queue = if is_live { &LIVE } else { &REPLAYS };
-            let built = queue.run(move || next_events(&node, &request, &selector, after)).await;
-            let events;
-            (events, after) = match built.map_err(|_| error::from_node(NodeError::ShuttingDown))? {
-                Ok(built) => built,
-                Err(compacted) => return self.cancel_compacted(id, compacted).await,
+    /// Sends the events of a watch up to a published revision, and possibly beyond it.
+    async fn catch_up(&mut self, id: i64, end: Revision) -> Result<(), Status> {
+        while let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.position < end) {
+            watch.drain_wakeups(end);
+            let step = watch
+                .filter
+                .next_step(&self.service.node, watch.position, end, watch.mounted_after());
+            let (events, reached) = match step.await? {
+                Ok(step) => step,
+                Err(compacted) => return self.cancel_compacted(id, compacted.next()).await,
             };
-            watch.position = after;
+            watch.position = reached;
             if !events.is_empty() {
-                self.send(
-                    after,
-                    id,
-                    WatchResponse {
-                        events,
-                        ..Default::default()
-                    },
-                )
-                .await?;
+                let response = WatchResponse {
+                    events,
+                    ..Default::default()
+                };
+                self.send(reached, id, response).await?;
             }
+            consume_budget().await;
         }
         Ok(())
     }
 
-    async fn cancel_compacted(&mut self, id: i64, compacted: Revision) -> Result<(), Status> {
+    /// Cancels a watch. `oldest` is the first revision from which a watch can start.
+    async fn cancel_compacted(&mut self, id: i64, oldest: Revision) -> Result<(), Status> {
         self.watches.remove(&id);
         let response = WatchResponse {
             canceled: true,
-            // The first revision from which a watch can start.
-            compact_revision: compacted.next().as_i64(),
+            compact_revision: oldest.max(self.service.compact_revision()).as_i64(),
             ..Default::default()
         };
         self.send(self.service.node.revision(), id, response).await
@@ -302,59 +304,20 @@ impl WatchStream {
     }
 }
 
-/// Waits for a delivery to any watch. Cancel-safe.
-async fn next_delivery(watches: &mut BTreeMap<i64, KeyWatch>) -> (i64, Delivery) {
-    if watches.is_empty() {
+/// Waits until the instances of any watch have changed. Cancel-safe.
+async fn next_wakeup(watches: &mut BTreeMap<i64, KeyWatch>) {
+    let wakeups = watches.values_mut().filter(|watch| watch.overlaps_mount).map(|watch| {
+        Box::pin(async move {
+            // An earlier call may have read the signal for a revision that it didn't reach.
+            if watch.mounted_after().is_none() {
+                let delivery = watch.wakeups.next().await;
+                watch.note(&delivery);
+            }
+        })
+    });
+    let wakeups: Vec<_> = wakeups.collect();
+    if wakeups.is_empty() {
         return future::pending().await;
     }
-    let deliveries = watches
-        .iter_mut()
-        .map(|(id, watch)| Box::pin(async move { (*id, watch.wakeups.next().await) }));
-    select_all(deliveries.collect::<Vec<_>>()).await.0
-}
-
-/// Returns the events for one response, and the revision that they lead to. If the history has been compacted, or a
-/// revision is too large for a response, fails with the revision after which the watch could continue.
-fn next_events(
-    node: &Node,
-    request: &WatchCreateRequest,
-    selector: &Selector,
-    after: Revision,
-) -> Result<(Vec<Event>, Revision), Revision> {
-    let range = KeyRange::new(&request.key, &request.range_end);
-    let (changes, state) = node.hub().changes_after(after, selector)?;
-    let has_key = range.key_filter(node.mounts());
-    let (mut count, mut bytes) = (0, 0);
-    for revision in changes.chunk_by(|a, b| a.revision == b.revision) {
-        let records = revision
-            .iter()
-            .flat_map(|change| [&change.before, &change.after])
-            .flatten();
-        bytes += records
-            .filter(|record| has_key(record))
-            .map(|record| record.spec.encoded_bytes() + EVENT_OVERHEAD_BYTES)
-            .sum::<usize>();
-        if bytes > RESPONSE_TARGET_BYTES && count > 0 {
-            break;
-        }
-        count += revision.len();
-    }
-    let mut events = range.events(node.mounts(), &state, &changes, count, request.prev_kv);
-    events.retain(|event| {
-        let unwanted = if event.r#type() == EventType::Put {
-            FilterType::Noput
-        } else {
-            FilterType::Nodelete
-        };
-        !request.filters.contains(&unwanted.into())
-    });
-    let reached = if count < changes.len() {
-        changes[count - 1].revision
-    } else {
-        state.revision()
-    };
-    if events.iter().map(Event::encoded_len).sum::<usize>() > RESPONSE_MAX_BYTES {
-        return Err(reached);
-    }
-    Ok((events, reached))
+    select_all(wakeups).await;
 }

@@ -320,7 +320,7 @@ fn lagged_stream_notices_a_short_lived_instance() {
     fixture.put("web/a 10.0.0.1 grpc up 1 z");
     assert_eq!(fixture.localities(), ["priority 0 weight 1: 10.0.0.1 HEALTHY"]);
     fixture.remove("web/a");
-    hub.publish(fixture.registry.state().clone(), LogIndex(2), fixture.history);
+    hub.publish(fixture.registry.state().clone(), LogIndex(2), fixture.history, &[]);
     let responses = fixture
         .session
         .responses(fixture.registry.state(), &changed_services(unread(&mut watch)));

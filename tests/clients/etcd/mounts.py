@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import time
 
+from etcd3 import etcdrpc
 from prove.checks import assert_equal, check, require
 from prove.cluster import run_cli
 
 from ..support import request
-from .support import HOST, WatchStream, instances, key, ports, prefix, put, register, shared_client, shared_cluster
-from .support import update, value
+from .support import HOST, WatchStream, connect, instances, key, ports, prefix, put, register, shared_client
+from .support import shared_cluster, update, value
 
 
 @check("mounts-both-directions")
@@ -73,6 +74,26 @@ def key_exists_until_last_record_is_gone(harness):
         (event,) = deletions.expect(("DELETE", name))
         assert_equal(event.kv.mod_revision, int(moved["modRevision"]), "revision of the deletion")
     assert_equal(ports(client, "twice"), [81], "ports after the record has changed its port")
+
+
+@check("mounts-same-path-delete")
+def delete_removes_all_records_at_once(harness):
+    server, client = shared_client(harness)
+    name, stubs = key("thrice", 80), [connect(server).kvstub for server in shared_cluster(harness)]
+    delete = etcdrpc.RequestOp(request_delete_range=etcdrpc.DeleteRangeRequest(key=name))
+    for _ in range(10):
+        latest = [int(register(server, "thrice", id, 80)["modRevision"]) for id in "abc"][-1]
+        unchanged = (client.transactions.mod(name) == latest).build_message()
+        with WatchStream(client, key=name) as watch:
+            txn = etcdrpc.TxnRequest(compare=[unchanged], success=[delete])
+            calls = [stub.Txn.future(txn, client.timeout) for stub in stubs * 2]
+            winners = [call.result() for call in calls if call.result().succeeded]
+            counts = [winner.responses[0].response_delete_range.deleted for winner in winners]
+            assert_equal(counts, [1], "keys deleted by the successful transactions")
+            # The key must not show an older record first.
+            (event,) = watch.expect(("DELETE", name))
+            assert_equal(event.kv.mod_revision, winners[0].header.revision, "revision of the deletion")
+        assert_equal(instances(server, "thrice"), {}, "instances")
 
 
 @check("mounts-incarnations")

@@ -40,6 +40,8 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::GrantLease { .. }
         | Command::RevokeLease { .. }
         | Command::SetFormat(_)
+        | Command::BatchDeregister(_)
+        | Command::Txn(_)
         | Command::ChangeSettings(_) => 0,
     }
 }

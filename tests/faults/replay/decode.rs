@@ -213,7 +213,9 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         Command::RevokeLease { lease_id } => Request::Revoke {
             lease: lease_id.as_i64(),
         },
-        Command::SetFormat(_) | Command::ChangeSettings(_) => return None,
+        Command::SetFormat(_) | Command::ChangeSettings(_) | Command::BatchDeregister(_) | Command::Txn(_) => {
+            return None;
+        }
     })
 }
 

@@ -6,10 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use roster::{
-    model::{Incarnation, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status, Ttl},
+    model::{
+        Incarnation, InstanceKey, InstanceSpec, KeyRange, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status,
+        Ttl,
+    },
     registry::{
-        ApplyResult, BatchRegister, Change, Command, Deregister, Entry, InvalidFieldReason, InvalidSnapshot, Register,
-        Registry, Rejection, Request, Settings, SnapshotItem, State, Update,
+        ApplyResult, BatchRegister, Change, Command, Compare, CompareTarget, Deregister, Entry, InvalidFieldReason,
+        InvalidSnapshot, KeyWrite, PutKey, Register, Registry, Rejection, Relation, Request, Settings, SnapshotItem,
+        State, Txn, Update,
     },
     wire::{internal, log},
 };
@@ -26,7 +30,7 @@ use super::{Verdict, input::FuzzInput, sample};
 )]
 mod naive;
 
-use naive::{NaiveModel, make_retries_identical};
+use naive::{NaiveModel, make_retries_identical, without_duplicate_keys};
 
 /// The maximum number of entries per input, to keep each run fast.
 const ENTRIES_MAX: usize = 24;
@@ -234,7 +238,7 @@ fn generate_request(input: &mut FuzzInput<'_>) -> Request {
 }
 
 fn generate_command(input: &mut FuzzInput<'_>) -> Command {
-    match input.next_below(16) {
+    match input.next_below(22) {
         0..6 => Command::Register(Register {
             instance: generate_spec(input),
             lease_mode: match input.next_below(8) {
@@ -257,20 +261,65 @@ fn generate_command(input: &mut FuzzInput<'_>) -> Command {
             },
         }),
         8..11 => Command::Update(generate_update(input)),
-        11..13 => Command::Deregister(Deregister {
-            key: key(input),
-            expected_mod_revision: expected_revision(input),
-            incarnation: incarnation(input),
-            lease_id: input.with_probability(60).then(|| lease_id(input)),
-        }),
+        11..13 => Command::Deregister(generate_deregister(input)),
         13..15 => Command::GrantLease {
             lease_id: input.with_probability(128).then(|| lease_id(input)),
             ttl: ttl(input),
         },
-        _ => Command::RevokeLease {
+        15 => Command::RevokeLease {
             lease_id: lease_id(input),
         },
+        16 => Command::BatchDeregister((0..input.next_below(4)).map(|_| generate_deregister(input)).collect()),
+        _ => Command::Txn(Txn {
+            compares: (0..input.next_below(3)).map(|_| generate_compare(input)).collect(),
+            success: generate_branch(input),
+            failure: generate_branch(input),
+        }),
     }
+}
+
+fn generate_deregister(input: &mut FuzzInput<'_>) -> Deregister {
+    Deregister {
+        key: key(input),
+        expected_mod_revision: expected_revision(input),
+        incarnation: incarnation(input),
+        lease_id: input.with_probability(60).then(|| lease_id(input)),
+    }
+}
+
+fn short_bytes(input: &mut FuzzInput<'_>) -> &'static [u8] {
+    input.one_of(&["a", "b", "bb", "c", "", "\0"]).as_bytes()
+}
+
+fn key_lease(input: &mut FuzzInput<'_>) -> Option<LeaseId> {
+    Some(lease_id(input)).filter(|id| id.0 % 3 > 0)
+}
+
+fn generate_compare(input: &mut FuzzInput<'_>) -> Compare {
+    let number = u64::from(input.next_below(8));
+    Compare {
+        range: KeyRange::new(short_bytes(input), short_bytes(input)),
+        relation: input.one_of(&[Relation::Equal, Relation::NotEqual, Relation::Greater, Relation::Less]),
+        target: match input.next_below(5) {
+            0 => CompareTarget::Version(number),
+            1 => CompareTarget::CreateRevision(Revision(number)),
+            2 => CompareTarget::ModRevision(Revision(number)),
+            3 => CompareTarget::Value(short_bytes(input).into()),
+            _ => CompareTarget::Lease(key_lease(input)),
+        },
+    }
+}
+
+fn generate_branch(input: &mut FuzzInput<'_>) -> Vec<KeyWrite> {
+    let writes = (0..input.next_below(4)).map(|_| match input.next_below(4) {
+        0 => KeyWrite::Delete(KeyRange::new(short_bytes(input), short_bytes(input))),
+        _ => KeyWrite::Put(PutKey {
+            key: short_bytes(input).into(),
+            value: input.with_probability(220).then(|| short_bytes(input).into()),
+            lease_id: input.with_probability(220).then(|| key_lease(input)),
+        }),
+    });
+    without_duplicate_keys(writes.collect())
 }
 
 fn generate_update(input: &mut FuzzInput<'_>) -> Update {

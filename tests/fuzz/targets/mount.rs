@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use roster::{
-    model::Instance,
+    model::{Instance, KeyRange},
     mount::{
         Adapter, MountConfig, Mounts,
-        etcd::{KeyRange, key_value, revision_of},
+        etcd::{key_value, revision_of},
     },
     registry::{Change, Registry, State},
     wire::etcd::event::EventType,

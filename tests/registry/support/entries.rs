@@ -4,14 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::{prelude::*, sample::select};
 use roster::{
-    model::{Incarnation, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status, Ttl},
+    model::{
+        Incarnation, InstanceKey, InstanceSpec, KeyRange, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status,
+        Ttl,
+    },
     registry::{
-        BatchRegister, Command, Deregister, Entry, Format, Register, Registry, Request, Settings, SettingsChange,
-        SnapshotItem, State, Update,
+        BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, Format, KeyWrite, PutKey, Register,
+        Registry, Relation, Request, Settings, SettingsChange, SnapshotItem, State, Txn, Update,
     },
 };
 
-use super::{key, naive::make_retries_identical, spec, ttl_ms};
+use super::{
+    key,
+    naive::{make_retries_identical, without_duplicate_keys},
+    spec, ttl_ms,
+};
 
 const KEYS: [&str; 8] = [
     "a/api/1", "a/api/2", "a/web/1", "a/web/2", "a/web/3", "b/api/1", "b/api/2", "b/web/1",
@@ -111,6 +118,59 @@ fn any_update() -> impl Strategy<Value = Command> {
         )
 }
 
+fn any_deregister() -> impl Strategy<Value = Deregister> {
+    let lease = prop::option::of(any_lease());
+    (any_key(), any_expected_revision(), any_incarnation(), lease).prop_map(|(key, expected, incarnation, lease_id)| {
+        Deregister {
+            key,
+            expected_mod_revision: expected,
+            incarnation,
+            lease_id: lease_id.filter(|id| id.0 % 3 == 0),
+        }
+    })
+}
+
+fn any_txn() -> impl Strategy<Value = Txn> {
+    use prop::{collection::vec, option, sample::select};
+    let range = || ("[a-d]", "[\0a-e]?").prop_map(|(start, end)| KeyRange::new(start.as_bytes(), end.as_bytes()));
+    let value = || "[xy]{0,2}".prop_map(String::into_bytes);
+    let lease = || option::of(any_lease().prop_map(|id| LeaseId(id.0.max(1))));
+    let target = prop_oneof![
+        (0..3_u64).prop_map(CompareTarget::Version),
+        (0..9_u64).prop_map(|number| CompareTarget::CreateRevision(Revision(number))),
+        (0..9_u64).prop_map(|number| CompareTarget::ModRevision(Revision(number))),
+        value().prop_map(CompareTarget::Value),
+        lease().prop_map(CompareTarget::Lease),
+    ];
+    let relation = select(vec![
+        Relation::Equal,
+        Relation::NotEqual,
+        Relation::Greater,
+        Relation::Less,
+    ]);
+    let compare = (range(), relation, target).prop_map(|(range, relation, target)| Compare {
+        range,
+        relation,
+        target,
+    });
+    let branch = || {
+        let put = ("[a-d]", option::weighted(0.9, value()), option::weighted(0.9, lease()));
+        let put = put.prop_map(|(key, value, lease_id)| {
+            KeyWrite::Put(PutKey {
+                key: key.as_bytes().into(),
+                value: value.map(Into::into),
+                lease_id,
+            })
+        });
+        vec(prop_oneof![3 => put, 1 => range().prop_map(KeyWrite::Delete)], 0..4).prop_map(without_duplicate_keys)
+    };
+    (vec(compare, 0..3), branch(), branch()).prop_map(|(compares, success, failure)| Txn {
+        compares,
+        success,
+        failure,
+    })
+}
+
 /// Generates any command.
 pub fn any_command() -> impl Strategy<Value = Command> {
     let register =
@@ -123,20 +183,6 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         });
     let batch = (prop::collection::vec(any_spec(), 0..4), any_lease_mode())
         .prop_map(|(instances, lease_mode)| Command::BatchRegister(BatchRegister { instances, lease_mode }));
-    let deregister = (
-        any_key(),
-        any_expected_revision(),
-        any_incarnation(),
-        prop::option::of(any_lease()),
-    )
-        .prop_map(|(key, expected, incarnation, lease_id)| {
-            Command::Deregister(Deregister {
-                key,
-                expected_mod_revision: expected,
-                incarnation,
-                lease_id: lease_id.filter(|id| id.0 % 3 == 0),
-            })
-        });
     let grant =
         (prop::option::of(any_lease()), any_ttl()).prop_map(|(lease_id, ttl)| Command::GrantLease { lease_id, ttl });
     let revoke = any_lease().prop_map(|lease_id| Command::RevokeLease { lease_id });
@@ -145,7 +191,10 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         Command::SetFormat(Format { number, version })
     });
     prop_oneof![
-        16 => register, 6 => batch, 6 => any_update(), 4 => deregister, 6 => grant, 2 => revoke,
+        16 => register, 6 => batch, 6 => any_update(), 6 => grant, 2 => revoke,
+        4 => any_deregister().prop_map(Command::Deregister),
+        2 => prop::collection::vec(any_deregister(), 0..3).prop_map(Command::BatchDeregister),
+        12 => any_txn().prop_map(Command::Txn),
         1 => any_settings_command(),
         1 => format,
     ]
@@ -154,7 +203,8 @@ pub fn any_command() -> impl Strategy<Value = Command> {
 fn any_settings_command() -> impl Strategy<Value = Command> {
     let limit = || prop::option::of(1..8_u64);
     let limits = (limit(), limit(), limit(), limit(), limit());
-    (limits, prop::option::of(0..4_u32)).prop_map(|(limits, format_max)| {
+    let key_bytes = prop::option::of(1..1_500_u64);
+    (limits, prop::option::of(0..4_u32), key_bytes).prop_map(|(limits, format_max, max_key_bytes)| {
         let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;
         Command::ChangeSettings(SettingsChange {
             max_instances,
@@ -163,6 +213,7 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
             max_tombstones,
             format_max,
             max_remembered_requests,
+            max_key_bytes,
         })
     })
 }
@@ -209,6 +260,7 @@ pub fn low_limits() -> Settings {
         max_tombstones: 3,
         format_max: 0,
         max_remembered_requests: 2,
+        max_key_bytes: 774,
     }
 }
 

@@ -16,7 +16,13 @@ pub(crate) fn assert_invariants(state: &State) {
     assert_same(state.leases(None), rebuilt.leases(None));
     assert_eq!(state.lease_count(), rebuilt.lease_count());
     assert_eq!(state.dedup_bytes(), rebuilt.dedup_bytes());
+    assert_eq!(state.keys().size_bytes(), rebuilt.keys().size_bytes());
     for lease in state.leases(None) {
+        let stored = state
+            .keys()
+            .iter()
+            .filter(|stored| stored.lease_id == Some(lease.lease_id));
+        assert!(state.keys().of_lease(lease.lease_id).eq(stored));
         assert_eq!(state.lease(lease.lease_id), Some(lease));
         let keys = |state| State::lease_instances(state, lease.lease_id, None);
         assert_same(keys(state), keys(&rebuilt));

@@ -8,19 +8,22 @@ use std::{
 
 use roster::{
     model::{
-        Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Revision, Ttl,
+        Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Revision,
+        StoredKey, Ttl,
         limits::{METADATA_ENTRIES_MAX, TAGS_MAX},
     },
     registry::{
-        ApplyResult, BatchRegister, Change, Command, CommandReply, Deregister, Entry, InvalidFieldReason, Outcome,
-        REMOVALS_PER_ENTRY, Register, RegisterEffect, Rejection, RemoveReason, RenewalOutcome, Request, Settings,
-        SettingsChange, Update,
+        ApplyResult, BatchRegister, Change, Command, CommandReply, Compare, CompareTarget, Deregister, Entry,
+        InvalidFieldReason, KeyChange, KeyWrite, Outcome, REMOVALS_PER_ENTRY, Register, RegisterEffect, Rejection,
+        Relation, RemoveReason, RenewalOutcome, Request, Settings, SettingsChange, Txn, Update,
     },
 };
 
 const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
 /// The time for which a request stays in the deduplication table, measured on the replicated clock that expires leases.
 const DEDUP_RETENTION_NS: u64 = 65 * 1_000_000_000;
+
+type StoredKeys = BTreeMap<Arc<[u8]>, Arc<StoredKey>>;
 
 struct Lease {
     ttl: Ttl,
@@ -35,6 +38,7 @@ pub struct NaiveModel {
     format: u32,
     settings: Settings,
     records: BTreeMap<InstanceKey, Arc<Instance>>,
+    stored_keys: StoredKeys,
     leases: BTreeMap<LeaseId, Lease>,
     /// For each key, the highest incarnation that is rejected as outdated, and the time at which this tombstone
     /// expires.
@@ -43,6 +47,7 @@ pub struct NaiveModel {
     dedup_table: Vec<(LeaseTime, Request, CommandReply)>,
     wall_ms: u64,
     changes: Vec<Change>,
+    key_changes: Vec<KeyChange>,
 }
 
 fn invalid_field(path: &str) -> Rejection {
@@ -50,6 +55,30 @@ fn invalid_field(path: &str) -> Rejection {
         path: path.into(),
         reason: InvalidFieldReason::DuplicateKey,
     }
+}
+
+fn total_bytes(keys: &StoredKeys) -> usize {
+    keys.values()
+        .map(|stored| stored.key.len() + stored.value.len() + 256)
+        .sum()
+}
+
+/// Removes the writes that validation would reject: those that affect a key that an earlier one puts, or the reverse.
+pub fn without_duplicate_keys(writes: Vec<KeyWrite>) -> Vec<KeyWrite> {
+    let conflicts = |a: &KeyWrite, b: &KeyWrite| match (a, b) {
+        (KeyWrite::Put(a), KeyWrite::Put(b)) => a.key == b.key,
+        (KeyWrite::Put(put), KeyWrite::Delete(range)) | (KeyWrite::Delete(range), KeyWrite::Put(put)) => {
+            range.contains(&put.key)
+        }
+        (KeyWrite::Delete(_), KeyWrite::Delete(_)) => false,
+    };
+    let mut kept = Vec::new();
+    for write in writes {
+        if !kept.iter().any(|earlier| conflicts(earlier, &write)) {
+            kept.push(write);
+        }
+    }
+    kept
 }
 
 /// The lease to attach a record to: an existing lease, a new dedicated lease, or none.
@@ -80,16 +109,22 @@ impl NaiveModel {
             format: 1,
             settings,
             records: BTreeMap::new(),
+            stored_keys: BTreeMap::new(),
             leases: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             dedup_table: Vec::new(),
             wall_ms: 0,
             changes: Vec::new(),
+            key_changes: Vec::new(),
         }
     }
 
     pub fn records(&self) -> Vec<Arc<Instance>> {
         self.records.values().cloned().collect()
+    }
+
+    pub fn stored_keys(&self) -> Vec<Arc<StoredKey>> {
+        self.stored_keys.values().cloned().collect()
     }
 
     pub fn leases(&self) -> Vec<LeaseInfo> {
@@ -120,7 +155,7 @@ impl NaiveModel {
         self.dedup_table.drain(..excess);
         let (mut ended, mut removals) = (0, 0);
         while let Some(id) = self.next_expired_lease() {
-            let more = self.attached_keys(id).len().max(1);
+            let more = self.lease_size(id, &self.stored_keys).max(1);
             if ended > 0 && removals + more > REMOVALS_PER_ENTRY as usize {
                 break;
             }
@@ -136,6 +171,7 @@ impl NaiveModel {
             renewals,
             replies,
             changes: std::mem::take(&mut self.changes),
+            key_changes: std::mem::take(&mut self.key_changes),
             revision: self.revision,
         }
     }
@@ -143,6 +179,10 @@ impl NaiveModel {
     fn attached_keys(&self, id: LeaseId) -> Vec<InstanceKey> {
         let attached = self.records.values().filter(|record| record.lease_id() == Some(id));
         attached.map(|record| record.key().clone()).collect()
+    }
+
+    fn lease_size(&self, id: LeaseId, stored_keys: &StoredKeys) -> usize {
+        self.attached_keys(id).len() + stored_keys.values().filter(|it| it.lease_id == Some(id)).count()
     }
 
     fn renew(&mut self, id: LeaseId) -> RenewalOutcome {
@@ -176,6 +216,13 @@ impl NaiveModel {
                 after: None,
                 reason: Some(reason),
                 wall_ms: self.wall_ms,
+            });
+        }
+        for (_, stored) in self.stored_keys.extract_if(.., |_, stored| stored.lease_id == Some(id)) {
+            self.key_changes.push(KeyChange {
+                revision: self.revision,
+                before: Some(stored),
+                after: None,
             });
         }
         Some(u32::try_from(keys.len()).unwrap())
@@ -237,6 +284,7 @@ impl NaiveModel {
             Command::BatchRegister(command) => self.batch_register(command),
             Command::Update(command) => self.update(command),
             Command::Deregister(command) => self.deregister(command),
+            Command::BatchDeregister(commands) => self.batch_deregister(commands),
             Command::GrantLease { lease_id, ttl } => self.grant(*lease_id, *ttl).map(Outcome::Granted),
             Command::RevokeLease { lease_id } => {
                 let removed = self.remove_lease(*lease_id, RemoveReason::Revoked);
@@ -247,6 +295,7 @@ impl NaiveModel {
             }
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
+            Command::Txn(txn) => self.txn(txn),
         };
         assert!(self.revision <= before.next());
         let alive: BTreeSet<LeaseId> = self.records.values().filter_map(|record| record.lease_id()).collect();
@@ -272,7 +321,7 @@ impl NaiveModel {
         let largest = self
             .leases
             .keys()
-            .map(|id| self.attached_keys(*id).len())
+            .map(|id| self.lease_size(*id, &self.stored_keys))
             .max()
             .unwrap_or(0);
         let tombstones = self
@@ -285,6 +334,7 @@ impl NaiveModel {
             ("max_leases", change.max_leases, self.leases.len()),
             ("max_instances_per_lease", change.max_instances_per_lease, largest),
             ("max_tombstones", change.max_tombstones, tombstones),
+            ("max_key_bytes", change.max_key_bytes, total_bytes(&self.stored_keys)),
         ] {
             if limit.is_some_and(|limit| limit < count as u64) {
                 return Err(invalid_field(&format!("settings.{field}")));
@@ -363,7 +413,7 @@ impl NaiveModel {
                 let attached_keys = self.attached_keys(*id);
                 let newly_attached = specs.iter().filter(|spec| !attached_keys.contains(&spec.key)).count();
                 let limit = self.settings.max_instances_per_lease;
-                if newly_attached > 0 && (attached_keys.len() + newly_attached) as u64 > limit {
+                if newly_attached > 0 && (self.lease_size(*id, &self.stored_keys) + newly_attached) as u64 > limit {
                     let lease_id = Some(*id);
                     return Err(Rejection::TooManyInstances { lease_id, limit });
                 }
@@ -563,6 +613,125 @@ impl NaiveModel {
             wall_ms: self.wall_ms,
         });
         Ok(Outcome::Deregistered { existed: true })
+    }
+
+    fn batch_deregister(&mut self, commands: &[Deregister]) -> Result<Outcome, Rejection> {
+        for command in commands {
+            let key = &command.key;
+            match self.records.get(key) {
+                Some(record) if command.lease_id.is_none() || command.lease_id == record.lease_id() => {}
+                _ => return Err(Rejection::InstanceNotFound(key.clone())),
+            }
+            if command.incarnation.0 > 0 {
+                self.check_incarnation(key, command.incarnation)?;
+            }
+            self.check_expected_revision(key, command.expected_mod_revision)?;
+        }
+        let by_key: BTreeMap<_, _> = commands.iter().map(|command| (&command.key, command)).collect();
+        let before = self.revision;
+        for command in by_key.values() {
+            self.revision = before;
+            self.deregister(command)?;
+        }
+        Ok(Outcome::Deregistered {
+            existed: !commands.is_empty(),
+        })
+    }
+
+    /// Runs the writes one after another on a copy of the keys. Ignores the limit on examined keys.
+    fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
+        let succeeded = txn.compares.iter().all(|compare| self.holds(compare));
+        let (revision, mut keys) = (self.revision.next(), self.stored_keys.clone());
+        let (mut changes, mut deleted) = (Vec::new(), Vec::new());
+        for write in if succeeded { &txn.success } else { &txn.failure } {
+            let put = match write {
+                KeyWrite::Put(put) => put,
+                KeyWrite::Delete(range) => {
+                    let removed: Vec<_> = keys.extract_if(.., |key, _| range.contains(key)).collect();
+                    deleted.push(u32::try_from(removed.len()).unwrap());
+                    changes.extend(removed.into_iter().map(|(_, stored)| (Some(stored), None)));
+                    continue;
+                }
+            };
+            if let Some(Some(id)) = put.lease_id
+                && self.leases.get(&id).ok_or(Rejection::LeaseNotFound(id))?.own
+            {
+                return Err(invalid_field("lease_id"));
+            }
+            let before = keys.get(&put.key).cloned();
+            let (old_value, old_lease) = before.as_ref().map(|it| (it.value.clone(), it.lease_id)).unzip();
+            let after = Arc::new(StoredKey {
+                key: Arc::clone(&put.key),
+                value: put.value.clone().or(old_value).ok_or_else(|| invalid_field("key"))?,
+                lease_id: put.lease_id.or(old_lease).ok_or_else(|| invalid_field("key"))?,
+                create_revision: before.as_ref().map_or(revision, |it| it.create_revision),
+                mod_revision: revision,
+                version: before.as_ref().map_or(0, |it| it.version) + 1,
+            });
+            keys.insert(Arc::clone(&put.key), Arc::clone(&after));
+            deleted.push(0);
+            changes.push((before, Some(after)));
+        }
+        if total_bytes(&keys) as u64 > self.settings.max_key_bytes {
+            return Err(invalid_field("value"));
+        }
+        let limit = self.settings.max_instances_per_lease;
+        if !changes.is_empty() {
+            if let Some(id) = self
+                .leases
+                .keys()
+                .find(|id| self.lease_size(**id, &keys) as u64 > limit)
+            {
+                return Err(Rejection::TooManyInstances {
+                    lease_id: Some(*id),
+                    limit,
+                });
+            }
+            (self.revision, self.stored_keys) = (revision, keys);
+        }
+        let changes = changes.into_iter();
+        self.key_changes.extend(changes.map(|(before, after)| KeyChange {
+            revision,
+            before,
+            after,
+        }));
+        Ok(Outcome::Txn { succeeded, deleted })
+    }
+
+    fn holds(&self, compare: &Compare) -> bool {
+        let in_range = self
+            .stored_keys
+            .values()
+            .filter(|stored| compare.range.contains(&stored.key));
+        let mut found: Vec<_> = in_range.map(|stored| StoredKey::clone(stored)).collect();
+        if found.is_empty() {
+            if matches!(compare.target, CompareTarget::Value(_)) {
+                return false;
+            }
+            found.push(StoredKey {
+                key: Arc::default(),
+                value: Vec::new().into(),
+                lease_id: None,
+                create_revision: Revision(0),
+                mod_revision: Revision(0),
+                version: 0,
+            });
+        }
+        found.iter().all(|stored| {
+            let ordering = match &compare.target {
+                CompareTarget::Version(version) => stored.version.cmp(version),
+                CompareTarget::CreateRevision(revision) => stored.create_revision.cmp(revision),
+                CompareTarget::ModRevision(revision) => stored.mod_revision.cmp(revision),
+                CompareTarget::Value(value) => stored.value.to_vec().cmp(value),
+                CompareTarget::Lease(id) => stored.lease_id.cmp(id),
+            };
+            match compare.relation {
+                Relation::Equal => ordering.is_eq(),
+                Relation::NotEqual => ordering.is_ne(),
+                Relation::Greater => ordering.is_gt(),
+                Relation::Less => ordering.is_lt(),
+            }
+        })
     }
 
     fn grant(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {

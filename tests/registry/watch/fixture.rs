@@ -89,7 +89,8 @@ impl WatchFixture {
     pub(crate) fn apply(&mut self, elapsed_ms: u64, commands: Vec<Command>) -> ApplyResult {
         let applied = self.apply_unpublished(elapsed_ms, commands);
         let state = self.registry.state().clone();
-        self.hub.publish(state, self.applied, applied.changes.clone());
+        self.hub
+            .publish(state, self.applied, applied.changes.clone(), &applied.key_changes);
         applied
     }
 

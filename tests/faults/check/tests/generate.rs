@@ -679,7 +679,10 @@ fn answer_for_write(applied: &ApplyResult) -> Answer {
             lease: lease.lease_id.as_i64(),
             ttl_ms: lease.ttl.as_ms(),
         },
-        Outcome::Updated { instance: None, .. } | Outcome::FormatSet { .. } | Outcome::SettingsChanged(_) => {
+        Outcome::Updated { instance: None, .. }
+        | Outcome::FormatSet { .. }
+        | Outcome::SettingsChanged(_)
+        | Outcome::Txn { .. } => {
             panic!("no request has the outcome {outcome:?}")
         }
     };

@@ -1,29 +1,32 @@
-//! Puts and deletes, as conditional writes of records.
+//! Puts and deletes in mounts, as conditional writes of records.
 
-use std::{collections::BTreeMap, future, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use bytes::Bytes;
 use roster_client::{new_incarnation, request_id};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{EtcdService, count_to_i64, error, range::build_response, run_inline_or_scan};
+use super::{
+    EtcdService, count_to_i64, error, has_few_instances,
+    range::{Row, build_response},
+    run_inline_or_scan,
+};
 use crate::{
-    model::{Instance, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
+    model::{Instance, KeyRange, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
     mount::{
         Adapter, Mounts,
-        etcd::{KeyRange, lease_from_etcd, without_value},
+        etcd::{lease_from_etcd, without_value},
         requests,
     },
     node::NodeError,
-    registry::{Outcome, Rejection, State},
+    registry::{Rejection, State},
     wire::{
         command::WriteRequest,
         etcd::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest},
+        internal::BatchDeregister,
     },
 };
-
-const CONCURRENT_DELETES: usize = 64;
 
 /// The reason why an attempt has ended without a response.
 pub(super) enum Abort {
@@ -42,7 +45,8 @@ impl From<NodeError> for Abort {
     fn from(error: NodeError) -> Self {
         match error {
             NodeError::Rejected {
-                rejection: Rejection::RevisionMismatch { .. } | Rejection::Fenced { .. },
+                rejection:
+                    Rejection::RevisionMismatch { .. } | Rejection::Fenced { .. } | Rejection::InstanceNotFound(_),
                 ..
             } => Self::Conflict,
             error => Self::Failed(error::from_node(error)),
@@ -73,7 +77,7 @@ impl EtcdService {
         };
         let kept = || previous.as_ref().ok_or_else(|| error::invalid("key not found"));
         let value = if request.ignore_value {
-            &kept()?.value
+            &kept()?.value[..]
         } else {
             &request.value
         };
@@ -93,7 +97,7 @@ impl EtcdService {
             current.is_some_and(|it| {
                 without_value(key, it)
                     == KeyValue {
-                        value: Vec::new(),
+                        value: Bytes::new(),
                         ..kv.clone()
                     }
             })
@@ -120,7 +124,7 @@ impl EtcdService {
         Ok((revision, PutResponse { header, prev_kv }))
     }
 
-    /// Returns the revision after the writes, and the response.
+    /// Removes all records of a range in one revision. Returns the revision after the write, and the response.
     pub(super) async fn write_delete(
         &self,
         state: &State,
@@ -132,51 +136,19 @@ impl EtcdService {
         let (mounts, scanned) = (self.node.mounts().clone(), state.clone());
         let with_values = request.prev_kv;
         let find = move || find_deleted(&range, &mounts, &scanned, with_values);
-        let (mut records, previous) = run_inline_or_scan(state, &selector, find).await??;
+        let (records, previous) = run_inline_or_scan(has_few_instances(state, &selector), find).await??;
         let mut revision = state.revision();
-        // A delete can't start again after it has removed a record. So only a single key has a guard, on the record that
-        // clients see, and that one is removed first.
-        if request.range_end.is_empty() {
-            records.sort_by_key(|record| (record.is_serving(), record.mod_revision));
-            if let Some(visible) = records.pop() {
-                revision = self.deregister_if_unchanged(&visible, deadline).await?;
-            }
+        if !records.is_empty() {
+            let instances = records.iter().map(|record| requests::delete(record)).collect();
+            let request = WriteRequest::BatchDeregister(BatchDeregister { instances });
+            (revision, _) = self.write(request, deadline).await??;
         }
-        let revisions = stream::iter(records)
-            .map(|record| self.deregister(record, deadline))
-            .buffer_unordered(CONCURRENT_DELETES);
-        let latest = revisions.try_fold(revision, |a, b| future::ready(Ok(a.max(b))));
-        let revision = latest.await?;
         let response = DeleteRangeResponse {
             header: self.header(revision),
             deleted: count_to_i64(previous.len()),
             prev_kvs: if request.prev_kv { previous } else { Vec::new() },
         };
         Ok((revision, response))
-    }
-
-    async fn deregister_if_unchanged(&self, record: &Instance, deadline: Instant) -> Result<Revision, Abort> {
-        let mut request = requests::delete(record);
-        request.request_id = request_id();
-        match self.write(WriteRequest::Deregister(request), deadline).await?? {
-            // Of two clients that delete a key, only one may be told that it did.
-            (_, Outcome::Deregistered { existed: false }) => Err(Abort::Conflict),
-            (revision, _) => Ok(revision),
-        }
-    }
-
-    async fn deregister(&self, record: Arc<Instance>, deadline: Instant) -> Result<Revision, Status> {
-        let mut request = requests::delete(&record);
-        (request.request_id, request.expected_mod_revision) = (request_id(), None);
-        match self.write(WriteRequest::Deregister(request), deadline).await? {
-            // If the instance has been registered again since, that counts as happening after the delete.
-            Ok((revision, _))
-            | Err(NodeError::Rejected {
-                rejection: Rejection::Fenced { .. },
-                revision,
-            }) => Ok(revision),
-            Err(error) => Err(error::from_node(error)),
-        }
     }
 }
 
@@ -200,5 +172,6 @@ fn find_deleted(
         keys_only: !with_values,
         ..Default::default()
     };
-    Ok((records.into_values().collect(), build_response(&request, &entries)?.kvs))
+    let previous = build_response(&request, Row::all_mounted(&entries).collect())?.kvs;
+    Ok((records.into_values().collect(), previous))
 }

@@ -1,0 +1,59 @@
+//! Stored keys, which hold configuration, locks, elections and queues, and ranges of keys.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{LeaseId, Revision};
+
+/// The estimated memory usage of a stored key, apart from its name and value. It is part of the log's format, because
+/// `max_key_bytes` depends on it.
+const KEY_OVERHEAD_BYTES: u64 = 256;
+
+/// A key with its value. Unlike the keys of a mount, it doesn't describe an instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredKey {
+    pub key: Arc<[u8]>,
+    pub value: Bytes,
+    /// The shared lease with which the key is deleted.
+    pub lease_id: Option<LeaseId>,
+    pub create_revision: Revision,
+    pub mod_revision: Revision,
+    /// The number of puts since the key was created, including the first.
+    pub version: u64,
+}
+
+impl StoredKey {
+    /// Returns the size that counts towards `max_key_bytes`.
+    pub fn size_bytes(&self) -> u64 {
+        KEY_OVERHEAD_BYTES + (self.key.len() + self.value.len()) as u64
+    }
+}
+
+/// The keys from `start` up to but excluding `end`. As in etcd, an empty `end` selects only the key `start`, and
+/// [`KeyRange::UNBOUNDED`] all keys from `start` on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyRange {
+    pub start: Vec<u8>,
+    pub end: Vec<u8>,
+}
+
+impl KeyRange {
+    pub const UNBOUNDED: &[u8] = &[0];
+
+    pub fn new(start: &[u8], end: &[u8]) -> Self {
+        let (start, end) = (start.into(), end.into());
+        Self { start, end }
+    }
+
+    pub fn is_single_key(&self) -> bool {
+        self.end.is_empty()
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match self.end.as_slice() {
+            [] => key == self.start,
+            end => key >= self.start.as_slice() && (end == Self::UNBOUNDED || key < end),
+        }
+    }
+}

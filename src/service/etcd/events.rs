@@ -1,0 +1,184 @@
+//! Builds the events of a watch from the histories of the stored keys and of the instances.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use tonic::Status;
+
+use super::{
+    error,
+    range::{RESPONSE_MAX_BYTES, stored_key_value},
+};
+use crate::{
+    blocking::SerialQueue,
+    model::{KeyRange, Revision},
+    mount::etcd::revision_of,
+    node::{Node, NodeError},
+    registry::KeyChange,
+    watch::KeyCursor,
+    wire::etcd::{Event, KeyValue, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
+};
+
+/// The size of a response, unless a single revision is larger.
+const RESPONSE_TARGET_BYTES: usize = 512 << 10;
+/// An estimate of the bytes that an event needs besides its record.
+const EVENT_OVERHEAD_BYTES: usize = 512;
+/// A watch that is more changes behind than this is replaying the history.
+const LIVE_CHANGES_MAX: usize = 4_096;
+
+/// The events for one response, and the revision that they lead to. If the history has been compacted, or a revision is
+/// too large for a response, the error is the revision after which the watch could continue.
+pub(super) type Step = Result<(Vec<Event>, Revision), Revision>;
+
+/// The events that a watch has asked for.
+pub(super) struct EventFilter {
+    pub(super) range: KeyRange,
+    /// False if the range is inside a mount.
+    pub(super) has_stored_keys: bool,
+    with_previous: bool,
+    with_puts: bool,
+    with_deletes: bool,
+}
+
+impl EventFilter {
+    pub(super) fn new(node: &Node, request: &WatchCreateRequest) -> Self {
+        let range = KeyRange::new(&request.key, &request.range_end);
+        Self {
+            has_stored_keys: !range.is_inside_mount(node.mounts()),
+            range,
+            with_previous: request.prev_kv,
+            with_puts: !request.filters.contains(&FilterType::Noput.into()),
+            with_deletes: !request.filters.contains(&FilterType::Nodelete.into()),
+        }
+    }
+
+    /// Returns the next events after a revision, usually up to `end`. `mounted_after` is the revision after which the
+    /// instances in the range may have changed, if they have.
+    pub(super) async fn next_step(
+        self: &Arc<Self>,
+        node: &Node,
+        after: Revision,
+        end: Revision,
+        mounted_after: Option<Revision>,
+    ) -> Result<Step, Status> {
+        // Even one revision may have many instances, so their events are never built on the async threads. Replays have
+        // their own queue, so that they can't delay live watches.
+        static LIVE: SerialQueue = SerialQueue::new();
+        static REPLAYS: SerialQueue = SerialQueue::new();
+        let has_key_backlog = self.has_stored_keys && {
+            let history = node.hub().key_history();
+            let changes = history.changes_from(KeyCursor::after(after));
+            changes.is_ok_and(|mut changes| changes.nth(LIVE_CHANGES_MAX).is_some())
+        };
+        let queue = match mounted_after {
+            _ if has_key_backlog => &REPLAYS,
+            Some(after) if node.hub().history_len_after(after) > LIVE_CHANGES_MAX => &REPLAYS,
+            Some(_) => &LIVE,
+            None => return Ok(self.merged_events(node, after, end, None)),
+        };
+        let (filter, node) = (Arc::clone(self), node.clone());
+        let step = queue.run(move || filter.merged_events(&node, after, end, mounted_after));
+        step.await.map_err(|_| error::from_node(NodeError::ShuttingDown))
+    }
+
+    fn merged_events(&self, node: &Node, after: Revision, end: Revision, mounted_after: Option<Revision>) -> Step {
+        let (mut events, mut reached) = match mounted_after {
+            Some(after) => self.mounted_events(node, after)?,
+            None => (Vec::new(), end),
+        };
+        if self.has_stored_keys {
+            let stored;
+            (stored, reached) = self.stored_events(node, after, reached)?;
+            events.retain(|event| revision_of(event) <= reached.as_i64());
+            events.extend(stored);
+            events.sort_by_key(revision_of);
+        }
+        Ok((events, reached))
+    }
+
+    fn wants(&self, event: &Event) -> bool {
+        match event.r#type() {
+            EventType::Put => self.with_puts,
+            EventType::Delete => self.with_deletes,
+        }
+    }
+
+    fn stored_events(&self, node: &Node, after: Revision, end: Revision) -> Step {
+        let history = node.hub().key_history();
+        let changes = history.changes_from(KeyCursor::after(after))?;
+        let (mut events, mut bytes, mut last) = (Vec::new(), 0, after);
+        for change in changes.take_while(|change| change.revision <= end) {
+            if change.revision > last && bytes > RESPONSE_TARGET_BYTES {
+                return Ok((events, last));
+            }
+            last = change.revision;
+            if !self.range.contains(change.key()) || node.mounts().has_etcd_key(change.key()) {
+                continue;
+            }
+            let event = self.stored_event(change);
+            if self.wants(&event) {
+                bytes += event.encoded_len();
+                events.push(event);
+            }
+            if bytes > RESPONSE_MAX_BYTES {
+                return Err(last);
+            }
+        }
+        Ok((events, end))
+    }
+
+    fn stored_event(&self, change: &KeyChange) -> Event {
+        let (kind, kv) = match &change.after {
+            Some(after) => (EventType::Put, stored_key_value(after)),
+            None => {
+                let kv = KeyValue {
+                    key: change.key().to_vec(),
+                    mod_revision: change.revision.as_i64(),
+                    ..KeyValue::default()
+                };
+                (EventType::Delete, kv)
+            }
+        };
+        Event {
+            r#type: kind.into(),
+            kv: Some(kv),
+            prev_kv: change
+                .before
+                .as_deref()
+                .filter(|_| self.with_previous)
+                .map(stored_key_value),
+        }
+    }
+
+    fn mounted_events(&self, node: &Node, after: Revision) -> Step {
+        let range = &self.range;
+        let (changes, state) = node.hub().changes_after(after, &range.selector(node.mounts()))?;
+        let has_key = range.key_filter(node.mounts());
+        let (mut count, mut bytes) = (0, 0);
+        for revision in changes.chunk_by(|a, b| a.revision == b.revision) {
+            let records = revision
+                .iter()
+                .flat_map(|change| [&change.before, &change.after])
+                .flatten();
+            bytes += records
+                .filter(|record| has_key(record))
+                .map(|record| record.spec.encoded_bytes() + EVENT_OVERHEAD_BYTES)
+                .sum::<usize>();
+            if bytes > RESPONSE_TARGET_BYTES && count > 0 {
+                break;
+            }
+            count += revision.len();
+        }
+        let mut events = range.events(node.mounts(), &state, &changes, count, self.with_previous);
+        events.retain(|event| self.wants(event));
+        let reached = if count < changes.len() {
+            changes[count - 1].revision
+        } else {
+            state.revision()
+        };
+        if events.iter().map(Event::encoded_len).sum::<usize>() > RESPONSE_MAX_BYTES {
+            return Err(reached);
+        }
+        Ok((events, reached))
+    }
+}

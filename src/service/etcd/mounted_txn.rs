@@ -1,0 +1,169 @@
+//! Transactions on the keys of mounts.
+//!
+//! Each one writes at most one key or range. The node reads the current state, evaluates the comparisons, and sends a
+//! write that expects the revisions of the records that it saw. If they have changed by then, it starts again.
+
+use std::cmp::Ordering;
+
+use prost::Message as _;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{EtcdService, error, mounted_write::Abort, range::RESPONSE_MAX_BYTES};
+use crate::{
+    model::{KeyRange, Revision},
+    registry::State,
+    wire::etcd::{
+        Compare, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnRequest, TxnResponse,
+        compare::{CompareResult, CompareTarget},
+        request_op::Request as Operation,
+        response_op::Response as OpResponse,
+    },
+};
+
+/// The maximum number of comparisons, and of operations in each branch of a transaction.
+const OPERATIONS_MAX: usize = 8;
+
+/// Checks that one conditional write can carry out a transaction.
+fn validate(request: &TxnRequest) -> Result<(), Status> {
+    let unsupported = |reason: &str| {
+        Err(Status::unimplemented(format!(
+            "this transaction is not supported in a mount: {reason}"
+        )))
+    };
+    let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
+    if lengths.iter().any(|length| *length > OPERATIONS_MAX) {
+        return Err(error::invalid("too many operations in txn request"));
+    }
+    if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
+        return unsupported("it compares a range");
+    }
+    for branch in [&request.success, &request.failure] {
+        let (mut written, mut reads) = (Vec::new(), Vec::new());
+        for operation in branch.iter().filter_map(|operation| operation.request.as_ref()) {
+            match operation {
+                Operation::RequestRange(read) => {
+                    reads.push((&read.key, read.range_end.is_empty() && read.revision <= 0));
+                }
+                Operation::RequestPut(put) => written.push(KeyRange::new(&put.key, &[])),
+                Operation::RequestDeleteRange(delete) => {
+                    written.push(KeyRange::new(&delete.key, &delete.range_end));
+                }
+            }
+        }
+        // The write only fails if its own key has changed, so nothing else may be read.
+        reads.extend(request.compare.iter().map(|compare| (&compare.key, true)));
+        let is_only_key = |range: &KeyRange| {
+            reads
+                .iter()
+                .all(|(key, is_plain)| *is_plain && **key == range.start && range.end.is_empty())
+        };
+        if written.len() > 1 || !written.iter().all(is_only_key) {
+            return unsupported("it may write only one key, and compare and read only that key");
+        }
+    }
+    Ok(())
+}
+
+impl EtcdService {
+    pub(super) async fn run_mounted_txn(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, Status> {
+        validate(request)?;
+        while Instant::now() < deadline {
+            match self.attempt(request, deadline).await {
+                Ok(response) => return Ok(response),
+                Err(Abort::Failed(status)) => return Err(status),
+                Err(Abort::Conflict) => {}
+            }
+        }
+        Err(error::timed_out())
+    }
+
+    async fn attempt(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, Abort> {
+        let state = self.read(deadline).await?;
+        let mut succeeded = true;
+        for compare in &request.compare {
+            succeeded &= evaluate(compare, self.read_key(&state, &compare.key).await?);
+        }
+        let (mut revision, mut responses) = (state.revision(), Vec::new());
+        let branch = if succeeded { &request.success } else { &request.failure };
+        let is_conditional = !request.compare.is_empty();
+        for operation in branch.iter().filter_map(|operation| operation.request.as_ref()) {
+            let response = match operation {
+                Operation::RequestRange(request) => {
+                    OpResponse::ResponseRange(self.read_in_txn(&state, revision, request.clone(), deadline).await?)
+                }
+                Operation::RequestPut(request) => {
+                    let response;
+                    (revision, response) = self.write_put(&state, request, is_conditional, deadline).await?;
+                    OpResponse::ResponsePut(response)
+                }
+                Operation::RequestDeleteRange(request) => {
+                    let response;
+                    (revision, response) = self.write_delete(&state, request, deadline).await?;
+                    OpResponse::ResponseDeleteRange(response)
+                }
+            };
+            responses.push(ResponseOp {
+                response: Some(response),
+            });
+            let is_read = matches!(operation, Operation::RequestRange(_));
+            if is_read && responses.iter().map(ResponseOp::encoded_len).sum::<usize>() > RESPONSE_MAX_BYTES {
+                return Err(error::response_too_large(RESPONSE_MAX_BYTES).into());
+            }
+        }
+        let header = self.header(revision);
+        Ok(TxnResponse {
+            header,
+            succeeded,
+            responses,
+        })
+    }
+
+    /// Reads at the revision that a transaction has reached, as if nothing had happened since.
+    async fn read_in_txn(
+        &self,
+        start: &State,
+        reached: Revision,
+        mut request: RangeRequest,
+        deadline: Instant,
+    ) -> Result<RangeResponse, Status> {
+        if request.revision <= 0 {
+            request.revision = reached.as_i64();
+        }
+        let state = if reached > start.revision() {
+            self.read(deadline).await?
+        } else {
+            start.clone()
+        };
+        // After a write, a definite error would be wrong.
+        let result = self.read_range(state, request).await;
+        result.map_err(|status| {
+            if reached > start.revision() {
+                error::timed_out()
+            } else {
+                status
+            }
+        })
+    }
+}
+
+/// Evaluates a comparison. For a missing key, all numbers are 0, and no comparison of the value holds.
+fn evaluate(compare: &Compare, current: Option<KeyValue>) -> bool {
+    if compare.target() == CompareTarget::Value && current.is_none() {
+        return false;
+    }
+    let kv = current.unwrap_or_default();
+    let ordering = match compare.target() {
+        CompareTarget::Version => kv.version.cmp(&compare.version),
+        CompareTarget::Create => kv.create_revision.cmp(&compare.create_revision),
+        CompareTarget::Mod => kv.mod_revision.cmp(&compare.mod_revision),
+        CompareTarget::Value => kv.value[..].cmp(&compare.value),
+        CompareTarget::Lease => kv.lease.cmp(&compare.lease),
+    };
+    match compare.result() {
+        CompareResult::Equal => ordering == Ordering::Equal,
+        CompareResult::Greater => ordering == Ordering::Greater,
+        CompareResult::Less => ordering == Ordering::Less,
+        CompareResult::NotEqual => ordering != Ordering::Equal,
+    }
+}

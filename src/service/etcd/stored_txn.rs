@@ -1,0 +1,257 @@
+//! Transactions on stored keys.
+//!
+//! The log only has a transaction's comparisons and writes. This node answers its reads and `prev_kv` from the history,
+//! once it has applied the transaction.
+
+use std::mem;
+
+use prost::Message as _;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use super::{
+    EtcdService, INLINE_KEYS_MAX, error,
+    range::{RESPONSE_MAX_BYTES, stored_key_value},
+    run_inline_or_scan,
+};
+use crate::{
+    model::Revision,
+    mount::etcd::lease_from_etcd,
+    registry::{Command, Outcome, Txn},
+    service::registry::unexpected_outcome,
+    watch::KeyCursor,
+    wire::{
+        command::{Write, WriteRequest},
+        etcd::{
+            Compare, DeleteRangeResponse, KeyValue, PutResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+            compare::{CompareResult, CompareTarget},
+            request_op::Request as Operation,
+            response_op::Response as OpResponse,
+        },
+        internal::{self, Relation, compare::Target, key_write},
+        txn::{DUPLICATE_KEY, range_to_proto},
+    },
+};
+
+/// A number that no version, revision or lease id reaches.
+const UNREACHABLE: u64 = u64::MAX;
+
+/// The result of a transaction's comparisons and writes.
+struct TxnOutcome {
+    revision: Revision,
+    succeeded: bool,
+    deleted: Vec<u32>,
+}
+
+impl EtcdService {
+    pub(super) async fn run_stored_txn(
+        &self,
+        mut request: TxnRequest,
+        deadline: Instant,
+    ) -> Result<TxnResponse, Status> {
+        let write = take_write(&mut request)?;
+        let outcome = match &write.request.command {
+            Command::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty() => {
+                self.evaluate(txn.clone(), deadline).await?
+            }
+            _ => match self.node.write(write, deadline).await.map_err(error::from_node)? {
+                (revision, Outcome::Txn { succeeded, deleted }) => TxnOutcome {
+                    revision,
+                    succeeded,
+                    deleted,
+                },
+                _ => return Err(unexpected_outcome()),
+            },
+        };
+        let branch = if outcome.succeeded {
+            request.success
+        } else {
+            request.failure
+        };
+        let branch: Vec<_> = branch.into_iter().filter_map(|operation| operation.request).collect();
+        let has_put = branch
+            .iter()
+            .any(|operation| matches!(operation, Operation::RequestPut(_)));
+        let has_changes = has_put || outcome.deleted.iter().any(|count| *count > 0);
+        let responses = timeout_at(deadline, self.respond(branch, &outcome, has_changes)).await;
+        let responses = responses.map_err(|_| error::timed_out())?.map_err(|status| {
+            // A definite error would tell the client that nothing was written.
+            if !has_changes || status.code() == tonic::Code::Unavailable {
+                return status;
+            }
+            let (revision, reason) = (outcome.revision, status.message());
+            Status::unknown(format!(
+                "the writes were applied in revision {revision}, but a read failed: {reason}"
+            ))
+        })?;
+        Ok(TxnResponse {
+            header: self.header(outcome.revision),
+            succeeded: outcome.succeeded,
+            responses,
+        })
+    }
+
+    /// Evaluates the comparisons of a transaction without writes, which needs no log entry.
+    async fn evaluate(&self, txn: Txn, deadline: Instant) -> Result<TxnOutcome, Status> {
+        let state = self.read(deadline).await?;
+        let revision = state.revision();
+        let is_small = txn.compares.iter().all(|compare| compare.range.is_single_key());
+        let result = run_inline_or_scan(is_small, move || txn.evaluate(state.keys())).await?;
+        Ok(TxnOutcome {
+            revision,
+            succeeded: result.map_err(|rejection| error::from_rejection(&rejection))?,
+            deleted: Vec::new(),
+        })
+    }
+
+    /// Returns the responses of the branch that ran. Each read sees the writes that precede it in the branch.
+    async fn respond(
+        &self,
+        branch: Vec<Operation>,
+        outcome: &TxnOutcome,
+        has_changes: bool,
+    ) -> Result<Vec<ResponseOp>, Status> {
+        let (revision, header) = (outcome.revision, self.header(outcome.revision));
+        let mut cursor = if has_changes {
+            KeyCursor { revision, index: 0 }
+        } else {
+            KeyCursor::after(revision)
+        };
+        let (mut responses, mut bytes, mut deleted) = (Vec::new(), 0, outcome.deleted.iter().copied());
+        for operation in branch {
+            let response = match operation {
+                Operation::RequestPut(put) => {
+                    deleted.next();
+                    let prev_kv = self.pass_changes(&mut cursor, 1, put.prev_kv).await?.pop();
+                    OpResponse::ResponsePut(PutResponse { header, prev_kv })
+                }
+                Operation::RequestDeleteRange(delete) => {
+                    let count = deleted.next().ok_or_else(unexpected_outcome)?;
+                    OpResponse::ResponseDeleteRange(DeleteRangeResponse {
+                        header,
+                        deleted: count.into(),
+                        prev_kvs: self.pass_changes(&mut cursor, count as usize, delete.prev_kv).await?,
+                    })
+                }
+                Operation::RequestRange(read) => {
+                    self.node.hub().wait_revision(revision).await;
+                    OpResponse::ResponseRange(self.read_stored_in_txn(read, revision, cursor).await?)
+                }
+            };
+            let response = ResponseOp {
+                response: Some(response),
+            };
+            bytes += response.encoded_len();
+            if bytes > RESPONSE_MAX_BYTES {
+                return Err(error::response_too_large(RESPONSE_MAX_BYTES));
+            }
+            responses.push(response);
+        }
+        Ok(responses)
+    }
+
+    /// Moves the cursor past the changes of one write. If `with_previous` is set, returns the keys that they replaced.
+    async fn pass_changes(
+        &self,
+        cursor: &mut KeyCursor,
+        count: usize,
+        with_previous: bool,
+    ) -> Result<Vec<KeyValue>, Status> {
+        let start = *cursor;
+        cursor.index += count;
+        if !with_previous || count == 0 {
+            return Ok(Vec::new());
+        }
+        self.node.hub().wait_revision(start.revision).await;
+        let history = self.node.hub().key_history();
+        let read = move || {
+            let changes = history.changes_from(start).map_err(|_| error::timed_out())?.take(count);
+            Ok(changes
+                .filter_map(|change| change.before.as_deref())
+                .map(stored_key_value)
+                .collect())
+        };
+        run_inline_or_scan(count <= INLINE_KEYS_MAX, read).await?
+    }
+}
+
+/// Moves the comparisons and writes out of a request, and validates them. The request keeps what its response needs.
+fn take_write(request: &mut TxnRequest) -> Result<Write, Status> {
+    let txn = internal::Txn {
+        compares: request
+            .compare
+            .drain(..)
+            .map(compare_to_proto)
+            .collect::<Result<_, _>>()?,
+        success: take_branch(&mut request.success),
+        failure: take_branch(&mut request.failure),
+    };
+    let no_id = || unreachable!("a transaction has no instances");
+    Write::new(WriteRequest::Txn(txn), no_id).map_err(|errors| {
+        if errors
+            .violations()
+            .iter()
+            .any(|violation| violation.description == DUPLICATE_KEY)
+        {
+            return error::invalid("duplicate key given in txn request");
+        }
+        Status::invalid_argument(errors.to_string())
+    })
+}
+
+fn take_branch(branch: &mut [RequestOp]) -> Vec<internal::KeyWrite> {
+    let writes = branch
+        .iter_mut()
+        .filter_map(|operation| match operation.request.as_mut()? {
+            Operation::RequestPut(put) => Some(key_write::Write::Put(internal::PutKey {
+                key: mem::take(&mut put.key),
+                value: (!put.ignore_value).then(|| mem::take(&mut put.value)),
+                lease_id: (!put.ignore_lease).then(|| lease_to_proto(put.lease)),
+            })),
+            Operation::RequestDeleteRange(delete) => {
+                let range = range_to_proto(mem::take(&mut delete.key), mem::take(&mut delete.range_end));
+                Some(key_write::Write::Delete(range))
+            }
+            Operation::RequestRange(_) => None,
+        });
+    writes.map(|write| internal::KeyWrite { write: Some(write) }).collect()
+}
+
+fn lease_to_proto(id: i64) -> u64 {
+    match lease_from_etcd(id) {
+        Some(id) => id.0,
+        None if id == 0 => 0,
+        None => UNREACHABLE,
+    }
+}
+
+fn compare_to_proto(compare: Compare) -> Result<internal::Compare, Status> {
+    let unknown = |field| Status::invalid_argument(format!("compare.{field}: has an unknown value"));
+    let result = CompareResult::try_from(compare.result).map_err(|_| unknown("result"))?;
+    let unsigned = |number: i64| u64::try_from(number).unwrap_or(UNREACHABLE);
+    let (operand, target) = match CompareTarget::try_from(compare.target).map_err(|_| unknown("target"))? {
+        CompareTarget::Version => (compare.version, Target::Version(unsigned(compare.version))),
+        CompareTarget::Create => (
+            compare.create_revision,
+            Target::CreateRevision(unsigned(compare.create_revision)),
+        ),
+        CompareTarget::Mod => (
+            compare.mod_revision,
+            Target::ModRevision(unsigned(compare.mod_revision)),
+        ),
+        CompareTarget::Lease => (compare.lease, Target::LeaseId(lease_to_proto(compare.lease))),
+        CompareTarget::Value => (0, Target::Value(compare.value)),
+    };
+    // The log has no negative numbers. Every field is greater than a negative number, and less than `UNREACHABLE`.
+    let relation = match (result, operand < 0) {
+        (CompareResult::Equal, _) => Relation::Equal,
+        (CompareResult::NotEqual, _) => Relation::NotEqual,
+        (CompareResult::Greater, false) | (CompareResult::Less, true) => Relation::Greater,
+        (CompareResult::Less, false) | (CompareResult::Greater, true) => Relation::Less,
+    };
+    Ok(internal::Compare {
+        range: Some(range_to_proto(compare.key, compare.range_end)),
+        relation: relation.into(),
+        target: Some(target),
+    })
+}

@@ -1,0 +1,192 @@
+//! The recent changes to stored keys. They are kept apart from those of instances, so that a busy lock can't evict them.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use imbl::OrdMap;
+
+use super::HubLimits;
+use crate::{
+    model::{KeyRange, Revision, StoredKey},
+    registry::{KeyChange, Keys, State},
+};
+
+/// A position between two changes: before the one that has this index within its revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyCursor {
+    pub revision: Revision,
+    pub index: usize,
+}
+
+impl KeyCursor {
+    /// Returns the position after all changes of a revision.
+    pub fn after(revision: Revision) -> Self {
+        let revision = revision.next();
+        Self { revision, index: 0 }
+    }
+}
+
+/// The stored keys, and the latest changes that led to them. Clones are cheap.
+#[derive(Clone, Debug, Default)]
+pub struct KeyHistory {
+    keys: Keys,
+    changes: OrdMap<KeyCursor, KeyChange>,
+    size_bytes: u64,
+    /// The history has all changes after this revision.
+    compacted_revision: Revision,
+}
+
+impl KeyHistory {
+    pub(super) fn starting_at(state: &State) -> Self {
+        Self {
+            keys: state.keys().clone(),
+            compacted_revision: state.revision(),
+            ..Self::default()
+        }
+    }
+
+    /// Appends the changes of whole revisions, which led to `keys`, and drops the oldest ones beyond the limits.
+    pub(super) fn append(&mut self, keys: &Keys, changes: &[KeyChange], limits: &HubLimits) {
+        self.keys = keys.clone();
+        for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
+            for (index, change) in changes.iter().enumerate() {
+                let revision = change.revision;
+                self.size_bytes += retained_bytes(change);
+                self.changes.insert(KeyCursor { revision, index }, change.clone());
+            }
+        }
+        while (self.changes.len() > limits.history_changes || self.size_bytes > limits.history_bytes as u64)
+            && let Some(cursor) = self.changes.get_min().map(|(cursor, _)| *cursor)
+            && let Some(oldest) = self.changes.remove(&cursor)
+        {
+            self.size_bytes -= retained_bytes(&oldest);
+            self.compacted_revision = oldest.revision;
+        }
+    }
+
+    /// Returns the changes from a position on. If some have been compacted, fails with the revision after which the
+    /// history starts.
+    pub fn changes_from(&self, cursor: KeyCursor) -> Result<impl Iterator<Item = &KeyChange>, Revision> {
+        if cursor.revision <= self.compacted_revision {
+            return Err(self.compacted_revision);
+        }
+        Ok(self.changes.range(cursor..).map(|(_, change)| change))
+    }
+
+    /// Returns the keys of a range as they were at a position, in ascending order.
+    pub fn range_at(&self, cursor: KeyCursor, range: &KeyRange) -> Result<Vec<Arc<StoredKey>>, Revision> {
+        let mut originals = BTreeMap::new();
+        for change in self.changes_from(cursor)?.filter(|change| range.contains(change.key())) {
+            originals.entry(change.key()).or_insert(&change.before);
+        }
+        let unchanged = self
+            .keys
+            .range(range)
+            .filter(|stored| !originals.contains_key(&stored.key));
+        let mut found: Vec<_> = unchanged
+            .chain(originals.values().copied().flatten())
+            .cloned()
+            .collect();
+        // This merges two sorted runs, which the stable sort does in linear time.
+        found.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(found)
+    }
+
+    /// Returns true if [`Self::range_at`] would visit at most `limit` changes and `limit` keys.
+    pub fn is_short(&self, cursor: KeyCursor, range: &KeyRange, limit: usize) -> bool {
+        self.changes.range(cursor..).nth(limit).is_none() && self.keys.range(range).nth(limit).is_none()
+    }
+}
+
+/// Returns the size of the version that only this change keeps in memory. The version after the change belongs to the
+/// state, or to a later change.
+fn retained_bytes(change: &KeyChange) -> u64 {
+    change.before.as_ref().map_or(0, |before| before.size_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::{Command, Entry, KeyWrite, PutKey, Registry, Txn};
+
+    fn put(key: &str, value: &str) -> KeyWrite {
+        KeyWrite::Put(PutKey {
+            key: key.as_bytes().into(),
+            value: Some(value.to_owned().into()),
+            lease_id: Some(None),
+        })
+    }
+
+    /// Runs each list of writes as one transaction.
+    fn history(limits: &HubLimits, transactions: Vec<Vec<KeyWrite>>) -> KeyHistory {
+        let (mut registry, mut history) = (Registry::new(), KeyHistory::default());
+        for success in transactions {
+            let requests = vec![
+                Command::Txn(Txn {
+                    success,
+                    ..Txn::default()
+                })
+                .into(),
+            ];
+            let applied = registry.apply(&Entry {
+                requests,
+                ..Entry::default()
+            });
+            history.append(registry.state().keys(), &applied.key_changes, limits);
+        }
+        history
+    }
+
+    fn read(history: &KeyHistory, revision: u64, index: usize) -> Result<String, Revision> {
+        let cursor = KeyCursor {
+            revision: Revision(revision),
+            index,
+        };
+        let found = history.range_at(cursor, &KeyRange::new(b"a", b"d"))?;
+        let pairs = found
+            .iter()
+            .map(|it| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii()));
+        Ok(pairs.collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn range_is_read_between_any_two_changes() {
+        let delete = KeyWrite::Delete(KeyRange::new(b"a", b""));
+        let transactions = vec![
+            vec![put("c", "1"), put("a", "1")],
+            vec![delete, put("b", "2"), put("z", "2")],
+            vec![put("b", "3")],
+        ];
+        let history = history(&HubLimits::default(), transactions);
+        for (revision, index, expected) in [
+            (1, 0, ""),
+            (1, 1, "c=1"),
+            (2, 0, "a=1 c=1"),
+            (2, 1, "c=1"),
+            (3, 0, "b=2 c=1"),
+            (4, 0, "b=3 c=1"),
+        ] {
+            assert_eq!(read(&history, revision, index).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn partly_compacted_revision_is_not_read() {
+        let limits = HubLimits {
+            history_changes: 2,
+            ..HubLimits::default()
+        };
+        let history = history(&limits, vec![vec![put("a", "1"), put("b", "1")], vec![put("a", "2")]]);
+        assert_eq!(read(&history, 1, 1), Err(Revision(1)));
+        assert_eq!(read(&history, 2, 0).as_deref(), Ok("a=1 b=1"));
+    }
+
+    #[test]
+    fn history_of_keys_is_limited_in_bytes() {
+        let limits = HubLimits {
+            history_bytes: 3_000,
+            ..HubLimits::default()
+        };
+        let history = history(&limits, vec![vec![put("a", &"v".repeat(1_000))]; 10]);
+        assert_eq!((history.compacted_revision, history.changes.len()), (Revision(8), 2));
+    }
+}
