@@ -78,6 +78,10 @@ pub(super) fn invalid(message: &str) -> Status {
     Status::invalid_argument(format!("etcdserver: {message}"))
 }
 
+pub(super) fn too_many_operations() -> Status {
+    invalid("too many operations in txn request")
+}
+
 pub(super) fn response_too_large(limit: usize) -> Status {
     Status::resource_exhausted(format!(
         "the response has more than {limit} bytes: read a smaller range, or set a limit"

@@ -5,7 +5,11 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::{EtcdService, error, has_few_instances, run_inline_or_scan};
+use super::{
+    EtcdService, error, has_few_instances,
+    nested::{flatten, nest},
+    run_inline_or_scan,
+};
 use crate::{
     model::{KeyRange, Revision, limits::TXN_OPERATIONS_MAX},
     service::{
@@ -53,13 +57,16 @@ impl Kv for EtcdService {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
-        let (deadline, request) = (deadline(request.metadata()), request.into_inner());
-        let response = if self.uses_mounts(validate(&request)?, deadline).await? {
-            self.run_mounted_txn(&request, deadline).await
+        let (deadline, mut request) = (deadline(request.metadata()), request.into_inner());
+        let (success, failure) = (flatten(&mut request.success)?, flatten(&mut request.failure)?);
+        let mut response = if self.uses_mounts(validate(&request)?, deadline).await? {
+            self.run_mounted_txn(&request, deadline).await?
         } else {
-            self.run_stored_txn(request, deadline).await
+            self.run_stored_txn(request, deadline).await?
         };
-        response.map(Response::new)
+        let shapes = if response.succeeded { success } else { failure };
+        response.responses = nest(&shapes, &mut response.responses.into_iter(), response.header);
+        Ok(Response::new(response))
     }
 
     /// Hides older revisions from the clients of this node. It frees nothing, because the histories limit themselves.
@@ -81,7 +88,7 @@ impl Kv for EtcdService {
 fn validate(request: &TxnRequest) -> Result<Vec<KeyRange>, Status> {
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
     if lengths.iter().any(|length| *length > TXN_OPERATIONS_MAX) {
-        return Err(error::invalid("too many operations in txn request"));
+        return Err(error::too_many_operations());
     }
     let compares = request.compare.iter();
     let mut ranges: Vec<_> = compares.map(|it| KeyRange::new(&it.key, &it.range_end)).collect();
@@ -96,7 +103,9 @@ fn validate(request: &TxnRequest) -> Result<Vec<KeyRange>, Status> {
             Some(Operation::RequestPut(put)) => KeyRange::new(&put.key, &[]),
             Some(Operation::RequestRange(read)) => KeyRange::new(&read.key, &read.range_end),
             Some(Operation::RequestDeleteRange(delete)) => KeyRange::new(&delete.key, &delete.range_end),
-            None => return Err(Status::unimplemented("nested transactions are not supported")),
+            Some(Operation::RequestTxn(_)) | None => {
+                return Err(Status::invalid_argument("an operation has no request"));
+            }
         });
     }
     if ranges.iter().any(|range| range.start.is_empty()) {

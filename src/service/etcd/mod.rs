@@ -8,6 +8,7 @@ mod kv;
 mod lease;
 mod mounted_txn;
 mod mounted_write;
+mod nested;
 mod range;
 mod stored_txn;
 mod watch;
@@ -34,8 +35,8 @@ use crate::{
     wire::{
         command::WriteRequest,
         etcd::{
-            AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse, Member, MemberListRequest,
-            MemberListResponse, ResponseHeader, StatusRequest, StatusResponse,
+            AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse, HashRequest, HashResponse, Member,
+            MemberListRequest, MemberListResponse, ResponseHeader, StatusRequest, StatusResponse,
             auth_server::{Auth, AuthServer},
             cluster_server::{Cluster, ClusterServer},
             kv_server::KvServer,
@@ -44,6 +45,7 @@ use crate::{
             watch_server::WatchServer,
         },
         request::ReadOptions,
+        snapshot::state_hash,
     },
 };
 
@@ -173,6 +175,15 @@ impl Maintenance for EtcdService {
         }
         let header = self.header(self.node.revision());
         Ok(Response::new(AlarmResponse { header }))
+    }
+
+    /// Returns the start of the hash of this node's state. Equal states have equal hashes.
+    async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
+        let state = self.node.state();
+        let header = self.header(state.revision());
+        let [a, b, c, d, ..] = scan(move || state_hash(&state)).await?;
+        let hash = u32::from_be_bytes([a, b, c, d]);
+        Ok(Response::new(HashResponse { header, hash }))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {

@@ -33,7 +33,7 @@ fn validate(request: &TxnRequest) -> Result<(), Status> {
     };
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
     if lengths.iter().any(|length| *length > OPERATIONS_MAX) {
-        return Err(error::invalid("too many operations in txn request"));
+        return Err(error::too_many_operations());
     }
     if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
         return unsupported("it compares a range");
@@ -49,6 +49,7 @@ fn validate(request: &TxnRequest) -> Result<(), Status> {
                 Operation::RequestDeleteRange(delete) => {
                     written.push(KeyRange::new(&delete.key, &delete.range_end));
                 }
+                Operation::RequestTxn(_) => {}
             }
         }
         // The write only fails if its own key has changed, so nothing else may be read.
@@ -102,6 +103,7 @@ impl EtcdService {
                     (revision, response) = self.write_delete(&state, request, deadline).await?;
                     OpResponse::ResponseDeleteRange(response)
                 }
+                Operation::RequestTxn(_) => unreachable!("the transaction has been flattened"),
             };
             responses.push(ResponseOp {
                 response: Some(response),

@@ -137,6 +137,7 @@ impl EtcdService {
                     self.node.hub().wait_revision(revision).await;
                     OpResponse::ResponseRange(self.read_stored_in_txn(read, revision, cursor).await?)
                 }
+                Operation::RequestTxn(_) => unreachable!("the transaction has been flattened"),
             };
             let response = ResponseOp {
                 response: Some(response),
@@ -212,7 +213,7 @@ fn take_branch(branch: &mut [RequestOp]) -> Vec<internal::KeyWrite> {
                 let range = range_to_proto(mem::take(&mut delete.key), mem::take(&mut delete.range_end));
                 Some(key_write::Write::Delete(range))
             }
-            Operation::RequestRange(_) => None,
+            Operation::RequestRange(_) | Operation::RequestTxn(_) => None,
         });
     writes.map(|write| internal::KeyWrite { write: Some(write) }).collect()
 }

@@ -27,7 +27,6 @@ def invalid_puts_are_rejected(harness):
     client, name = connect(cluster["n1"]), key("bad", 80)
     before = registry_state(cluster)
     cases = [
-        ("/config/color", "blue", "mounts"),
         ("/services/bad", value(80), "mounts"),
         (name + b"/deeper", value(80), "mounts"),
         (f"/services/bad/{HOST}:http", value(80), ""),
@@ -46,7 +45,6 @@ def invalid_puts_are_rejected(harness):
     ]
     for case in cases:
         expect_error(f"put {case[0][:50]!r} {case[1][:80]!r}", lambda case=case: client.put(*case[:2]), text=case[2])
-    assert_equal(list(client.get_prefix("/config/")), [], "keys outside the mounts")
     assert_equal(registry_state(cluster), before, "state")
     return f"{len(cases)} puts"
 
@@ -67,7 +65,8 @@ def unsupported_calls_are_rejected(harness):
     calls = {
         "a transaction with two puts": lambda: client.transaction([], puts, []),
         "a comparison of another key": lambda: client.transaction([ops.create(name) == 0], puts[:1], []),
-        "a nested transaction": lambda: client.transaction([], [ops.txn([], puts[:1], [])], []),
+        "a nested comparison": lambda: client.transaction([], [ops.txn([ops.create(name) == 0], puts[:1], [])], []),
+        "a stored and a mounted key": lambda: client.transaction([], [puts[0], ops.put("/config/a", "")], []),
         "adding a member": lambda: client.add_member(["http://127.0.0.1:1"]),
     }
     for description, call in calls.items():

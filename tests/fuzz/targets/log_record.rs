@@ -10,6 +10,7 @@ use roster::{
         decode_strict,
         internal::{self, log_record::Payload},
         log::{Proposal, entry_from_proto},
+        txn::range_to_proto,
         v1,
     },
 };
@@ -32,6 +33,26 @@ pub(crate) fn check_entry(entry: &Entry) {
         if let Command::BatchRegister(batch) = &request.command {
             assert!(!matches!(batch.lease_mode, LeaseMode::Dedicated { .. }));
         }
+    }
+}
+
+fn txn(lease: LeaseId) -> internal::Txn {
+    use internal::key_write::Write::{Delete, Put};
+    let put = Put(internal::PutKey {
+        key: b"lock".into(),
+        value: Some(b"holder".into()),
+        lease_id: Some(lease.0),
+    });
+    let writes = [put, Delete(range_to_proto(b"a".into(), b"b".into()))];
+    let writes = writes.map(|write| internal::KeyWrite { write: Some(write) });
+    internal::Txn {
+        compares: vec![internal::Compare {
+            range: Some(range_to_proto(b"lock".into(), Vec::new())),
+            relation: internal::Relation::Equal.into(),
+            target: Some(internal::compare::Target::CreateRevision(0)),
+        }],
+        failure: writes[1..].into(),
+        success: writes.into(),
     }
 }
 
@@ -80,6 +101,13 @@ pub(crate) fn entry() -> internal::Entry {
             }),
             ..Default::default()
         }),
+        WriteRequest::BatchDeregister(internal::BatchDeregister {
+            instances: vec![v1::DeregisterRequest {
+                key: instance("1").key,
+                ..Default::default()
+            }],
+        }),
+        WriteRequest::Txn(txn(lease)),
         WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
             lease_id,
             ..Default::default()

@@ -1,0 +1,68 @@
+"""Checks how stored keys and mounts share one key space, and what becomes of stored keys on restarts."""
+
+from __future__ import annotations
+
+from etcd3 import etcdrpc
+from prove.checks import assert_equal, check
+
+from ..agent import start_cluster
+from .support import WatchStream, connect, expect_error, get_range, key, prefix, put, value
+
+
+@check("stored-and-mounted")
+def wide_ranges_have_both_kinds_of_keys(harness):
+    cluster = start_cluster(harness, "both", size=1)
+    client, mounted = connect(cluster["n1"]), key("web", 80)
+    with WatchStream(client, **prefix("/")) as watch:
+        lease = client.lease(60)
+        first = client.put("/z", "1", lease=lease).header.revision
+        put(client, "web", 80, lease=lease)
+        last = client.put("/a", "2").header.revision
+        expected = [("PUT", b"/z"), ("PUT", b"/roster/default/web/10.0.0.1:80"), ("PUT", mounted), ("PUT", b"/a")]
+        watch.expect(*expected)
+        names = sorted(name for _, name in expected)
+        assert_equal([kv.key for kv in get_range(client, **prefix("/")).kvs], names, "all keys")
+        assert_equal(sorted(lease.keys), names[1:], "keys of the lease")
+        expect_error("a delete of both kinds", lambda: client.delete_prefix("/"), text="both")
+
+        lease.revoke()
+        events = watch.expect(*[("DELETE", name) for name in names[1:]])
+        assert_equal({event.kv.mod_revision for event in events}, {last + 1}, "revisions of the deletions")
+    assert_equal([kv.key for kv in get_range(client, **prefix("/"), revision=last).kvs], names, "earlier keys")
+    with WatchStream(client, **prefix("/"), start_revision=first) as replay:
+        replay.expect(*expected, *[("DELETE", name) for name in names[1:]])
+    assert_equal(client.delete_prefix("/").deleted, 1, "deleted keys, once there are no instances")
+    client.put(mounted, value(80))
+    assert_equal(client.delete_prefix("/se").deleted, 1, "deleted keys, once there are only instances")
+    cluster.close()
+
+
+@check("stored-nested")
+def nested_transaction_keeps_its_form(harness):
+    cluster = start_cluster(harness, "nested", size=1)
+    client = connect(cluster["n1"])
+    ops = client.transactions
+    inner = ops.txn([], [ops.put("b", "2"), ops.get("a")], [ops.put("c", "3")])
+    request = etcdrpc.TxnRequest(success=client._ops_to_requests([ops.put("a", "1"), inner, ops.get("b")]))
+    _, nested, last = client.kvstub.Txn(request, client.timeout).responses
+    assert_equal(nested.response_txn.responses[1].response_range.kvs[0].value, b"1", "the nested read")
+    assert_equal((last.response_range.kvs[0].value, client.get("c")[0]), (b"2", None), "the nested writes")
+    cluster.close()
+
+
+@check("stored-restart")
+def keys_survive_a_restart_of_all_nodes(harness):
+    cluster = start_cluster(harness, "restart")
+    client = connect(cluster.leader())
+    lease = client.lease(60)
+    for name, content, held in [("small", b"", lease), ("large", b"\xff" * (512 << 10), None), ("small", b"1", lease)]:
+        client.put(name, content, lease=held)
+    before = get_range(client, key=b"a", range_end=b"z").kvs
+    for server in cluster:
+        server.kill()
+    cluster.start().assert_same_state()
+    client = connect(cluster.follower())
+    assert_equal(get_range(client, key=b"a", range_end=b"z").kvs == before, True, "the keys are unchanged")
+    client.revoke_lease(lease.id)
+    assert_equal([kv.key for kv in get_range(client, key=b"a", range_end=b"z").kvs], [b"large"], "keys after a revoke")
+    cluster.close()
