@@ -44,7 +44,7 @@ def etcdctl_registers_and_lists(harness):
     wait_for_line(watch, "DELETE", 2)
     watch.kill()
     assert_equal(watch.output().splitlines()[::3], ["PUT", "DELETE"] * 2, "events")
-    require("mounts" in etcdctl(endpoints, "put", "foo", "bar", succeeds=False), "the error doesn't name the setting")
+    require("mounts" in etcdctl(endpoints, "put", "/services/a", "b", succeeds=False), "the error is unclear")
 
 
 @check("etcdctl-cluster")
