@@ -21,8 +21,7 @@ impl KeyRange {
         if self.is_single_key() {
             return mounts.has_etcd_key(&self.start);
         }
-        let mut prefixes = mounts.of(Adapter::Etcd).filter_map(Mount::reserved_prefix);
-        prefixes.any(|prefix| self.prefix().starts_with(prefix))
+        mounts.of(Adapter::Etcd).any(|mount| mount.reserves(self.prefix()))
     }
 
     /// Returns false if no key of the range can show an instance.
@@ -60,7 +59,12 @@ impl KeyRange {
 
     /// Returns the mounts that may have keys in this range, each with a selector that covers these keys.
     fn mounts<'a>(&self, mounts: &'a Mounts) -> impl Iterator<Item = (&'a Mount, Selector)> {
-        (mounts.of(Adapter::Etcd)).filter_map(|mount| Some((mount, mount.selector_for_prefix(self.prefix())?)))
+        let is_within_bounds = |mount: &&Mount| {
+            let prefix = mount.literal_prefix().as_bytes();
+            self.start.starts_with(prefix) || self.contains(prefix)
+        };
+        let candidates = mounts.of(Adapter::Etcd).filter(is_within_bounds);
+        candidates.filter_map(|mount| Some((mount, mount.selector_for_prefix(self.prefix())?)))
     }
 
     /// Returns one selector that covers all keys of the range.
@@ -249,6 +253,27 @@ mod tests {
         ] {
             assert_eq!(KeyRange::new(start.as_bytes(), end.as_bytes()).prefix(), prefix);
         }
+    }
+
+    #[test]
+    fn mounts_reserve_their_prefixes() {
+        let go_zero = toml::from_str("adapter = 'etcd'\npath = '{service}/{id}'\nvalue = '{host}:{port}'").unwrap();
+        let mounts = Mounts::new(vec![go_zero]).unwrap();
+        for (start, end, is_inside) in [
+            ("/roster/anything", "", true),
+            ("/roster/", "/roster0", true),
+            ("/roster", "/rostes", false),
+            ("user.rpc/", "user.rpc0", true),
+            ("user.rpc/1/2", "", true),
+            ("user.rpc", "", false),
+            ("/lock/1", "", false),
+        ] {
+            let range = KeyRange::new(start.as_bytes(), end.as_bytes());
+            assert_eq!(range.is_inside_mount(&mounts), is_inside, "{start}");
+        }
+        let overlaps =
+            |start: &[u8]| KeyRange::new(start, KeyRange::UNBOUNDED).overlaps_mount(&Mounts::built_in_only());
+        assert_eq!([b"/a", b"/z"].map(|start| overlaps(start)), [true, false]);
     }
 
     proptest! {

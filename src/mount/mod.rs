@@ -146,11 +146,20 @@ impl Mount {
         key.split('/').count() == self.key_segments().len() && self.selector_below(key).is_some()
     }
 
-    /// Returns the text before the first placeholder of the path, unless it only has slashes. No stored key may start
-    /// with it.
-    fn reserved_prefix(&self) -> Option<&str> {
-        let prefix = self.config.path.split('{').next()?;
-        prefix.contains(|character| character != '/').then_some(prefix)
+    /// Returns the text before the first placeholder of the path.
+    fn literal_prefix(&self) -> &str {
+        self.config.path.split('{').next().unwrap_or_default()
+    }
+
+    /// Returns true if all keys that start with `text` belong to this mount, even those that don't match its path.
+    fn reserves(&self, text: &str) -> bool {
+        let prefix = self.literal_prefix();
+        if prefix.contains(|character| character != '/') {
+            return text.starts_with(prefix);
+        }
+        // The prefix says nothing, as in `{service}/{id}`, so the first segment with a placeholder must match.
+        let end = text.strip_prefix(prefix).and_then(|rest| rest.find('/'));
+        end.is_some_and(|end| self.selector_below(&text[..prefix.len() + end]).is_some())
     }
 
     /// Returns true if `path` is above the paths of this mount, such as `/services` and `/services/web`.

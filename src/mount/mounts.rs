@@ -44,10 +44,9 @@ impl Mounts {
 
     /// Returns true if a key of etcd's API belongs to a mount. All other keys are stored keys.
     pub fn has_etcd_key(&self, key: &[u8]) -> bool {
-        self.of(Adapter::Etcd).any(|mount| match mount.reserved_prefix() {
-            Some(prefix) => key.starts_with(prefix.as_bytes()),
-            None => str::from_utf8(key).is_ok_and(|key| mount.matches_key(key)),
-        })
+        let text = key.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        self.of(Adapter::Etcd)
+            .any(|mount| text.starts_with(mount.literal_prefix()) && (mount.reserves(text) || mount.matches_key(text)))
     }
 
     /// Returns the mount that has `key`. The error names the setting that is missing.

@@ -47,6 +47,8 @@ pub(super) struct ApplyProgress {
 struct LogGrowth {
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     threshold_bytes: u64,
+    /// The size of all entries that were applied since the node started.
+    applied_bytes: u64,
     current: GrowthCounters,
     /// The counters at the start of the snapshot in progress, if any.
     in_progress: Option<GrowthCounters>,
@@ -197,11 +199,16 @@ impl ApplyProgress {
     /// Accounts for an applied entry. `instances` is the instance count after applying it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
+        growth.applied_bytes += log_bytes as u64;
         growth.current.log_bytes += log_bytes as u64;
         growth.current.renewals += renewals as u64;
         growth.current.instances = instances;
         growth.rejected_snapshot_bytes = 0;
         self.notify_if_due(&growth);
+    }
+
+    pub(super) fn applied_bytes(&self) -> u64 {
+        self.growth.lock().applied_bytes
     }
 
     /// Marks a snapshot as in progress and resets the growth counters.

@@ -48,6 +48,7 @@ mod network;
 mod options;
 mod quarantine;
 mod read_index;
+mod retention;
 mod serve;
 mod snapshot;
 mod state_machine;

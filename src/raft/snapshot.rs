@@ -24,6 +24,7 @@ use super::{
     fatal::FatalErrorSlot,
     handle::SharedState,
     log::Log,
+    retention::LogRetention,
     types::{Snapshot, SnapshotMeta, TypeConfig},
 };
 use crate::{
@@ -189,9 +190,15 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
 pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
     let mut deferred = false;
     let mut size_cache = None;
+    let mut retention = LogRetention::default();
     loop {
         raft.progress.snapshot_due().await;
         let (store, view) = (raft.snapshots.clone(), raft.hub.view());
+        if let Some(index) = retention.advance(view.applied, raft.progress.applied_bytes())
+            && raft.core.trigger().purge_log(index.0).await.is_err()
+        {
+            return;
+        }
         let estimated_bytes = raft.progress.next_snapshot_bytes();
         let task = blocking::run(move || {
             let shortage = find_space_shortage(&store, &view.state, estimated_bytes, &mut size_cache);

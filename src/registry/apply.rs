@@ -69,6 +69,7 @@ impl Registry {
             wall_ms: entry.wall_ms,
             changes: Vec::with_capacity(entry.requests.len()),
             key_changes: Vec::new(),
+            examined_keys: 0,
         };
         applier.expire_leases();
         let replies = entry
@@ -110,6 +111,8 @@ pub(super) struct Applier<'a> {
     wall_ms: u64,
     changes: Vec<Change>,
     pub(super) key_changes: Vec<KeyChange>,
+    /// The number of keys that the ranges of the entry's transactions have visited.
+    pub(super) examined_keys: usize,
 }
 
 /// The validated form of a [`LeaseMode`]: the lease to attach an instance to, if any.
@@ -331,14 +334,11 @@ impl Applier<'_> {
     fn batch_deregister(&mut self, commands: &[Deregister]) -> Result<Outcome, Rejection> {
         let mut removals = BTreeMap::new();
         for command in commands {
-            let (key, record) = (&command.key, self.state.instance(&command.key));
-            let record = record.filter(|record| command.lease_id.is_none_or(|id| record.lease_id() == Some(id)));
-            let record = record.ok_or_else(|| Rejection::InstanceNotFound(key.clone()))?;
-            if command.incarnation.0 > 0 {
-                self.state.check_incarnation(Some(record), key, command.incarnation)?;
+            match self.state.record_to_deregister(command) {
+                Ok(record) => drop(removals.insert(&command.key, (Arc::clone(record), command.incarnation))),
+                Err(rejection) if command.expected_mod_revision.is_some() => return Err(rejection),
+                Err(_) => {}
             }
-            check_revision(Some(record), key, command.expected_mod_revision)?;
-            removals.insert(key, (Arc::clone(record), command.incarnation));
         }
         let existed = !removals.is_empty();
         if existed {
@@ -501,6 +501,18 @@ impl Applier<'_> {
 }
 
 impl State {
+    /// Returns the record that a command of a batch would remove.
+    fn record_to_deregister(&self, command: &Deregister) -> Result<&Arc<Instance>, Rejection> {
+        let (key, record) = (&command.key, self.instance(&command.key));
+        let record = record.filter(|record| command.lease_id.is_none_or(|id| record.lease_id() == Some(id)));
+        let record = record.ok_or_else(|| Rejection::InstanceNotFound(key.clone()))?;
+        if command.incarnation.0 > 0 {
+            self.check_incarnation(Some(record), key, command.incarnation)?;
+        }
+        check_revision(Some(record), key, command.expected_mod_revision)?;
+        Ok(record)
+    }
+
     /// Rejects `incarnation` if it is older than the incarnation of `record`. If there is no record, checks
     /// `incarnation` against the key's tombstone instead. Update and Deregister must skip this check if their
     /// incarnation is 0 (unset).

@@ -57,7 +57,8 @@ pub enum Command {
     Update(Update),
     /// Removes an instance. It isn't an error if the instance doesn't exist.
     Deregister(Deregister),
-    /// Removes instances in one revision, or none if one of them is missing or fails a condition.
+    /// Removes instances in one revision, and skips those that are missing or fail a condition. If such an instance
+    /// has an `expected_mod_revision`, the whole command is rejected instead.
     BatchDeregister(Vec<Deregister>),
     /// Creates a shared lease, or renews the existing one if it has the same TTL.
     GrantLease {

@@ -90,6 +90,8 @@ pub enum InvalidFieldReason {
     KeyQuotaExceeded(u64),
     #[error("would compare or delete more than {EXAMINED_KEYS_MAX} keys; use smaller ranges")]
     TooManyKeysExamined,
+    #[error("covers too many keys while other transactions do so too; try again")]
+    EntryBusy,
 }
 
 fn describe_scope(lease_id: Option<LeaseId>) -> String {

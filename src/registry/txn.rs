@@ -1,23 +1,20 @@
 //! Transactions, the only command that writes stored keys (ADR 24).
 //!
-//! A transaction first plans all of its changes against the unchanged state, so that a rejection leaves no trace.
+//! A transaction makes all checks before its first change, so that a rejection leaves no trace and costs little.
 
-use std::{
-    cmp::Ordering,
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{InvalidFieldReason, KeyChange, Keys, Outcome, Rejection, State, apply::Applier};
 use crate::model::{KeyRange, LeaseId, Revision, StoredKey};
 
-/// The maximum number of keys that the comparisons and deletes of one transaction may visit. Renewals wait while a
-/// transaction is applied.
+/// The maximum number of keys that the ranges of one transaction may visit. Renewals and heartbeats wait meanwhile.
 pub const EXAMINED_KEYS_MAX: usize = 100_000;
-/// Comparing this many bytes of a value counts as visiting one more key.
-const COMPARED_BYTES_PER_KEY: usize = 4 << 10;
+/// The lower limit that applies once the transactions of an entry have visited [`EXAMINED_KEYS_MAX`] keys together.
+const EXAMINED_KEYS_IN_BUSY_ENTRY_MAX: usize = 16;
+/// Comparing a key with this many bytes of bounds and values counts as visiting one more key.
+const COMPARED_BYTES_PER_KEY: usize = 1 << 10;
 
 /// A transaction. Within a branch, a key that is put must not be put again or deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,9 +74,13 @@ impl Txn {
         writes.any(|write| matches!(write, KeyWrite::Put(_)))
     }
 
+    fn branch(&self, succeeded: bool) -> &[KeyWrite] {
+        if succeeded { &self.success } else { &self.failure }
+    }
+
     /// Returns true if all comparisons hold.
     pub fn evaluate(&self, keys: &Keys) -> Result<bool, Rejection> {
-        self.evaluate_within(keys, &mut Budget::default())
+        self.evaluate_within(keys, &mut Budget::new(0))
     }
 
     fn evaluate_within(&self, keys: &Keys, budget: &mut Budget) -> Result<bool, Rejection> {
@@ -89,7 +90,7 @@ impl Txn {
                 return Ok(false);
             }
             for stored in found {
-                budget.spend(compare.cost())?;
+                budget.visit(&compare.range, compare.value_len())?;
                 if !compare.holds_for(Some(stored)) {
                     return Ok(false);
                 }
@@ -119,23 +120,39 @@ impl Compare {
         }
     }
 
-    fn cost(&self) -> usize {
+    fn value_len(&self) -> usize {
         match &self.target {
-            CompareTarget::Value(value) => 1 + value.len() / COMPARED_BYTES_PER_KEY,
-            _ => 1,
+            CompareTarget::Value(value) => value.len(),
+            _ => 0,
         }
     }
 }
 
-/// Counts the keys that a transaction visits.
-#[derive(Default)]
-struct Budget(usize);
+/// Limits the keys that the ranges of a transaction visit.
+struct Budget {
+    spent: usize,
+    is_entry_busy: bool,
+}
 
 impl Budget {
-    fn spend(&mut self, keys: usize) -> Result<(), Rejection> {
-        self.0 += keys;
-        if self.0 > EXAMINED_KEYS_MAX {
-            let reason = InvalidFieldReason::TooManyKeysExamined;
+    fn new(spent_by_entry: usize) -> Self {
+        Self {
+            spent: 0,
+            is_entry_busy: spent_by_entry >= EXAMINED_KEYS_MAX,
+        }
+    }
+
+    /// Accounts for one key of a range. Single keys are free, because their cost is proportional to the request's size.
+    fn visit(&mut self, range: &KeyRange, value_len: usize) -> Result<(), Rejection> {
+        if range.is_single_key() {
+            return Ok(());
+        }
+        self.spent += 1 + (range.start.len() + range.end.len() + value_len) / COMPARED_BYTES_PER_KEY;
+        let (limit, reason) = match self.is_entry_busy {
+            true => (EXAMINED_KEYS_IN_BUSY_ENTRY_MAX, InvalidFieldReason::EntryBusy),
+            false => (EXAMINED_KEYS_MAX, InvalidFieldReason::TooManyKeysExamined),
+        };
+        if self.spent > limit {
             return Err(Rejection::invalid_field("range_end", reason));
         }
         Ok(())
@@ -145,32 +162,28 @@ impl Budget {
 impl Applier<'_> {
     /// Runs a transaction. Its changes share one revision, and are in the order of its writes.
     pub(super) fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let (revision, mut budget) = (self.next_revision(), Budget::default());
-        let succeeded = txn.evaluate_within(&self.state.keys, &mut budget)?;
-        let writes = if succeeded { &txn.success } else { &txn.failure };
-        let (mut changes, mut deleted) = (Vec::with_capacity(writes.len()), Vec::with_capacity(writes.len()));
-        // The ranges of deletes may overlap.
-        let mut deleted_keys = BTreeSet::new();
-        for write in writes {
-            let mut count = 0;
-            match write {
-                KeyWrite::Put(put) => changes.push(self.state.plan_put(put, revision)?),
-                KeyWrite::Delete(range) => {
-                    for stored in self.state.keys.range(range) {
-                        budget.spend(1)?;
-                        if deleted_keys.insert(&stored.key) {
-                            changes.push(KeyChange::deletion(revision, stored));
-                            count += 1;
-                        }
-                    }
-                }
-            }
-            deleted.push(count);
+        let (revision, mut budget) = (self.next_revision(), Budget::new(self.examined_keys));
+        let plan = self.state.plan_txn(txn, revision, &mut budget);
+        self.examined_keys += budget.spent;
+        let (succeeded, puts) = plan?;
+        let (mut puts, mut deleted, first_change) = (puts.into_iter(), Vec::new(), self.key_changes.len());
+        for write in txn.branch(succeeded) {
+            let KeyWrite::Delete(range) = write else {
+                self.change_keys(puts.next());
+                deleted.push(0);
+                continue;
+            };
+            let deletions: Vec<_> = self
+                .state
+                .keys
+                .range(range)
+                .map(|it| KeyChange::deletion(revision, it))
+                .collect();
+            deleted.push(u32::try_from(deletions.len()).expect("the budget limits the number of keys"));
+            self.change_keys(deletions);
         }
-        self.state.check_key_limits(&changes)?;
-        if !changes.is_empty() {
+        if self.key_changes.len() > first_change {
             self.state.revision = revision;
-            self.change_keys(changes);
         }
         Ok(Outcome::Txn { succeeded, deleted })
     }
@@ -179,11 +192,12 @@ impl Applier<'_> {
     pub(super) fn delete_keys_of_lease(&mut self, id: LeaseId) {
         if self.state.keys.count_of_lease(id) > 0 {
             let deletion = |stored| KeyChange::deletion(self.state.revision, stored);
-            self.change_keys(self.state.keys.of_lease(id).map(deletion).collect());
+            let deletions: Vec<_> = self.state.keys.of_lease(id).map(deletion).collect();
+            self.change_keys(deletions);
         }
     }
 
-    fn change_keys(&mut self, changes: Vec<KeyChange>) {
+    fn change_keys(&mut self, changes: impl IntoIterator<Item = KeyChange>) {
         for change in changes {
             self.state.keys.apply(&change);
             self.key_changes.push(change);
@@ -192,6 +206,25 @@ impl Applier<'_> {
 }
 
 impl State {
+    /// Makes all checks of a transaction. Returns the result of its comparisons, and the changes of its puts.
+    fn plan_txn(
+        &self,
+        txn: &Txn,
+        revision: Revision,
+        budget: &mut Budget,
+    ) -> Result<(bool, Vec<KeyChange>), Rejection> {
+        let succeeded = txn.evaluate_within(&self.keys, budget)?;
+        let mut puts = Vec::new();
+        for write in txn.branch(succeeded) {
+            match write {
+                KeyWrite::Put(put) => puts.push(self.plan_put(put, revision)?),
+                KeyWrite::Delete(range) => self.keys.range(range).try_for_each(|_| budget.visit(range, 0))?,
+            }
+        }
+        self.check_key_limits(&puts)?;
+        Ok((succeeded, puts))
+    }
+
     fn plan_put(&self, put: &PutKey, revision: Revision) -> Result<KeyChange, Rejection> {
         let before = self.keys.get(&put.key);
         let existing = || before.ok_or_else(|| Rejection::invalid_field("key", InvalidFieldReason::KeyNotFound));
@@ -219,7 +252,8 @@ impl State {
         })
     }
 
-    /// Checks the total size of the keys, and the size of each lease, as they would be after all changes.
+    /// Checks the total size of the keys, and the size of each lease, as they would be after a transaction's puts. Its
+    /// deletes don't make room for them.
     fn check_key_limits(&self, changes: &[KeyChange]) -> Result<(), Rejection> {
         let (mut size_bytes, mut added) = (self.keys.size_bytes(), BTreeMap::<LeaseId, i64>::new());
         let mut count = |stored: &StoredKey, delta| {

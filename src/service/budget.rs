@@ -32,17 +32,25 @@ pub(crate) fn reserve(bytes: usize) -> Result<Reservation, Status> {
 
 /// Returns `body` as bytes that count towards the budget until they have been sent.
 pub(crate) fn charge(body: Vec<u8>) -> Result<Bytes, Status> {
-    struct Charged {
-        body: Vec<u8>,
-        _reservation: Reservation,
+    let reservation = reserve(body.len())?;
+    Ok(attach(body.into(), reservation))
+}
+
+/// Returns `body` as bytes that keep `reservations` until they are dropped.
+pub(crate) fn attach(body: Bytes, reservations: impl Send + 'static) -> Bytes {
+    struct Charged<R> {
+        body: Bytes,
+        _reservations: R,
     }
-    impl AsRef<[u8]> for Charged {
+    impl<R> AsRef<[u8]> for Charged<R> {
         fn as_ref(&self) -> &[u8] {
             &self.body
         }
     }
-    let _reservation = reserve(body.len())?;
-    Ok(Bytes::from_owner(Charged { body, _reservation }))
+    Bytes::from_owner(Charged {
+        body,
+        _reservations: reservations,
+    })
 }
 
 #[cfg(test)]

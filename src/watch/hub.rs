@@ -121,7 +121,7 @@ impl Hub {
     pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>, key_changes: &[KeyChange]) {
         if !key_changes.is_empty() {
             let mut history = KeyHistory::clone(&self.key_history.load());
-            history.append(state.keys(), key_changes, &self.limits);
+            history.append(&state, key_changes, &self.limits);
             self.key_history.store(Arc::new(history));
         }
         let mut inner = self.inner.lock();

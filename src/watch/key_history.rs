@@ -1,14 +1,20 @@
 //! The recent changes to stored keys. They are kept apart from those of instances, so that a busy lock can't evict them.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use imbl::OrdMap;
 
 use super::HubLimits;
 use crate::{
-    model::{KeyRange, Revision, StoredKey},
+    model::{KeyRange, LeaseTime, Revision, StoredKey},
     registry::{KeyChange, Keys, State},
 };
+
+/// The lease time for which a change may stay beyond the history's limits. Otherwise, one large delete would be gone
+/// before any watcher has passed it, and cancel all watches.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The factor by which such changes may exceed the limit on the number of changes.
+const GRACE_FACTOR: usize = 3;
 
 /// A position between two changes: before the one that has this index within its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +35,8 @@ impl KeyCursor {
 #[derive(Clone, Debug, Default)]
 pub struct KeyHistory {
     keys: Keys,
-    changes: OrdMap<KeyCursor, KeyChange>,
+    /// Each change has the time at which it was published.
+    changes: OrdMap<KeyCursor, (KeyChange, LeaseTime)>,
     size_bytes: u64,
     /// The history has all changes after this revision.
     compacted_revision: Revision,
@@ -44,22 +51,30 @@ impl KeyHistory {
         }
     }
 
-    /// Appends the changes of whole revisions, which led to `keys`, and drops the oldest ones beyond the limits.
-    pub(super) fn append(&mut self, keys: &Keys, changes: &[KeyChange], limits: &HubLimits) {
-        self.keys = keys.clone();
+    /// Appends the changes of whole revisions, which led to `state`, and drops the oldest ones beyond the limits.
+    pub(super) fn append(&mut self, state: &State, changes: &[KeyChange], limits: &HubLimits) {
+        self.keys = state.keys().clone();
         for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
             for (index, change) in changes.iter().enumerate() {
                 let revision = change.revision;
                 self.size_bytes += retained_bytes(change);
-                self.changes.insert(KeyCursor { revision, index }, change.clone());
+                self.changes
+                    .insert(KeyCursor { revision, index }, (change.clone(), state.clock()));
             }
         }
-        while (self.changes.len() > limits.history_changes || self.size_bytes > limits.history_bytes as u64)
-            && let Some(cursor) = self.changes.get_min().map(|(cursor, _)| *cursor)
-            && let Some(oldest) = self.changes.remove(&cursor)
-        {
-            self.size_bytes -= retained_bytes(&oldest);
-            self.compacted_revision = oldest.revision;
+        while let Some((cursor, (oldest, published_at))) = self.changes.get_min() {
+            let (mut max_changes, mut max_bytes) = (limits.history_changes, limits.history_bytes as u64);
+            if state.clock().since(*published_at) < GRACE_PERIOD {
+                max_changes *= GRACE_FACTOR;
+                max_bytes += state.settings().max_key_bytes;
+            }
+            if self.changes.len() <= max_changes && self.size_bytes <= max_bytes {
+                return;
+            }
+            let cursor = *cursor;
+            self.size_bytes -= retained_bytes(oldest);
+            self.compacted_revision = cursor.revision;
+            self.changes.remove(&cursor);
         }
     }
 
@@ -69,7 +84,7 @@ impl KeyHistory {
         if cursor.revision <= self.compacted_revision {
             return Err(self.compacted_revision);
         }
-        Ok(self.changes.range(cursor..).map(|(_, change)| change))
+        Ok(self.changes.range(cursor..).map(|(_, (change, _))| change))
     }
 
     /// Returns the keys of a range as they were at a position, in ascending order.
@@ -116,7 +131,7 @@ mod tests {
         })
     }
 
-    /// Runs each list of writes as one transaction.
+    /// Runs each list of writes as one transaction, a grace period after the previous one.
     fn history(limits: &HubLimits, transactions: Vec<Vec<KeyWrite>>) -> KeyHistory {
         let (mut registry, mut history) = (Registry::new(), KeyHistory::default());
         for success in transactions {
@@ -128,10 +143,11 @@ mod tests {
                 .into(),
             ];
             let applied = registry.apply(&Entry {
+                stamp: registry.state().clock().after(GRACE_PERIOD),
                 requests,
                 ..Entry::default()
             });
-            history.append(registry.state().keys(), &applied.key_changes, limits);
+            history.append(registry.state(), &applied.key_changes, limits);
         }
         history
     }
@@ -178,6 +194,21 @@ mod tests {
         let history = history(&limits, vec![vec![put("a", "1"), put("b", "1")], vec![put("a", "2")]]);
         assert_eq!(read(&history, 1, 1), Err(Revision(1)));
         assert_eq!(read(&history, 2, 0).as_deref(), Ok("a=1 b=1"));
+    }
+
+    #[test]
+    fn large_revision_stays_for_a_grace_period() {
+        let limits = HubLimits {
+            history_bytes: 100,
+            ..HubLimits::default()
+        };
+        let mut transactions = vec![vec![put("a", "1")], vec![put("a", "2")]];
+        assert_eq!(
+            read(&history(&limits, transactions.clone()), 2, 0).as_deref(),
+            Ok("a=1")
+        );
+        transactions.push(vec![put("b", "3")]);
+        assert_eq!(read(&history(&limits, transactions), 2, 0), Err(Revision(2)));
     }
 
     #[test]

@@ -93,6 +93,7 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
         InvalidFieldReason::KeyNotFound => (Problem::KeyNotFound, 0),
         InvalidFieldReason::KeyQuotaExceeded(limit) => (Problem::KeyQuotaExceeded, limit),
         InvalidFieldReason::TooManyKeysExamined => (Problem::TooManyKeysExamined, 0),
+        InvalidFieldReason::EntryBusy => (Problem::EntryBusy, 0),
     }
 }
 
@@ -112,6 +113,7 @@ fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReaso
         Ok(Problem::KeyNotFound) => InvalidFieldReason::KeyNotFound,
         Ok(Problem::KeyQuotaExceeded) => InvalidFieldReason::KeyQuotaExceeded(value),
         Ok(Problem::TooManyKeysExamined) => InvalidFieldReason::TooManyKeysExamined,
+        Ok(Problem::EntryBusy) => InvalidFieldReason::EntryBusy,
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })
 }

@@ -259,6 +259,7 @@ fn invalid_field_reason() -> impl Strategy<Value = InvalidFieldReason> {
             InvalidFieldReason::DuplicateKey,
             InvalidFieldReason::KeyNotFound,
             InvalidFieldReason::TooManyKeysExamined,
+            InvalidFieldReason::EntryBusy,
         ]),
         lease_id().prop_map(InvalidFieldReason::LeaseNotShared),
         any::<u64>().prop_map(InvalidFieldReason::TooManyTags),

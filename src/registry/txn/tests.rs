@@ -170,10 +170,9 @@ fn full_store_accepts_writes_that_do_not_grow_it() {
     harness.run(txn(vec![put("a", "123", None)])).unwrap();
     let result = harness.run(txn(vec![put("a", "1234", None)]));
     assert_eq!(reason(result), InvalidFieldReason::KeyQuotaExceeded(260));
-    harness
-        .run(txn(vec![put("b", "123", None), KeyWrite::Delete(range("a", ""))]))
-        .unwrap();
-    assert_eq!(names(&harness), ["b"]);
+    harness.run(txn(vec![put("a", "321", None)])).unwrap();
+    harness.run(txn(vec![KeyWrite::Delete(range("a", ""))])).unwrap();
+    harness.run(txn(vec![put("b", "123", None)])).unwrap();
 }
 
 #[test]
@@ -186,6 +185,10 @@ fn transaction_examines_a_limited_number_of_keys() {
         reason(harness.run(delete_all(101))),
         InvalidFieldReason::TooManyKeysExamined
     );
+    let single = txn(vec![KeyWrite::Delete(range("k0", ""))]);
+    let mut replies = harness.apply(&[], vec![delete_all(101), delete_all(1), single]).replies;
+    assert_eq!(reason(replies.remove(1).result), InvalidFieldReason::EntryBusy);
+    assert!(replies[1].result.is_ok(), "a busy entry still has room for single keys");
     harness.run(delete_all(100)).unwrap();
     assert!(names(&harness).is_empty());
 }

@@ -20,7 +20,7 @@ pub(super) fn from_node(error: NodeError) -> Status {
         | NodeError::Behind
         | NodeError::TooStale { .. } => timed_out(),
         NodeError::ShuttingDown => Status::unavailable("etcdserver: server stopped"),
-        NodeError::Overloaded { .. } => Status::resource_exhausted("etcdserver: too many requests"),
+        NodeError::Overloaded { .. } => too_many_requests(),
         NodeError::DiskFull => no_space(),
         NodeError::RevisionInFuture { .. } => future_revision(),
         NodeError::Rejected { rejection, .. } => from_rejection(&rejection),
@@ -35,6 +35,7 @@ pub(super) fn from_rejection(rejection: &Rejection) -> Status {
         Rejection::InvalidField { reason, .. } => match reason {
             InvalidFieldReason::KeyNotFound => invalid("key not found"),
             InvalidFieldReason::KeyQuotaExceeded(_) => no_space(),
+            InvalidFieldReason::EntryBusy => too_many_requests(),
             _ => Status::invalid_argument(rejection.to_string()),
         },
         Rejection::TooManyInstances { .. } | Rejection::TooManyLeases { .. } => {
@@ -44,6 +45,10 @@ pub(super) fn from_rejection(rejection: &Rejection) -> Status {
             Status::aborted(rejection.to_string())
         }
     }
+}
+
+fn too_many_requests() -> Status {
+    Status::resource_exhausted("etcdserver: too many requests")
 }
 
 fn no_space() -> Status {

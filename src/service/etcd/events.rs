@@ -6,7 +6,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::{
-    error,
+    INLINE_KEYS_MAX, error,
     range::{RESPONSE_MAX_BYTES, stored_key_value},
 };
 use crate::{
@@ -19,8 +19,8 @@ use crate::{
     wire::etcd::{Event, KeyValue, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
 
-/// The size of a response, unless a single revision is larger.
-const RESPONSE_TARGET_BYTES: usize = 512 << 10;
+/// The size of a response, unless a single revision is larger. Responses of this size are exempt from the budget.
+const RESPONSE_TARGET_BYTES: usize = 256 << 10;
 /// An estimate of the bytes that an event needs besides its record.
 const EVENT_OVERHEAD_BYTES: usize = 512;
 /// A watch that is more changes behind than this is replaying the history.
@@ -65,17 +65,20 @@ impl EventFilter {
         // their own queue, so that they can't delay live watches.
         static LIVE: SerialQueue = SerialQueue::new();
         static REPLAYS: SerialQueue = SerialQueue::new();
-        let has_key_backlog = self.has_stored_keys && {
-            let history = node.hub().key_history();
+        let history = node.hub().key_history();
+        let has_more_key_changes_than = |count| {
             let changes = history.changes_from(KeyCursor::after(after));
-            changes.is_ok_and(|mut changes| changes.nth(LIVE_CHANGES_MAX).is_some())
+            self.has_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
         };
         let queue = match mounted_after {
-            _ if has_key_backlog => &REPLAYS,
+            None if !has_more_key_changes_than(INLINE_KEYS_MAX) => {
+                return Ok(self.merged_events(node, after, end, None));
+            }
             Some(after) if node.hub().history_len_after(after) > LIVE_CHANGES_MAX => &REPLAYS,
-            Some(_) => &LIVE,
-            None => return Ok(self.merged_events(node, after, end, None)),
+            _ if has_more_key_changes_than(LIVE_CHANGES_MAX) => &REPLAYS,
+            _ => &LIVE,
         };
+        drop(history);
         let (filter, node) = (Arc::clone(self), node.clone());
         let step = queue.run(move || filter.merged_events(&node, after, end, mounted_after));
         step.await.map_err(|_| error::from_node(NodeError::ShuttingDown))
@@ -96,11 +99,8 @@ impl EventFilter {
         Ok((events, reached))
     }
 
-    fn wants(&self, event: &Event) -> bool {
-        match event.r#type() {
-            EventType::Put => self.with_puts,
-            EventType::Delete => self.with_deletes,
-        }
+    fn wants(&self, is_put: bool) -> bool {
+        if is_put { self.with_puts } else { self.with_deletes }
     }
 
     fn stored_events(&self, node: &Node, after: Revision, end: Revision) -> Step {
@@ -112,11 +112,9 @@ impl EventFilter {
                 return Ok((events, last));
             }
             last = change.revision;
-            if !self.range.contains(change.key()) || node.mounts().has_etcd_key(change.key()) {
-                continue;
-            }
-            let event = self.stored_event(change);
-            if self.wants(&event) {
+            let key = change.key();
+            if self.wants(change.after.is_some()) && self.range.contains(key) && !node.mounts().has_etcd_key(key) {
+                let event = self.stored_event(change);
                 bytes += event.encoded_len();
                 events.push(event);
             }
@@ -170,7 +168,7 @@ impl EventFilter {
             count += revision.len();
         }
         let mut events = range.events(node.mounts(), &state, &changes, count, self.with_previous);
-        events.retain(|event| self.wants(event));
+        events.retain(|event| self.wants(event.r#type() == EventType::Put));
         let reached = if count < changes.len() {
             changes[count - 1].revision
         } else {

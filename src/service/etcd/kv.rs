@@ -6,14 +6,13 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    EtcdService, error, has_few_instances,
+    EtcdService, error,
     nested::{flatten, nest},
-    run_inline_or_scan,
 };
 use crate::{
     model::{KeyRange, Revision, limits::TXN_OPERATIONS_MAX},
     service::{
-        call::{RpcResult, deadline},
+        call::{RpcResult, deadline, scan},
         registry::unexpected_outcome,
     },
     wire::{
@@ -25,6 +24,9 @@ use crate::{
         request::{Consistency, ReadOptions},
     },
 };
+
+/// The maximum number of ranges in a transaction that could have both stored keys and instances. Each needs a scan.
+const WIDE_RANGES_MAX: usize = 8;
 
 #[tonic::async_trait]
 impl Kv for EtcdService {
@@ -129,24 +131,29 @@ impl EtcdService {
     /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that could
     /// have both kinds counts as those that it has now.
     async fn uses_mounts(&self, ranges: Vec<KeyRange>, deadline: Instant) -> Result<bool, Status> {
-        let (mut uses_mounts, mut uses_stored, mut state) = (false, false, None);
-        for range in ranges {
-            let mounts = self.node.mounts();
-            if range.is_inside_mount(mounts) {
-                uses_mounts = true;
-            } else if range.overlaps_mount(mounts) {
-                let state = match &state {
-                    Some(state) => state,
-                    None => state.insert(self.read(deadline).await?),
+        let mounts = self.node.mounts();
+        let (inside, outside): (Vec<_>, Vec<_>) = ranges.into_iter().partition(|range| range.is_inside_mount(mounts));
+        let (wide, stored): (Vec<_>, Vec<_>) = outside.into_iter().partition(|range| range.overlaps_mount(mounts));
+        let (mut uses_mounts, mut uses_stored) = (!inside.is_empty(), !stored.is_empty());
+        if wide.len() > WIDE_RANGES_MAX {
+            let message = format!("at most {WIDE_RANGES_MAX} ranges may include a mount: use longer prefixes");
+            return Err(Status::invalid_argument(message));
+        }
+        if !wide.is_empty() {
+            let (state, mounts) = (self.read(deadline).await?, mounts.clone());
+            let find = move || {
+                let has_records = |range: &KeyRange| !range.entries(&mounts, &state, &[]).is_empty();
+                let has_keys = |range| {
+                    state
+                        .keys()
+                        .range(range)
+                        .any(|stored| !mounts.has_etcd_key(&stored.key))
                 };
-                uses_stored |= state.keys().range(&range).next().is_some();
-                let is_small = has_few_instances(state, &range.selector(mounts));
-                let (mounts, state) = (mounts.clone(), state.clone());
-                let has_records = move || !range.entries(&mounts, &state, &[]).is_empty();
-                uses_mounts |= run_inline_or_scan(is_small, has_records).await?;
-            } else {
-                uses_stored = true;
-            }
+                (wide.iter().any(has_records), wide.iter().any(has_keys))
+            };
+            let (has_records, has_keys) = scan(find).await?;
+            uses_mounts |= has_records;
+            uses_stored |= has_keys;
         }
         if uses_mounts && uses_stored {
             return Err(Status::invalid_argument(

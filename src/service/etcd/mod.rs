@@ -73,12 +73,17 @@ pub(super) fn router(node: Node) -> Router {
         compact_revision: Arc::default(),
     };
     let kv = Routes::new(KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES));
-    let routes = Routes::from(kv.into_axum_router().route_layer(map_response(charge)))
-        .add_service(WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-        .add_service(LeaseServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-        .add_service(ClusterServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-        .add_service(MaintenanceServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-        .add_service(AuthServer::new(service).max_decoding_message_size(MESSAGE_MAX_BYTES));
+    let charged = Routes::from(kv.into_axum_router().route_layer(map_response(charge)))
+        .add_service(WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES));
+    let routes = Routes::from(
+        charged
+            .into_axum_router()
+            .route_layer(map_response(watch::charge_frames)),
+    )
+    .add_service(LeaseServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+    .add_service(ClusterServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+    .add_service(MaintenanceServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+    .add_service(AuthServer::new(service).max_decoding_message_size(MESSAGE_MAX_BYTES));
     routes.prepare().into_axum_router()
 }
 

@@ -20,7 +20,7 @@ use crate::{
         requests,
     },
     node::NodeError,
-    registry::{Rejection, State},
+    registry::{Outcome, Rejection, State},
     wire::{
         command::WriteRequest,
         etcd::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest},
@@ -139,9 +139,18 @@ impl EtcdService {
         let (records, previous) = run_inline_or_scan(has_few_instances(state, &selector), find).await??;
         let mut revision = state.revision();
         if !records.is_empty() {
-            let instances = records.iter().map(|record| requests::delete(record)).collect();
+            // A range has no guards, because some record of a large one is always changing.
+            let is_guarded = request.range_end.is_empty();
+            let mut instances: Vec<_> = records.iter().map(|record| requests::delete(record)).collect();
+            for instance in &mut instances {
+                instance.expected_mod_revision.take_if(|_| !is_guarded);
+            }
             let request = WriteRequest::BatchDeregister(BatchDeregister { instances });
-            (revision, _) = self.write(request, deadline).await??;
+            revision = match self.write(request, deadline).await?? {
+                // Another client has deleted all of them.
+                (_, Outcome::Deregistered { existed: false }) => return Err(Abort::Conflict),
+                (revision, _) => revision,
+            };
         }
         let response = DeleteRangeResponse {
             header: self.header(revision),

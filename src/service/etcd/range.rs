@@ -109,7 +109,11 @@ impl EtcdService {
     }
 
     /// Returns the revision that a read names, if any.
-    fn requested_revision(&self, request: &RangeRequest, current: Revision) -> Result<Option<Revision>, Status> {
+    pub(super) fn requested_revision(
+        &self,
+        request: &RangeRequest,
+        current: Revision,
+    ) -> Result<Option<Revision>, Status> {
         match Revision::from_i64(request.revision) {
             Revision(0) => Ok(None),
             requested if requested > current => Err(error::future_revision()),

@@ -23,7 +23,8 @@ use crate::{
     wire::{
         command::{Write, WriteRequest},
         etcd::{
-            Compare, DeleteRangeResponse, KeyValue, PutResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+            Compare, DeleteRangeResponse, KeyValue, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest,
+            TxnResponse,
             compare::{CompareResult, CompareTarget},
             request_op::Request as Operation,
             response_op::Response as OpResponse,
@@ -50,6 +51,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<TxnResponse, Status> {
         let write = take_write(&mut request)?;
+        self.check_read_revisions(&request, deadline).await?;
         let outcome = match &write.request.command {
             Command::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty() => {
                 self.evaluate(txn.clone(), deadline).await?
@@ -89,6 +91,30 @@ impl EtcdService {
             succeeded: outcome.succeeded,
             responses,
         })
+    }
+
+    /// Fails if a read names a revision that this node can't serve. Later, the writes may have been applied.
+    async fn check_read_revisions(&self, request: &TxnRequest, deadline: Instant) -> Result<(), Status> {
+        for operation in request.success.iter().chain(&request.failure) {
+            let Some(Operation::RequestRange(read @ RangeRequest { revision: 1.., .. })) = &operation.request else {
+                continue;
+            };
+            let requested = Revision::from_i64(read.revision);
+            if requested > self.node.revision() {
+                self.read(deadline).await?;
+            }
+            self.requested_revision(read, self.node.revision())?;
+            if self
+                .node
+                .hub()
+                .key_history()
+                .changes_from(KeyCursor::after(requested))
+                .is_err()
+            {
+                return Err(error::compacted());
+            }
+        }
+        Ok(())
     }
 
     /// Evaluates the comparisons of a transaction without writes, which needs no log entry.

@@ -3,9 +3,13 @@
 //! A watch is a position in the node's histories. The hub only signals that there are new revisions. If a history no
 //! longer has them, the watch is canceled as compacted, and the client reads the keys again.
 
-use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future, mem, sync::Arc, time::Duration};
 
-use futures_util::future::select_all;
+use axum::body::Body;
+use futures_util::{StreamExt as _, TryStreamExt as _, future::select_all};
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::{
     sync::mpsc::Sender,
     task::{consume_budget, yield_now},
@@ -21,11 +25,14 @@ use crate::{
     },
     node::NodeError,
     service::{
+        budget::{self, Reservation},
         call::{ResponseStream, RpcResult, reserve, spawn_stream},
         watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent},
     },
     watch::{self, Delivery},
-    wire::etcd::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch},
+    wire::etcd::{
+        Event, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch,
+    },
 };
 
 /// The time for which a new watch waits for a quorum before it starts from the last known state.
@@ -35,6 +42,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// A stream that requires a leader ends once the node has had no contact with a quorum for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a watch tries again to send a large response, while the node has no memory for it.
+const BUDGET_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const YIELD_AFTER_BYTES: usize = 8 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
 
@@ -48,7 +58,7 @@ impl Watch for EtcdService {
             .get("hasleader")
             .is_some_and(|value| value == "true");
         let (service, stop) = (self.clone(), self.node.stopping());
-        Ok(Response::new(spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
+        let responses = spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
             let stream = WatchStream {
                 service,
                 tx,
@@ -59,8 +69,30 @@ impl Watch for EtcdService {
                 .run_until_cancelled(stream.serve(requests.into_inner(), requires_leader))
                 .await;
             result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
-        })))
+        });
+        let reservations = EncodedReservations::default();
+        let encoded = reservations.clone();
+        let responses = responses.map_ok(move |(response, reservation)| {
+            encoded.0.lock().extend(reservation);
+            response
+        });
+        let mut response = Response::new(responses.boxed());
+        response.extensions_mut().insert(reservations);
+        Ok(response)
     }
+}
+
+/// The reservations of the responses that have been encoded since the stream's last frame.
+#[derive(Clone, Default)]
+struct EncodedReservations(Arc<Mutex<Vec<Reservation>>>);
+
+/// Makes the frames of a watch stream count towards the node's budget until the client has read them.
+pub(super) async fn charge_frames(mut response: http::Response<Body>) -> http::Response<Body> {
+    let Some(EncodedReservations(reservations)) = response.extensions_mut().remove() else {
+        return response;
+    };
+    let charge = move |data| budget::attach(data, mem::take(&mut *reservations.lock()));
+    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&charge))))
 }
 
 struct KeyWatch {
@@ -109,7 +141,7 @@ impl KeyWatch {
 
 struct WatchStream {
     service: EtcdService,
-    tx: Sender<WatchResponse>,
+    tx: Sender<(WatchResponse, Option<Reservation>)>,
     watches: BTreeMap<i64, KeyWatch>,
     next_id: i64,
 }
@@ -268,15 +300,29 @@ impl WatchStream {
                 Ok(step) => step,
                 Err(compacted) => return self.cancel_compacted(id, compacted.next()).await,
             };
-            watch.position = reached;
-            if !events.is_empty() {
-                let response = WatchResponse {
-                    events,
-                    ..Default::default()
-                };
-                self.send(reached, id, response).await?;
+            if events.is_empty() {
+                watch.position = reached;
+                consume_budget().await;
+                continue;
             }
-            consume_budget().await;
+            let bytes = events.iter().map(Event::encoded_len).sum();
+            let Ok(reservation) = budget::reserve(bytes) else {
+                drop(events);
+                // Sleep for longer if the events were expensive to build.
+                let megabytes = u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
+                sleep(BUDGET_RETRY_INTERVAL.saturating_mul(megabytes.max(1))).await;
+                continue;
+            };
+            watch.position = reached;
+            let response = WatchResponse {
+                events,
+                ..Default::default()
+            };
+            self.send_reserved(reached, id, response, Some(reservation)).await?;
+            // A stream may have many watches, and the thread also serves renewals.
+            if bytes > YIELD_AFTER_BYTES {
+                yield_now().await;
+            }
         }
         Ok(())
     }
@@ -293,13 +339,26 @@ impl WatchStream {
     }
 
     async fn send(&self, revision: Revision, watch_id: i64, response: WatchResponse) -> Result<(), Status> {
+        self.send_reserved(revision, watch_id, response, None).await
+    }
+
+    async fn send_reserved(
+        &self,
+        revision: Revision,
+        watch_id: i64,
+        response: WatchResponse,
+        reservation: Option<Reservation>,
+    ) -> Result<(), Status> {
         let permit = reserve(&self.tx, "watch").await.map_err(|error| error.into_status())?;
         let header = self.service.header(revision);
-        permit.send(WatchResponse {
-            header,
-            watch_id,
-            ..response
-        });
+        permit.send((
+            WatchResponse {
+                header,
+                watch_id,
+                ..response
+            },
+            reservation,
+        ));
         Ok(())
     }
 }

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from etcd3 import etcdrpc
 from prove.checks import assert_equal, check, require
@@ -94,6 +96,28 @@ def delete_removes_all_records_at_once(harness):
             (event,) = watch.expect(("DELETE", name))
             assert_equal(event.kv.mod_revision, winners[0].header.revision, "revision of the deletion")
         assert_equal(instances(server, "thrice"), {}, "instances")
+
+
+@check("mounts-busy-delete")
+def range_delete_is_not_starved_by_updates(harness):
+    server, client = shared_client(harness)
+    for port in range(1, 301):
+        register(server, "busy", str(port), port)
+
+    def keep_updating(id):
+        for weight in itertools.count(1):
+            if request(server, "PATCH", f"/v1/services/busy/{id}", {"weight": weight}).status != 200:
+                return
+
+    with ThreadPoolExecutor() as pool:
+        for id in range(1, 9):
+            pool.submit(keep_updating, id)
+        try:
+            assert_equal(client.delete_prefix("/services/busy/").deleted, 300, "deleted keys")
+            assert_equal(instances(server, "busy"), {}, "instances")
+        finally:
+            for id in range(1, 9):
+                request(server, "DELETE", f"/v1/services/busy/{id}")
 
 
 @check("mounts-incarnations")

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
+import etcd3
+import grpc
 from etcd3 import etcdrpc
-from prove.checks import assert_equal, check
+from prove.checks import assert_equal, check, poll
+from prove.cluster import call_in_parallel
 
 from ..agent import start_cluster
-from .support import WatchStream, connect, expect_error, get_range, key, prefix, put, value
+from .support import TIMEOUT_S, WatchStream, connect, expect_error, get_range, key, prefix, put, value
 
 
 @check("stored-and-mounted")
@@ -65,4 +70,54 @@ def keys_survive_a_restart_of_all_nodes(harness):
     assert_equal(get_range(client, key=b"a", range_end=b"z").kvs == before, True, "the keys are unchanged")
     client.revoke_lease(lease.id)
     assert_equal([kv.key for kv in get_range(client, key=b"a", range_end=b"z").kvs], [b"large"], "keys after a revoke")
+    cluster.close()
+
+
+@check("stored-large-delete")
+def large_delete_affects_no_other_watch(harness):
+    cluster = start_cluster(harness, "large", size=1)
+    client = connect(cluster["n1"])
+    for index in range(140):
+        client.put(f"large/{index}", b"x" * (512 << 10))
+    with WatchStream(client, key=b"lock") as watch:
+        assert_equal(client.delete_prefix("large/").deleted, 140, "deleted keys")
+        client.put("lock", "")
+        watch.expect(("PUT", b"lock"))
+    cluster.close()
+
+
+@check("stored-unread-watches")
+def unread_events_count_towards_the_budget(harness):
+    cluster = start_cluster(harness, "unread", size=1)
+    client = connect(cluster["n1"])
+    for index in range(30):
+        client.put(f"large/{index}", b"x" * (512 << 10))
+    options = [("grpc.http2.bdp_probe", 0), ("grpc.max_receive_message_length", -1)]
+    reader = etcd3.client("127.0.0.1", cluster["n1"].client_port, timeout=TIMEOUT_S, grpc_options=options)
+    with ExitStack() as stack:
+        watches = [stack.enter_context(WatchStream(reader, **prefix("large/"), prev_kv=True)) for _ in range(12)]
+        revision = client.delete_prefix("large/").header.revision
+
+        def is_refused():
+            try:
+                get_range(reader, **prefix("large/"), revision=revision - 1)
+            except grpc.RpcError as error:
+                return "too many large responses" in error.details()
+
+        poll("a large read is refused", is_refused, 10)
+        # The watches that had to wait get their events once the others have been read.
+        counts = call_in_parallel(watches, lambda watch: len(watch.next().events))
+        assert_equal(counts, [30] * len(watches), "events")
+    cluster.close()
+
+
+@check("stored-invalid-read")
+def invalid_read_rejects_the_transaction(harness):
+    cluster = start_cluster(harness, "invalid", size=1)
+    client = connect(cluster["n1"])
+    write = etcdrpc.RequestOp(request_put=etcdrpc.PutRequest(key=b"a"))
+    read = etcdrpc.RequestOp(request_range=etcdrpc.RangeRequest(key=b"a", revision=10**6))
+    txn = etcdrpc.TxnRequest(success=[write, read])
+    expect_error("a future read", lambda: client.kvstub.Txn(txn, TIMEOUT_S), "OUT_OF_RANGE", "future")
+    assert_equal(client.get("a"), (None, None), "the key")
     cluster.close()

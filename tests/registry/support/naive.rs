@@ -616,25 +616,30 @@ impl NaiveModel {
     }
 
     fn batch_deregister(&mut self, commands: &[Deregister]) -> Result<Outcome, Rejection> {
+        let mut by_key = BTreeMap::new();
         for command in commands {
             let key = &command.key;
-            match self.records.get(key) {
-                Some(record) if command.lease_id.is_none() || command.lease_id == record.lease_id() => {}
-                _ => return Err(Rejection::InstanceNotFound(key.clone())),
+            let result = match self.records.get(key) {
+                Some(record) if command.lease_id.is_none() || command.lease_id == record.lease_id() => {
+                    let unfenced = self.check_incarnation(key, command.incarnation);
+                    let unfenced = if command.incarnation.0 > 0 { unfenced } else { Ok(()) };
+                    unfenced.and(self.check_expected_revision(key, command.expected_mod_revision))
+                }
+                _ => Err(Rejection::InstanceNotFound(key.clone())),
+            };
+            if result.is_ok() {
+                by_key.insert(key, command);
+            } else if command.expected_mod_revision.is_some() {
+                result?;
             }
-            if command.incarnation.0 > 0 {
-                self.check_incarnation(key, command.incarnation)?;
-            }
-            self.check_expected_revision(key, command.expected_mod_revision)?;
         }
-        let by_key: BTreeMap<_, _> = commands.iter().map(|command| (&command.key, command)).collect();
         let before = self.revision;
         for command in by_key.values() {
             self.revision = before;
             self.deregister(command)?;
         }
         Ok(Outcome::Deregistered {
-            existed: !commands.is_empty(),
+            existed: !by_key.is_empty(),
         })
     }
 
@@ -672,7 +677,10 @@ impl NaiveModel {
             deleted.push(0);
             changes.push((before, Some(after)));
         }
-        if total_bytes(&keys) as u64 > self.settings.max_key_bytes {
+        // The limits apply as if nothing had been deleted.
+        let mut undeleted = self.stored_keys.clone();
+        undeleted.extend(keys.clone());
+        if total_bytes(&undeleted) as u64 > self.settings.max_key_bytes {
             return Err(invalid_field("value"));
         }
         let limit = self.settings.max_instances_per_lease;
@@ -680,7 +688,7 @@ impl NaiveModel {
             if let Some(id) = self
                 .leases
                 .keys()
-                .find(|id| self.lease_size(**id, &keys) as u64 > limit)
+                .find(|id| self.lease_size(**id, &undeleted) as u64 > limit)
             {
                 return Err(Rejection::TooManyInstances {
                     lease_id: Some(*id),
