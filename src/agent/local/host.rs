@@ -204,10 +204,25 @@ impl Host {
         ))
     }
 
-    /// Returns true if a check of the host, or of a service other than `service_id`, has the id.
+    /// Returns true if the host or another service has a check with the id, and the service `service_id` has none.
     pub(super) fn is_check_id_taken(&self, id: &str, service_id: &str) -> bool {
-        let is_other = |service: Option<&LocalService>| service.is_none_or(|it| it.definition.id != service_id);
-        (self.all_checks()).any(|(service, check)| check.spec.id == id && is_other(service))
+        let is_own = (self.services.get(service_id)).is_some_and(|service| service.checks.contains_key(id));
+        !is_own && self.all_checks().any(|(_, check)| check.spec.id == id)
+    }
+
+    /// Removes a service whose registration has failed, and puts back the one that it replaced.
+    pub(super) fn undo_registration(&mut self, id: &str, old: Option<LocalService>) {
+        let Some(mut old) = old else {
+            self.services.remove(id);
+            return;
+        };
+        // The id of a check that the registration removed may have a new owner by now.
+        old.checks.retain(|check_id, _| !self.is_check_id_taken(check_id, id));
+        // The failed write may have been applied.
+        if (self.services.get(id)).is_some_and(|failed| failed.definition != old.definition) {
+            old.request_rewrite();
+        }
+        self.services.insert(id.into(), old);
     }
 
     /// Removes a check, and returns the ids of the services that it applied to.

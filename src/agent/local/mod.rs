@@ -141,13 +141,6 @@ impl LocalState {
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
         self.ensure_capacity(usize::from(old.is_none()), checks.len())?;
-        let is_taken = |check: &&CheckSpec| self.with_host(host, |host| host.is_check_id_taken(&check.id, &id));
-        if let Some(check) = checks.iter().find(is_taken) {
-            let check_id = truncate(&check.id);
-            return Err(Error::Invalid(format!(
-                "CheckID: {check_id:?} is already in use: choose another, or deregister that check or its service"
-            )));
-        }
         let new_checks = start_checks(checks, old.as_ref());
         // A check without a result keeps its initial status.
         let _ = timeout(
@@ -159,6 +152,12 @@ impl LocalState {
         let _guard = self.lock(host, &id).await?;
         let snapshot = self.backend.view.sync().await?;
         let old = self.with_host(host, |host| {
+            if let Some(check_id) = new_checks.keys().find(|check_id| host.is_check_id_taken(check_id, &id)) {
+                let check_id = truncate(check_id);
+                return Err(Error::Invalid(format!(
+                    "CheckID: {check_id:?} is already in use: choose another, or deregister that check or its service"
+                )));
+            }
             let old = host.services.get(&id);
             let kept = old
                 .filter(|_| existing == ExistingChecks::Keep)
@@ -166,18 +165,10 @@ impl LocalState {
             let checks = kept.into_iter().flatten().chain(new_checks).collect();
             let incarnation = choose_incarnation(old, snapshot.instance(&key).map(Arc::as_ref));
             let service = LocalService::new(definition, checks, old, incarnation);
-            host.services.insert(id.clone(), service)
-        });
+            Ok(host.services.insert(id.clone(), service))
+        })?;
         if let Err(error) = self.save_and_write(host, &id).await {
-            self.with_host(host, |host| {
-                let failed = host.services.remove(&id);
-                let Some(mut old) = old else { return };
-                // The failed write may have been applied.
-                if failed.is_some_and(|failed| failed.definition != old.definition) {
-                    old.request_rewrite();
-                }
-                host.services.insert(id, old);
-            });
+            self.with_host(host, |host| host.undo_registration(&id, old));
             self.save().await?;
             return Err(error);
         }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 from prove.checks import assert_equal, check, require
@@ -124,3 +125,20 @@ def check_id_belongs_to_one_service(harness):
     for id, status in (("first", 200), ("first", 200), ("second", 400)):
         assert_equal(call(agent, "PUT", "agent/service/register", {**service, "ID": id}).status, status, id)
     put(agent, "agent/service/deregister/first")
+
+
+@check("racing-check-id")
+def only_one_concurrent_registration_gets_a_check_id(harness):
+    agent = shared_agent(harness)
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
+        # The registrations overlap, because each waits for a probe that hangs.
+        hanging = {"CheckID": "contested", "HTTP": f"http://127.0.0.1:{silent.getsockname()[1]}/", "Interval": "1s"}
+
+        def attempt(id: str) -> int:
+            return call(agent, "PUT", "agent/service/register", {"Name": "racing", "ID": id, "Check": hanging}).status
+
+        ids = ["racing-1", "racing-2"]
+        results = list(pool.map(attempt, ids))
+        assert_equal(sorted(results), [200, 400], "statuses of concurrent registrations")
+        assert_equal([attempt(id) for id in ids], results, "statuses of the same registrations, one at a time")
+        put(agent, f"agent/service/deregister/{ids[results.index(200)]}")

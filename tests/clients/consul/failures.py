@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from prove.checks import assert_equal, check, poll, require
@@ -167,6 +169,26 @@ def agent_keeps_its_services_without_a_disk(harness):
         # This waits for a rewrite of the record, if the failed registration has left one pending.
         put(agent, "agent/service/maintenance/unsaved?enable=false")
         assert_equal(statuses(cluster, "unsaved"), {"unsaved:host9": "DRAINING"}, "statuses")
+
+
+@check("undone-registration", expected_logs={"cannot save the registrations": "the check blocks the file"})
+def failed_registration_does_not_duplicate_a_check_id(harness):
+    with ThreadPoolExecutor() as pool, own_agent(harness, harness.healthy_cluster(), name="host11") as agent:
+
+        def owners():
+            return {id: entry["ServiceID"] for id, entry in call(agent, "GET", "agent/checks").ok().items()}
+
+        moved = {"CheckID": "moved", "Name": "moved", "TTL": "1h", "Status": "passing"}
+        register(agent, "undone", Check=moved)
+        # A save blocks until the pipe has a reader, and then fails, because a pipe doesn't support fsync.
+        os.mkfifo(pipe := agent.data_dir / "services.json.new")
+        failing = pool.submit(call, agent, "PUT", "agent/service/register?replace-existing-checks", {"Name": "undone"})
+        wait_for("the registration removes the check", owners, {})
+        pool.submit(call, agent, "PUT", "agent/check/register", moved)
+        wait_for("the host has the check", owners, {"moved": ""})
+        with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)):
+            assert_equal(failing.result().status, 500, "status of the registration")
+        assert_equal(owners(), {"moved": ""}, "services by check id")
 
 
 @check("hanging-probes")
