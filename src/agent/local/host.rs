@@ -102,8 +102,7 @@ pub(super) fn start_checks(specs: Vec<CheckSpec>, old: Option<&LocalService>) ->
     let start = |spec: CheckSpec| {
         let running = old
             .and_then(|old| old.checks.get(&spec.id))
-            .filter(|check| check.has_spec(&spec))
-            .inspect(|check| check.restart_deregistration_timer());
+            .filter(|check| check.has_spec(&spec));
         (spec.id.clone(), running.cloned().unwrap_or_else(|| spec.into()))
     };
     specs.into_iter().map(start).collect()

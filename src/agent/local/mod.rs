@@ -165,6 +165,7 @@ impl LocalState {
             let checks = kept.into_iter().flatten().chain(new_checks).collect();
             let incarnation = choose_incarnation(old, snapshot.instance(&key).map(Arc::as_ref));
             let service = LocalService::new(definition, checks, old, incarnation);
+            service.checks.values().for_each(Check::restart_deregistration_timer);
             Ok(host.services.insert(id.clone(), service))
         })?;
         if let Err(error) = self.save_and_write(host, &id).await {
