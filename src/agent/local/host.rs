@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::check::{Check, CheckSpec};
+use super::{
+    check::{Check, CheckSpec},
+    rename::{FormerRecord, inherited_status},
+};
 use crate::{
     health_check::{Health, REASON_KEY, apply_health},
     model::{Instance, InstanceKey, LeaseId, Namespace, Status, Ttl},
@@ -95,6 +98,8 @@ pub(in crate::agent) struct LocalService {
     /// Nonzero if the next write must rebuild the record from the definition, which discards an operator's edits. It is a
     /// counter, so that a change during a write isn't lost.
     pub(super) pending_rewrites: u64,
+    /// The records under former names of the agent, newest first. The next write clears the list.
+    pub(super) former_records: Vec<FormerRecord>,
 }
 
 /// Starts checks. Those that `old` already runs keep their status.
@@ -124,6 +129,7 @@ impl LocalService {
             maintenance: old.and_then(|old| old.maintenance.clone()),
             incarnation,
             is_configured: old.is_some_and(|old| old.is_configured),
+            former_records: old.map(|old| old.former_records.clone()).unwrap_or_default(),
         }
     }
 
@@ -234,8 +240,14 @@ impl Host {
         Some(affected)
     }
 
-    /// Compares a service with its `record`, and returns what to do, if anything.
-    pub(super) fn plan(&self, service: &LocalService, key: &InstanceKey, record: Option<&Instance>) -> Option<Action> {
+    /// Compares a service with its `record` and its `former` one, and returns what to do, if anything.
+    pub(super) fn plan(
+        &self,
+        service: &LocalService,
+        key: &InstanceKey,
+        record: Option<&Instance>,
+        former: Option<&Instance>,
+    ) -> Option<Action> {
         if record.is_some_and(|record| record.spec.incarnation.as_i64() > service.incarnation) {
             return Some(Action::Forget);
         }
@@ -246,7 +258,11 @@ impl Host {
         let health = checks().find_map(Check::failure).map_or(Health::Up, Health::Down);
         let is_draining = service.maintenance.is_some() || self.maintenance.is_some();
         let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
-        let current = match own {
+        // An agent that returns to an earlier name may find an outdated record there, so the last change counts.
+        let former = former.filter(|former| {
+            service.pending_rewrites == 0 && own.is_none_or(|own| own.mod_revision < former.mod_revision)
+        });
+        let current = match own.filter(|_| former.is_none()) {
             // A restarted agent must not take an instance out of service before it has probed it.
             Some(_) if checks().any(Check::is_pending) && !is_draining => return None,
             // Most services are healthy, so don't convert their records.
@@ -259,6 +275,8 @@ impl Host {
         });
         if is_draining {
             wanted.set_status(v1::instance::Status::Draining);
+        } else if let Some(status) = former.and_then(inherited_status) {
+            wanted.set_status(status);
         }
         apply_health(&health, &mut wanted);
         (current.as_ref() != Some(&wanted)).then(|| Action::Register(Box::new(wanted)))

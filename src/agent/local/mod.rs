@@ -3,6 +3,7 @@
 mod check;
 mod host;
 mod reconcile;
+mod rename;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use std::{
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use roster_client::new_incarnation;
+use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex as AsyncMutex, MutexGuard},
     time::timeout,
@@ -28,7 +30,7 @@ pub(super) use self::{
     check::{Check, CheckKind, CheckSpec, CheckStatus},
     host::{Host, LocalService, Registration, ServiceDefinition},
 };
-use self::{host::start_checks, store::Store};
+use self::{host::start_checks, rename::rename_host, store::Store};
 use super::{
     Config, StartError,
     backend::Backend,
@@ -48,7 +50,6 @@ const CHECKS_MAX: usize = 10_000;
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCKS: usize = 64;
-const IPV6_SUFFIX: &str = ".ip6";
 
 /// The fate of a service's checks that a new registration doesn't mention.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,8 +58,17 @@ pub(super) enum ExistingChecks {
     Replace,
 }
 
+/// The contents of the store.
+#[derive(Default, Serialize, Deserialize)]
+struct Saved<Hosts> {
+    /// The agent's name, which tells its own host from remote callers.
+    name: String,
+    hosts: Hosts,
+}
+
 pub(super) struct LocalState {
     backend: Arc<Backend>,
+    name: String,
     namespace: Namespace,
     hosts: Mutex<BTreeMap<String, Host>>,
     store: Option<Arc<AsyncMutex<Store>>>,
@@ -75,12 +85,10 @@ impl LocalState {
             StartError::DataDir { path, error }
         };
         let opened = config.data_dir.as_deref().map(Store::open).transpose();
-        let (store, hosts) = opened.map_err(to_error)?.unzip();
-        let mut hosts: BTreeMap<String, Host> = hosts.unwrap_or_default();
-        // The agent's name changes with the host name. Its records under the old name expire.
-        let old_name = hosts.keys().find(|name| **name != config.name && !is_remote_host(name));
-        if let Some(own) = old_name.cloned().and_then(|name| hosts.remove(&name)) {
-            hosts.entry(config.name.clone()).or_insert(own);
+        let (store, saved) = opened.map_err(to_error)?.unzip();
+        let Saved::<BTreeMap<String, Host>> { name, mut hosts } = saved.unwrap_or_default();
+        if name != config.name {
+            rename_host(&mut hosts, &name, &config.name);
         }
         let mut configured = BTreeMap::new();
         for Registration { definition, checks } in &config.services {
@@ -107,6 +115,7 @@ impl LocalState {
             .extend(configured);
         let services = Self {
             backend,
+            name: config.name.clone(),
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),
             store: store.map(|store| Arc::new(AsyncMutex::new(store))),
@@ -306,7 +315,10 @@ impl LocalState {
         let Some(store) = &self.store else { return Ok(()) };
         // Encode while holding the lock, so that an older state can't overwrite a newer one.
         let store = Arc::clone(store).lock_owned().await;
-        let json = serde_json::to_vec(&*self.hosts.lock())?;
+        let json = serde_json::to_vec(&Saved {
+            name: self.name.clone(),
+            hosts: &*self.hosts.lock(),
+        })?;
         static ERRORS: Throttle = Throttle::new(Duration::from_secs(30));
         let result = blocking::run(move || store.save(&json)).await?;
         if let Some(error) = result.as_ref().err().filter(|_| ERRORS.allow()) {
@@ -320,12 +332,8 @@ impl LocalState {
 pub(super) fn remote_host(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(address) => format!("{:x}{IPV6_SUFFIX}", address.to_bits()),
+        IpAddr::V6(address) => format!("{:x}.ip6", address.to_bits()),
     }
-}
-
-fn is_remote_host(name: &str) -> bool {
-    name.parse::<IpAddr>().is_ok() || name.ends_with(IPV6_SUFFIX)
 }
 
 /// Keeps the incarnation if the agent already owns the record. Otherwise, a higher one makes the previous owner let go.
