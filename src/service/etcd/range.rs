@@ -67,15 +67,28 @@ impl EtcdService {
                     range.entries(mounts, &state, &later)
                 }
             };
+            let mut omitted = 0;
             let stored = match past {
                 _ if !has_stored => Vec::new(),
-                None => state.keys().range(&range).cloned().collect(),
+                None => {
+                    let needed = if has_mounted {
+                        usize::MAX
+                    } else {
+                        leading_rows_needed(&request)
+                    };
+                    let mut keys = state.keys().range(&range);
+                    let leading = keys.by_ref().take(needed).cloned().collect();
+                    omitted = keys.count();
+                    leading
+                }
                 Some(revision) => {
                     let found = hub.key_history().range_at(KeyCursor::after(revision), &range);
                     found.map_err(|_| error::compacted())?
                 }
             };
-            service.respond_to_range(&request, current, &stored, &mounted)
+            let mut response = service.respond_to_range(&request, current, &stored, &mounted)?;
+            response.count += count_to_i64(omitted);
+            Ok(response)
         };
         run_inline_or_scan(is_small, read).await?
     }
@@ -151,6 +164,29 @@ impl EtcdService {
 
 fn has_few_keys(state: &State, range: &KeyRange) -> bool {
     range.is_single_key() || state.keys().range(range).nth(INLINE_KEYS_MAX).is_none()
+}
+
+fn limit(request: &RangeRequest) -> usize {
+    let limit = usize::try_from(request.limit).ok();
+    limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}
+
+/// Returns the number of keys at the start of the range that determine the response, apart from its `count`.
+fn leading_rows_needed(request: &RangeRequest) -> usize {
+    let filters = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    let is_ascending = request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
+    if request.count_only {
+        0
+    } else if is_ascending && filters == [0; 4] {
+        limit(request).saturating_add(1)
+    } else {
+        usize::MAX
+    }
 }
 
 /// Returns true if a read compares values, which is slow even for a few large ones.
@@ -235,10 +271,7 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
     if request.sort_order() == SortOrder::Descend {
         rows.reverse();
     }
-    let limit = usize::try_from(request.limit)
-        .ok()
-        .filter(|limit| *limit > 0)
-        .unwrap_or(usize::MAX);
+    let limit = limit(request);
     let (mut kvs, mut bytes) = (Vec::new(), 0);
     for row in rows.iter().take(limit) {
         let kv = row.to_key_value(!request.keys_only);

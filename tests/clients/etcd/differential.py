@@ -15,7 +15,7 @@ from prove.cluster import free_port
 from ..agent import start_cluster
 from .support import TIMEOUT_S, WatchStream, connect
 
-TRANSACTIONS = 1500
+TRANSACTIONS = 800
 KEYS = [b"a", b"a/1", b"a/2", b"b", b"b\0", b"c", b"\xff"]
 ENDS = [b"", b"", b"\0", b"a0", b"b", b"d"]
 VALUES = [b"", b"x", b"y", b"\xfe\0"]
@@ -73,12 +73,16 @@ class Requests:
             start, end = rng.choice([(b"a", b""), (b"a/1", b""), (b"a", b"a0"), (b"a/2", b"c"), (b"b", b"d")])
             delete = etcdrpc.DeleteRangeRequest(key=start, range_end=end, prev_kv=rng.random() < 0.5)
             return etcdrpc.RequestOp(request_delete_range=delete)
+        return etcdrpc.RequestOp(request_range=self.read())
+
+    def read(self):
+        rng = self.rng
         read = etcdrpc.RangeRequest(**self.range(), limit=rng.choice([0, 0, 1, 2]), sort_order=rng.randrange(3))
         read.keys_only, read.count_only = rng.random() < 0.2, rng.random() < 0.1
         for field in ("revision", "min_mod_revision", "max_create_revision"):
             if rng.random() < 0.15:
                 setattr(read, field, self.recent_revision())
-        return etcdrpc.RequestOp(request_range=read)
+        return read
 
     def transaction(self):
         def some(generate, most):
@@ -116,9 +120,10 @@ class System:
             client.lease(600, lease)
         self.offset = client.get_response("a").header.revision
 
-    def run(self, request):
+    def run(self, method: str, request):
+        call = getattr(self.client.kvstub, method)
         try:
-            response = self.client.kvstub.Txn(translate(request, lambda number: number + self.offset), TIMEOUT_S)
+            response = call(translate(request, lambda number: number + self.offset), TIMEOUT_S)
         except grpc.RpcError as error:
             return None, (error.code().name, error.details())
         return response.header.revision - self.offset, translate(response, lambda number: number - self.offset)
@@ -141,9 +146,11 @@ def random_transactions_match_etcd(harness):
     requests, outcomes = Requests(harness.rng), Counter()
     for _ in range(TRANSACTIONS):
         request = requests.transaction()
-        revision, expected = etcd.run(request)
-        assert_equal(roster.run(request), (revision, expected), f"revision and response of {request}")
+        revision, expected = etcd.run("Txn", request)
+        assert_equal(roster.run("Txn", request), (revision, expected), f"revision and response of {request}")
         requests.revision = revision or requests.revision
+        read = requests.read()
+        assert_equal(roster.run("Range", read), etcd.run("Range", read), f"revision and response of {read}")
         outcomes["rejected" if revision is None else "succeeded" if expected.succeeded else "failed"] += 1
     events = etcd.all_events()
     for index, (actual, expected) in enumerate(zip(roster.all_events(), events, strict=True)):
