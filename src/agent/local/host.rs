@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    check::{Check, CheckSpec},
-    rename::{FormerRecord, inherited_status},
-};
+use super::check::{Check, CheckSpec};
 use crate::{
     health_check::{Health, REASON_KEY, apply_health},
     model::{Instance, InstanceKey, LeaseId, Namespace, Status, Ttl},
@@ -98,8 +95,6 @@ pub(in crate::agent) struct LocalService {
     /// Nonzero if the next write must rebuild the record from the definition, which discards an operator's edits. It is a
     /// counter, so that a change during a write isn't lost.
     pub(super) pending_rewrites: u64,
-    /// The records under former names of the agent, newest first. The next write clears the list.
-    pub(super) former_records: Vec<FormerRecord>,
 }
 
 /// Starts checks. Those that `old` already runs keep their status.
@@ -107,7 +102,8 @@ pub(super) fn start_checks(specs: Vec<CheckSpec>, old: Option<&LocalService>) ->
     let start = |spec: CheckSpec| {
         let running = old
             .and_then(|old| old.checks.get(&spec.id))
-            .filter(|check| check.has_spec(&spec));
+            .filter(|check| check.has_spec(&spec))
+            .inspect(|check| check.restart_deregistration_timer());
         (spec.id.clone(), running.cloned().unwrap_or_else(|| spec.into()))
     };
     specs.into_iter().map(start).collect()
@@ -129,7 +125,6 @@ impl LocalService {
             maintenance: old.and_then(|old| old.maintenance.clone()),
             incarnation,
             is_configured: old.is_some_and(|old| old.is_configured),
-            former_records: old.map(|old| old.former_records.clone()).unwrap_or_default(),
         }
     }
 
@@ -221,11 +216,13 @@ impl Host {
             self.services.remove(id);
             return;
         };
-        // The id of a check that the registration removed may have a new owner by now.
-        old.checks.retain(|check_id, _| !self.is_check_id_taken(check_id, id));
-        // The failed write may have been applied.
-        if (self.services.get(id)).is_some_and(|failed| failed.definition != old.definition) {
-            old.request_rewrite();
+        if let Some(failed) = self.services.remove(id) {
+            // Maintenance mode may have changed meanwhile, and the failed write may have been applied.
+            old.maintenance = failed.maintenance;
+            old.pending_rewrites = old.pending_rewrites.max(failed.pending_rewrites);
+            if failed.definition != old.definition {
+                old.request_rewrite();
+            }
         }
         self.services.insert(id.into(), old);
     }
@@ -240,14 +237,8 @@ impl Host {
         Some(affected)
     }
 
-    /// Compares a service with its `record` and its `former` one, and returns what to do, if anything.
-    pub(super) fn plan(
-        &self,
-        service: &LocalService,
-        key: &InstanceKey,
-        record: Option<&Instance>,
-        former: Option<&Instance>,
-    ) -> Option<Action> {
+    /// Compares a service with its `record`, and returns what to do, if anything.
+    pub(super) fn plan(&self, service: &LocalService, key: &InstanceKey, record: Option<&Instance>) -> Option<Action> {
         if record.is_some_and(|record| record.spec.incarnation.as_i64() > service.incarnation) {
             return Some(Action::Forget);
         }
@@ -258,11 +249,7 @@ impl Host {
         let health = checks().find_map(Check::failure).map_or(Health::Up, Health::Down);
         let is_draining = service.maintenance.is_some() || self.maintenance.is_some();
         let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
-        // An agent that returns to an earlier name may find an outdated record there, so the last change counts.
-        let former = former.filter(|former| {
-            service.pending_rewrites == 0 && own.is_none_or(|own| own.mod_revision < former.mod_revision)
-        });
-        let current = match own.filter(|_| former.is_none()) {
+        let current = match own {
             // A restarted agent must not take an instance out of service before it has probed it.
             Some(_) if checks().any(Check::is_pending) && !is_draining => return None,
             // Most services are healthy, so don't convert their records.
@@ -275,8 +262,6 @@ impl Host {
         });
         if is_draining {
             wanted.set_status(v1::instance::Status::Draining);
-        } else if let Some(status) = former.and_then(inherited_status) {
-            wanted.set_status(status);
         }
         apply_health(&health, &mut wanted);
         (current.as_ref() != Some(&wanted)).then(|| Action::Register(Box::new(wanted)))

@@ -3,7 +3,6 @@
 mod check;
 mod host;
 mod reconcile;
-mod rename;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -30,7 +29,10 @@ pub(super) use self::{
     check::{Check, CheckKind, CheckSpec, CheckStatus},
     host::{Host, LocalService, Registration, ServiceDefinition},
 };
-use self::{host::start_checks, rename::rename_host, store::Store};
+use self::{
+    host::start_checks,
+    store::{FILE, Store},
+};
 use super::{
     Config, StartError,
     backend::Backend,
@@ -87,8 +89,13 @@ impl LocalState {
         let opened = config.data_dir.as_deref().map(Store::open).transpose();
         let (store, saved) = opened.map_err(to_error)?.unzip();
         let Saved::<BTreeMap<String, Host>> { name, mut hosts } = saved.unwrap_or_default();
-        if name != config.name {
-            rename_host(&mut hosts, &name, &config.name);
+        // The name is part of each instance's id, so a new one would leave drains and fences behind.
+        if name != config.name && hosts.remove(&name).is_some_and(|own| !own.is_empty()) {
+            let reason = format!(
+                "it has the registrations of the agent {name:?}: start with --name {name}, or remove {FILE} and \
+                 register the services again"
+            );
+            return Err(to_error(io::Error::other(reason)));
         }
         let mut configured = BTreeMap::new();
         for Registration { definition, checks } in &config.services {
@@ -174,7 +181,6 @@ impl LocalState {
             let checks = kept.into_iter().flatten().chain(new_checks).collect();
             let incarnation = choose_incarnation(old, snapshot.instance(&key).map(Arc::as_ref));
             let service = LocalService::new(definition, checks, old, incarnation);
-            service.checks.values().for_each(Check::restart_deregistration_timer);
             Ok(host.services.insert(id.clone(), service))
         })?;
         if let Err(error) = self.save_and_write(host, &id).await {

@@ -33,7 +33,9 @@ impl LocalState {
         self.backend.view.wait_until_loaded().await;
         // If a record has expired, the agent was gone for long, and the saved status of a check means nothing.
         let expired = self.filter_map_services(|snapshot, _, _, service, key| {
-            (snapshot.instance(key).is_none() && service.find_former_record(snapshot, &self.namespace).is_none())
+            snapshot
+                .instance(key)
+                .is_none()
                 .then(|| service.checks.values().cloned().collect::<Vec<_>>())
         });
         expired.iter().flatten().for_each(Check::discard_saved_status);
@@ -71,7 +73,7 @@ impl LocalState {
         let warnings = &Throttle::new(WARNING_INTERVAL);
         loop {
             let outdated = self.filter_map_services(|snapshot, name, host, service, key| {
-                self.plan_service(snapshot, host, service, key)?;
+                host.plan(service, key, snapshot.instance(key).map(Arc::as_ref))?;
                 Some((name.to_owned(), service.definition.id.clone()))
             });
             let update = |(host, id): (String, String)| async move {
@@ -139,20 +141,9 @@ impl LocalState {
         self.with_host(name, |host| {
             let service = host.services.get(id)?;
             let key = service.definition.key(&self.namespace, name)?;
-            let action = self.plan_service(snapshot, host, service, &key)?;
+            let action = host.plan(service, &key, snapshot.instance(&key).map(Arc::as_ref))?;
             Some((key, action))
         })
-    }
-
-    fn plan_service(
-        &self,
-        snapshot: &Snapshot,
-        host: &Host,
-        service: &LocalService,
-        key: &InstanceKey,
-    ) -> Option<Action> {
-        let former = service.find_former_record(snapshot, &self.namespace);
-        host.plan(service, key, snapshot.instance(key).map(Arc::as_ref), former)
     }
 
     /// Carries out the action of a service. The caller must hold its lock.
@@ -173,8 +164,6 @@ impl LocalState {
                     }
                     self.backend.register(request).await?;
                     tracing::info!(%key, status, reason, "instance written");
-                    // This needs no save, because the new record takes precedence over those that changed before it.
-                    self.edit(host, id, |service| service.former_records.clear())?;
                     if rewrites > 0 {
                         self.edit(host, id, |service| service.pending_rewrites -= rewrites)?;
                         let _ = self.save().await;

@@ -8,7 +8,7 @@ use std::{
 
 use serde::de::DeserializeOwned;
 
-const FILE: &str = "services.json";
+pub(super) const FILE: &str = "services.json";
 const NEW_FILE: &str = "services.json.new";
 
 pub(super) struct Store {

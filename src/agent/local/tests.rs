@@ -35,7 +35,7 @@ fn service(kind: CheckKind, status: CheckStatus) -> LocalService {
 
 fn plan(service: &LocalService, record: Option<&Instance>) -> Option<Action> {
     let key = service.definition.key(&Namespace::default(), "host").unwrap();
-    Host::default().plan(service, &key, record, None)
+    Host::default().plan(service, &key, record)
 }
 
 fn record(service: &LocalService, status: Status, incarnation: i64) -> Instance {

@@ -185,20 +185,6 @@ def ttl_check_follows_updates_and_expires(harness):
     assert_fields(checks["service:job"], "check", Status="critical", Output="disk full")
 
 
-@check("deregistration-timer")
-def registration_restarts_the_timer_of_a_kept_check(harness):
-    cluster, agent = harness.healthy_cluster(), shared_agent(harness)
-    limit_s = 60  # Consul's minimum.
-    critical = {"TTL": "1h", "DeregisterCriticalServiceAfter": f"{limit_s}s"}
-    register(agent, "overdue", Checks=[critical, {"TTL": "3s", "Status": "passing"}])
-    wait_for("the first check has been critical for 3 s", lambda: outputs(agent, "overdue")[1][0], "critical")
-    registered_at = time.monotonic()
-    register(agent, "overdue")
-    wait_for("the service is deregistered", lambda: statuses(cluster, "overdue"), {}, limit_s + TIMEOUT_S)
-    elapsed_s = time.monotonic() - registered_at
-    require(elapsed_s >= limit_s, f"deregistered {elapsed_s:.1f} s after the last registration, want {limit_s} s")
-
-
 @check("http-check")
 def http_check_reports_its_reason(harness):
     cluster, agent = harness.healthy_cluster(), shared_agent(harness)

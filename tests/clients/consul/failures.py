@@ -172,23 +172,25 @@ def agent_keeps_its_services_without_a_disk(harness):
 
 
 @check("undone-registration", expected_logs={"cannot save the registrations": "the check blocks the file"})
-def failed_registration_does_not_duplicate_a_check_id(harness):
-    with ThreadPoolExecutor() as pool, own_agent(harness, harness.healthy_cluster(), name="host11") as agent:
+def failed_registration_keeps_checks_and_maintenance(harness):
+    cluster = harness.healthy_cluster()
+    with ThreadPoolExecutor() as pool, own_agent(harness, cluster, name="host11") as agent:
 
-        def owners():
-            return {id: entry["ServiceID"] for id, entry in call(agent, "GET", "agent/checks").ok().items()}
+        def check_ids():
+            return sorted(call(agent, "GET", "agent/checks").ok())
 
-        moved = {"CheckID": "moved", "Name": "moved", "TTL": "1h", "Status": "passing"}
-        register(agent, "undone", Check=moved)
+        register(agent, "undone", Check={"CheckID": "kept", "TTL": "1h", "Status": "passing"})
         # A save blocks until the pipe has a reader, and then fails, because a pipe doesn't support fsync.
         os.mkfifo(pipe := agent.data_dir / "services.json.new")
         failing = pool.submit(call, agent, "PUT", "agent/service/register?replace-existing-checks", {"Name": "undone"})
-        wait_for("the registration removes the check", owners, {})
-        pool.submit(call, agent, "PUT", "agent/check/register", moved)
-        wait_for("the host has the check", owners, {"moved": ""})
+        wait_for("the registration removes the check", check_ids, [])
+        pool.submit(call, agent, "PUT", "agent/service/maintenance/undone?enable=true")
+        poll("the service is in maintenance", check_ids, TIMEOUT_S)
         with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)):
             assert_equal(failing.result().status, 500, "status of the registration")
-        assert_equal(owners(), {"moved": ""}, "services by check id")
+            pipe.unlink()
+        require("kept" in check_ids(), "the check wasn't restored")
+        wait_for_statuses(cluster, "undone", {"undone:host11": "DRAINING"})
 
 
 @check("hanging-probes")
@@ -204,71 +206,27 @@ def hanging_probes_do_not_stop_other_checks(harness):
         wait_for_statuses(cluster, "beside", {"beside:host10": "DOWN"})
 
 
-def restart_as(agent, name: str, wait: bool = True) -> None:
-    agent.close()
-    agent.name = name
-    agent.start(wait)
-
-
-def wait_for_host(cluster, service: str, host: str, expected: dict) -> None:
-    """Waits until the instances of one host have the given statuses, by their Consul ids."""
-
-    def of_host():
-        found = statuses(cluster, service).items()
-        return {id.removesuffix(f":{host}"): status for id, status in found if id.endswith(f":{host}")}
-
-    wait_for(f"the statuses of {service} on {host}", of_host, expected)
-
-
 @check("agent-renamed")
-def renamed_agent_keeps_its_services_and_their_statuses(harness):
+def agent_with_services_cannot_be_renamed(harness):
     cluster = harness.healthy_cluster()
-    with own_agent(harness, cluster, name="before") as agent:
-        expected = {"drained": "DRAINING", "disabled": "DOWN", "failing": "DOWN", "healthy": "UP"}
-        for id in expected:
-            register(agent, "renamed", ID=id, Check={"TTL": "1h", "Status": "passing"})
-        put(agent, "agent/check/fail/service:failing")
-        for id in ("drained", "disabled"):
-            api(cluster, "PATCH", f"services/renamed/{id}:before", {"status": expected[id]})
-        restart_as(agent, "after")
-        wait_for_host(cluster, "renamed", "after", expected)
-
-        # The old records still exist, and must not undo later changes.
-        api(cluster, "PATCH", "services/renamed/drained:after", {"status": "UP"})
-        restart_as(agent, "after")
-        for id in expected:
-            put(agent, f"agent/check/pass/service:{id}")
-        expected.update(drained="UP", failing="UP")
-        wait_for_host(cluster, "renamed", "after", expected)
-
-        api(cluster, "PATCH", "services/renamed/healthy:after", {"status": "DRAINING"})
-        restart_as(agent, "before")
-        wait_for_host(cluster, "renamed", "before", {**expected, "healthy": "DRAINING"})
-        put(agent, "agent/service/deregister/healthy")
-        require("healthy:before" not in instances(cluster, "renamed"), "the service is still registered")
-
-
-@check("renamed-during-outage", expected_logs={**AGENT_OUTAGE_LOGS, **NO_QUORUM_LOGS})
-def drain_survives_a_name_without_records(harness):
-    with closing(harness.new_cluster("renames", size=1).start()) as cluster, own_agent(harness, cluster) as agent:
-        for id in ("drained", "repaired"):
-            register(agent, "web", ID=id)
-        api(cluster, "PATCH", "services/web/drained:host1", {"status": "DRAINING"})
-        put(agent, "agent/service/maintenance/repaired?enable=true")
-        cluster["n1"].kill()
-        assert_equal(call(agent, "PUT", "agent/service/maintenance/repaired?enable=false").status, 500, "status")
-        restart_as(agent, "second", wait=False)
-        poll("the agent saves its name", lambda: "second" in (agent.data_dir / "services.json").read_text(), TIMEOUT_S)
-        restart_as(agent, "third", wait=False)
-        cluster.heal()
-        wait_for_host(cluster, "web", "third", {"drained": "DRAINING", "repaired": "UP"})
-
-
-@check("renamed-from-address")
-def records_under_an_old_address_expire(harness):
-    cluster = harness.healthy_cluster()
+    # Remote callers have such names too.
     with own_agent(harness, cluster, name="10.0.0.9") as agent:
-        register(agent, "readdressed")
-        restart_as(agent, "host12")
-        expected = {"readdressed:host12": "UP"}
-        wait_for("the old record expires", lambda: statuses(cluster, "readdressed"), expected, 3 * LEASE_TTL_S)
+
+        def restart(name: str, wait: bool = True):
+            agent.close()
+            agent.name = name
+            agent.start(wait)
+
+        register(agent, "renamed")
+        api(cluster, "PATCH", "services/renamed/renamed:10.0.0.9", {"status": "DRAINING"})
+        restart("after", wait=False)
+        assert_equal(agent.process.wait(TIMEOUT_S), 1, "exit code")
+        require("start with --name 10.0.0.9" in agent.process.output(), "the error doesn't say what to do")
+        restart("10.0.0.9")
+        register(agent, "renamed")
+        assert_equal(statuses(cluster, "renamed"), {"renamed:10.0.0.9": "DRAINING"}, "statuses")
+
+        put(agent, "agent/service/deregister/renamed")
+        restart("after")
+        register(agent, "renamed")
+        assert_equal(statuses(cluster, "renamed"), {"renamed:after": "UP"}, "statuses after a rename without services")
