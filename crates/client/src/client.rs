@@ -127,6 +127,27 @@ impl Client {
         Backoff::new(self.nodes.count(), max_delay, self.options.jitter_seed)
     }
 
+    /// Makes a call that has no method here, such as one of etcd's API, with the retries of a read. `send` makes one
+    /// attempt, and must be safe to repeat. Also returns the node that responded.
+    pub async fn call_idempotent<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        message: Q,
+        send: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<(R, Endpoint), Error> {
+        let TimedResponse { response, node, .. } = self.call(CallKind::Read, message, send).await?;
+        Ok((response, node.endpoint.clone()))
+    }
+
+    /// Like [`Client::call_idempotent`], for a write without a `request_id`. It is retried only while no attempt can
+    /// have been applied.
+    pub async fn call_once<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        message: Q,
+        send: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<R, Error> {
+        Ok(self.call(CallKind::WriteOnce, message, send).await?.response)
+    }
+
     /// Tries the nodes in turn until one responds or the deadline passes.
     pub(crate) async fn call<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,

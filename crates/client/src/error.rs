@@ -146,7 +146,8 @@ impl Error {
     }
 
     /// Returns true if retrying the request can never succeed. Registrations and watches stop on such errors.
-    pub(crate) fn is_permanent(&self) -> bool {
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
         match self.code() {
             // `FORMAT_NOT_ACTIVE` is transient: it clears once all nodes are upgraded.
             Code::FailedPrecondition => self.reason() != Some(Reason::FormatNotActive),

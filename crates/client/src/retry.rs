@@ -29,11 +29,14 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// The maximum number of attempts per call. This is a backstop; the deadline normally expires first.
 const ATTEMPTS_MAX: usize = 1_000;
 
-/// Distinguishes reads from writes. Both are safe to retry, because writes carry a `request_id`.
+/// Distinguishes reads from writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Read,
+    /// A write that is safe to retry, for example because it carries a `request_id`.
     Write,
+    /// A write that is only retried while no attempt can have been applied.
+    WriteOnce,
 }
 
 /// Exponential backoff with jitter, applied between rounds of attempts. A round tries each node once, without delay.
@@ -106,7 +109,12 @@ impl<'a> RetryState<'a> {
 
     /// Returns the timeout of an attempt that starts now.
     pub(crate) fn next_timeout(&self, now: Instant) -> Duration {
-        let mut timeout = self.remaining(self.options.timeout, now).min(ATTEMPT_TIMEOUT_MAX);
+        let mut timeout = self.remaining(self.options.timeout, now);
+        if self.kind == CallKind::WriteOnce {
+            // No attempt can follow one that has timed out.
+            return timeout;
+        }
+        timeout = timeout.min(ATTEMPT_TIMEOUT_MAX);
         if self.last_error_was_unavailable {
             timeout = timeout.min(
                 self.remaining(self.options.unavailable_timeout, now)
@@ -138,7 +146,8 @@ impl<'a> RetryState<'a> {
             }
             (delay, _) => delay.unwrap_or_default(),
         };
-        if !error.is_retryable() || self.backoff.failures >= ATTEMPTS_MAX {
+        let could_apply_twice = self.kind == CallKind::WriteOnce && self.maybe_applied;
+        if !error.is_retryable() || could_apply_twice || self.backoff.failures >= ATTEMPTS_MAX {
             return Err(self.final_error(error, now));
         }
         let timeout = if self.all_attempts_unreachable {
@@ -169,8 +178,8 @@ impl<'a> RetryState<'a> {
         let covers_all_attempts = error.is_rejection() && now - self.started_at <= DEDUPLICATION_WINDOW_MIN;
         match self.kind {
             CallKind::Read => error,
-            CallKind::Write if self.maybe_applied && !covers_all_attempts => error.with_outcome(WriteOutcome::Unknown),
-            CallKind::Write => error.with_outcome(WriteOutcome::NotApplied),
+            _ if self.maybe_applied && !covers_all_attempts => error.with_outcome(WriteOutcome::Unknown),
+            CallKind::Write | CallKind::WriteOnce => error.with_outcome(WriteOutcome::NotApplied),
         }
     }
 }
@@ -259,6 +268,15 @@ mod tests {
             .unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::Unknown));
         assert_eq!(error.reason(), Some(Reason::NoLeader));
+    }
+
+    #[test]
+    fn write_once_stops_at_first_ambiguous_attempt() {
+        let (mut attempts, now) = new_retry_state(CallKind::WriteOnce);
+        let no_leader = api_error(Reason::NoLeader, Some(WriteOutcome::NotApplied));
+        assert!(attempts.on_failure(no_leader, now).is_ok());
+        let error = attempts.on_failure(connection_lost(), now).unwrap_err();
+        assert_eq!(error.outcome(), Some(WriteOutcome::Unknown));
     }
 
     #[test]
