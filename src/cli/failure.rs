@@ -9,6 +9,7 @@ use roster_api::{
 use roster_client::{Error, ErrorKind};
 use tonic::Code;
 
+use super::etcd;
 use crate::wire::json::ErrorObject;
 
 /// An error that terminates a command.
@@ -26,6 +27,12 @@ pub(super) enum Failure {
     Unavailable(String),
     #[error("{0}")]
     OutcomeUnknown(String),
+    /// Another process holds the lock.
+    #[error("{0}")]
+    LockBusy(String),
+    /// A lock, a leadership or the place in line for one has been lost.
+    #[error("{0}")]
+    LockLost(String),
     /// The child process couldn't be started. Holds the message and the exit code that a shell would use (126 or 127).
     #[error("{0}")]
     CannotStart(String, u8),
@@ -42,6 +49,8 @@ impl Failure {
     /// Returns the exit code, as documented in `roster --help`.
     pub(super) fn exit_code(&self) -> u8 {
         match self {
+            Self::LockLost(_) => 6,
+            Self::LockBusy(_) => 5,
             Self::OutcomeUnknown(_) => 4,
             Self::Call(error) if error.outcome() == Some(WriteOutcome::Unknown) => 4,
             Self::Call(error) if error.reason() == Some(Reason::OutcomeUnknown) => 4,
@@ -66,7 +75,8 @@ impl Failure {
             Self::Usage(_) => Code::InvalidArgument,
             Self::Unavailable(_) => Code::Unavailable,
             Self::OutcomeUnknown(_) => Code::DeadlineExceeded,
-            Self::Other(_) | Self::CannotStart(..) => Code::FailedPrecondition,
+            Self::LockLost(_) => Code::Aborted,
+            Self::Other(_) | Self::LockBusy(_) | Self::CannotStart(..) => Code::FailedPrecondition,
             Self::Output(_) | Self::Json(_) | Self::ClosedPipe => Code::Internal,
         };
         let outcome = matches!(self, Self::OutcomeUnknown(_)).then_some(WriteOutcome::Unknown);
@@ -104,6 +114,12 @@ fn advice(error: &Error) -> Option<&'static str> {
         ErrorKind::Unreachable(..) => {
             Some("check that the cluster is running, and set its address with --endpoints or ROSTER_ENDPOINTS")
         }
+        ErrorKind::Grpc(_, message) if let Some(advice) = etcd::advice(message) => Some(advice),
+        // etcd's API has no reasons, so a node rejects its calls with these codes alone.
+        ErrorKind::Grpc(
+            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange | Code::ResourceExhausted,
+            _,
+        ) => None,
         ErrorKind::Grpc(..) => Some("check that this is the client port of a Roster node"),
         ErrorKind::Timeout(..) => Some("try again, or increase --timeout"),
         ErrorKind::ConnectionLost(..) | ErrorKind::PagesExpired(..) => Some("try again"),

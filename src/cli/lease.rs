@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use roster_api::{
+    error::WriteOutcome,
     time::{duration_from_proto, duration_to_proto, format_duration},
     v1::{self, renew_result::Outcome},
 };
-use roster_client::{DEFAULT_TTL, KeepAlive, KeepAliveEvent};
+use roster_client::{Client, DEFAULT_TTL, KeepAlive, KeepAliveEvent};
 
 use super::{
     failure::Failure,
@@ -22,7 +23,7 @@ use super::{
 
 #[derive(Subcommand, Debug)]
 pub(super) enum LeaseCommand {
-    /// Grants a lease that several instances can share
+    /// Grants a lease that several instances and keys can share
     #[command(after_help = "\
 Examples:
   roster lease grant --ttl 30s
@@ -49,7 +50,7 @@ Examples:
         #[arg(value_name = "LEASE", value_parser = parse_lease_id)]
         id: i64,
     },
-    /// Revokes a lease and removes all its instances
+    /// Revokes a lease and removes all its instances and keys
     #[command(after_help = "Examples:\n  roster lease revoke 17")]
     Revoke {
         /// Id of the lease
@@ -98,6 +99,21 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
         "the lease expires in {ttl} unless it is renewed, for example with `roster lease keep-alive {id}`"
     ));
     Ok(())
+}
+
+/// Grants a lease for the keys of another command, and returns its id.
+pub(super) async fn grant_lease(client: &Client, ttl: Duration) -> Result<i64, Failure> {
+    let request = v1::GrantLeaseRequest {
+        ttl: Some(duration_to_proto(ttl)),
+        ..Default::default()
+    };
+    // An unused lease just expires, so the outcome of a failed grant doesn't matter to the user.
+    let result = client.grant_lease(request).await;
+    let lease = result
+        .map_err(|error| error.with_outcome(WriteOutcome::NotApplied))?
+        .lease;
+    let id = lease.map(|lease| lease.lease_id);
+    id.ok_or_else(|| Failure::Other("incomplete response: the lease is missing".into()))
 }
 
 async fn renew(session: &mut Session, ids: Vec<i64>) -> Result<(), Failure> {

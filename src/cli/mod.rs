@@ -12,11 +12,14 @@ mod cert;
 mod check;
 mod cluster;
 mod edit;
+mod etcd;
 mod failure;
 mod health;
 mod instance;
+mod kv;
 mod lease;
 mod list;
+mod lock;
 mod members;
 mod output;
 mod process;
@@ -70,13 +73,17 @@ Examples:
   roster run web --port 8080 -- ./server    # keep ./server registered while it runs
   roster list web --serving                 # list the instances that accept traffic
   roster watch web                          # print changes as they happen
+  roster kv put config/color blue           # store a value
+  roster lock backup -- ./backup            # run ./backup on one host at a time
 
 Exit codes:
   0  success
   1  rejected or failed
   2  usage error
   3  cluster unavailable: no leader, quorum or connection
-  4  outcome unknown: the write may have been applied"
+  4  outcome unknown: the write may have been applied
+  5  lock not acquired in time (lock)
+  6  lock or leadership lost (lock, elect)"
 )]
 struct Arguments {
     #[command(flatten)]
@@ -103,6 +110,13 @@ enum Command {
     Namespaces(NamespacesArgs),
     Resolve(ResolveArgs),
     Wait(WaitArgs),
+    /// Reads, writes and watches keys
+    ///
+    /// Keys are the ones that etcd's clients see. They belong to no namespace.
+    #[command(subcommand)]
+    Kv(kv::KvCommand),
+    Lock(lock::LockArgs),
+    Elect(lock::ElectArgs),
     /// Manages leases
     #[command(subcommand)]
     Lease(LeaseCommand),
@@ -135,6 +149,9 @@ Examples:
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
+    if lock::watchdog::is_this_process() {
+        return lock::watchdog::main();
+    }
     let Arguments { mut global, command } = Arguments::parse();
     let output = if command.is_daemon() {
         // A daemon must not block on standard error if the pipe is full.
@@ -200,6 +217,9 @@ impl Command {
                 session.output.print_bytes(&script)
             }
             Self::Run(args) => return block_on(args.run(session)),
+            Self::Lock(args) => return block_on(args.run(session)),
+            Self::Elect(args) => return block_on(args.run(session)),
+            Self::Kv(command) => block_on(command.run(session)),
             Self::Register(args) => block_on(args.run(session)),
             Self::Deregister(args) => block_on(args.run(session)),
             Self::Update(args) => block_on(args.run(session)),
@@ -284,6 +304,9 @@ mod tests {
             &["roster", "list", "--timeout", "10"],
             &["roster", "wait", "web"],
             &["roster", "list", "-o", "yaml"],
+            &["roster", "kv", "put", "a", "b", "--ttl", "5s", "--lease", "3"],
+            &["roster", "lock", "a", "--no-wait", "--wait", "1s", "--", "true"],
+            &["roster", "elect", "a"],
         ] {
             let error = Arguments::try_parse_from(args).expect_err("the arguments are invalid");
             assert_eq!(error.exit_code(), 2, "{args:?}");

@@ -33,22 +33,30 @@ pub(super) const FORWARDED_SIGNALS: &[Signal] = &[
 
 /// Spawns the child process. `argv[0]` is the program, and the rest are its arguments.
 pub(super) fn spawn(argv: &[OsString]) -> Result<Child, Failure> {
+    spawn_with(argv, |command| command)
+}
+
+/// Like [`spawn`], but lets `configure` change the environment and other attributes of the process.
+pub(super) fn spawn_with(
+    argv: &[OsString],
+    configure: impl FnOnce(&mut Command) -> &mut Command,
+) -> Result<Child, Failure> {
     let (program, arguments) = argv.split_first().expect("clap requires a command");
-    Command::new(program).args(arguments).spawn().map_err(|error| {
-        // Shells use these exit codes for "command not found" and "cannot execute".
-        let is_missing = error.kind() == io::ErrorKind::NotFound;
-        let code = if is_missing { 127 } else { 126 };
-        Failure::CannotStart(format!("cannot start {}: {error}", program.to_string_lossy()), code)
-    })
+    configure(Command::new(program).args(arguments))
+        .spawn()
+        .map_err(|error| {
+            // Shells use these exit codes for "command not found" and "cannot execute".
+            let is_missing = error.kind() == io::ErrorKind::NotFound;
+            let code = if is_missing { 127 } else { 126 };
+            Failure::CannotStart(format!("cannot start {}: {error}", program.to_string_lossy()), code)
+        })
 }
 
 /// Waits until the child exits, forwarding signals to it in the meantime.
 pub(super) async fn supervise(child: &mut Child, signals: &mut Signals) -> Result<ExitStatus, Failure> {
     loop {
         let signal = tokio::select! {
-            result = child.wait() => {
-                return result.map_err(|error| Failure::Other(format!("cannot wait for the command: {error}")));
-            }
+            result = wait(child) => return result,
             signal = signals.next() => signal,
         };
         let is_from_terminal = [Signal::INT, Signal::QUIT].contains(&signal) && is_in_foreground();
@@ -58,10 +66,18 @@ pub(super) async fn supervise(child: &mut Child, signals: &mut Signals) -> Resul
     }
 }
 
-fn forward_signal(child: &Child, signal: Signal) {
-    // If there is no id, the child has already exited.
-    let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-    if let Some(id) = id
+pub(super) async fn wait(child: &mut Child) -> Result<ExitStatus, Failure> {
+    let result = child.wait().await;
+    result.map_err(|error| Failure::Other(format!("cannot wait for the command: {error}")))
+}
+
+/// Returns the id of a child, unless it has been waited for.
+pub(super) fn pid(child: &Child) -> Option<Pid> {
+    child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
+}
+
+pub(super) fn forward_signal(child: &Child, signal: Signal) {
+    if let Some(id) = pid(child)
         && let Err(error) = kill_process(id, signal)
     {
         tracing::debug!(%error, ?signal, "cannot forward a signal");

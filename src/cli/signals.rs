@@ -7,7 +7,10 @@ use tokio::signal::unix::{self, SignalKind};
 use super::failure::Failure;
 
 /// Listeners for a set of signals. Listening for a signal disables its default action of terminating the process.
-pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+pub(super) struct Signals {
+    listeners: Vec<(Signal, unix::Signal)>,
+    was_told_to_exit: bool,
+}
 
 impl Signals {
     /// Listens for SIGINT, SIGTERM and SIGHUP.
@@ -20,14 +23,23 @@ impl Signals {
             Ok(listener) => Ok((signal, listener)),
             Err(error) => Err(Failure::Other(format!("cannot listen for signals: {error}"))),
         };
-        signals.iter().map(listen).collect::<Result<_, _>>().map(Self)
+        Ok(Self {
+            listeners: signals.iter().map(listen).collect::<Result<_, _>>()?,
+            was_told_to_exit: false,
+        })
     }
 
     pub(super) async fn next(&mut self) -> Signal {
-        let index = select_all(self.0.iter_mut().map(|(_, listener)| Box::pin(listener.recv())))
-            .await
-            .1;
-        self.0[index].0
+        let received = self.listeners.iter_mut().map(|(_, listener)| Box::pin(listener.recv()));
+        let index = select_all(received).await.1;
+        let signal = self.listeners[index].0;
+        self.was_told_to_exit |= [Signal::INT, Signal::TERM, Signal::QUIT].contains(&signal);
+        signal
+    }
+
+    /// Returns true if SIGINT, SIGTERM or SIGQUIT has been received. SIGHUP often just asks a command to reload.
+    pub(super) fn was_told_to_exit(&self) -> bool {
+        self.was_told_to_exit
     }
 
     /// Waits for the next termination signal, ignoring SIGUSR1 and SIGUSR2.

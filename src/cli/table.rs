@@ -97,7 +97,7 @@ pub(super) fn age_or_dash(timestamp: Option<prost_types::Timestamp>, now: System
 }
 
 /// Escapes control characters, so that a cell can't inject newlines or terminal escape sequences.
-fn escape_control_chars(text: &str) -> String {
+pub(super) fn escape_control_chars(text: &str) -> String {
     let mut output = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() {

@@ -102,8 +102,8 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer {
         name: "cli",
         imports: &[
-            "file_limit", "model", "wire", "health_check", "transport", "storage", "raft", "config", "telemetry",
-            "throttle", "agent", "server",
+            "file_limit", "model", "wire", "mount", "health_check", "transport", "storage", "raft", "config",
+            "telemetry", "throttle", "agent", "server",
         ],
         banned: &["openraft", "rocksdb"],
     },

@@ -1,0 +1,181 @@
+//! Calls etcd's API on the nodes, with the failover of the client library. Keys have no other API.
+
+mod watch;
+
+use roster_api::error::{ApiError, Reason, WriteOutcome};
+use roster_client::{Client, Error};
+use tonic::{Code, Request, Response, Status, transport::Channel};
+
+pub(super) use self::watch::{KeyWatch, Update};
+use crate::{
+    model::{KeyRange, LeaseId},
+    mount::etcd::lease_to_etcd,
+    wire::etcd::{
+        Compare, RangeRequest, RangeResponse, RequestOp,
+        compare::{CompareResult, CompareTarget},
+        kv_client::KvClient,
+        request_op,
+    },
+};
+
+/// The size limit for a response. It is above the largest one that a node sends.
+const RESPONSE_MAX_BYTES: usize = 64 << 20;
+/// The start of the messages of etcd's own errors. Only their texts tell them apart.
+const ERROR_PREFIX: &str = "etcdserver: ";
+/// etcd's errors after which a write hasn't been applied, with the equivalent reasons.
+const DEFINITE_ERRORS: [(&str, Reason); 4] = [
+    ("server stopped", Reason::ShuttingDown),
+    ("no leader", Reason::NoLeader),
+    ("too many requests", Reason::Overloaded),
+    ("requested lease not found", Reason::LeaseNotFound),
+];
+/// The starts of etcd's other errors, with advice.
+const ADVICE: [(&str, &str); 3] = [
+    (
+        "mvcc: database space exceeded",
+        "delete keys, increase key-bytes with `roster cluster settings`, or free up disk space on the nodes",
+    ),
+    (
+        "mvcc: required revision has been compacted",
+        "`roster kv history KEY` shows where the node's history starts",
+    ),
+    (
+        "request timed out",
+        "`roster cluster status` shows which nodes are down",
+    ),
+];
+
+pub(super) fn one_key(key: &[u8]) -> KeyRange {
+    KeyRange::new(key, &[])
+}
+
+/// Returns the range of all keys that start with `prefix`.
+pub(super) fn with_prefix(prefix: &[u8]) -> KeyRange {
+    let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+        None => KeyRange::UNBOUNDED.into(),
+    };
+    // No key is empty, so a zero byte is the first one.
+    KeyRange::new(if prefix.is_empty() { &[0] } else { prefix }, &end)
+}
+
+/// Returns a linearizable read of keys and their values.
+pub(super) fn read_values(keys: &KeyRange) -> RangeRequest {
+    RangeRequest {
+        key: keys.start.clone(),
+        range_end: keys.end.clone(),
+        ..Default::default()
+    }
+}
+
+/// Returns a linearizable read of one key without its value.
+pub(super) fn read_key(key: &[u8]) -> RangeRequest {
+    RangeRequest {
+        keys_only: true,
+        ..read_values(&one_key(key))
+    }
+}
+
+/// Returns a comparison that holds if `key` was created at `revision`. For a missing key, that revision is 0.
+pub(super) fn created_at(key: &[u8], revision: i64) -> Compare {
+    Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Create.into(),
+        key: key.into(),
+        create_revision: revision,
+        ..Default::default()
+    }
+}
+
+pub(super) fn operation(request: request_op::Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+/// Converts the id of a lease in Roster's API to its id in etcd's.
+pub(super) fn etcd_lease_id(id: i64) -> i64 {
+    lease_to_etcd(LeaseId(id.unsigned_abs()))
+}
+
+pub(super) fn revision_of(response: &RangeResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
+}
+
+pub(super) async fn range(client: &Client, request: RangeRequest) -> Result<RangeResponse, Error> {
+    idempotent(
+        client,
+        request,
+        |mut kv, request| async move { kv.range(request).await },
+    )
+    .await
+}
+
+/// Makes a call that is safe to repeat.
+pub(super) async fn idempotent<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+    client: &Client,
+    message: Q,
+    send: impl Fn(KvClient<Channel>, Request<Q>) -> F,
+) -> Result<R, Error> {
+    let call = client.call_idempotent(message, |channel, request| with_reason(send(kv_stub(channel), request)));
+    Ok(call.await?.0)
+}
+
+/// Sends a write of `key`, which is applied at most once.
+pub(super) async fn write<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+    client: &Client,
+    key: &[u8],
+    message: Q,
+    send: impl Fn(KvClient<Channel>, Request<Q>) -> F,
+) -> Result<R, Error> {
+    // The write can't be retried after a timeout, so first let a read find a node that responds and has a quorum.
+    let probe = range(client, read_key(key)).await;
+    probe.map_err(|error| error.with_outcome(WriteOutcome::NotApplied))?;
+    let call = client.call_once(message, |channel, request| with_reason(send(kv_stub(channel), request)));
+    call.await.map_err(|error| match error.code() {
+        // These are the codes of rejections.
+        Code::ResourceExhausted | Code::FailedPrecondition | Code::Aborted => {
+            error.with_outcome(WriteOutcome::NotApplied)
+        }
+        _ => error,
+    })
+}
+
+/// Returns the advice for an error of etcd's API, if there is any.
+pub(super) fn advice(message: &str) -> Option<&'static str> {
+    let text = message.strip_prefix(ERROR_PREFIX)?;
+    let found = ADVICE.iter().find(|(start, _)| text.starts_with(start));
+    found.map(|(_, advice)| *advice)
+}
+
+fn kv_stub(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(RESPONSE_MAX_BYTES)
+}
+
+/// Adds Roster's reason to an error of etcd that has one, so that the client library knows whether it may retry.
+async fn with_reason<R>(call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
+    call.await.map_err(|status| {
+        let text = status.message().strip_prefix(ERROR_PREFIX);
+        let Some(&(text, reason)) = DEFINITE_ERRORS.iter().find(|(known, _)| text == Some(*known)) else {
+            return status;
+        };
+        let mut error = ApiError::new(reason, text);
+        error.outcome = Some(WriteOutcome::NotApplied);
+        error.into_status()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_ends_after_last_byte_that_can_grow() {
+        for (prefix, key, range_end) in [
+            (&b"a/"[..], &b"a/"[..], &b"a0"[..]),
+            (b"a\xff", b"a\xff", b"b"),
+            (b"\xff", b"\xff", b"\0"),
+            (b"", b"\0", b"\0"),
+        ] {
+            assert_eq!(with_prefix(prefix), KeyRange::new(key, range_end));
+        }
+    }
+}

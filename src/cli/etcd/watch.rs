@@ -1,0 +1,203 @@
+//! A watch of keys that fails over between nodes without missing or repeating an event.
+
+use std::time::Duration;
+
+use roster_client::{Client, Endpoint, Error, ErrorKind};
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue, transport::Channel};
+
+use super::{RESPONSE_MAX_BYTES, kv_stub, read_key, revision_of, with_reason};
+use crate::{
+    cli::failure::Failure,
+    model::KeyRange,
+    wire::etcd::{
+        Event, RangeRequest, RangeResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        watch_client::WatchClient, watch_request::RequestUnion,
+    },
+};
+
+/// The idle time after which a watch asks for the node's revision. Otherwise, a watch without events would have to
+/// resume at a revision that has long been compacted.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay before a broken stream is opened again. It prevents a busy loop if nodes end each stream at once.
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
+
+pub(in crate::cli) enum Update {
+    /// The events of whole revisions. Empty if only the revision has advanced.
+    Events(Vec<Event>),
+    /// The stream failed. The next call resumes the watch, on another node if necessary.
+    Interrupted(Error),
+    /// The watch has resumed on this node.
+    Resumed(Endpoint),
+    /// The node's history starts at this revision, which is too late. This is the last update.
+    Compacted(i64),
+}
+
+pub(in crate::cli) struct KeyWatch {
+    client: Client,
+    /// The request that resumes the watch.
+    request: WatchCreateRequest,
+    /// The cluster that the revisions refer to.
+    cluster_id: u64,
+    stream: Option<(Stream, Endpoint)>,
+}
+
+impl KeyWatch {
+    /// Opens a watch from `start_revision` on, or from now on if that is 0.
+    pub(in crate::cli) async fn open(
+        client: &Client,
+        keys: &KeyRange,
+        start_revision: i64,
+        prev_kv: bool,
+    ) -> Result<Self, Error> {
+        let request = WatchCreateRequest {
+            key: keys.start.clone(),
+            range_end: keys.end.clone(),
+            start_revision,
+            prev_kv,
+            ..Default::default()
+        };
+        let (stream, endpoint) = Stream::open(client, &request).await?;
+        Ok(Self {
+            client: client.clone(),
+            request: WatchCreateRequest {
+                start_revision: stream.start_revision,
+                ..request
+            },
+            cluster_id: stream.cluster_id,
+            stream: Some((stream, endpoint)),
+        })
+    }
+
+    /// Returns the first revision whose events haven't been returned yet.
+    pub(in crate::cli) fn next_revision(&self) -> i64 {
+        self.request.start_revision
+    }
+
+    pub(in crate::cli) async fn next(&mut self) -> Result<Update, Failure> {
+        let Some((stream, endpoint)) = &mut self.stream else {
+            return self.resume().await;
+        };
+        match stream.receive().await {
+            Ok(response) => self.on_response(response),
+            Err(status) => {
+                let error = Error::new(endpoint, ErrorKind::from_status(&status, Duration::ZERO));
+                self.stream = None;
+                interrupted(error)
+            }
+        }
+    }
+
+    async fn resume(&mut self) -> Result<Update, Failure> {
+        sleep(REOPEN_DELAY).await;
+        match Stream::open(&self.client, &self.request).await {
+            Ok((stream, endpoint)) if stream.cluster_id == self.cluster_id => {
+                self.stream = Some((stream, endpoint.clone()));
+                Ok(Update::Resumed(endpoint))
+            }
+            Ok((_, endpoint)) => Err(Failure::Other(format!(
+                "cannot resume the watch: {endpoint} belongs to another cluster; read the keys again"
+            ))),
+            Err(error) => interrupted(error),
+        }
+    }
+
+    fn on_response(&mut self, response: WatchResponse) -> Result<Update, Failure> {
+        if response.compact_revision > 0 {
+            return Ok(Update::Compacted(response.compact_revision));
+        }
+        if response.canceled {
+            let reason = response.cancel_reason;
+            return Err(Failure::Other(format!("the node canceled the watch: {reason}")));
+        }
+        let reached = match response.events.last() {
+            Some(event) => event.kv.as_ref().map(|kv| kv.mod_revision),
+            // The confirmation of a watch precedes its old events, so its revision says nothing about them.
+            None if response.created => None,
+            None => response.header.map(|header| header.revision),
+        };
+        self.request.start_revision = self.next_revision().max(reached.unwrap_or(0).saturating_add(1));
+        Ok(Update::Events(response.events))
+    }
+}
+
+fn interrupted(error: Error) -> Result<Update, Failure> {
+    if error.is_permanent() {
+        return Err(error.into());
+    }
+    Ok(Update::Interrupted(error))
+}
+
+/// A stream to one node, with one watch. The connection's pings detect a node that hangs.
+struct Stream {
+    requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+    cluster_id: u64,
+    start_revision: i64,
+}
+
+impl Stream {
+    async fn open(client: &Client, create: &WatchCreateRequest) -> Result<(Self, Endpoint), Error> {
+        let attempt = |channel: Channel, probe: Request<RangeRequest>| {
+            with_reason(async move {
+                // The read fails on a node without a quorum, which would accept the watch and then send nothing.
+                let read = kv_stub(channel.clone()).range(probe).await?.into_inner();
+                Self::open_after(channel, &read, create.clone())
+                    .await
+                    .map(Response::new)
+            })
+        };
+        client.call_idempotent(read_key(&create.key), attempt).await
+    }
+
+    async fn open_after(
+        channel: Channel,
+        read: &RangeResponse,
+        mut create: WatchCreateRequest,
+    ) -> Result<Self, Status> {
+        if create.start_revision == 0 {
+            create.start_revision = revision_of(read).saturating_add(1);
+        }
+        let start_revision = create.start_revision;
+        let (requests, queue) = mpsc::channel(2);
+        for request in [RequestUnion::CreateRequest(create), progress_request()] {
+            requests.try_send(wrap(request)).expect("the queue has room for both");
+        }
+        let mut request = Request::new(ReceiverStream::new(queue));
+        // This makes the node end the stream when it loses the quorum.
+        let metadata = request.metadata_mut();
+        metadata.insert("hasleader", MetadataValue::from_static("true"));
+        let mut stub = WatchClient::new(channel).max_decoding_message_size(RESPONSE_MAX_BYTES);
+        Ok(Self {
+            responses: stub.watch(request).await?.into_inner(),
+            requests,
+            cluster_id: read.header.as_ref().map_or(0, |header| header.cluster_id),
+            start_revision,
+        })
+    }
+
+    async fn receive(&mut self) -> Result<WatchResponse, Status> {
+        loop {
+            if let Ok(message) = timeout(PROGRESS_INTERVAL, with_reason(self.responses.message())).await {
+                return message?.ok_or_else(|| Status::from_error("the node closed the stream".into()));
+            }
+            if let Err(error) = self.requests.try_send(wrap(progress_request())) {
+                tracing::debug!(%error, "cannot request the progress of a watch");
+            }
+        }
+    }
+}
+
+fn progress_request() -> RequestUnion {
+    RequestUnion::ProgressRequest(WatchProgressRequest {})
+}
+
+fn wrap(request: RequestUnion) -> WatchRequest {
+    WatchRequest {
+        request_union: Some(request),
+    }
+}

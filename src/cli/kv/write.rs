@@ -1,0 +1,260 @@
+//! `roster kv put` and `roster kv delete`.
+
+use std::{
+    env,
+    ffi::OsString,
+    io::{self, IsTerminal as _, Read as _},
+    os::unix::ffi::OsStrExt as _,
+    time::Duration,
+};
+
+use clap::Args;
+use roster_client::Client;
+use serde_json::json;
+
+use super::{
+    KeysArgs,
+    format::{print_result, text},
+    nonempty_key,
+};
+use crate::{
+    cli::{
+        etcd::{self, created_at, etcd_lease_id, operation},
+        failure::Failure,
+        lease::grant_lease,
+        lock::{KEY_VARIABLE, TOKEN_VARIABLE},
+        session::Session,
+        values::{parse_duration, parse_lease_id},
+    },
+    model::limits::VALUE_MAX_BYTES,
+    wire::etcd::{
+        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, ResponseHeader, TxnRequest, TxnResponse,
+        compare::{CompareResult, CompareTarget},
+        request_op::Request,
+        response_op::Response,
+    },
+};
+
+/// Sets the value of a key
+///
+/// The key keeps no earlier lease. Exits with 1 if a condition doesn't hold. A write that may have been applied is
+/// never repeated: the exit code is then 4.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster kv put config/color blue
+  roster kv put config/app < app.toml
+  roster kv put config/color red --if-revision 42    # compare-and-swap
+  roster kv put maintenance on --ttl 10m")]
+pub(in crate::cli) struct PutArgs {
+    /// The key
+    key: OsString,
+    /// The value; if it is missing or -, it is read from standard input
+    #[arg(allow_negative_numbers = true)]
+    value: Option<OsString>,
+    /// Delete the key after this time, 1s to 24h, through a new lease
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    /// Delete the key when this lease ends; see `roster lease grant`
+    #[arg(long, value_name = "LEASE", value_parser = parse_lease_id, conflicts_with = "ttl")]
+    lease: Option<i64>,
+    #[command(flatten)]
+    conditions: ConditionArgs,
+}
+
+impl PutArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let (key, value) = (nonempty_key(&self.key)?, self.value()?);
+        let (client, compares) = (&session.client, self.conditions.compares(key)?);
+        let new_lease = match self.ttl {
+            Some(ttl) => Some(grant_lease(client, ttl).await?),
+            None => None,
+        };
+        let lease = new_lease.or(self.lease);
+        let request = PutRequest {
+            key: key.into(),
+            value,
+            lease: lease.map_or(0, etcd_lease_id),
+            ..Default::default()
+        };
+        let result = self
+            .conditions
+            .write(client, key, compares, Request::RequestPut(request))
+            .await;
+        if let (Err(failure), Some(id)) = (&result, new_lease)
+            && failure.exit_code() == 1
+            && let Err(error) = client.revoke_lease(id).await
+        {
+            session
+                .output
+                .print_recoverable_error("the unused lease will expire", &error);
+        }
+        let revision = revision(result?.header);
+        let object = json!({ "revision": revision.to_string(), "leaseId": lease.map(|id| id.to_string()) });
+        let lease = lease.map(|id| format!("lease {id}; ")).unwrap_or_default();
+        let line = format!("put {} ({lease}revision {revision})", text(key));
+        print_result(&mut session.output, &object, &line)
+    }
+
+    fn value(&self) -> Result<Vec<u8>, Failure> {
+        let mut value = Vec::new();
+        match &self.value {
+            Some(argument) if argument != "-" => value.extend(argument.as_bytes()),
+            None if io::stdin().is_terminal() => {
+                return Err(Failure::Usage(
+                    "missing value: pass it as an argument or on standard input".into(),
+                ));
+            }
+            _ => {
+                let result = io::stdin().take(VALUE_MAX_BYTES as u64 + 1).read_to_end(&mut value);
+                result.map_err(|error| Failure::Other(format!("cannot read standard input: {error}")))?;
+            }
+        }
+        if value.len() > VALUE_MAX_BYTES {
+            return Err(Failure::Other(format!(
+                "value too large: at most {VALUE_MAX_BYTES} bytes"
+            )));
+        }
+        Ok(value)
+    }
+}
+
+/// Deletes a key, or all keys with a prefix
+///
+/// Succeeds even if there is no such key. Exits with 1 if a condition doesn't hold. A write that may have been applied
+/// is never repeated: the exit code is then 4.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster kv delete config/color
+  roster kv delete config/color --if-revision 42
+  roster kv delete --prefix config/")]
+pub(in crate::cli) struct DeleteArgs {
+    #[command(flatten)]
+    keys: KeysArgs,
+    #[command(flatten)]
+    conditions: ConditionArgs,
+}
+
+impl DeleteArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        // An empty prefix is more likely an unset variable than a wish to delete all keys and all mounted instances.
+        let key = nonempty_key(&self.keys.key)?;
+        if self.keys.prefix && self.conditions.if_revision.is_some() {
+            return Err(Failure::Usage(
+                "--if-revision needs a single key: remove --prefix".into(),
+            ));
+        }
+        let (client, compares) = (&session.client, self.conditions.compares(key)?);
+        let request = DeleteRangeRequest {
+            key: key.into(),
+            range_end: self.keys.keys()?.end,
+            prev_kv: false,
+        };
+        let DeleteRangeResponse { header, deleted, .. } = if compares.is_empty() {
+            // In a mount, a transaction can't delete a range.
+            etcd::write(client, key, request, |mut kv, request| async move {
+                kv.delete_range(request).await
+            })
+            .await?
+        } else {
+            let write = self
+                .conditions
+                .write(client, key, compares, Request::RequestDeleteRange(request));
+            let TxnResponse {
+                header, mut responses, ..
+            } = write.await?;
+            match responses.pop().and_then(|op| op.response) {
+                Some(Response::ResponseDeleteRange(response)) => DeleteRangeResponse { header, ..response },
+                _ => {
+                    return Err(Failure::Other(
+                        "incomplete response: the result of the delete is missing".into(),
+                    ));
+                }
+            }
+        };
+        let (key, revision) = (text(key), revision(header));
+        let line = match (self.keys.prefix, deleted) {
+            (false, 0) => format!("{key} did not exist"),
+            (false, _) => format!("deleted {key} (revision {revision})"),
+            (true, _) => format!("deleted the keys with prefix {key} (keys: {deleted}; revision {revision})"),
+        };
+        let object = json!({ "revision": revision.to_string(), "deleted": deleted.to_string() });
+        print_result(&mut session.output, &object, &line)
+    }
+}
+
+/// The conditions of a write.
+#[derive(Args, Debug)]
+struct ConditionArgs {
+    /// Write only if the key was last changed at this revision; 0 means that it must not exist
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(0..))]
+    if_revision: Option<i64>,
+    /// Write only if the `roster lock` or `roster elect` that runs this command still holds its lock
+    #[arg(long)]
+    fenced: bool,
+}
+
+impl ConditionArgs {
+    fn compares(&self, key: &[u8]) -> Result<Vec<Compare>, Failure> {
+        let mut compares = Vec::from_iter(self.if_revision.map(|mod_revision| Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            key: key.into(),
+            mod_revision,
+            ..Default::default()
+        }));
+        if self.fenced {
+            let token = env::var(TOKEN_VARIABLE).ok().and_then(|token| token.parse().ok());
+            let (Some(lock_key), Some(token @ 1..)) = (env::var_os(KEY_VARIABLE), token) else {
+                return Err(Failure::Usage(format!(
+                    "--fenced needs {KEY_VARIABLE} and {TOKEN_VARIABLE}: run this command under `roster lock` or \
+                     `roster elect`"
+                )));
+            };
+            compares.push(created_at(lock_key.as_bytes(), token));
+        }
+        Ok(compares)
+    }
+
+    /// Writes `key` if all comparisons hold. Otherwise, the error says which one doesn't.
+    async fn write(
+        &self,
+        client: &Client,
+        key: &[u8],
+        compare: Vec<Compare>,
+        write: Request,
+    ) -> Result<TxnResponse, Failure> {
+        let read = |_| operation(Request::RequestRange(etcd::read_key(key)));
+        let request = TxnRequest {
+            compare,
+            success: vec![operation(write)],
+            failure: Vec::from_iter(self.if_revision.map(read)),
+        };
+        let mut response = etcd::write(
+            client,
+            key,
+            request,
+            |mut kv, request| async move { kv.txn(request).await },
+        )
+        .await?;
+        if response.succeeded {
+            return Ok(response);
+        }
+        let actual = match response.responses.pop().and_then(|op| op.response) {
+            Some(Response::ResponseRange(read)) => read.kvs.first().map_or(0, |kv| kv.mod_revision),
+            _ => 0,
+        };
+        let reason = match self.if_revision.filter(|expected| *expected != actual) {
+            None => "the lock is no longer held".into(),
+            Some(_) if actual == 0 => "the key doesn't exist".into(),
+            Some(0) => format!("the key already exists, with revision {actual}"),
+            Some(expected) => format!("the key has revision {actual}, not {expected}; read it again before retrying"),
+        };
+        Err(Failure::Other(format!("cannot write {}: {reason}", text(key))))
+    }
+}
+
+fn revision(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}

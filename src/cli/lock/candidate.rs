@@ -1,0 +1,196 @@
+//! A place in the line for a lock or an election, in the layout of etcd's `concurrency` package.
+//!
+//! Each candidate puts `NAME/LEASE` under its lease, and the key with the lowest `create_revision` holds the lock. A
+//! waiter only watches the key before its own, so a release wakes one process.
+
+use std::time::Duration;
+
+use roster_client::{Client, ClockInstant, KeepAlive, KeepAliveEvent};
+use tokio::{sync::watch, time::sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    cli::{
+        etcd::{self, KeyWatch, Update, created_at, etcd_lease_id, operation},
+        failure::Failure,
+    },
+    model::KeyRange,
+    wire::etcd::{
+        KeyValue, PutRequest, RangeRequest, TxnRequest,
+        event::EventType,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+    },
+};
+
+/// The delay before a read is repeated after the client library has given up on it.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const KEY_GONE: &str = "its key was deleted, or its lease has ended";
+
+/// The time until which the lease can't expire, or the reason why the candidate is no longer in line.
+type Status = Result<ClockInstant, String>;
+
+pub(super) struct Candidate {
+    client: Client,
+    line: KeyRange,
+    ttl: Duration,
+    pub(super) key: String,
+    /// The `create_revision` of the key.
+    pub(super) token: i64,
+    status: watch::Receiver<Status>,
+    _monitor: AbortOnDropHandle<()>,
+}
+
+impl Candidate {
+    /// Puts the candidate's key, and keeps its lease alive from now on.
+    pub(super) async fn join(
+        client: &Client,
+        name: &str,
+        value: String,
+        lease_id: i64,
+        ttl: Duration,
+    ) -> Result<Self, Failure> {
+        let renewals = KeepAlive::start(client.clone(), lease_id, ttl);
+        let lease = etcd_lease_id(lease_id);
+        let key = format!("{name}/{lease:x}");
+        let put = PutRequest {
+            key: key.clone().into(),
+            value: value.into(),
+            lease,
+            ..Default::default()
+        };
+        let token = create(client, put).await?;
+        let (sender, status) = watch::channel(Ok(client.options().clock.now()));
+        let monitor = tokio::spawn(monitor(client.clone(), renewals, key.clone(), token, sender));
+        Ok(Self {
+            client: client.clone(),
+            line: etcd::with_prefix(format!("{name}/").as_bytes()),
+            ttl,
+            key,
+            token,
+            status,
+            _monitor: AbortOnDropHandle::new(monitor),
+        })
+    }
+
+    /// Returns the time until which the lease can't expire. Fails if the candidate is no longer in line.
+    pub(super) fn valid_until(&mut self) -> Result<ClockInstant, Failure> {
+        self.status.borrow_and_update().clone().map_err(Failure::LockLost)
+    }
+
+    /// Waits until [`Candidate::valid_until`] has a new result. Cancel-safe.
+    pub(super) async fn changed(&mut self) {
+        // The monitor ends only after it has reported the loss, which the next call of `valid_until` returns.
+        self.status.changed().await.ok();
+    }
+
+    /// Returns the key before this candidate's. Fails if the same read doesn't find the candidate's own key.
+    pub(super) async fn predecessor(&self) -> Result<Option<KeyValue>, Failure> {
+        let request = RangeRequest {
+            max_create_revision: self.token,
+            sort_target: SortTarget::Create.into(),
+            sort_order: SortOrder::Descend.into(),
+            limit: 2,
+            keys_only: true,
+            ..etcd::read_values(&self.line)
+        };
+        let mut kvs = etcd::range(&self.client, request).await?.kvs.into_iter();
+        match kvs.next() {
+            Some(own) if own.key == self.key.as_bytes() && own.create_revision == self.token => Ok(kvs.next()),
+            _ => Err(Failure::LockLost(KEY_GONE.into())),
+        }
+    }
+
+    /// Waits until the candidate is first in line, and at least half of its TTL is left. Outlasts any outage.
+    pub(super) async fn wait_for_turn(&mut self) -> Result<(), Failure> {
+        let mut status = self.status.clone();
+        let loss = async { status.wait_for(Result::is_err).await.map(|_| ()) };
+        tokio::select! {
+            biased;
+            _ = loss => {}
+            result = self.wait_until_first() => result?,
+        }
+        self.valid_until().map(|_| ())
+    }
+
+    async fn wait_until_first(&mut self) -> Result<(), Failure> {
+        loop {
+            match retry(|| self.predecessor()).await? {
+                Some(kv) => wait_for_deletion(&self.client, &kv.key, kv.create_revision).await?,
+                None if self.valid_until()?.remaining() >= self.ttl / 2 => return Ok(()),
+                None => self.changed().await,
+            }
+        }
+    }
+}
+
+/// Creates a key, and returns its `create_revision`. A repeated attempt only reads the key, so retries are safe.
+async fn create(client: &Client, put: PutRequest) -> Result<i64, Failure> {
+    let request = TxnRequest {
+        compare: vec![created_at(&put.key, 0)],
+        failure: vec![operation(Request::RequestRange(etcd::read_key(&put.key)))],
+        success: vec![operation(Request::RequestPut(put))],
+    };
+    let mut response =
+        etcd::idempotent(client, request, |mut kv, request| async move { kv.txn(request).await }).await?;
+    let revision = match response.responses.pop().and_then(|op| op.response) {
+        Some(Response::ResponseRange(read)) => read.kvs.first().map(|kv| kv.create_revision),
+        _ => response.header.map(|header| header.revision),
+    };
+    revision.ok_or_else(|| Failure::Other("incomplete response: the revision of the key is missing".into()))
+}
+
+/// Publishes each renewal, and finally the loss of the lease or the key.
+async fn monitor(client: Client, mut renewals: KeepAlive, key: String, token: i64, status: watch::Sender<Status>) {
+    let publish_renewals = async {
+        loop {
+            match renewals.next().await {
+                Some(KeepAliveEvent::Renewed { valid_until, .. }) => status.send_modify(|it| *it = Ok(valid_until)),
+                Some(KeepAliveEvent::NodeFailed(_) | KeepAliveEvent::Overdue) => {}
+                Some(KeepAliveEvent::Rejected(error)) => return format!("cannot renew its lease: {error}"),
+                Some(KeepAliveEvent::Gone) | None => return KEY_GONE.into(),
+            }
+        }
+    };
+    let reason = tokio::select! {
+        reason = publish_renewals => reason,
+        result = wait_for_deletion(&client, key.as_bytes(), token) => match result {
+            Ok(()) => KEY_GONE.into(),
+            Err(failure) => format!("cannot watch its key: {failure}"),
+        },
+    };
+    status.send_modify(|it| *it = Err(reason));
+}
+
+/// Waits until the key that was created at `create_revision` no longer exists.
+async fn wait_for_deletion(client: &Client, key: &[u8], create_revision: i64) -> Result<(), Failure> {
+    let keys = &etcd::one_key(key);
+    loop {
+        let read = retry(|| async { Ok(etcd::range(client, etcd::read_key(key)).await?) }).await?;
+        if read.kvs.first().is_none_or(|kv| kv.create_revision != create_revision) {
+            return Ok(());
+        }
+        let start = etcd::revision_of(&read).saturating_add(1);
+        let mut watch = retry(|| async { Ok(KeyWatch::open(client, keys, start, false).await?) }).await?;
+        loop {
+            match watch.next().await {
+                Ok(Update::Events(events)) if events.iter().any(|it| it.r#type() == EventType::Delete) => return Ok(()),
+                Ok(Update::Events(_) | Update::Interrupted(_) | Update::Resumed(_)) => {}
+                Err(failure @ Failure::Call(_)) => return Err(failure),
+                // The node has canceled the watch, or lacks its events. The next read shows what has happened.
+                Ok(Update::Compacted(_)) | Err(_) => break sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+}
+
+/// Repeats a read for as long as the cluster is unavailable.
+async fn retry<T, F: Future<Output = Result<T, Failure>>>(read: impl Fn() -> F) -> Result<T, Failure> {
+    loop {
+        match read().await {
+            Err(Failure::Call(error)) if !error.is_permanent() => sleep(RETRY_DELAY).await,
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! `roster lock` and `roster elect`: run a command on at most one host at a time.
+//!
+//! Both take a place in line (`candidate`), and run the command once it is their turn (`command`). A second process
+//! kills the command if this one can't (`watchdog`).
+
+mod candidate;
+mod command;
+pub(super) mod watchdog;
+
+use std::{ffi::OsString, process::ExitCode, time::Duration};
+
+use clap::{Args, builder::NonEmptyStringValueParser};
+use roster_api::time::format_duration;
+use roster_client::DEFAULT_TTL;
+use tokio::time::{sleep, timeout};
+
+use self::candidate::Candidate;
+use super::{
+    failure::Failure,
+    lease::grant_lease,
+    process::{self, FORWARDED_SIGNALS},
+    session::Session,
+    signals::Signals,
+    values::parse_duration,
+};
+
+/// The environment variable with the key of the holder.
+pub(super) const KEY_VARIABLE: &str = "ROSTER_LOCK_KEY";
+/// The environment variable with the `create_revision` of that key.
+pub(super) const TOKEN_VARIABLE: &str = "ROSTER_FENCING_TOKEN";
+/// The timeout for revoking the lease. It is short because a supervisor can't restart the command until then.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const REJOIN_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs a command while holding a lock
+///
+/// Waits for the lock, runs the command, and releases the lock when the command exits. Waiters get the lock in the
+/// order of their arrival, and `etcdctl lock NAME` takes the same lock. The exit code is that of the command, 5 if the
+/// lock wasn't acquired in time, or 6 if it was lost.
+///
+/// The command runs in its own process group, which is killed before the lock can expire, even if roster itself is
+/// paused or killed. It is also stopped if someone deletes the lock's key or revokes its lease. The variable
+/// ROSTER_FENCING_TOKEN holds a number that grows with each holder, and ROSTER_LOCK_KEY holds the key.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster lock migrations -- ./migrate
+  roster lock backup --no-wait -- ./backup    # skip the backup if another one is running
+  roster lock deploy --wait 5m -- sh -c './deploy --token $ROSTER_FENCING_TOKEN'")]
+pub(super) struct LockArgs {
+    /// Exit with 5 if the lock is still held after this time [default: wait forever]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// Exit with 5 at once if the lock is held
+    #[arg(long, conflicts_with = "wait")]
+    no_wait: bool,
+    #[command(flatten)]
+    holder: HolderArgs,
+}
+
+impl LockArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
+        let wait = self.wait.or(self.no_wait.then_some(Duration::ZERO));
+        let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
+        self.holder.run(session, &mut signals, "lock", wait).await
+    }
+}
+
+/// Runs a command while this process is the leader of an election
+///
+/// Waits until all earlier candidates are gone, runs the command, and resigns when the command exits. `etcdctl elect
+/// NAME` takes part in the same election. The exit code is that of the command, or 6 if the leadership was lost.
+///
+/// The command is stopped when the leadership is lost, and gets the same variables as under `roster lock`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster elect scheduler -- ./scheduler
+  roster elect scheduler --value 10.0.0.7:8080 --rejoin -- ./scheduler")]
+pub(super) struct ElectArgs {
+    /// After losing the leadership, become a candidate again instead of exiting
+    #[arg(long)]
+    rejoin: bool,
+    #[command(flatten)]
+    holder: HolderArgs,
+}
+
+impl ElectArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
+        let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
+        loop {
+            let failure = match self.holder.run(session, &mut signals, "leadership of", None).await {
+                Err(failure) if self.rejoin && is_transient(&failure) && !signals.was_told_to_exit() => failure,
+                result => return result,
+            };
+            session.output.print_note(&format!("{}; rejoining", failure.message()));
+            tokio::select! {
+                () = sleep(REJOIN_DELAY) => {}
+                signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
+            }
+        }
+    }
+}
+
+fn is_transient(failure: &Failure) -> bool {
+    match failure {
+        Failure::Call(error) => !error.is_permanent(),
+        failure => matches!(failure, Failure::LockLost(_)),
+    }
+}
+
+/// The arguments that locks and elections have in common.
+#[derive(Args, Debug)]
+struct HolderArgs {
+    /// The name; its keys are NAME/LEASE
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    name: String,
+    /// Time after which the next in line takes over if this host fails, 1s to 24h [default: 15s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    /// Time from SIGTERM to SIGKILL when the command must stop, at most a third of the TTL [default: a fifth]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    grace: Option<Duration>,
+    /// Value of the key, which tells others about the holder [default: HOST:PID]
+    #[arg(long)]
+    value: Option<String>,
+    /// Command to run, with its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+impl HolderArgs {
+    fn ttl(&self) -> Duration {
+        self.ttl.unwrap_or(DEFAULT_TTL)
+    }
+
+    fn grace(&self) -> Duration {
+        self.grace.unwrap_or(self.ttl() / 5)
+    }
+
+    /// Takes a place in line, runs the command in its turn, and gives the place up. `noun` is for messages.
+    async fn run(
+        &self,
+        session: &mut Session,
+        signals: &mut Signals,
+        noun: &str,
+        wait: Option<Duration>,
+    ) -> Result<ExitCode, Failure> {
+        // A longer time would have the command stopped between two successful renewals.
+        if self.grace() > self.ttl() / 3 {
+            return Err(Failure::Usage(
+                "invalid --grace: must be at most a third of --ttl".into(),
+            ));
+        }
+        let subject = format!("{noun} {}", self.name);
+        let lease_id = tokio::select! {
+            result = grant_lease(&session.client, self.ttl()) => result?,
+            signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
+        };
+        let result = tokio::select! {
+            result = self.acquire(session, lease_id, &subject, wait) => match result {
+                Ok(candidate) => command::run(&self.command, candidate, self.grace(), signals).await,
+                Err(failure) => Err(failure),
+            },
+            signal = signals.next_termination_signal() => Ok(process::signal_exit_code(signal)),
+        };
+        tokio::select! {
+            () = self.release(session, lease_id, &subject) => {}
+            // If a signal arrives while releasing, exit immediately and let the lease expire.
+            _ = signals.next_termination_signal() => {}
+        }
+        result.map_err(|failure| match failure {
+            Failure::LockLost(reason) => Failure::LockLost(format!("lost {subject}: {reason}")),
+            failure => failure,
+        })
+    }
+
+    async fn acquire(
+        &self,
+        session: &mut Session,
+        lease_id: i64,
+        subject: &str,
+        wait: Option<Duration>,
+    ) -> Result<Candidate, Failure> {
+        let host = rustix::system::uname();
+        let default_value = || format!("{}:{}", host.nodename().to_string_lossy(), std::process::id());
+        let value = self.value.clone().unwrap_or_else(default_value);
+        let mut candidate = Candidate::join(&session.client, &self.name, value, lease_id, self.ttl()).await?;
+        if candidate.predecessor().await?.is_none() {
+            // Only a renewal and a read are missing, so the time that the user allows for other holders doesn't apply.
+            let limit = wait.map_or(Duration::MAX, |_| session.client.options().timeout);
+            let result = timeout(limit, candidate.wait_for_turn()).await;
+            result
+                .map_err(|_| Failure::Unavailable(format!("cannot acquire {subject}: no response from a quorum")))??;
+            return Ok(candidate);
+        }
+        let name = &self.name;
+        let busy = Failure::LockBusy(format!(
+            "{subject} is held by another process; `roster kv get --prefix {name}/` shows which"
+        ));
+        if wait == Some(Duration::ZERO) {
+            return Err(busy);
+        }
+        session.output.print_note(&format!("waiting for {subject}"));
+        let result = timeout(wait.unwrap_or(Duration::MAX), candidate.wait_for_turn()).await;
+        result.map_err(|_| busy)??;
+        let note = format!("acquired {subject} (fencing token {})", candidate.token);
+        session.output.print_note(&note);
+        Ok(candidate)
+    }
+
+    async fn release(&self, session: &mut Session, lease_id: i64, subject: &str) {
+        let error = match timeout(RELEASE_TIMEOUT, session.client.revoke_lease(lease_id)).await {
+            Ok(Ok(_)) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {}", format_duration(RELEASE_TIMEOUT)),
+        };
+        let ttl = format_duration(self.ttl());
+        let note = format!("cannot give up {subject}: {error}; its lease expires within {ttl}");
+        session.output.print_note(&note);
+    }
+}

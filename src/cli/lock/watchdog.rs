@@ -1,0 +1,182 @@
+//! A process that kills the command of `roster lock` if `roster` itself is killed or paused.
+//!
+//! The watchdog is this binary under another name. It leads a new process group, which the command joins, so the
+//! command never runs without it. Its standard input is a socket, on which `roster` sends a deadline after each
+//! renewal. When a deadline passes or the socket is closed, the watchdog kills the group, including itself.
+//!
+//! If `roster` has the terminal, it passes it to the group so that the command can read from it. The watchdog returns
+//! the terminal, because a process in the background would be stopped for trying.
+
+use std::{
+    env,
+    io::{self, ErrorKind, IsTerminal as _, Read as _, Write as _},
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::net::UnixStream,
+    },
+    process::{ExitCode, Stdio},
+    time::Duration,
+};
+
+use roster_client::ClockInstant;
+use rustix::{
+    process::{Pid, Signal, getpgid, getpgrp, getpid, getppid, kill_current_process_group, kill_process_group},
+    termios::{tcgetpgrp, tcsetpgrp},
+    time::{ClockId, clock_gettime},
+};
+use tokio::{
+    io::AsyncReadExt as _,
+    process::{Child, Command},
+    time::timeout,
+};
+
+use crate::cli::{
+    block_on,
+    failure::Failure,
+    process::{self, FORWARDED_SIGNALS},
+    signals::Signals,
+};
+
+/// The watchdog's `argv[0]`. It doesn't contain "roster", so that `pkill -9 -f roster` leaves it to do its work.
+const NAME: &str = "lock-watchdog";
+/// The longest sleep before a deadline. Timers stop while the host is suspended, but leases don't.
+pub(super) const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time that the watchdog needs at most to act on a deadline that has passed.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The handle of a watchdog, in the process that holds the lock.
+pub(super) struct Watchdog {
+    /// The process. It isn't waited for until the end, so that the id of its group can't be reused.
+    process: Child,
+    group: Pid,
+    socket: tokio::net::UnixStream,
+}
+
+impl Watchdog {
+    /// Starts a watchdog, and waits until signals for the command can no longer end it.
+    pub(super) async fn start(deadline: ClockInstant) -> Result<Self, Failure> {
+        let result = timeout(deadline.remaining(), Self::spawn()).await;
+        let result = result.map_err(|_| Failure::LockLost("its watchdog process didn't start in time".into()))?;
+        result.map_err(|error| Failure::Other(format!("cannot start the watchdog process: {error}")))
+    }
+
+    async fn spawn() -> io::Result<Self> {
+        let (socket, other_end) = UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
+        let mut socket = tokio::net::UnixStream::from_std(socket)?;
+        let has_terminal = io::stdin().is_terminal() && tcgetpgrp(io::stdout()) == Ok(getpgrp());
+        // This path works even if the binary has been replaced.
+        let process = Command::new("/proc/self/exe")
+            .arg0(NAME)
+            .process_group(0)
+            .stdin(OwnedFd::from(other_end))
+            .stdout(if has_terminal { Stdio::inherit() } else { Stdio::null() })
+            .spawn()?;
+        let group = process::pid(&process).expect("the process hasn't been waited for");
+        socket.read_u8().await?;
+        if has_terminal {
+            tcsetpgrp(io::stdout(), group)?;
+        }
+        Ok(Self { process, group, socket })
+    }
+
+    pub(super) fn group(&self) -> Pid {
+        self.group
+    }
+
+    pub(super) fn extend(&mut self, deadline: ClockInstant) -> Result<(), Failure> {
+        // The clock is read first, so that a pause between the two readings makes the deadline earlier, not later.
+        let since_boot = since_boot() + deadline.remaining();
+        let millis = u64::try_from(since_boot.as_millis()).expect("the host booted less than 2^64 ms ago");
+        match rustix::io::write(&self.socket, &millis.to_le_bytes()) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(Failure::LockLost(format!("cannot reach its watchdog process: {error}"))),
+        }
+    }
+
+    /// Waits until the watchdog has exited. Cancel-safe.
+    pub(super) async fn exited(&mut self) {
+        // The watchdog sends nothing more, so any result means that the socket is closed.
+        self.socket.read_u8().await.ok();
+    }
+
+    /// Returns true if the watchdog has exited, or does so within a moment.
+    pub(super) async fn exits_soon(&mut self) -> bool {
+        timeout(EXIT_TIMEOUT, self.exited()).await.is_ok()
+    }
+
+    pub(super) fn signal_group(&self, signal: Signal) {
+        if let Err(error) = kill_process_group(self.group, signal) {
+            tracing::debug!(%error, ?signal, "cannot signal the command");
+        }
+    }
+
+    /// Kills all processes of the group.
+    pub(super) async fn kill_group(mut self) {
+        let has_terminal = tcgetpgrp(io::stdout()) == Ok(self.group);
+        if has_terminal && rustix::io::write(&self.socket, &0_u64.to_le_bytes()).is_ok() {
+            self.exits_soon().await;
+        }
+        self.signal_group(Signal::KILL);
+        if let Err(error) = self.process.wait().await {
+            tracing::debug!(%error, "cannot wait for the watchdog");
+        }
+    }
+}
+
+pub(in crate::cli) fn is_this_process() -> bool {
+    env::args_os().next().is_some_and(|name| name == NAME) && getpgrp() == getpid()
+}
+
+/// Runs the watchdog. It only returns if it fails before the command can have started.
+pub(in crate::cli) fn main() -> ExitCode {
+    let result = block_on(async {
+        let terminal_signals = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
+        let signals = Signals::listen(&[FORWARDED_SIGNALS, &terminal_signals].concat())?;
+        tokio::spawn(undo_suspensions(signals));
+        let holder_group = getpgid(getppid());
+        // A broken socket means the same as a closed one: no further deadline will arrive.
+        wait_for_deadline().ok();
+        if let Ok(group) = holder_group
+            && tcgetpgrp(io::stdout()) == Ok(getpgrp())
+        {
+            // The group must be killed even if the terminal or the holder is gone.
+            tcsetpgrp(io::stdout(), group).ok();
+        }
+        kill_current_process_group(Signal::KILL).map_err(|error| Failure::Other(error.to_string()))
+    });
+    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// Continues the group after Ctrl-Z. The shell only knows `roster`, so it wouldn't take the terminal back.
+async fn undo_suspensions(mut signals: Signals) {
+    loop {
+        if signals.next().await == Signal::TSTP {
+            kill_current_process_group(Signal::CONT).ok();
+        }
+    }
+}
+
+/// Reports that the watchdog is ready, and blocks until the latest deadline has passed or the socket is closed.
+fn wait_for_deadline() -> io::Result<()> {
+    let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.write_all(&[0])?;
+    let (mut deadline, mut message) = (Duration::MAX, [0; 8]);
+    while let Some(left) = deadline.checked_sub(since_boot()).filter(|left| !left.is_zero()) {
+        socket.set_read_timeout(Some(left.min(CLOCK_POLL_INTERVAL)))?;
+        match socket.read(&mut message) {
+            Ok(length) if length == message.len() => deadline = Duration::from_millis(u64::from_le_bytes(message)),
+            Ok(_) => break,
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the reading of the clock on which the client library measures leases. All processes of a host share it.
+fn since_boot() -> Duration {
+    clock_gettime(ClockId::Boottime)
+        .try_into()
+        .expect("the time since boot is positive")
+}
