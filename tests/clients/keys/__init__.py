@@ -1,0 +1,1 @@
+"""Tests keys, locks, elections and queues with `roster`, etcdctl and python-etcd3."""

@@ -1,0 +1,228 @@
+"""Checks `roster lock`, `roster elect` and their counterparts in etcdctl on a healthy cluster."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pty
+import select
+import signal
+import subprocess
+import termios
+
+from prove.checks import assert_equal, check, poll, require
+
+from .support import (
+    BUSY,
+    LOST,
+    TIMEOUT_S,
+    Holder,
+    environment,
+    fails,
+    kv,
+    line,
+    run,
+    start,
+    wait_for_line,
+    wait_for_text,
+)
+
+SHORT_TTL = ("--ttl", "4s")
+# With this TTL, nothing that a check waits for can be the result of an expiry or a renewal.
+LONG_TTL = ("--ttl", "5m", "--grace", "500ms")
+
+
+@check("lock-exit-codes")
+def exit_code_is_the_commands(harness):
+    cluster = harness.healthy_cluster()
+    for code, *command in [(0, "true"), (9, "sh", "-c", "exit 9"), (137, "sh", "-c", "kill -9 $$"), (127, "/missing")]:
+        run(cluster, "roster", "lock", "codes", "--no-wait", "--", *command, code=code)
+    assert_equal(run(cluster, "roster", "elect", "codes", "--", "cat", input=b"in").stdout, b"in", "output")
+    assert_equal(line(cluster, "codes"), [], "keys")
+
+
+@check("lock-waiters")
+def waiters_take_turns_or_give_up(harness):
+    cluster = harness.healthy_cluster()
+    first = Holder(harness, cluster, "turns", *LONG_TTL)
+    token = first.wait_for_start()
+    assert_equal(int(line(cluster, "turns")[0]["createRevision"]), token, "create_revision of the holder's key")
+    for flags in (["--no-wait"], ["--wait", "300ms"]):
+        fails(cluster, BUSY, "held by another process", "lock", "turns", *flags, "--", "echo", "started")
+    leaver, second, third = (
+        Holder(harness, cluster, "turns", *LONG_TTL, "--wait", "1m").wait_until_waiting() for _ in range(3)
+    )
+    leaver.process.signal(signal.SIGINT)
+    leaver.expect_exit(128 + signal.SIGINT)
+    assert_equal(len(line(cluster, "turns")), 3, "keys")
+    first.finish()
+    token = second.take_over_from(token)
+    second.finish()
+    third.take_over_from(token)
+    third.finish()
+    assert_equal(leaver.starts(), [], "starts of the waiter that left")
+
+
+@check("lock-with-etcdctl")
+def roster_and_etcdctl_exclude_each_other(harness):
+    cluster, counter = harness.healthy_cluster(), harness.new_dir("counter") / "counter"
+    counter.write_text("0")
+    # `mkdir` fails if another holder is between the same two commands.
+    increment = f"n=$(cat {counter}) && roster kv put sum $n && echo $((n + 1)) > {counter}"
+    add = f"mkdir {counter}.d && {increment} && rmdir {counter}.d"
+    loop = f"for i in 1 2 3 4 5; do \"$@\" lock both -- sh -c '{add}' || exit 1; done"
+    workers = [start(harness, cluster, "sh", "-c", loop, "sh", tool) for tool in ["roster", "etcdctl"] * 2]
+    for worker in workers:
+        assert_equal(worker.wait(60), 0, f"exit code ({worker.output()[-200:]!r})")
+    assert_equal(int(counter.read_text()), 20, "counter")
+
+
+@check("elect-with-etcdctl")
+def leadership_passes_between_roster_and_etcdctl(harness):
+    cluster = harness.healthy_cluster()
+    first = start(harness, cluster, "etcdctl", "elect", "mixed", "first")
+    wait_for_text(first, "first")
+    observer = start(harness, cluster, "etcdctl", "elect", "--listen", "mixed")
+    wait_for_text(observer, "first")
+    second = Holder(harness, cluster, "mixed", "--value", "second", verb="elect").wait_until_waiting()
+    third = start(harness, cluster, "etcdctl", "elect", "mixed", "third")
+    wait_for_line(cluster, "mixed", 3)
+    assert_equal(second.starts(), [], "starts before the leader has resigned")
+    first.signal(signal.SIGINT)
+    second.wait_for_start()
+    wait_for_text(observer, "second")
+    assert_equal(third.output(), "", "output of the last candidate")
+    second.finish()
+    wait_for_text(third, "third")
+    wait_for_text(observer, "third")
+    third.kill(), observer.kill()
+
+
+def removals(cluster):
+    """Returns the two ways to remove a key of a lock, by name."""
+    return {
+        "deleted": lambda key: kv(cluster, "delete", key["key"]),
+        "revoked": lambda key: cluster.cli("lease", "revoke", key["leaseId"]),
+    }.items()
+
+
+@check("lock-removed-holder")
+def command_stops_when_its_key_is_removed(harness):
+    cluster = harness.healthy_cluster()
+    for name, remove in removals(cluster):
+        holder = Holder(harness, cluster, name, *LONG_TTL)
+        token, (key,) = holder.wait_for_start(), line(cluster, name)
+        fenced = [
+            "env",
+            f"ROSTER_LOCK_KEY={key['key']}",
+            f"ROSTER_FENCING_TOKEN={token}",
+            "roster",
+            "kv",
+            "put",
+            "--fenced",
+        ]
+        run(cluster, *fenced, "fenced", "held")
+        remove(key)
+        holder.expect_exit(LOST, "got SIGTERM")
+        require(b"no longer held" in run(cluster, *fenced, "fenced", "lost", code=1).stderr, "the error has no reason")
+
+
+@check("lock-removed-waiter")
+def waiter_without_its_key_never_starts(harness):
+    cluster = harness.healthy_cluster()
+    for name, remove in removals(cluster):
+        holder = Holder(harness, cluster, name, *LONG_TTL)
+        holder.wait_for_start()
+        awake, paused = (Holder(harness, cluster, name, *LONG_TTL).wait_until_waiting() for _ in range(2))
+        # The paused waiter learns of its removal and of the free lock at the same time.
+        paused.process.signal(signal.SIGSTOP)
+        for key in line(cluster, name)[1:]:
+            remove(key)
+        awake.expect_exit(LOST)
+        holder.finish()
+        paused.process.signal(signal.SIGCONT)
+        paused.expect_exit(LOST)
+        assert_equal(awake.starts() + paused.starts(), [], "starts")
+
+
+@check("lock-killed-holder")
+def command_dies_with_roster(harness):
+    cluster = harness.healthy_cluster()
+    lasting, holder = Holder(harness, cluster, "lasting", *LONG_TTL), Holder(harness, cluster, "killed", *SHORT_TTL)
+    lasting.wait_for_start()
+    token = holder.wait_for_start()
+    waiter = Holder(harness, cluster, "killed").wait_until_waiting()
+    lasting.process.kill(), holder.process.kill()
+    lasting.wait_until_stopped(2)
+    waiter.take_over_from(token)
+    # Without its watchdog, roster couldn't guarantee that the command stops in time.
+    os.kill(os.getpgid(waiter.running[0]), signal.SIGKILL)
+    waiter.expect_exit(LOST, "watchdog")
+
+
+@check("lock-paused-holder")
+def command_of_paused_roster_dies_before_expiry(harness):
+    cluster = harness.healthy_cluster()
+    holder = Holder(harness, cluster, "paused", *SHORT_TTL)
+    token = holder.wait_for_start()
+    expired = Holder(harness, cluster, "paused", *SHORT_TTL).wait_until_waiting()
+    waiter = Holder(harness, cluster, "paused").wait_until_waiting()
+    expired.process.signal(signal.SIGSTOP)
+    wait_for_line(cluster, "paused", 2)
+    require(holder.running, "the command didn't outlast its first TTL")
+    holder.process.signal(signal.SIGSTOP)
+    waiter.take_over_from(token)
+    waiter.finish()
+    for paused in (holder, expired):
+        paused.process.signal(signal.SIGCONT)
+        paused.expect_exit(LOST)
+    assert_equal(expired.starts(), [], "starts of the waiter whose lease has expired")
+
+
+@check("elect-rejoin")
+def deposed_leader_rejoins(harness):
+    cluster = harness.healthy_cluster()
+    leader = Holder(harness, cluster, "rejoin", *LONG_TTL, "--rejoin", verb="elect")
+    token = leader.wait_for_start()
+    kv(cluster, "delete", "--prefix", "rejoin/")
+    leader.wait_for_start(2)
+    leader.take_over_from(token)
+    leader.finish()
+
+
+@check("lock-terminal")
+def command_can_use_the_terminal(harness):
+    cluster, (terminal, device) = harness.healthy_cluster(), pty.openpty()
+    command = "echo ready; read a; echo got $a; read b; echo got $b; exec sleep 300"
+    script = f"roster lock terminal -- sh -c '{command}'; echo code $?; read c; echo got $c"
+    shell = subprocess.Popen(
+        ["sh", "-c", script],
+        stdin=device,
+        stdout=device,
+        stderr=device,
+        env=environment(cluster),
+        start_new_session=True,
+        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
+    )
+    output = bytearray()
+
+    def shows(text: bytes) -> bool:
+        output.extend(os.read(terminal, 4096) if select.select([terminal], [], [], 0)[0] else b"")
+        require(text in output, f"the terminal shows {bytes(output)!r}")
+        return True
+
+    try:
+        # \x1a is Ctrl-Z, and \x03 is Ctrl-C.
+        for typed, text in [
+            (b"", b"ready"),
+            (b"1\n", b"got 1"),
+            (b"\x1a2\n", b"got 2"),
+            (b"\x03", b"code 130"),
+            (b"3\n", b"got 3"),
+        ]:
+            os.write(terminal, typed)
+            poll(f"{text!r} appears", lambda: shows(text), TIMEOUT_S)  # noqa: B023 - called at once
+    finally:
+        os.killpg(shell.pid, signal.SIGKILL)
+        shell.wait()
+        os.close(terminal), os.close(device)
