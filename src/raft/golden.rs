@@ -302,6 +302,7 @@ fn change_settings() -> WriteRequest {
         max_tombstones: Some(50),
         format_max: Some(Format::FIRST),
         max_remembered_requests: Some(60),
+        max_key_bytes: None,
     });
     WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
         settings,
