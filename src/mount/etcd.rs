@@ -32,6 +32,12 @@ impl KeyRange {
         self.mounts(mounts).next().is_some()
     }
 
+    /// Returns true if a record that has `key` in this range keeps a key in it, whatever its address and labels become.
+    pub fn confines(&self, mount: &Mount, key: &str) -> bool {
+        let fixed = mount.fixed_part(key);
+        fixed == key || (self.contains(fixed.as_bytes()) && !self.end.starts_with(fixed.as_bytes()))
+    }
+
     /// Returns a function that tests whether a record has a key in this range.
     pub fn key_filter<'a>(&'a self, mounts: &'a Mounts) -> impl Fn(&Instance) -> bool + 'a {
         let mounts: Vec<_> = self.mounts(mounts).map(|(mount, _)| mount).collect();
@@ -274,6 +280,26 @@ mod tests {
         let overlaps =
             |start: &[u8]| KeyRange::new(start, KeyRange::UNBOUNDED).overlaps_mount(&Mounts::built_in_only());
         assert_eq!([b"/a", b"/z"].map(|start| overlaps(start)), [true, false]);
+    }
+
+    #[test]
+    fn only_ranges_of_whole_services_confine_an_address() {
+        let mounts = Mounts::new(crate::mount::MountConfig::agent_defaults()).unwrap();
+        let key = "/services/web/10.0.0.1:80";
+        let mount = mounts.find(Adapter::Etcd, key).unwrap();
+        for (start, end, expected) in [
+            ("/services/web/", "/services/web0", true),
+            ("/", "\0", true),
+            ("/services/web/10.0.0.1:", "/services/web/10.0.0.1;", false),
+            ("/services/", "/services/web/2", false),
+            (key, "", false),
+        ] {
+            assert_eq!(
+                KeyRange::new(start.as_bytes(), end.as_bytes()).confines(mount, key),
+                expected,
+                "{start}"
+            );
+        }
     }
 
     proptest! {

@@ -162,6 +162,14 @@ impl Mount {
         end.is_some_and(|end| self.selector_below(&text[..prefix.len() + end]).is_some())
     }
 
+    /// Returns the start of a record's path that no change to the record can affect.
+    fn fixed_part<'a>(&self, path: &'a str) -> &'a str {
+        use Placeholder::{Id, Namespace, Service};
+        let is_fixed = |segment: &&Template| segment.placeholders().all(|it| matches!(it, Namespace | Service | Id));
+        let count = self.segments.iter().take_while(is_fixed).count();
+        &path[..path.split_inclusive('/').take(count).map(str::len).sum()]
+    }
+
     /// Returns true if `path` is above the paths of this mount, such as `/services` and `/services/web`.
     pub fn is_ancestor_path(&self, path: &str) -> bool {
         path.split('/').count() < self.segments.len() && self.selector_below(path).is_some()

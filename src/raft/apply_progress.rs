@@ -47,8 +47,6 @@ pub(super) struct ApplyProgress {
 struct LogGrowth {
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     threshold_bytes: u64,
-    /// The size of all entries that were applied since the node started.
-    applied_bytes: u64,
     current: GrowthCounters,
     /// The counters at the start of the snapshot in progress, if any.
     in_progress: Option<GrowthCounters>,
@@ -65,6 +63,7 @@ struct LogGrowth {
 /// A point-in-time record of the state's size and of how much the log has grown since the previous snapshot.
 #[derive(Clone, Copy, Debug, Default)]
 struct GrowthCounters {
+    entries: u64,
     log_bytes: u64,
     renewals: u64,
     instances: usize,
@@ -199,7 +198,7 @@ impl ApplyProgress {
     /// Accounts for an applied entry. `instances` is the instance count after applying it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
-        growth.applied_bytes += log_bytes as u64;
+        growth.current.entries += 1;
         growth.current.log_bytes += log_bytes as u64;
         growth.current.renewals += renewals as u64;
         growth.current.instances = instances;
@@ -207,8 +206,10 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    pub(super) fn applied_bytes(&self) -> u64 {
-        self.growth.lock().applied_bytes
+    /// Returns the number of entries that fit into `bytes`, at the average size of those since the last snapshot.
+    pub(super) fn entries_within(&self, bytes: u64) -> u64 {
+        let GrowthCounters { entries, log_bytes, .. } = self.growth.lock().current;
+        bytes / (log_bytes / entries.max(1)).max(1)
     }
 
     /// Marks a snapshot as in progress and resets the growth counters.
@@ -216,7 +217,11 @@ impl ApplyProgress {
         let mut growth = self.growth.lock();
         growth.current.instances = instances;
         growth.in_progress = Some(growth.current);
-        (growth.current.log_bytes, growth.current.renewals) = (0, 0);
+        (
+            growth.current.entries,
+            growth.current.log_bytes,
+            growth.current.renewals,
+        ) = (0, 0, 0);
     }
 
     pub(super) fn record_snapshot(&self, bytes: u64) {
@@ -232,6 +237,7 @@ impl ApplyProgress {
     pub(super) fn snapshot_aborted(&self) {
         let mut growth = self.growth.lock();
         let counters = growth.in_progress.take().unwrap_or_default();
+        growth.current.entries += counters.entries;
         growth.current.log_bytes += counters.log_bytes;
         growth.current.renewals += counters.renewals;
         growth.backoff_until = Some(Instant::now() + SNAPSHOT_NO_SPACE_BACKOFF);
@@ -291,6 +297,17 @@ mod tests {
 
     fn register_waiter(progress: &ApplyProgress, index: u64) -> Option<oneshot::Receiver<State>> {
         progress.state_at(LogIndex(index), || (LogIndex(0), State::default()))
+    }
+
+    #[test]
+    fn fewer_large_entries_fit_into_the_kept_log() {
+        let progress = ApplyProgress::new(1 << 20);
+        progress.record_growth(10, 0, 0);
+        assert_eq!(progress.entries_within(1_000), 100);
+        progress.snapshot_started(0);
+        progress.record_growth(100, 0, 0);
+        progress.record_growth(400, 0, 0);
+        assert_eq!(progress.entries_within(1_000), 4);
     }
 
     #[test]

@@ -48,7 +48,6 @@ mod network;
 mod options;
 mod quarantine;
 mod read_index;
-mod retention;
 mod serve;
 mod snapshot;
 mod state_machine;

@@ -24,7 +24,6 @@ use super::{
     fatal::FatalErrorSlot,
     handle::SharedState,
     log::Log,
-    retention::LogRetention,
     types::{Snapshot, SnapshotMeta, TypeConfig},
 };
 use crate::{
@@ -185,17 +184,23 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
     file.commit().map_err(io::Error::other)
 }
 
+/// The approximate size limit of the log behind a snapshot. openraft only limits the number of entries.
+const LOG_KEPT_MAX_BYTES: u64 = 1 << 30;
+
 /// Triggers a snapshot whenever one is due and fits on the disk. openraft ignores the trigger while it is building a
 /// snapshot, so this task repeats the trigger for as long as a snapshot is due.
 pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
     let mut deferred = false;
     let mut size_cache = None;
-    let mut retention = LogRetention::default();
     loop {
         raft.progress.snapshot_due().await;
         let (store, view) = (raft.snapshots.clone(), raft.hub.view());
-        if let Some(index) = retention.advance(view.applied, raft.progress.applied_bytes())
-            && raft.core.trigger().purge_log(index.0).await.is_err()
+        // openraft never purges beyond the latest snapshot.
+        if let Some(index) = view
+            .applied
+            .0
+            .checked_sub(raft.progress.entries_within(LOG_KEPT_MAX_BYTES))
+            && raft.core.trigger().purge_log(index).await.is_err()
         {
             return;
         }

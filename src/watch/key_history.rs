@@ -1,6 +1,6 @@
 //! The recent changes to stored keys. They are kept apart from those of instances, so that a busy lock can't evict them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, iter, sync::Arc, time::Duration};
 
 use imbl::OrdMap;
 
@@ -31,12 +31,19 @@ impl KeyCursor {
     }
 }
 
+#[derive(Clone, Debug)]
+struct Entry {
+    change: KeyChange,
+    published_at: LeaseTime,
+    /// On the first of several changes in a revision, the lowest and the highest of their keys.
+    bounds: Option<Arc<[Arc<[u8]>; 2]>>,
+}
+
 /// The stored keys, and the latest changes that led to them. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 pub struct KeyHistory {
     keys: Keys,
-    /// Each change has the time at which it was published.
-    changes: OrdMap<KeyCursor, (KeyChange, LeaseTime)>,
+    changes: OrdMap<KeyCursor, Entry>,
     size_bytes: u64,
     /// The history has all changes after this revision.
     compacted_revision: Revision,
@@ -55,16 +62,23 @@ impl KeyHistory {
     pub(super) fn append(&mut self, state: &State, changes: &[KeyChange], limits: &HubLimits) {
         self.keys = state.keys().clone();
         for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
+            let keys = || changes.iter().map(KeyChange::key);
+            let bounds = keys().min().zip(keys().max()).filter(|_| changes.len() > 1);
+            let mut bounds = bounds.map(|(lowest, highest)| Arc::new([lowest, highest].map(Arc::clone)));
             for (index, change) in changes.iter().enumerate() {
                 let revision = change.revision;
                 self.size_bytes += retained_bytes(change);
-                self.changes
-                    .insert(KeyCursor { revision, index }, (change.clone(), state.clock()));
+                let entry = Entry {
+                    change: change.clone(),
+                    published_at: state.clock(),
+                    bounds: bounds.take(),
+                };
+                self.changes.insert(KeyCursor { revision, index }, entry);
             }
         }
-        while let Some((cursor, (oldest, published_at))) = self.changes.get_min() {
+        while let Some((cursor, oldest)) = self.changes.get_min() {
             let (mut max_changes, mut max_bytes) = (limits.history_changes, limits.history_bytes as u64);
-            if state.clock().since(*published_at) < GRACE_PERIOD {
+            if state.clock().since(oldest.published_at) < GRACE_PERIOD {
                 max_changes *= GRACE_FACTOR;
                 max_bytes += state.settings().max_key_bytes;
             }
@@ -72,7 +86,7 @@ impl KeyHistory {
                 return;
             }
             let cursor = *cursor;
-            self.size_bytes -= retained_bytes(oldest);
+            self.size_bytes -= retained_bytes(&oldest.change);
             self.compacted_revision = cursor.revision;
             self.changes.remove(&cursor);
         }
@@ -84,13 +98,37 @@ impl KeyHistory {
         if cursor.revision <= self.compacted_revision {
             return Err(self.compacted_revision);
         }
-        Ok(self.changes.range(cursor..).map(|(_, (change, _))| change))
+        Ok(self.changes.range(cursor..).map(|(_, entry)| &entry.change))
+    }
+
+    /// Like [`Self::changes_from`], but returns only the first change of a revision whose keys are all on one side of
+    /// `range`. One large delete would otherwise occupy every watcher.
+    pub fn changes_near<'a>(
+        &'a self,
+        cursor: KeyCursor,
+        range: &'a KeyRange,
+    ) -> Result<impl Iterator<Item = &'a KeyChange>, Revision> {
+        self.changes_from(cursor).map(drop)?;
+        let mut entries = self.changes.range(cursor..);
+        Ok(iter::from_fn(move || {
+            let (cursor, entry) = entries.next()?;
+            if let Some([lowest, highest]) = entry.bounds.as_deref()
+                && !range.contains(lowest)
+                && !(&**lowest..=&**highest).contains(&range.start.as_slice())
+            {
+                entries = self.changes.range(KeyCursor::after(cursor.revision)..);
+            }
+            Some(&entry.change)
+        }))
     }
 
     /// Returns the keys of a range as they were at a position, in ascending order.
     pub fn range_at(&self, cursor: KeyCursor, range: &KeyRange) -> Result<Vec<Arc<StoredKey>>, Revision> {
         let mut originals = BTreeMap::new();
-        for change in self.changes_from(cursor)?.filter(|change| range.contains(change.key())) {
+        for change in self
+            .changes_near(cursor, range)?
+            .filter(|change| range.contains(change.key()))
+        {
             originals.entry(change.key()).or_insert(&change.before);
         }
         let unchanged = self
@@ -121,7 +159,7 @@ fn retained_bytes(change: &KeyChange) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::{Command, Entry, KeyWrite, PutKey, Registry, Txn};
+    use crate::registry::{self, Command, KeyWrite, PutKey, Registry, Txn};
 
     fn put(key: &str, value: &str) -> KeyWrite {
         KeyWrite::Put(PutKey {
@@ -142,10 +180,10 @@ mod tests {
                 })
                 .into(),
             ];
-            let applied = registry.apply(&Entry {
+            let applied = registry.apply(&registry::Entry {
                 stamp: registry.state().clock().after(GRACE_PERIOD),
                 requests,
-                ..Entry::default()
+                ..Default::default()
             });
             history.append(registry.state(), &applied.key_changes, limits);
         }
@@ -194,6 +232,19 @@ mod tests {
         let history = history(&limits, vec![vec![put("a", "1"), put("b", "1")], vec![put("a", "2")]]);
         assert_eq!(read(&history, 1, 1), Err(Revision(1)));
         assert_eq!(read(&history, 2, 0).as_deref(), Ok("a=1 b=1"));
+    }
+
+    #[test]
+    fn revision_outside_a_range_is_skipped() {
+        let history = history(
+            &HubLimits::default(),
+            vec![["d", "b", "c"].map(|key| put(key, "")).into(), vec![put("z", "")]],
+        );
+        for (start, end, count) in [("a", "b", 2), ("e", "", 2), ("c", "", 4), ("a", "c", 4), ("d", "\0", 4)] {
+            let range = KeyRange::new(start.as_bytes(), end.as_bytes());
+            let changes = history.changes_near(KeyCursor::after(Revision(0)), &range);
+            assert_eq!(changes.unwrap().count(), count, "{start}");
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::{
     wire::etcd::{Event, KeyValue, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
 
-/// The size of a response, unless a single revision is larger. Responses of this size are exempt from the budget.
+/// The size of a response, unless a single revision is larger.
 const RESPONSE_TARGET_BYTES: usize = 256 << 10;
 /// An estimate of the bytes that an event needs besides its record.
 const EVENT_OVERHEAD_BYTES: usize = 512;
@@ -67,7 +67,7 @@ impl EventFilter {
         static REPLAYS: SerialQueue = SerialQueue::new();
         let history = node.hub().key_history();
         let has_more_key_changes_than = |count| {
-            let changes = history.changes_from(KeyCursor::after(after));
+            let changes = history.changes_near(KeyCursor::after(after), &self.range);
             self.has_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
         };
         let queue = match mounted_after {
@@ -105,7 +105,7 @@ impl EventFilter {
 
     fn stored_events(&self, node: &Node, after: Revision, end: Revision) -> Step {
         let history = node.hub().key_history();
-        let changes = history.changes_from(KeyCursor::after(after))?;
+        let changes = history.changes_near(KeyCursor::after(after), &self.range)?;
         let (mut events, mut bytes, mut last) = (Vec::new(), 0, after);
         for change in changes.take_while(|change| change.revision <= end) {
             if change.revision > last && bytes > RESPONSE_TARGET_BYTES {

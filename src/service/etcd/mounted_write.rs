@@ -13,7 +13,7 @@ use super::{
     run_inline_or_scan,
 };
 use crate::{
-    model::{Instance, KeyRange, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
+    model::{KeyRange, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
     mount::{
         Adapter, Mounts,
         etcd::{lease_from_etcd, without_value},
@@ -25,6 +25,7 @@ use crate::{
         command::WriteRequest,
         etcd::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest},
         internal::BatchDeregister,
+        v1::DeregisterRequest,
     },
 };
 
@@ -136,15 +137,9 @@ impl EtcdService {
         let (mounts, scanned) = (self.node.mounts().clone(), state.clone());
         let with_values = request.prev_kv;
         let find = move || find_deleted(&range, &mounts, &scanned, with_values);
-        let (records, previous) = run_inline_or_scan(has_few_instances(state, &selector), find).await??;
+        let (instances, previous) = run_inline_or_scan(has_few_instances(state, &selector), find).await??;
         let mut revision = state.revision();
-        if !records.is_empty() {
-            // A range has no guards, because some record of a large one is always changing.
-            let is_guarded = request.range_end.is_empty();
-            let mut instances: Vec<_> = records.iter().map(|record| requests::delete(record)).collect();
-            for instance in &mut instances {
-                instance.expected_mod_revision.take_if(|_| !is_guarded);
-            }
+        if !instances.is_empty() {
             let request = WriteRequest::BatchDeregister(BatchDeregister { instances });
             revision = match self.write(request, deadline).await?? {
                 // Another client has deleted all of them.
@@ -161,17 +156,25 @@ impl EtcdService {
     }
 }
 
-/// Returns the records in a range, and the key-value pairs that clients see there.
+/// Returns the requests that remove the records in a range, and the key-value pairs that clients see there.
 fn find_deleted(
     range: &KeyRange,
     mounts: &Mounts,
     state: &State,
     with_values: bool,
-) -> Result<(Vec<Arc<Instance>>, Vec<KeyValue>), Status> {
+) -> Result<(Vec<DeregisterRequest>, Vec<KeyValue>), Status> {
     let entries = range.entries(mounts, state, &[]);
     // A record may have keys in several mounts.
-    let records = entries.values().flat_map(|(_, records)| records.all());
-    let records: BTreeMap<_, _> = records.map(|record| (record.key(), Arc::clone(record))).collect();
+    let mut records = BTreeMap::new();
+    for (key, (mount, found)) in &entries {
+        // Some record of a large range is always changing. That only matters if the change could move it out.
+        let needs_guard = range.is_single_key() || !range.confines(mount, key);
+        for record in found.all() {
+            let mut request = requests::delete(record);
+            request.expected_mod_revision.take_if(|_| !needs_guard);
+            records.insert(record.key(), request);
+        }
+    }
     if records.len() > BATCH_SIZE_MAX {
         return Err(Status::invalid_argument(format!(
             "a delete may remove at most {BATCH_SIZE_MAX} instances"

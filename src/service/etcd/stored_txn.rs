@@ -50,8 +50,8 @@ impl EtcdService {
         mut request: TxnRequest,
         deadline: Instant,
     ) -> Result<TxnResponse, Status> {
-        let write = take_write(&mut request)?;
         self.check_read_revisions(&request, deadline).await?;
+        let write = take_write(&mut request)?;
         let outcome = match &write.request.command {
             Command::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty() => {
                 self.evaluate(txn.clone(), deadline).await?
@@ -95,7 +95,8 @@ impl EtcdService {
 
     /// Fails if a read names a revision that this node can't serve. Later, the writes may have been applied.
     async fn check_read_revisions(&self, request: &TxnRequest, deadline: Instant) -> Result<(), Status> {
-        for operation in request.success.iter().chain(&request.failure) {
+        let failure = request.failure.iter().filter(|_| !request.compare.is_empty());
+        for operation in request.success.iter().chain(failure) {
             let Some(Operation::RequestRange(read @ RangeRequest { revision: 1.., .. })) = &operation.request else {
                 continue;
             };

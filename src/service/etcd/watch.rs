@@ -21,7 +21,7 @@ use super::{EtcdService, error, events::EventFilter};
 use crate::{
     model::{
         KeyRange, Revision,
-        limits::{KEY_MAX_BYTES, WATCHES_PER_STREAM_MAX},
+        limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES, WATCHES_PER_STREAM_MAX},
     },
     node::NodeError,
     service::{
@@ -42,8 +42,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// A stream that requires a leader ends once the node has had no contact with a quorum for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which a watch tries again to send a large response, while the node has no memory for it.
-const BUDGET_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Responses up to this size never wait for the node's budget, so that streams that aren't read can't delay the events of
+/// single puts.
+const UNRESERVED_MAX_BYTES: usize = 3 * VALUE_MAX_BYTES;
+/// A larger response is built again after this delay if the budget is used up. After the last attempt, the stream ends.
+const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
+const BUDGET_ATTEMPTS: u32 = 4;
 const YIELD_AFTER_BYTES: usize = 8 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -291,6 +295,7 @@ impl WatchStream {
 
     /// Sends the events of a watch up to a published revision, and possibly beyond it.
     async fn catch_up(&mut self, id: i64, end: Revision) -> Result<(), Status> {
+        let mut attempts = 0;
         while let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.position < end) {
             watch.drain_wakeups(end);
             let step = watch
@@ -306,11 +311,18 @@ impl WatchStream {
                 continue;
             }
             let bytes = events.iter().map(Event::encoded_len).sum();
-            let Ok(reservation) = budget::reserve(bytes) else {
+            let Ok(reservation) = (bytes > UNRESERVED_MAX_BYTES)
+                .then(|| budget::reserve(bytes))
+                .transpose()
+            else {
+                attempts += 1;
+                if attempts == BUDGET_ATTEMPTS {
+                    return Err(Status::unavailable(
+                        "too many large responses are pending: resume the watch on another node",
+                    ));
+                }
                 drop(events);
-                // Sleep for longer if the events were expensive to build.
-                let megabytes = u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
-                sleep(BUDGET_RETRY_INTERVAL.saturating_mul(megabytes.max(1))).await;
+                sleep(BUDGET_RETRY_DELAY).await;
                 continue;
             };
             watch.position = reached;
@@ -318,7 +330,7 @@ impl WatchStream {
                 events,
                 ..Default::default()
             };
-            self.send_reserved(reached, id, response, Some(reservation)).await?;
+            self.send_reserved(reached, id, response, reservation).await?;
             // A stream may have many watches, and the thread also serves renewals.
             if bytes > YIELD_AFTER_BYTES {
                 yield_now().await;

@@ -120,6 +120,19 @@ def range_delete_is_not_starved_by_updates(harness):
                 request(server, "DELETE", f"/v1/services/busy/{id}")
 
 
+@check("mounts-moving-delete")
+def range_delete_spares_an_instance_that_moved_away(harness):
+    server, client = shared_client(harness)
+    elsewhere = b"/services/moving/10.9.9.9:80"
+    with ThreadPoolExecutor() as pool:
+        for _ in range(40):
+            register(server, "moving", "a", 80)
+            deleted = pool.submit(client.delete_prefix, f"/services/moving/{HOST}:")
+            register(server, "moving", "a", 80, address="10.9.9.9")
+            deleted.result()
+            require(client.get(elsewhere)[0], "the delete removed a key outside its range")
+
+
 @check("mounts-incarnations")
 def put_replaces_record_with_incarnation(harness):
     server, client = shared_client(harness)

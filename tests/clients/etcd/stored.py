@@ -8,7 +8,6 @@ import etcd3
 import grpc
 from etcd3 import etcdrpc
 from prove.checks import assert_equal, check, poll
-from prove.cluster import call_in_parallel
 
 from ..agent import start_cluster
 from .support import TIMEOUT_S, WatchStream, connect, expect_error, get_range, key, prefix, put, value
@@ -95,7 +94,8 @@ def unread_events_count_towards_the_budget(harness):
     options = [("grpc.http2.bdp_probe", 0), ("grpc.max_receive_message_length", -1)]
     reader = etcd3.client("127.0.0.1", cluster["n1"].client_port, timeout=TIMEOUT_S, grpc_options=options)
     with ExitStack() as stack:
-        watches = [stack.enter_context(WatchStream(reader, **prefix("large/"), prev_kv=True)) for _ in range(12)]
+        for _ in range(12):
+            stack.enter_context(WatchStream(reader, **prefix("large/"), prev_kv=True))
         revision = client.delete_prefix("large/").header.revision
 
         def is_refused():
@@ -105,9 +105,10 @@ def unread_events_count_towards_the_budget(harness):
                 return "too many large responses" in error.details()
 
         poll("a large read is refused", is_refused, 10)
-        # The watches that had to wait get their events once the others have been read.
-        counts = call_in_parallel(watches, lambda watch: len(watch.next().events))
-        assert_equal(counts, [30] * len(watches), "events")
+        with WatchStream(client, key=b"other") as healthy:
+            client.put("other", b"x" * (512 << 10))
+            healthy.expect(("PUT", b"other"))
+    poll("a large read is served again", lambda: not is_refused(), 10)
     cluster.close()
 
 
