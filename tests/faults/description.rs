@@ -1,7 +1,7 @@
 //! Formats a violation: the conflicting events in chronological order, followed by the command that reproduces the run.
 
 use crate::{
-    history::{Call, Fault, History, RunNanos, Step, WatchStream},
+    history::{Call, Fault, History, RunNanos, Step, WatchStream, keys::KeyCall},
     replay::{EventKind, LogReplay, Position},
 };
 
@@ -31,6 +31,16 @@ impl Description {
     #[must_use]
     pub fn call(mut self, call: &Call) -> Self {
         self.timed_lines.push((call.sent, format_call(call)));
+        self
+    }
+
+    /// Adds a call on keys. The response gets a line of its own, because both parts may be long.
+    #[must_use]
+    pub fn key_call(mut self, call: &KeyCall) -> Self {
+        let (sent, ended) = (format_time(call.sent), format_time(call.ended));
+        let request = format!("{sent}: client {} calls {}: {:?}", call.client, call.node, call.txn);
+        let response = format!("{ended}: client {} receives {:?}", call.client, call.answer);
+        self.timed_lines.extend([(call.sent, request), (call.ended, response)]);
         self
     }
 
@@ -141,6 +151,8 @@ fn format_event(replay: &LogReplay, position: Position) -> String {
     let summary = match &event.kind {
         EventKind::Renewals(renewals) => format!("{} renewals", renewals.len()),
         EventKind::Expired(lease) => format!("lease {lease} expires"),
+        EventKind::Txn { txn, result } => format!("{result:?} for {txn:?}"),
+        EventKind::BatchDeregister => format!("a batch deregisters {} instances", event.changes.len()),
         EventKind::Command {
             request,
             reply,

@@ -15,6 +15,7 @@
 mod call;
 mod digest;
 mod file;
+pub mod keys;
 mod membership;
 mod request_digest;
 
@@ -61,6 +62,12 @@ pub enum Event {
     /// A period during which the client library considered an instance's lease valid.
     #[serde(rename = "held")]
     LeaseHeld(LeaseHeldPeriod),
+    /// A call on keys, which either completed or was abandoned by the client.
+    KeyCall(keys::KeyCall),
+    /// A watch of keys that has ended.
+    KeyWatch(keys::KeyWatch),
+    /// A period during which a client held a lock.
+    LockHeld(keys::LockHeldPeriod),
     /// A fault that has ended, or was still active when the run ended.
     Fault(Fault),
     /// A sample of a node's status.
@@ -346,7 +353,10 @@ pub struct Entry {
     /// The request id of each command. An empty or missing element means that the command has no id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub request_ids: Vec<String>,
-    /// The hex-encoded protobuf. If set, `renewals` and `commands` are empty.
+    /// The transactions on keys, which are applied after the commands.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub txns: Vec<keys::Txn>,
+    /// The hex-encoded protobuf. If set, `renewals`, `commands` and `txns` are empty.
     #[serde(default)]
     pub encoded: Option<String>,
 }

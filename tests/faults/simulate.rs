@@ -263,7 +263,7 @@ fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
 }
 
 /// Returns the coverage counters, under the names that `summary.rs` expects.
-fn coverage_counters(coverage: &Coverage) -> [(String, u64); 9] {
+fn coverage_counters(coverage: &Coverage) -> impl Iterator<Item = (String, u64)> {
     [
         ("expired leases", coverage.expiries),
         ("compacted watches", coverage.compaction_resets),
@@ -275,6 +275,8 @@ fn coverage_counters(coverage: &Coverage) -> [(String, u64); 9] {
         ("faults without a majority", coverage.majority_lost),
         ("repeated attempts", coverage.deduplicated_retries),
     ]
+    .into_iter()
+    .chain(coverage.keys.counters().map(|(name, _, count)| (name, count)))
     .map(|(name, count)| (name.to_owned(), count as u64))
 }
 

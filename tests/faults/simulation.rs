@@ -24,7 +24,7 @@ struct Arguments {
     #[arg(long)]
     members: bool,
     /// Number of clients
-    #[arg(long, default_value_t = 9)]
+    #[arg(long, default_value_t = 11)]
     clients: usize,
     /// Length of the phase with random faults, in simulated seconds
     #[arg(long, default_value_t = 12)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{CheckInput, Findings, timeline::SNAPSHOT_INSTALLED};
+use super::{CheckInput, Findings, KeyCoverage, timeline::SNAPSHOT_INSTALLED};
 use crate::{
     description::Description,
     history::{Answer, Start},
@@ -38,6 +38,9 @@ pub struct RequiredCoverage {
     pub watch_compaction: bool,
     /// Requires a snapshot install, which harnesses record as a `snapshot_installed` pseudo-fault.
     pub snapshot_installed: bool,
+    /// Requires all of [`KeyCoverage::EVENTS`].
+    #[serde(default)]
+    pub keys: bool,
 }
 
 /// Counts of notable events in a run.
@@ -63,13 +66,15 @@ pub struct Coverage {
     pub resumes: usize,
     pub resets: usize,
     pub compaction_resets: usize,
+    pub keys: KeyCoverage,
 }
 
 impl Coverage {
-    pub(super) fn measure(input: &CheckInput<'_>) -> Self {
+    pub(super) fn measure(input: &CheckInput<'_>, keys: KeyCoverage) -> Self {
         let mut coverage = Self {
             faults: input.history.faults.len(),
             leader_changes: input.replay.terms.len().saturating_sub(1),
+            keys,
             ..Self::default()
         };
         coverage.count_calls(input);
@@ -172,7 +177,9 @@ impl Coverage {
                 "no snapshot was installed".to_owned(),
             ),
         ];
-        for (_, reason) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
+        let keys = self.keys.counters();
+        let keys = keys.map(|(_, error, count)| (required.keys && count == 0, error.to_owned()));
+        for (_, reason) in missing.into_iter().chain(keys).filter(|(is_missing, _)| *is_missing) {
             findings.add_violation("coverage", Description::new(format!("insufficient coverage: {reason}")));
         }
     }
@@ -185,7 +192,7 @@ impl fmt::Display for Coverage {
             "coverage: {} calls ({} completed, {} of them during faults; {} failed; {} with unknown outcome); {} \
              ambiguous writes ({} committed); {} deduplicated retries; {} faults ({} hit the leader, {} left no \
              majority), {} leader changes, {} installed snapshots, {} expiries; {} watches with {} changes, {} \
-             resumes, {} resets ({} compacted)",
+             resumes, {} resets ({} compacted); {}",
             self.calls,
             self.completed_calls,
             self.completed_during_faults,
@@ -205,6 +212,7 @@ impl fmt::Display for Coverage {
             self.resumes,
             self.resets,
             self.compaction_resets,
+            self.keys,
         )
     }
 }

@@ -172,7 +172,7 @@ fn check_early_expiry(
 
 /// Returns how early a lease may appear to expire, in nanoseconds. Each clock fault in the period adds to the
 /// tolerance, because the fault may have advanced the replicated clock that expires leases.
-fn early_expiry_tolerance(input: &CheckInput<'_>, from: RunNanos, until: RunNanos) -> u64 {
+pub(super) fn early_expiry_tolerance(input: &CheckInput<'_>, from: RunNanos, until: RunNanos) -> u64 {
     let faults = input.timeline.faults_within(from, until);
     let jumps = faults
         .filter(|fault| FAST_LEASE_CLOCK_FAULTS.contains(&fault.kind.as_str()))

@@ -15,6 +15,7 @@
 //! | `watch`, `watch_liveness` | W1 to W8, W10, W12 and W13 in `watch`; W11 in `watch_liveness` |
 //! | `leases` | L1, L2, L6 |
 //! | `fencing` | N1, N3 in the log itself |
+//! | `keys` | K1 to K8: keys, their watches, locks and queues |
 //! | `nodes` | R1, R2, R3, D2 |
 //! | `availability` | A1, A2, A3 |
 //! | `members` | M1 to M4; the harnesses check M5, and `quorum` lets the other checkers follow the members (M6) |
@@ -28,6 +29,7 @@ mod command;
 mod coverage;
 mod deadlines;
 mod fencing;
+mod keys;
 mod leases;
 mod members;
 mod nodes;
@@ -51,6 +53,7 @@ use crate::{
 
 pub use command::{Arguments, run};
 pub use coverage::{Coverage, RequiredCoverage};
+pub use keys::KeyCoverage;
 pub use members::{JOINT_TIMEOUT, REMOVED_EXIT_TIMEOUT, count_membership_changes};
 pub use options::CheckOptions;
 pub use report::Report;
@@ -109,7 +112,8 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
     members::check(&input, &mut findings);
     availability::check(&input, &mut findings);
     wgl::check(&input, &mut findings);
-    let coverage = Coverage::measure(&input);
+    let key_coverage = keys::check(&input, &mut findings);
+    let coverage = Coverage::measure(&input, key_coverage);
     coverage.check(&options.coverage, &mut findings);
     for note in &replay.notes {
         findings.note(note.clone());

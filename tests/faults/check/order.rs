@@ -5,6 +5,7 @@
 //! - I4c, I6, W9: no linearizable read (I4c), stale read (I6) or watch (W9) observes a write before it is sent.
 //! - L3: the result of each confirmed renewal matches the log.
 //! - R1: renewals are ordered consistently with other calls.
+//! - K3: no call or watch on keys observes a write before it is sent. The `keys` module checks the rest of K3.
 //!
 //! A single chronological sweep assigns each response a position in the log. That position must not precede the call's
 //! *floor*, which is the highest position that any client had observed when the call was sent.
@@ -19,18 +20,43 @@ use std::collections::HashMap;
 use super::Findings;
 use crate::{
     description::Description,
-    history::{Answer, Call, History, RenewOutcome, RenewResult, Reply, Request, RunNanos, Step, WatchStream},
+    history::{
+        Answer, Call, History, RenewOutcome, RenewResult, Reply, Request, RunNanos, Step, WatchStream, keys::KeyAnswer,
+    },
     replay::{Attempt, EventKind, LogReplay, Matches, Position, WriteGroup},
 };
 
 /// The call or watch update through which a client observed a log position, identified by its indexes in the history.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Observer {
     Write(usize),
     Read(usize),
     StaleRead(usize),
     Renewal(usize),
     Watch(usize, usize),
+    KeyCall(usize),
+    KeyWatch(usize, usize),
+}
+
+impl Observer {
+    /// Adds the observation to the description of a violation.
+    pub(super) fn describe(self, history: &History, description: Description) -> Description {
+        match self {
+            Self::Write(call) | Self::Read(call) | Self::StaleRead(call) | Self::Renewal(call) => {
+                description.call(&history.calls[call])
+            }
+            Self::Watch(stream, step) => {
+                let stream: &WatchStream = &history.watches[stream];
+                description.step(stream, &stream.steps[step])
+            }
+            Self::KeyCall(call) => description.key_call(&history.key_calls[call]),
+            Self::KeyWatch(watch, response) => {
+                let watch = &history.key_watches[watch];
+                let response = &watch.responses[response];
+                description.line(format!("a watch of keys on {} receives {response:?}", watch.node))
+            }
+        }
+    }
 }
 
 /// The log position of each response, and the times at which clients observed each position.
@@ -133,6 +159,25 @@ enum SweepEvent {
     Sent(usize),
     Ended(usize),
     Step(usize, usize),
+    /// A response of etcd's API, with its revision.
+    KeyResponse(Observer, i64),
+}
+
+/// Returns the responses to the calls and watches on keys.
+fn key_responses(history: &History) -> Vec<(RunNanos, SweepEvent)> {
+    let mut events = Vec::new();
+    for (index, call) in history.key_calls.iter().enumerate() {
+        if let KeyAnswer::Done { revision, .. } = call.answer {
+            events.push((call.ended, SweepEvent::KeyResponse(Observer::KeyCall(index), revision)));
+        }
+    }
+    for (watch, stream) in history.key_watches.iter().enumerate() {
+        for (index, response) in stream.responses.iter().enumerate() {
+            let observer = Observer::KeyWatch(watch, index);
+            events.push((response.at, SweepEvent::KeyResponse(observer, response.revision)));
+        }
+    }
+    events
 }
 
 impl OrderChecker<'_, '_, '_> {
@@ -146,12 +191,19 @@ impl OrderChecker<'_, '_, '_> {
             let steps = stream.steps.iter().enumerate();
             events.extend(steps.map(|(step, watch_step)| (watch_step.at, SweepEvent::Step(index, step))));
         }
+        events.extend(key_responses(self.history));
         events.sort_unstable();
         for (at, event) in events {
             match event {
                 SweepEvent::Sent(call) => self.order.observation_counts[call] = self.order.observations.len(),
                 SweepEvent::Ended(call) => self.check_response(at, call),
                 SweepEvent::Step(stream, step) => self.check_watch_step(at, stream, step),
+                SweepEvent::KeyResponse(observer, revision) => {
+                    let history = self.history;
+                    if let Some(position) = self.locate_revision(revision, |it| observer.describe(history, it)) {
+                        self.observe(at, position, observer);
+                    }
+                }
             }
         }
     }
@@ -216,11 +268,15 @@ impl OrderChecker<'_, '_, '_> {
             Observer::StaleRead(_) => "I6",
             Observer::Renewal(_) => "R1",
             Observer::Watch(..) => "W9",
+            Observer::KeyCall(_) | Observer::KeyWatch(..) => "K3",
         };
         let headline = match observer {
             Observer::Write(_) => "a write was sent after another write was acknowledged, but precedes it in the log",
             Observer::Read(_) | Observer::StaleRead(_) => {
                 "a read returned the effect of a write before the write was sent"
+            }
+            Observer::KeyCall(_) | Observer::KeyWatch(..) => {
+                "a response on keys had the revision of a write before the write was sent"
             }
             Observer::Renewal(_) => "a renewal returned the revision of a write before the write was sent",
             Observer::Watch(..) => "a watch delivered the effect of a write before the write was sent",
@@ -229,20 +285,8 @@ impl OrderChecker<'_, '_, '_> {
             .call(&self.history.calls[index])
             .event(self.replay, position)
             .event(self.replay, floor);
-        let description = self.add_observation(description, observer);
+        let description = observer.describe(self.history, description);
         self.findings.add_violation(checker, description);
-    }
-
-    fn add_observation(&self, description: Description, observer: Observer) -> Description {
-        match observer {
-            Observer::Write(call) | Observer::Read(call) | Observer::StaleRead(call) | Observer::Renewal(call) => {
-                description.call(&self.history.calls[call])
-            }
-            Observer::Watch(stream, step) => {
-                let stream: &WatchStream = &self.history.watches[stream];
-                description.step(stream, &stream.steps[step])
-            }
-        }
     }
 
     fn check_read(&mut self, at: RunNanos, index: usize, call: &Call, stale: bool) {
@@ -298,7 +342,7 @@ impl OrderChecker<'_, '_, '_> {
                  sent",
                 self.replay.revision_at(floor)
             ));
-            let description = self.add_observation(description.call(call).event(self.replay, floor), observer);
+            let description = observer.describe(self.history, description.call(call).event(self.replay, floor));
             self.findings.add_violation("I4b", description);
         }
         self.order.position[index] = Some(position);
@@ -372,7 +416,7 @@ impl OrderChecker<'_, '_, '_> {
                 .call(&self.history.calls[index])
                 .event(self.replay, last)
                 .event(self.replay, floor);
-            let description = self.add_observation(description, observer);
+            let description = observer.describe(self.history, description);
             self.findings.add_violation("R1", description);
         }
         let position = first_valid.copied().unwrap_or(last);

@@ -9,10 +9,10 @@ use crate::{description::Description, history::History};
 const MAX_DESCRIPTIONS_PER_CHECKER: usize = 5;
 
 /// All checkers, in the order of the report.
-pub(super) const CHECKERS: [&str; 44] = [
+pub(super) const CHECKERS: [&str; 52] = [
     "I1", "I2", "I3", "I4a", "I4b", "I4c", "I5", "I6", "I7", "W1", "W2", "W3", "W4", "W5", "W6", "W7", "W8", "W9",
     "W10", "W11", "W12", "W13", "L1", "L2", "L3", "L4", "L5", "L6", "N1", "N2", "N3", "D1", "D2", "R1", "R2", "R3",
-    "A1", "A2", "A3", "M1", "M2", "M3", "M4", "coverage",
+    "A1", "A2", "A3", "M1", "M2", "M3", "M4", "K1", "K2", "K3", "K4", "K5", "K6", "K7", "K8", "coverage",
 ];
 
 /// A violation of an invariant.

@@ -27,7 +27,7 @@ use crate::{
 /// The timeout for operations that must succeed. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of clients. This is enough to run every kind of client, and some kinds twice.
-const CLIENT_COUNT: usize = 13;
+const CLIENT_COUNT: usize = 15;
 /// Traffic keeps running this long after the last fault, so that the checkers can verify recovery.
 const COOLDOWN: Duration = Duration::from_secs(12);
 

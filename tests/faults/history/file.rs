@@ -9,6 +9,7 @@ use std::{
 use super::{
     Call, DurabilityUpdate, Event, Fault, LeaseHeldPeriod, MembershipView, NodeHash, NodeLogEntry, Run, Sample,
     WatchStream,
+    keys::{KeyCall, KeyWatch, LockHeldPeriod},
 };
 
 /// Everything that one run recorded. Unless stated otherwise, events are in the order they ended.
@@ -22,6 +23,12 @@ pub struct History {
     pub watches: Vec<WatchStream>,
     /// The periods in which the client library reported a lease as held.
     pub held_periods: Vec<LeaseHeldPeriod>,
+    /// The calls on keys.
+    pub key_calls: Vec<KeyCall>,
+    /// The watches of keys.
+    pub key_watches: Vec<KeyWatch>,
+    /// The periods in which clients held locks.
+    pub lock_periods: Vec<LockHeldPeriod>,
     /// The faults.
     pub faults: Vec<Fault>,
     /// The status samples of the nodes, in the order they were taken.
@@ -73,6 +80,9 @@ impl History {
             calls: Vec::new(),
             watches: Vec::new(),
             held_periods: Vec::new(),
+            key_calls: Vec::new(),
+            key_watches: Vec::new(),
+            lock_periods: Vec::new(),
             faults: Vec::new(),
             samples: Vec::new(),
             logs: Vec::new(),
@@ -108,6 +118,9 @@ impl History {
             Event::Call(call) => self.calls.push(call),
             Event::Watch(watch) => self.watches.push(watch),
             Event::LeaseHeld(held) => self.held_periods.push(held),
+            Event::KeyCall(call) => self.key_calls.push(call),
+            Event::KeyWatch(watch) => self.key_watches.push(watch),
+            Event::LockHeld(held) => self.lock_periods.push(held),
             Event::Fault(fault) => self.faults.push(fault),
             Event::Sample(sample) => self.samples.push(sample),
             Event::Log(record) => self.logs.push(record),
@@ -173,6 +186,9 @@ impl History {
             .chain(self.calls.iter().cloned().map(Event::Call))
             .chain(self.watches.iter().cloned().map(Event::Watch))
             .chain(self.held_periods.iter().cloned().map(Event::LeaseHeld))
+            .chain(self.key_calls.iter().cloned().map(Event::KeyCall))
+            .chain(self.key_watches.iter().cloned().map(Event::KeyWatch))
+            .chain(self.lock_periods.iter().cloned().map(Event::LockHeld))
             .chain(self.faults.iter().cloned().map(Event::Fault))
             .chain(self.samples.iter().cloned().map(Event::Sample))
             .chain(self.logs.iter().cloned().map(Event::Log))

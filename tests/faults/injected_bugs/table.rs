@@ -118,4 +118,9 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "watch-stalls", effect: "a watch stays open but stops receiving changes", actions: ALWAYS, harness: directed("watch_receives_acknowledged_changes"), caught_by: &["watch_receives_acknowledged_changes"] },
     InjectedBug { name: "watch-ignores-max-age", effect: "a watch on an isolated node never ends", actions: ALWAYS, harness: simulation(200), caught_by: &["W11"] },
     InjectedBug { name: "uncommitted-change-delivered", effect: "watches receive uncommitted changes", actions: ALWAYS, harness: simulation(20), caught_by: &["W10", "W9"] },
+    // Keys.
+    InjectedBug { name: "key-read-skips-barrier", effect: "a stale read of keys is served as linearizable", actions: ALWAYS, harness: simulation(40), caught_by: &["K3"] },
+    InjectedBug { name: "key-watch-starts-late", effect: "a resumed watch of keys misses a revision", actions: ALWAYS, harness: simulation(40), caught_by: &["K4"] },
+    InjectedBug { name: "comparisons-ignored", effect: "a resource accepts a stale fencing token", actions: ALWAYS, harness: simulation(20), caught_by: &["K5"] },
+    InjectedBug { name: "comparisons-ignored", effect: "an item of a queue is completed twice", actions: ALWAYS, harness: simulation(20), caught_by: &["K7"] },
 ];

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The number of clients per cluster. This is enough to run every kind of client, and some kinds twice.
-const CLIENT_COUNT: u32 = 13;
+const CLIENT_COUNT: u32 = 15;
 /// Possible paths of libfaketime's library for multi-threaded programs.
 const LIBFAKETIME_PATHS: [&str; 3] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",

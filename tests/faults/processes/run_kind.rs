@@ -68,6 +68,7 @@ impl RunKind {
                 leader_changes: 2,
                 lease_expiry: true,
                 watch_resume: true,
+                keys: true,
                 ..RequiredCoverage::default()
             },
         }

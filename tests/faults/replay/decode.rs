@@ -12,6 +12,7 @@ use roster::{
     wire::{internal, log::entry_from_proto},
 };
 
+use super::decode_txn::txn_to_command;
 use crate::history::{self, MARK, Mark, Request};
 
 /// Decodes an entry from either its protobuf or its hand-written form.
@@ -40,11 +41,15 @@ pub fn decode_entry(entry: &history::Entry) -> Result<Entry, String> {
         };
         request_to_command(request).map(with_id)
     });
+    let txns = entry
+        .txns
+        .iter()
+        .map(|txn| Ok(Command::Txn(txn_to_command(txn)).into()));
     Ok(Entry {
         stamp: LeaseTime(entry.stamp_ns),
         wall_ms: 0,
         renewals,
-        requests: requests.collect::<Result<_, _>>()?,
+        requests: requests.chain(txns).collect::<Result<_, _>>()?,
     })
 }
 
@@ -162,7 +167,7 @@ fn instance_spec(key: &str, incarnation: i64, mark: &str) -> Result<InstanceSpec
     })
 }
 
-fn parse_key(text: &str) -> Result<InstanceKey, String> {
+pub(super) fn parse_key(text: &str) -> Result<InstanceKey, String> {
     let parts: Vec<&str> = text.splitn(3, '/').collect();
     let [namespace, service, id] = parts[..] else {
         return Err(format!("invalid key {text:?}: expected namespace/service/id"));
@@ -175,8 +180,8 @@ fn parse_key(text: &str) -> Result<InstanceKey, String> {
     ))
 }
 
-/// Converts a command back to the client's request. Returns `None` for format and settings changes, which test clients
-/// never send.
+/// Converts a command back to the client's request. Returns `None` for transactions on keys, and for the commands
+/// that test clients never send.
 #[must_use]
 pub fn command_to_request(command: &Command) -> Option<Request> {
     let mark = |spec: &InstanceSpec| -> Mark { spec.metadata.get(MARK).map(Text::to_string).unwrap_or_default() };

@@ -95,12 +95,16 @@ impl LeaseModel {
         Some(lease.keys)
     }
 
-    /// Returns the leases that the current entry must expire, in order.
-    pub(super) fn due_leases(&self) -> Vec<u64> {
+    /// Returns the leases that the current entry must expire, in order. `key_count` returns the number of stored keys
+    /// that a lease holds besides its instances.
+    pub(super) fn due_leases(&self, key_count: impl Fn(u64) -> usize) -> Vec<u64> {
         let (mut budget, mut ends) = (REMOVALS_PER_ENTRY as usize, Vec::new());
         for (deadline, id) in &self.by_deadline {
-            let removals = self.instance_count(*id).max(1);
-            if *deadline >= self.clock_ns || (removals > budget && !ends.is_empty()) {
+            if *deadline >= self.clock_ns {
+                break;
+            }
+            let removals = (self.instance_count(*id) + key_count(*id)).max(1);
+            if removals > budget && !ends.is_empty() {
                 break;
             }
             ends.push(*id);

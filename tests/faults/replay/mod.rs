@@ -1,12 +1,14 @@
 //! Replays the committed log to establish the ground truth that client observations are checked against.
 //!
 //! [`merge`] merges the nodes' logs into one, and [`decode`] decodes its entries. [`replayer`] applies them to the real
-//! registry, to a simple reference implementation (the *naive model*) and to a separate lease model, all of which must
-//! agree. The result is a sequence of [`Event`]s, plus the history of every record ([`Records`]) and every lease
-//! ([`Leases`]). Finally, [`matching`] pairs the commands in the log with client calls.
+//! registry, to a simple reference implementation (the *naive model*) and to separate models of leases and keys,
+//! all of which must agree. The result is a sequence of [`Event`]s, plus the history of every record ([`Records`]),
+//! lease ([`Leases`]) and key ([`Keys`]). Finally, [`matching`] pairs the commands in the log with client calls.
 
 mod decode;
+mod decode_txn;
 mod dedup;
+mod keys;
 mod lease_model;
 mod leases;
 mod matching;
@@ -22,6 +24,8 @@ mod merge;
 mod naive;
 mod records;
 mod replayer;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -30,10 +34,14 @@ use roster::{
     registry::{CommandReply, Rejection, RemoveReason, RenewalOutcome},
 };
 
-use crate::history::{History, Key, NodeHash, Request};
+use crate::history::{
+    History, Key, NodeHash, Request,
+    keys::{KeyRejection, Txn},
+};
 
 #[cfg(test)]
 pub use decode::decode_entry;
+pub use keys::Keys;
 pub use leases::{Lease, LeaseEnd, Leases};
 pub use matching::{Attempt, Matches, WriteGroup, WriteIdentity};
 #[cfg(test)]
@@ -69,7 +77,15 @@ pub enum EventKind {
     Renewals(Vec<(i64, RenewalOutcome)>),
     /// The expiry of a lease.
     Expired(i64),
-    /// A command.
+    /// A transaction on keys.
+    Txn {
+        txn: Box<Txn>,
+        /// True if all comparisons held in the model of keys, or the reason why the model rejected the transaction.
+        result: Result<bool, KeyRejection>,
+    },
+    /// A removal of several instances, which only etcd's deletes in mounts use. Test clients never send it.
+    BatchDeregister,
+    /// Any other command.
     Command {
         /// The client request that produced the command.
         request: Box<Request>,
@@ -115,6 +131,8 @@ pub struct LogReplay {
     pub records: Records,
     /// The history of every lease.
     pub leases: Leases,
+    /// The history of every key.
+    pub keys: Keys,
     /// The expected content hash, in hex, for every log index at which a node reported a hash.
     pub hashes: BTreeMap<u64, String>,
     /// True if no entries are missing from the start or the middle of the log.

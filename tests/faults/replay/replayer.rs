@@ -1,4 +1,4 @@
-//! Applies the log to the real registry and to two independent reference models, checks that they agree, and records
+//! Applies the log to the real registry and to independent reference models, checks that they agree, and records
 //! the resulting events.
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
 use roster::{
     model::LogIndex,
     registry::{
-        self, ApplyResult, Change, CommandReply, Entry, InvalidFieldReason, Outcome, RegisterEffect, Registry,
+        self, ApplyResult, Change, Command, CommandReply, Entry, InvalidFieldReason, Outcome, RegisterEffect, Registry,
         Rejection, RenewalOutcome, Settings, State,
     },
     wire::snapshot::state_hash,
@@ -17,9 +17,12 @@ use roster::{
 
 use super::{
     Event, EventKind, ExpectedRecord, LeaseEnd, LogReplay, RecordChange, ReplayOptions, Version, decode,
-    dedup::DedupTable, lease_model::LeaseModel, naive::NaiveModel,
+    decode_txn::{change_from_registry, txn_from_command},
+    dedup::DedupTable,
+    lease_model::LeaseModel,
+    naive::NaiveModel,
 };
-use crate::history::{Hold, Key, NodeLogEntry, Payload, Request, command_digest};
+use crate::history::{Hold, Key, NodeLogEntry, Payload, Request, command_digest, keys::KeyRejection};
 
 /// The state of the replay.
 struct Replayer<'w> {
@@ -118,12 +121,20 @@ impl Replayer<'_> {
         };
         self.dedup.evict(progress.clock_ns);
         self.replay_renewals(&mut progress, entry, &applied);
-        for id in self.leases.due_leases() {
+        for id in self
+            .leases
+            .due_leases(|id| self.replay.keys.count_for_lease(to_i64(id)))
+        {
             self.replay_expiry(&mut progress, id);
         }
         for (request, reply) in entry.requests.iter().zip(&applied.replies) {
-            self.replay_command(&mut progress, request, reply);
+            match &request.command {
+                Command::Txn(txn) => self.replay_txn(&mut progress, txn, reply),
+                Command::BatchDeregister(batch) => self.replay_batch_deregister(&mut progress, batch, reply),
+                _ => self.replay_command(&mut progress, request, reply),
+            }
         }
+        self.compare_key_changes(log_entry.index, before, &applied);
         if progress.revision != progress.entry_revision || !progress.changes.is_empty() {
             let description = format!(
                 "entry {}: the registry is at revision {}, but its expiries and commands account for revision {}; \
@@ -164,6 +175,59 @@ impl Replayer<'_> {
         }
     }
 
+    /// Checks that an entry made the same changes in the registry and in the model of keys.
+    fn compare_key_changes(&mut self, index: u64, revision_before: i64, applied: &ApplyResult) {
+        let mut changes: Vec<_> = applied.key_changes.iter().map(change_from_registry).collect();
+        changes.sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
+        let expected = self.replay.keys.changes(revision_before + 1, i64::MAX);
+        if changes != expected {
+            let description = format!("entry {index}: expected the changes of keys {expected:?}, got {changes:?}");
+            self.replay.add_violation("I1", description);
+        }
+    }
+
+    /// Applies a transaction to the model of keys, which alone decides its outcome and its revision.
+    fn replay_txn(&mut self, progress: &mut EntryProgress, txn: &registry::Txn, reply: &CommandReply) {
+        let txn = Box::new(txn_from_command(txn));
+        let check_lease = |id: i64| match id.unsigned_abs() {
+            id if !self.leases.is_live(id) => Err(KeyRejection::LeaseNotFound),
+            id if self.leases.is_dedicated(id) => Err(KeyRejection::LeaseNotShared),
+            _ => Ok(()),
+        };
+        let result = self.replay.keys.apply(&txn, progress.revision, check_lease);
+        let changes = self.replay.keys.changes(progress.revision + 1, i64::MAX);
+        let revision = progress.revision + i64::from(!changes.is_empty());
+        let is_same_outcome = match (&reply.result, result) {
+            (Ok(Outcome::Txn { succeeded, .. }), Ok(expected)) => *succeeded == expected,
+            (actual, expected) => actual.is_err() && expected.is_err(),
+        };
+        if !is_same_outcome || reply.revision.as_i64() != revision {
+            let description = format!(
+                "entry {}: {txn:?} resulted in {reply:?}, expected {result:?} at revision {revision}",
+                progress.index
+            );
+            self.replay.add_violation("I1", description);
+        }
+        self.push_event(progress, EventKind::Txn { txn, result }, revision);
+    }
+
+    fn replay_batch_deregister(
+        &mut self,
+        progress: &mut EntryProgress,
+        batch: &[registry::Deregister],
+        reply: &CommandReply,
+    ) {
+        // A deduplicated retry has the revision of its first attempt.
+        let is_applied = reply.result.is_ok() && reply.revision.as_i64() > progress.revision;
+        if is_applied {
+            for deregister in batch {
+                self.move_to_lease(self.replay.end() + 1, &deregister.key.to_string(), None);
+            }
+        }
+        let revision = progress.revision + i64::from(is_applied);
+        self.push_event(progress, EventKind::BatchDeregister, revision);
+    }
+
     fn replay_renewals(&mut self, progress: &mut EntryProgress, entry: &Entry, applied: &ApplyResult) {
         if entry.renewals.is_empty() {
             return;
@@ -198,8 +262,9 @@ impl Replayer<'_> {
         self.push_event(progress, EventKind::Expired(lease), revision);
     }
 
-    /// Ends a lease in the lease model, and checks that `revision` removes exactly the instances attached to the lease.
+    /// Ends a lease in the models, and checks that `revision` removes exactly the instances attached to the lease.
     fn end_lease(&mut self, progress: &EntryProgress, id: u64, revision: i64) {
+        self.replay.keys.end_lease(to_i64(id), revision);
         let held = self.leases.end(id).unwrap_or_default();
         let removed_keys: BTreeSet<Key> = progress.changes.get(&revision).map_or_else(BTreeSet::new, |changes| {
             let removed = changes.iter().filter(|change| change.after.is_none());

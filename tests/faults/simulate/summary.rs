@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{MAX_DESCRIPTION_LINES, Report, Seed};
+use crate::check::KeyCoverage;
 
 /// Coverage is checked only if at least this many seeds were simulated.
 const COVERAGE_SEEDS_MIN: usize = 100;
@@ -24,6 +25,11 @@ const REQUIRED_EVENTS: [(&str, &str); 9] = [
 ];
 /// The limit on the p99 recovery time: from when a majority is healthy again until the next commit.
 const P99_RECOVERY_MAX: Duration = Duration::from_secs(5);
+
+/// Returns [`REQUIRED_EVENTS`] and the corresponding events of keys.
+fn required_events() -> impl Iterator<Item = (&'static str, &'static str)> {
+    REQUIRED_EVENTS.into_iter().chain(KeyCoverage::EVENTS)
+}
 
 /// The combined results of all seeds.
 #[derive(Clone, Debug, Default)]
@@ -79,10 +85,8 @@ impl Summary {
             return Vec::new();
         }
         let seen = |name: &str| self.total.coverage.get(name).copied().unwrap_or(0);
-        let missing = REQUIRED_EVENTS.iter().filter(|(name, _)| seen(name) == 0);
-        let mut violations: Vec<_> = missing
-            .map(|(_, message)| ("coverage", (*message).to_owned()))
-            .collect();
+        let missing = required_events().filter(|(name, _)| seen(name) == 0);
+        let mut violations: Vec<_> = missing.map(|(_, message)| ("coverage", message.to_owned())).collect();
         let unused = self.total.faults.iter().filter(|(_, count)| **count == 0);
         violations.extend(unused.map(|(kind, _)| ("coverage", format!("no fault of kind {kind} occurred"))));
         let unused = self.total.membership.iter().filter(|(_, count)| **count == 0);
@@ -177,10 +181,7 @@ mod tests {
     fn passing_report(recovered_ms: u64) -> Report {
         Report {
             faults: [("kill".to_owned(), 1), ("hold".to_owned(), 1)].into(),
-            coverage: REQUIRED_EVENTS
-                .iter()
-                .map(|(name, _)| ((*name).to_owned(), 1))
-                .collect(),
+            coverage: required_events().map(|(name, _)| (name.to_owned(), 1)).collect(),
             recovered_ms: Some(recovered_ms),
             ..Report::default()
         }
@@ -209,9 +210,9 @@ mod tests {
             summary((0..100).map(|_| Report::default()))
                 .aggregate_violations()
                 .len(),
-            REQUIRED_EVENTS.len() + 1
+            required_events().count() + 1
         );
-        for (name, message) in REQUIRED_EVENTS {
+        for (name, message) in required_events() {
             let mut reports: Vec<_> = (0..100).map(|_| passing_report(7)).collect();
             for report in &mut reports {
                 report.coverage.remove(name);

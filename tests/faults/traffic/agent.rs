@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     keep_alive_stream::{ActiveLeases, renew},
+    keys::attach_key,
     session::Session,
     test_data,
 };
@@ -37,7 +38,7 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Grants a lease and registers a batch of instances under it.
+/// Grants a lease and registers a batch of instances and a key under it.
 async fn register_instances(session: &mut Session) -> Option<SharedLease> {
     let (lease, ttl_ms) = (session.next_lease_id(), session.random_ttl_ms());
     let mut grant = session.new_call(Request::Grant { lease, ttl_ms });
@@ -59,6 +60,7 @@ async fn register_instances(session: &mut Session) -> Option<SharedLease> {
     }
     let mut batch = session.new_batch_register(keys.clone(), incarnation, Hold::Lease(lease));
     session.call_with_retries(&mut batch, ATTEMPTS_MAX).await;
+    attach_key(session, lease).await;
     Some(SharedLease {
         lease,
         ttl: Duration::from_millis(ttl_ms),

@@ -1,11 +1,11 @@
-//! The final reads of a run: once all faults are healed, every node must be able to list all instances.
+//! The final reads of a run: once all faults are healed, every node must be able to list all instances and keys.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Options, Target, session::Session};
+use super::{Options, Target, keys, session::Session};
 use crate::{
     history::{Answer, Request, Selector},
     recorder::Recorder,
@@ -18,8 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Requests and records a linearizable list of all instances from every node. Returns the names of the nodes that
-/// didn't succeed within a minute.
+/// Requests and records linearizable lists of all instances and keys from every node. Returns the names of the nodes
+/// that didn't succeed within a minute.
 pub async fn final_reads(target: Target, options: Options, recorder: Recorder) -> Vec<String> {
     let mut session = Session::new(CLIENT_ID, target.clone(), options, recorder, CancellationToken::new());
     let mut unresponsive = Vec::new();
@@ -33,7 +33,9 @@ pub async fn final_reads(target: Target, options: Options, recorder: Recorder) -
         let deadline = Instant::now() + TIMEOUT;
         loop {
             session.use_node(node);
-            if matches!(session.attempt(&mut list).await, Answer::Done { .. }) {
+            let has_instances = matches!(session.attempt(&mut list).await, Answer::Done { .. });
+            session.use_node(node);
+            if has_instances && keys::read_all(&mut session).await {
                 break;
             }
             if Instant::now() >= deadline {

@@ -22,6 +22,7 @@ mod background_lease;
 mod classify;
 mod final_reads;
 mod keep_alive_stream;
+mod keys;
 mod library;
 mod members;
 mod multi_watcher;
@@ -78,11 +79,13 @@ pub enum ClientKind {
     Zombie,
     /// Renews many leases on one pipelined stream, and abandons some of them.
     Renewer,
+    /// Uses keys through etcd's API: for configuration, as a watcher, as the holder of a lock, and as a queue's worker.
+    KeyUser,
 }
 
 impl ClientKind {
     /// All kinds.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Registrar,
         Self::Agent,
         Self::Updater,
@@ -92,10 +95,11 @@ impl ClientKind {
         Self::LibraryUser,
         Self::Zombie,
         Self::Renewer,
+        Self::KeyUser,
     ];
 
-    /// Returns a kind for each client, in a mix that is chosen to exercise every checker. The first nine clients cover
-    /// all kinds.
+    /// Returns a kind for each client, in a mix that is chosen to exercise every checker. The first ten clients cover
+    /// all kinds, and the eleventh contends for the lock and the queue.
     #[must_use]
     pub fn mix(clients: usize) -> Vec<Self> {
         let extra_kinds = [
@@ -108,6 +112,7 @@ impl ClientKind {
         ];
         Self::ALL
             .into_iter()
+            .chain([Self::KeyUser])
             .chain(extra_kinds.into_iter().cycle())
             .take(clients)
             .collect()
@@ -181,5 +186,6 @@ pub async fn run_client(
         ClientKind::LibraryUser => library::run(session).await,
         ClientKind::Zombie => zombie::run(session).await,
         ClientKind::Renewer => renewer::run(session).await,
+        ClientKind::KeyUser => keys::run(session).await,
     }
 }

@@ -20,7 +20,7 @@ use super::{
 use crate::history::{Answer, Hold, RenewOutcome, RenewResult, Reply, Request};
 
 /// The client keeps waiting for a response this long past the request's deadline.
-const GRACE_PERIOD: Duration = Duration::from_millis(100);
+pub(super) const GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// The sentinel revision for a malformed response, e.g. a missing header or pages from different revisions. No state
 /// has this revision, so the checkers reject the response.
 pub(super) const INVALID_REVISION: i64 = -1;

@@ -139,6 +139,14 @@ impl Session {
     /// concurrently. The new session must not send Registers or Updates, because it would tag them with the same
     /// [`Mark`]s as this session.
     pub(super) fn fork(&mut self) -> Self {
+        Self {
+            channels: NodeChannel::for_all_nodes(&self.target),
+            ..self.fork_with_same_connections()
+        }
+    }
+
+    /// Creates a second session like [`Session::fork`], but one that shares this session's connections.
+    pub(super) fn fork_with_same_connections(&mut self) -> Self {
         let mut rng = StdRng::seed_from_u64(self.rng.next_u64());
         let node_index = rng.random_range(0..self.channels.len());
         Self {
@@ -150,7 +158,7 @@ impl Session {
             target: self.target.clone(),
             last_revision: self.last_revision,
             cluster_id: self.cluster_id.clone(),
-            channels: NodeChannel::for_all_nodes(&self.target),
+            channels: self.channels.clone(),
             node_index,
             mark_count: 0,
         }
@@ -292,13 +300,17 @@ impl Session {
     pub(super) async fn attempt(&mut self, call: &mut LogicalCall) -> Answer {
         let timeout = self.random_timeout();
         let answer = self.send(call, timeout).await;
-        self.choose_next_node(&answer);
-        if matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. }) {
-            // Back off, to avoid flooding an unavailable cluster.
+        self.finish_attempt(has_failed(&answer)).await;
+        answer
+    }
+
+    /// Chooses the node for the next call. Backs off after a failure, to avoid flooding an unavailable cluster.
+    pub(super) async fn finish_attempt(&mut self, has_failed: bool) {
+        self.choose_next_node(has_failed);
+        if has_failed {
             let pause = self.rng.random_range(RETRY_BACKOFF);
             self.sleep(pause).await;
         }
-        answer
     }
 
     async fn send(&mut self, call: &mut LogicalCall, timeout: Duration) -> Answer {
@@ -345,7 +357,7 @@ impl Session {
                 Answer::Unknown { .. } => true,
             };
             if !is_retryable || !self.is_running() || Instant::now() >= until {
-                self.choose_next_node(&answer);
+                self.choose_next_node(has_failed(&answer));
                 return answer;
             }
             failed += 1;
@@ -393,8 +405,7 @@ impl Session {
     }
 
     /// Chooses the node for the next call.
-    fn choose_next_node(&mut self, answer: &Answer) {
-        let has_failed = matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. });
+    fn choose_next_node(&mut self, has_failed: bool) {
         if has_failed && self.rng.random_bool(0.8) {
             self.switch_node();
         }
@@ -450,6 +461,10 @@ impl Drop for PendingAttempt {
             self.recorder.record(Event::Call(call));
         }
     }
+}
+
+fn has_failed(answer: &Answer) -> bool {
+    matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. })
 }
 
 /// Returns the first record in a response, if any.

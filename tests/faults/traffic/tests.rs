@@ -90,7 +90,7 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     };
     let (target, stop) = (target(cluster), CancellationToken::new());
     let mut clients = JoinSet::new();
-    for (number, kind) in (1..).zip(ClientKind::mix(14)) {
+    for (number, kind) in (1..).zip(ClientKind::mix(16)) {
         let (target, options, recorder, stop) = (target.clone(), options.clone(), recorder.clone(), stop.clone());
         clients.spawn(run_client(kind, number, target, options, recorder, stop));
     }

@@ -15,8 +15,12 @@ fn histories_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("histories")
 }
 
+pub(super) fn read_fixture(name: &str, kind: &str) -> History {
+    History::read(&histories_dir().join(format!("{name}.{kind}.jsonl"))).unwrap()
+}
+
 fn check_fixture(name: &str, kind: &str) -> (Vec<&'static str>, String) {
-    let history = History::read(&histories_dir().join(format!("{name}.{kind}.jsonl"))).unwrap();
+    let history = read_fixture(name, kind);
     let mut options = CheckOptions::default();
     if name == "coverage" {
         options.coverage = RequiredCoverage {
@@ -58,7 +62,7 @@ fn every_checker_is_exercised_by_its_histories() {
     assert_eq!(actual, expected.collect());
     for name in CHECKERS {
         for kind in kinds {
-            let history = History::read(&histories_dir().join(format!("{name}.{kind}.jsonl"))).unwrap();
+            let history = read_fixture(name, kind);
             let report = check(&history, &CheckOptions::default());
             let checked = report.checked.iter().find(|(checker, _)| *checker == name);
             assert!(checked.is_some_and(|(_, count)| *count > 0), "{name}.{kind}: {report}");

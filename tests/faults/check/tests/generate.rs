@@ -174,7 +174,7 @@ impl Generator {
             renewals,
             commands: write.map(|call| call.request.clone()).into_iter().collect(),
             request_ids: write.and_then(|call| call.request_id.clone()).into_iter().collect(),
-            encoded: None,
+            ..Entry::default()
         };
         let applied = self.model.apply(&decode_entry(&entry).unwrap());
         self.append_to_logs(&Payload::Entry(entry));

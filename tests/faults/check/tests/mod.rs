@@ -2,5 +2,6 @@
 
 mod fixtures;
 mod generate;
+mod keys;
 mod mutations;
 mod timing;

@@ -1,0 +1,147 @@
+//! Checks keys, and the locks and queues that clients build from them.
+//!
+//! - K1: a write that changed a key is in the log exactly once. The log contains no transaction that was reported as
+//!   not applied, or that no client sent.
+//! - K2: every response equals the reply of the reference model at the response's revision.
+//! - K3: the revisions of the calls are consistent with their real-time order, and with that of all other calls.
+//!
+//! `watches` checks K4, `locks` K5 and K6, and `queues` K7 and K8. The availability and the latency of calls on keys
+//! aren't checked.
+
+mod coverage;
+mod locks;
+mod queues;
+mod watches;
+
+use std::collections::BTreeMap;
+
+use super::{CheckInput, Findings};
+use crate::{
+    description::Description,
+    history::keys::{KeyAnswer, KeyCall, KeyRejection, Txn},
+    replay::{EventKind, Position},
+};
+
+pub use coverage::KeyCoverage;
+
+/// A call whose comparisons were evaluated, according to its response or else to the log.
+struct Executed<'a> {
+    call: &'a KeyCall,
+    /// The revision after the call.
+    revision: i64,
+    /// True if all comparisons held.
+    succeeded: bool,
+}
+
+/// A transaction in the log.
+#[derive(Clone, Copy)]
+struct Logged {
+    position: Position,
+    /// True if all comparisons held, or the reason for the rejection.
+    result: Result<bool, KeyRejection>,
+}
+
+/// Runs K1 to K8, and returns the coverage of the calls on keys.
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) -> KeyCoverage {
+    let mut unmatched = logged_transactions(input, findings);
+    let mut executed = Vec::new();
+    for call in &input.history.key_calls {
+        let logged = call.txn.logged().and_then(|txn| unmatched.remove(&txn));
+        check_response(input, call, logged, findings);
+        check_order(input, call, logged, findings);
+        let outcome = match (&call.answer, logged) {
+            (KeyAnswer::Done { revision, reply }, _) => Some((*revision, reply.succeeded)),
+            (_, Some(Logged { position, result })) => {
+                result.ok().map(|held| (input.replay.revision_at(position), held))
+            }
+            (_, None) => None,
+        };
+        executed.extend(outcome.map(|(revision, succeeded)| Executed {
+            call,
+            revision,
+            succeeded,
+        }));
+    }
+    if !input.history.truncated {
+        for logged in unmatched.values() {
+            let description = Description::new("the log contains a transaction that no client sent");
+            findings.add_violation("K1", description.event(input.replay, logged.position));
+        }
+    }
+    // A write precedes the reads at its revision.
+    executed.sort_by_key(|it| (it.revision, it.call.txn.logged().is_none()));
+    watches::check(input, findings);
+    locks::check(input, &executed, findings);
+    queues::check(input, &executed, findings);
+    KeyCoverage::measure(input, &executed)
+}
+
+/// Returns the transactions in the log by their contents, and reports those that occur twice.
+fn logged_transactions<'a>(input: &CheckInput<'a>, findings: &mut Findings<'_>) -> BTreeMap<&'a Txn, Logged> {
+    let mut transactions = BTreeMap::new();
+    for (position, event) in (1..).zip(&input.replay.events) {
+        let EventKind::Txn { txn, result } = &event.kind else {
+            continue;
+        };
+        let result = *result;
+        let first = transactions.entry(&**txn).or_insert(Logged { position, result });
+        if first.position != position {
+            let description = Description::new("a transaction that was sent once is in the log twice");
+            let description = description.event(input.replay, first.position);
+            findings.add_violation("K1", description.event(input.replay, position));
+        }
+    }
+    transactions
+}
+
+/// Checks K1 and K2 for one call.
+fn check_response(input: &CheckInput<'_>, call: &KeyCall, logged: Option<Logged>, findings: &mut Findings<'_>) {
+    let is_write = call.txn.logged().is_some();
+    findings.count_checked("K1", usize::from(is_write));
+    findings.count_checked("K2", usize::from(matches!(call.answer, KeyAnswer::Done { .. })));
+    let replay = input.replay;
+    let (checker, headline) = match (&call.answer, logged) {
+        (KeyAnswer::Failed(_), Some(_)) => ("K1", "a write was reported as not applied, but it is in the log".into()),
+        (KeyAnswer::Done { .. }, None) if is_write => ("K1", "an acknowledged write is missing from the log".into()),
+        (KeyAnswer::Rejected(reason), _) if logged.is_none_or(|it| it.result != Err(*reason)) => {
+            ("K2", "a write was rejected, but not in the log".into())
+        }
+        (KeyAnswer::Done { revision, .. }, Some(Logged { position, result }))
+            if result.is_err() || *revision != replay.revision_at(position) =>
+        {
+            ("K2", "the response to a write does not match the log".into())
+        }
+        (KeyAnswer::Done { revision, reply }, _) => {
+            let before = logged.map_or(*revision, |it| replay.revision_at(it.position - 1));
+            let expected = replay.keys.reply_at(&call.txn, before, call.with_previous);
+            if *reply == expected {
+                return;
+            }
+            ("K2", format!("a response differs from the model's: {expected:?}"))
+        }
+        _ => return,
+    };
+    let description = Description::new(headline).key_call(call);
+    findings.add_violation(checker, description.event(replay, logged.map_or(0, |it| it.position)));
+}
+
+/// Checks that a call took effect after everything that clients had observed when it was sent (K3).
+fn check_order(input: &CheckInput<'_>, call: &KeyCall, logged: Option<Logged>, findings: &mut Findings<'_>) {
+    // The last position that may have been observed before the call took effect.
+    let preceding = match (&call.answer, logged) {
+        (_, Some(logged)) => logged.position - 1,
+        (KeyAnswer::Done { revision, .. }, None) => input.replay.last_position_at(*revision),
+        (_, None) => return,
+    };
+    findings.count_checked("K3", 1);
+    if let Some((floor, observer)) = input.order.observed_before(call.sent)
+        && floor > preceding
+    {
+        let description = Description::new(format!(
+            "a call on keys ran at revision {}, but a later part of the log had been observed before it was sent",
+            input.replay.revision_at(preceding)
+        ));
+        let description = description.key_call(call).event(input.replay, floor);
+        findings.add_violation("K3", observer.describe(input.history, description));
+    }
+}

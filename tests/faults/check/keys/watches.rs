@@ -1,0 +1,59 @@
+//! Checks K4: a watch of keys delivers exactly the changes in its range, in order and without splitting a revision.
+//! Its position never moves backwards, because a client that resumed from there would get changes twice.
+//!
+//! A client resumes after the revision of its last response, so checking each stream also checks the resumed watch. A
+//! stream that stops delivering anything isn't detected.
+
+use super::super::{CheckInput, Findings};
+use crate::{
+    description::{Description, format_time},
+    history::keys::{KeyChange, KeyWatch, KeyWatchResponse},
+};
+
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    for watch in &input.history.key_watches {
+        let mut position = watch.start_revision - 1;
+        for response in &watch.responses {
+            findings.count_checked("K4", 1);
+            if let Some(problem) = find_problem(input, watch, position, response) {
+                let description = Description::new(format!(
+                    "at {}, the watch of client {} on {} for {:?} from revision {} {problem}",
+                    format_time(response.at),
+                    watch.client,
+                    watch.node,
+                    watch.range,
+                    watch.start_revision,
+                ));
+                findings.add_violation("K4", description.line(format!("received: {response:?}")));
+                break;
+            }
+            position = response.revision;
+        }
+    }
+}
+
+/// Describes what is wrong with a response to a watch that has received all changes through `position`.
+fn find_problem(
+    input: &CheckInput<'_>,
+    watch: &KeyWatch,
+    position: i64,
+    response: &KeyWatchResponse,
+) -> Option<String> {
+    if response.revision < position {
+        return Some(format!("moved back from revision {position}"));
+    }
+    if !response.changes.is_sorted_by_key(|change| change.revision) {
+        return Some("received changes out of order".to_owned());
+    }
+    // The API doesn't define an order within a revision.
+    let mut received: Vec<&KeyChange> = response.changes.iter().collect();
+    received.sort_by_key(|change| (change.revision, &change.key));
+    let changes = input.replay.keys.changes(position + 1, response.revision).iter();
+    let expected: Vec<&KeyChange> = changes.filter(|change| watch.range.contains(&change.key)).collect();
+    let at = (0..received.len().max(expected.len())).find(|at| received.get(*at) != expected.get(*at))?;
+    Some(format!(
+        "received {:?} instead of {:?}",
+        received.get(at),
+        expected.get(at)
+    ))
+}

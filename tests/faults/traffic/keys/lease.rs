@@ -1,0 +1,130 @@
+//! A lease that is granted, renewed and revoked through etcd's API. The calls are recorded like those of Roster's own
+//! API, so that the checkers of leases cover them. They have no recorded node, because the node adds a request id that
+//! the client doesn't know, and may retry.
+
+use std::time::Duration;
+
+use rand::Rng as _;
+use roster::wire::etcd::{self, lease_client::LeaseClient};
+use tonic::{Status, transport::Channel};
+
+use super::{
+    super::{
+        send::{into_message, with_timeout},
+        session::Session,
+    },
+    send::{classify, revision_of, within},
+    wire::convert_lease,
+};
+use crate::history::{Answer, RenewOutcome, RenewResult, Reply, Request, RunNanos};
+
+/// The TTL in seconds, which is etcd's unit.
+const TTL_S: std::ops::RangeInclusive<u64> = 1..=2;
+/// The additional length of a pause that outlasts the lease. It lets another client take over in the meantime.
+const PAUSE_BEYOND_TTL: std::ops::Range<Duration> = Duration::ZERO..Duration::from_millis(1_500);
+
+/// A lease that has been granted.
+pub(super) struct EtcdLease {
+    pub(super) id: i64,
+    pub(super) ttl_ms: u64,
+    /// The time at which the last acknowledged renewal was sent.
+    renewed: RunNanos,
+}
+
+impl EtcdLease {
+    /// Makes one attempt to grant a lease.
+    pub(super) async fn grant(session: &mut Session) -> Option<Self> {
+        let (id, ttl_s) = (session.next_lease_id(), session.rng.random_range(TTL_S));
+        let (ttl_ms, renewed) = (ttl_s * 1_000, session.recorder.now());
+        let grant = move |mut client: LeaseClient<Channel>, timeout| async move {
+            let (ttl, id) = (ttl_s.cast_signed(), convert_lease(id));
+            let request = with_timeout(etcd::LeaseGrantRequest { ttl, id }, timeout);
+            let response = into_message(client.lease_grant(request)).await?;
+            let (lease, ttl_ms) = (convert_lease(response.id), response.ttl.cast_unsigned() * 1_000);
+            Ok((response.header, Reply::Lease { lease, ttl_ms }))
+        };
+        call(session, Request::Grant { lease: id, ttl_ms }, grant).await?;
+        Some(Self { id, ttl_ms, renewed })
+    }
+
+    /// Returns the time until which the lease is guaranteed to exist.
+    pub(super) fn valid_until(&self) -> RunNanos {
+        self.renewed + self.ttl_ms * 1_000_000
+    }
+
+    /// Renews the lease if a third of its TTL has passed. Returns false if the lease may have expired.
+    pub(super) async fn keep_alive(&mut self, session: &mut Session) -> bool {
+        let (lease, sent) = (self.id, session.recorder.now());
+        if sent - self.renewed < self.ttl_ms * 1_000_000 / 3 {
+            return true;
+        }
+        let renew = move |mut client: LeaseClient<Channel>, _| async move {
+            let id = convert_lease(lease);
+            let requests = tokio_stream::once(etcd::LeaseKeepAliveRequest { id });
+            let mut responses = into_message(client.lease_keep_alive(requests)).await?;
+            let response = responses.message().await?;
+            let response = response.ok_or_else(|| Status::unknown("the stream ended without a response"))?;
+            let result = RenewResult {
+                lease: convert_lease(response.id),
+                outcome: match response.ttl {
+                    0 => RenewOutcome::NotFound,
+                    _ => RenewOutcome::Renewed,
+                },
+                instances: 0,
+                stale: None,
+            };
+            Ok((response.header, Reply::Renewed(vec![result])))
+        };
+        let (leases, stream) = (vec![lease], true);
+        if let Some(Reply::Renewed(results)) = call(session, Request::Renew { leases, stream }, renew).await
+            && results[0].outcome == RenewOutcome::Renewed
+        {
+            self.renewed = sent;
+        }
+        session.recorder.now() < self.valid_until()
+    }
+
+    /// Sleeps without renewals for longer than the TTL, like a process that is stopped or swapped out.
+    pub(super) async fn pause_beyond_ttl(&self, session: &mut Session) {
+        let beyond = session.rng.random_range(PAUSE_BEYOND_TTL);
+        session.sleep(Duration::from_millis(self.ttl_ms) + beyond).await;
+    }
+
+    /// Makes one attempt to revoke the lease, unless it may have expired.
+    pub(super) async fn revoke(self, session: &mut Session) {
+        let id = convert_lease(self.id);
+        let revoke = move |mut client: LeaseClient<Channel>, timeout| async move {
+            let request = with_timeout(etcd::LeaseRevokeRequest { id }, timeout);
+            let response = into_message(client.lease_revoke(request)).await?;
+            Ok((response.header, Reply::Removed { existed: true }))
+        };
+        if session.recorder.now() < self.valid_until() {
+            call(session, Request::Revoke { lease: self.id }, revoke).await;
+        }
+    }
+}
+
+/// Runs `rpc` once and records it as `request`. Returns the reply if the call succeeded.
+async fn call<F>(
+    session: &mut Session,
+    request: Request,
+    rpc: impl FnOnce(LeaseClient<Channel>, Duration) -> F,
+) -> Option<Reply>
+where
+    F: Future<Output = Result<(Option<etcd::ResponseHeader>, Reply), Status>>,
+{
+    let (client, timeout) = (LeaseClient::new(session.node().1), session.random_timeout());
+    let mut call = session.new_call(request);
+    let pending = session.begin_attempt(&mut call, None);
+    let result = within(timeout, rpc(client, timeout)).await;
+    pending.end(match &result {
+        Ok((header, reply)) => Answer::Done {
+            revision: revision_of(*header),
+            term: header.map_or(0, |header| header.raft_term.cast_signed()),
+            reply: reply.clone(),
+        },
+        Err(status) => classify(status),
+    });
+    session.finish_attempt(result.is_err()).await;
+    result.ok().map(|(_, reply)| reply)
+}

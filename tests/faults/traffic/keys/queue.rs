@@ -1,0 +1,101 @@
+//! A task that adds items to a queue, claims them and completes them. After a claim, it sometimes dies, or pauses for
+//! longer than its lease lasts and then tries to complete the item.
+
+use rand::Rng as _;
+
+use super::{super::session::Session, created_at, lease::EtcdLease, send::call, think, unique_value};
+use crate::history::keys::{Compare, KeyAnswer, KeyRange, Operation, Purpose, Relation, Txn};
+
+/// The common prefix of the items and their claims.
+const DIRECTORY: &str = "queue";
+/// The key that each completion writes.
+const LAST_RESULT: &str = "results/last";
+/// The end of the key of a claim.
+const OWNER: &str = "/owner";
+/// The task adds an item if fewer than this many are unclaimed.
+const UNCLAIMED_MIN: usize = 2;
+
+/// Runs the task until the client is stopped.
+pub(super) async fn run(mut session: Session) {
+    while session.is_running() {
+        think(&mut session).await;
+        let Some(mut lease) = EtcdLease::grant(&mut session).await else {
+            continue;
+        };
+        while session.is_running() && lease.keep_alive(&mut session).await && work(&mut session, &lease).await {
+            think(&mut session).await;
+        }
+    }
+}
+
+/// Handles at most one item. Returns false if the worker abandons its lease.
+async fn work(session: &mut Session, lease: &EtcdLease) -> bool {
+    let Some(unclaimed) = list_unclaimed(session).await else {
+        return true;
+    };
+    if unclaimed.len() < UNCLAIMED_MIN {
+        // This put is never retried, because a retry could add the item again after its completion.
+        let value = unique_value(session);
+        let item = format!("{DIRECTORY}/{value}");
+        let put = Txn::single(Operation::put(&item, value, 0));
+        call(session, put, Some(Purpose::Enqueue(item))).await;
+    }
+    let Some(item) = unclaimed.first() else { return true };
+    let token = match claim(session, item, lease).await {
+        KeyAnswer::Done { revision, reply } if reply.succeeded => revision,
+        KeyAnswer::Done { .. } | KeyAnswer::Failed(_) => return true,
+        // The end of the lease releases a claim that the worker doesn't know of.
+        KeyAnswer::Rejected(_) | KeyAnswer::Unknown(_) => return false,
+    };
+    match session.rng.random_range(0..10) {
+        0 => return false,
+        1 => lease.pause_beyond_ttl(session).await,
+        _ => think(session).await,
+    }
+    // A second completion must fail if the first one was applied, whether or not the worker knows that.
+    let is_done = complete(session, item, token).await;
+    if !is_done || session.rng.random_bool(0.1) {
+        return complete(session, item, token).await;
+    }
+    true
+}
+
+async fn list_unclaimed(session: &mut Session) -> Option<Vec<String>> {
+    let list = Txn::single(Operation::get(KeyRange::directory(DIRECTORY)));
+    let KeyAnswer::Done { reply, .. } = call(session, list, Some(Purpose::ListQueue)).await else {
+        return None;
+    };
+    let keys: Vec<String> = reply.pairs().map(|pair| pair.key.clone()).collect();
+    let is_unclaimed = |key: &&String| !key.ends_with(OWNER) && !keys.contains(&format!("{key}{OWNER}"));
+    Some(keys.iter().filter(is_unclaimed).cloned().collect())
+}
+
+async fn claim(session: &mut Session, item: &str, lease: &EtcdLease) -> KeyAnswer {
+    let owner = format!("{item}{OWNER}");
+    let exists = Compare {
+        relation: Relation::Greater,
+        ..created_at(item, 0)
+    };
+    let txn = Txn {
+        compares: vec![exists, created_at(&owner, 0)],
+        success: vec![Operation::put(&owner, unique_value(session), lease.id)],
+        failure: Vec::new(),
+    };
+    call(session, txn, Some(Purpose::Claim(item.to_owned()))).await
+}
+
+/// Completes an item if the claim that was created at `token` still exists. Returns true if the outcome is known.
+async fn complete(session: &mut Session, item: &str, token: i64) -> bool {
+    let owner = format!("{item}{OWNER}");
+    let txn = Txn {
+        compares: vec![created_at(&owner, token)],
+        success: vec![
+            Operation::Delete(KeyRange::key(item)),
+            Operation::Delete(KeyRange::key(&owner)),
+            Operation::put(LAST_RESULT, unique_value(session), 0),
+        ],
+        failure: Vec::new(),
+    };
+    let answer = call(session, txn, Some(Purpose::Complete(item.to_owned()))).await;
+    matches!(answer, KeyAnswer::Done { .. })
+}
