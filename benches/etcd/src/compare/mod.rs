@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::{
     cluster::{Cluster, System},
-    workloads::{Baseline, WORKLOADS, WorkloadSpec},
+    workloads::{Baseline, KEYS_OPTION, WORKLOADS, WorkloadSpec},
 };
 use crate::error::{Error, ResultExt as _};
 
@@ -41,7 +41,7 @@ pub(crate) struct CompareArgs {
     /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Run only these workloads
+    /// Run only these workloads; a name may end with `*`
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Run only Roster
@@ -58,7 +58,7 @@ type Results = BTreeMap<(&'static str, &'static str), Vec<Value>>;
 impl CompareArgs {
     pub(crate) async fn run(self) -> Result<(), Error> {
         for id in &self.only {
-            if !WORKLOADS.iter().any(|workload| workload.id == id) {
+            if !WORKLOADS.iter().any(|workload| workload.matches(id)) {
                 let known: Vec<&str> = WORKLOADS.iter().map(|workload| workload.id).collect();
                 return Err(Error(format!(
                     "--only: unknown workload {id}: expected {}",
@@ -80,7 +80,7 @@ impl CompareArgs {
     }
 
     fn is_selected(&self, workload: &WorkloadSpec) -> bool {
-        self.only.is_empty() || self.only.iter().any(|id| id == workload.id)
+        self.only.is_empty() || self.only.iter().any(|id| workload.matches(id))
     }
 
     /// Runs each workload, alternating between Roster and etcd so that changes in machine performance over time affect
@@ -139,12 +139,12 @@ impl CompareArgs {
     async fn run_load_generator(&self, system: System, cluster: &Cluster, arguments: &[&str]) -> Result<Value, Error> {
         let current_exe = std::env::current_exe()?;
         let mut command = match system {
-            System::Roster => {
+            System::Roster if !arguments.contains(&KEYS_OPTION) => {
                 let mut command = tokio::process::Command::new(&self.roster);
                 command.args(["bench", "-o", "json"]);
                 command
             }
-            System::Etcd => {
+            System::Roster | System::Etcd => {
                 let mut command = tokio::process::Command::new(&current_exe);
                 command.arg("etcd");
                 command

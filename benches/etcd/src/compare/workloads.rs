@@ -12,6 +12,13 @@ pub(super) struct WorkloadSpec {
     pub(super) metrics: &'static [Metric],
 }
 
+impl WorkloadSpec {
+    /// Returns true if `pattern` is the id, or its beginning followed by `*`.
+    pub(super) fn matches(&self, pattern: &str) -> bool {
+        (pattern.strip_suffix('*')).map_or(self.id == pattern, |prefix| self.id.starts_with(prefix))
+    }
+}
+
 /// The result to compare Roster against.
 pub(super) enum Baseline {
     /// The same workload on etcd.
@@ -86,6 +93,37 @@ const fn cpu(target: Target) -> Metric {
 /// Targets relative to the baseline: at most one third and at most one sixth of its value.
 const AT_MOST_ONE_THIRD: Target = Target::MaxRatio(0.334);
 const AT_MOST_ONE_SIXTH: Target = Target::MaxRatio(0.167);
+
+/// The option that makes a workload use plain keys. Such a workload calls both systems with the same etcd client.
+pub(super) const KEYS_OPTION: &str = "--keys";
+
+const KEY_METRICS: &[Metric] = &[rate(Target::None), p99(Target::None), cpu(Target::None)];
+
+/// Describes a workload on plain keys. The last of its arguments takes the number of callers.
+macro_rules! keys {
+    ($name:literal, $callers:literal, $description:literal, $write:literal, [$($argument:literal),*]) => {
+        WorkloadSpec {
+            id: concat!("keys-", $name, "-", $callers),
+            description: concat!("keys: ", $description, ": ", $callers),
+            arguments: &[$($argument,)* $callers, KEYS_OPTION, $write],
+            baseline: Baseline::Etcd,
+            metrics: KEY_METRICS,
+        }
+    };
+    (put, $callers:literal) => {
+        keys!("put", $callers, "put; clients", "put", ["watch", "--watchers", "0", "--writers"])
+    };
+    (get, $callers:literal) => {
+        keys!("get", $callers, "linearizable get; clients", "put", ["list", "--instances", "1", "--clients"])
+    };
+    (watch, $callers:literal) => {
+        keys!("watch", $callers, "deliveries of the puts of 16 clients; watchers", "put", ["watch", "--watchers"])
+    };
+    (txn, $callers:literal) => {
+        keys!("txn", $callers, "compare-and-swap; clients", "compare-and-swap",
+            ["watch", "--watchers", "0", "--writers"])
+    };
+}
 
 /// All workloads, in execution order.
 pub(super) const WORKLOADS: &[WorkloadSpec] = &[
@@ -388,4 +426,16 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
             target: Target::MinRatio(0.8),
         }],
     },
+    keys!(put, "1"),
+    keys!(put, "16"),
+    keys!(put, "128"),
+    keys!(get, "1"),
+    keys!(get, "16"),
+    keys!(get, "128"),
+    keys!(watch, "1"),
+    keys!(watch, "16"),
+    keys!(watch, "128"),
+    keys!(txn, "1"),
+    keys!(txn, "16"),
+    keys!(txn, "128"),
 ];

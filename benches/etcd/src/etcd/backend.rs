@@ -14,7 +14,7 @@ use roster_client::{Endpoint, Endpoints};
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
 
-use super::{connection::EtcdConnection, error::with_timeout, keepalive::Renewal};
+use super::{connection::EtcdConnection, error::with_timeout, keepalive::Renewal, plain_keys::PlainKeys};
 
 /// The timeout for setup calls.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,21 +25,23 @@ pub(super) struct Etcd {
     endpoints: Endpoints,
     /// The connection for setup calls, which all go to the first node.
     setup_connection: EtcdConnection,
+    plain_keys: Option<PlainKeys>,
 }
 
 impl Etcd {
-    pub(super) async fn new(endpoints: Endpoints) -> Result<Self, Failure> {
+    pub(super) async fn new(endpoints: Endpoints, plain_keys: Option<PlainKeys>) -> Result<Self, Failure> {
         let setup_connection = connect(&endpoints.as_slice()[0]).await?;
         Ok(Self {
             endpoints,
             setup_connection,
+            plain_keys,
         })
     }
 }
 
 async fn connect(endpoint: &Endpoint) -> Result<EtcdConnection, Failure> {
     let uri = transport_endpoint(endpoint).map_err(|error| Failure::Usage(format!("--endpoints: {error}")))?;
-    EtcdConnection::new(uri.connect_lazy(), SETUP_TIMEOUT).await
+    EtcdConnection::new(uri.connect_lazy(), SETUP_TIMEOUT, None).await
 }
 
 impl Backend for Etcd {
@@ -62,7 +64,7 @@ impl Backend for Etcd {
     }
 
     async fn connection(&self, channel: Channel, timeout: Duration) -> Result<EtcdConnection, Failure> {
-        EtcdConnection::new(channel, timeout).await
+        EtcdConnection::new(channel, timeout, self.plain_keys.clone()).await
     }
 
     async fn grant(&self, ttl: Duration) -> Result<i64, Failure> {

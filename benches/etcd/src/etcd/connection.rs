@@ -15,7 +15,9 @@ use tonic::transport::Channel;
 use super::{
     error::{client_error, with_timeout},
     keepalive::{self, Renewal},
-    keys, watch,
+    keys,
+    plain_keys::PlainKeys,
+    watch,
 };
 
 /// A connection to an etcd node. Renewals use the gRPC channel directly, and all other calls use the `etcd-client`
@@ -26,6 +28,7 @@ pub(super) struct EtcdConnection {
     channel: Channel,
     timeout: Duration,
     renewals: RenewalStream,
+    plain_keys: Option<PlainKeys>,
 }
 
 /// A keep-alive stream that renews one lease at a time. The stream is opened on first use and reused until it fails.
@@ -40,13 +43,18 @@ impl Clone for RenewalStream {
 }
 
 impl EtcdConnection {
-    pub(super) async fn new(channel: Channel, timeout: Duration) -> Result<Self, Failure> {
+    pub(super) async fn new(
+        channel: Channel,
+        timeout: Duration,
+        plain_keys: Option<PlainKeys>,
+    ) -> Result<Self, Failure> {
         let client = Client::from_channel(etcd_client::Channel::Tonic(channel.clone()), None).await;
         Ok(Self {
             client: client.map_err(|error| client_error(error).into_failure("connect"))?,
             channel,
             timeout,
             renewals: RenewalStream::default(),
+            plain_keys,
         })
     }
 
@@ -81,6 +89,10 @@ impl Connection for EtcdConnection {
     }
 
     async fn register(&mut self, (key, value, lease): Self::Registration) -> Result<i64, CallError> {
+        if let Some(plain_keys) = &mut self.plain_keys {
+            plain_keys.write(&mut self.client, self.timeout, key, value).await?;
+            return Ok(0);
+        }
         let lease_id = match lease {
             Lease::Dedicated(ttl) => self.grant(ttl).await?,
             Lease::Shared(lease_id) => lease_id,
@@ -102,13 +114,16 @@ impl Connection for EtcdConnection {
     }
 
     async fn list(&mut self, query: &ListQuery) -> Result<usize, CallError> {
-        let mut options = GetOptions::new().with_prefix();
+        let (key, mut options) = match self.plain_keys {
+            Some(_) => (keys::instance_key(&query.service, 0), GetOptions::new()),
+            None => (keys::service_prefix(&query.service), GetOptions::new().with_prefix()),
+        };
         // etcd has no equivalent of `min_revision`. If the query sets one, fall back to a linearizable read, which sees
         // all acknowledged writes.
         if query.stale && query.min_revision == 0 {
             options = options.with_serializable();
         }
-        let get = self.client.get(keys::service_prefix(&query.service), Some(options));
+        let get = self.client.get(key, Some(options));
         Ok(with_timeout(self.timeout, get).await?.kvs().len())
     }
 

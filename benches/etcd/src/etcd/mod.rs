@@ -3,12 +3,15 @@
 //! The workloads use etcd the way a typical service registry does. Registering an instance grants a lease and puts a
 //! key with that lease. Listing and watching a service operate on a key prefix. Calls go through the `etcd-client`
 //! crate. Renewals are the exception, because that crate can't renew multiple leases on one stream.
+//!
+//! With `--keys`, the workloads use plain keys instead. Roster serves etcd's API too, so the same code measures both.
 
 mod backend;
 mod connection;
 mod error;
 mod keepalive;
 mod keys;
+mod plain_keys;
 mod watch;
 
 use clap::Args;
@@ -17,6 +20,7 @@ use roster_bench::{Console, Session, Workload, measure::Report};
 use roster_client::Endpoints;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::plain_keys::{KeyWrite, PlainKeys};
 use crate::error::Error;
 
 /// Runs a workload against an etcd cluster, and prints the same JSON object as `roster bench -o json`
@@ -27,6 +31,9 @@ pub(crate) struct EtcdArgs {
     /// Client addresses of the nodes
     #[arg(long, global = true)]
     endpoints: Option<Endpoints>,
+    /// Write keys without a lease in this way, and read one key instead of a prefix
+    #[arg(long, global = true, value_enum, value_name = "WRITE")]
+    keys: Option<KeyWrite>,
 }
 
 impl EtcdArgs {
@@ -40,7 +47,7 @@ impl EtcdArgs {
             interrupts.push(stream::poll_fn(move |context| signal.poll_recv(context)));
         }
         let session = Session {
-            backend: backend::Etcd::new(endpoints).await?,
+            backend: backend::Etcd::new(endpoints, self.keys.map(PlainKeys::new)).await?,
             timeout: None,
             console: &mut JsonConsole,
             interrupts: interrupts.boxed(),
