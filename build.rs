@@ -3,10 +3,15 @@
 //!
 //! The public API's message types are in the `roster-api` crate. This script generates:
 //! 1. the server stubs for the public API, whose most frequent responses carry pre-encoded records (`wire::raw`);
-//! 2. the internal message types for log entries, snapshots and peer communication;
+//! 2. the message types that only the HTTP API has, and the internal ones for the log, snapshots and peers;
 //! 3. the messages and the stubs of xDS and of etcd's API.
 
-use std::{env, error::Error, fs, path::PathBuf};
+use std::{
+    env,
+    error::Error,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use prost::Message as _;
 
@@ -19,6 +24,21 @@ const RAW_RESPONSES: [&str; 5] = [
     "RenewResponse",
 ];
 
+/// Generates the messages that only the HTTP API has, and its descriptors, with the comments for the OpenAPI document.
+fn generate_http_messages(dir: &Path) -> Result<(), Box<dyn Error>> {
+    fs::create_dir_all(dir)?;
+    let files = protox::compile(["roster/v1/roster.proto", "roster/http/keys.proto"], ["proto"])?;
+    fs::write(dir.join("descriptors.bin"), files.encode_to_vec())?;
+    tonic_prost_build::configure()
+        .build_client(false)
+        .build_server(false)
+        .out_dir(dir)
+        .extern_path(".google.rpc.Status", "::tonic_types::Status")
+        .extern_path(".roster.v1", "crate::wire::v1")
+        .compile_fds(files)?;
+    Ok(())
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     println!("cargo:rerun-if-changed=build.rs");
@@ -28,8 +48,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::create_dir_all(&internal_dir)?;
 
     let public = protox::compile(["roster/v1/roster.proto"], ["proto"])?;
-    // The OpenAPI document also needs the comments.
-    fs::write(out.join("roster_v1_with_comments.bin"), public.encode_to_vec())?;
     let mut reflection_set = public.clone();
     for file in &mut reflection_set.file {
         file.source_code_info = None;
@@ -49,6 +67,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     server
         .extern_path(".roster.v1", "crate::wire::v1")
         .compile_fds(public)?;
+
+    generate_http_messages(&out.join("http"))?;
 
     let internal = protox::compile(
         [

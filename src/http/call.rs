@@ -9,8 +9,10 @@ use super::{
     error::{Error, Result},
     grpc,
     params::{self, Query},
+    routes::Action,
 };
 use crate::{
+    mount::Mounts,
     quota::Quota,
     service::Api,
     wire::{
@@ -25,8 +27,8 @@ pub(super) const REQUEST_ID_HEADER: &str = "Idempotency-Key";
 pub(super) struct Call {
     pub(super) api: Api,
     pub(super) event_streams: Quota,
-    /// The gRPC method behind the URL, such as `Registry/List`.
-    pub(super) rpc: &'static str,
+    pub(super) mounts: Mounts,
+    pub(super) action: &'static Action,
     /// The values of the placeholders in the URL's path, in order.
     pub(super) path_values: Vec<String>,
     pub(super) query: Query,
@@ -37,8 +39,8 @@ pub(super) struct Call {
 impl Call {
     /// Calls the URL's gRPC method, and returns its response as JSON.
     pub(super) async fn respond(&self, request: &impl Message) -> Result<Response> {
-        let response = grpc::call_encoded(&self.api, self.rpc, request.encode_to_vec().into(), None).await?;
-        let json = grpc::to_json(grpc::method(self.rpc).output(), response).await?;
+        let response = grpc::call_encoded(&self.api, self.action.rpc, request.encode_to_vec().into(), None).await?;
+        let json = grpc::to_json(grpc::method(self.action.rpc).output(), response).await?;
         Ok(grpc::json_response(json))
     }
 

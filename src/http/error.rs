@@ -62,6 +62,10 @@ impl Error {
         Self { http_status, ..self }
     }
 
+    pub(super) fn into_status(self) -> Status {
+        self.status
+    }
+
     pub(super) fn detail(&self) -> Option<ApiError> {
         ApiError::from_status(&self.status)
     }

@@ -1,6 +1,6 @@
 //! Serves lists as streams of server-sent events. Each event is one message of the corresponding watch.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, slice};
 
 use axum::{
     body::Body,
@@ -74,8 +74,8 @@ async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
         let message = format!("this node has reached its limit of {limit} event streams; try another node");
         ApiError::new(Reason::TooManyWatches, message).into_status()
     })?;
-    let messages = grpc::open_stream(&call.api, call.rpc, request).await?;
-    let descriptor = grpc::method(call.rpc).output();
+    let messages = grpc::open_stream(&call.api, call.action.rpc, slice::from_ref(request)).await?;
+    let descriptor = grpc::method(call.action.rpc).output();
     let events = stream::unfold(Some((messages, permit)), move |state| {
         let descriptor = descriptor.clone();
         async move {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
+use futures_util::stream;
 use http::{header, uri::PathAndQuery};
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
@@ -41,7 +42,7 @@ pub(super) async fn call_encoded(api: &Api, name: &str, request: Bytes, timeout:
     if let Some(timeout) = timeout {
         request.set_timeout(timeout);
     }
-    let response = Grpc::new(api.clone()).unary(request, path(name), BytesCodec).await?;
+    let response = client(api).unary(request, path(name), BytesCodec).await?;
     Ok(response.into_inner())
 }
 
@@ -51,16 +52,21 @@ pub(super) async fn call<R: Message + Default>(api: &Api, name: &str, request: &
 }
 
 /// Makes a call with a streaming response, and returns its encoded messages.
-pub(super) async fn open_stream(api: &Api, name: &str, request: &impl Message) -> Result<Streaming<Bytes>> {
-    let request = Request::new(request.encode_to_vec().into());
-    let response = Grpc::new(api.clone())
-        .server_streaming(request, path(name), BytesCodec)
-        .await?;
+pub(super) async fn open_stream(api: &Api, name: &str, requests: &[impl Message]) -> Result<Streaming<Bytes>> {
+    let requests: Vec<Bytes> = requests.iter().map(|request| request.encode_to_vec().into()).collect();
+    let request = Request::new(stream::iter(requests));
+    let response = client(api).streaming(request, path(name), BytesCodec).await?;
     Ok(response.into_inner())
 }
 
+fn client(api: &Api) -> Grpc<Api> {
+    // Each service limits its own responses, and etcd's may exceed tonic's default.
+    Grpc::new(api.clone()).max_decoding_message_size(usize::MAX)
+}
+
 fn path(name: &str) -> PathAndQuery {
-    format!("/roster.v1.{name}")
+    let package = if name.contains('.') { "" } else { "roster.v1." };
+    format!("/{package}{name}")
         .parse()
         .expect("method names are valid in paths")
 }

@@ -8,6 +8,7 @@
 //! | `routes` | the table of short URLs, such as `GET /v1/services/web` |
 //! | `params`, `call` | URL parameters, and a request to a short URL |
 //! | `reads`, `writes`, `events`, `prometheus` | the handlers of the short URLs |
+//! | `keys` | the handlers of the short URLs for keys and locks, on top of etcd's API |
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
 //! | `body` | request bodies, their limits and their compression |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
@@ -22,6 +23,7 @@ mod connect;
 mod error;
 mod events;
 mod grpc;
+mod keys;
 mod openapi;
 mod params;
 mod prometheus;
@@ -49,7 +51,7 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use self::error::{Error, Result};
-use crate::{allowed_hosts::AllowedHosts, quota::Quota, service::Api};
+use crate::{allowed_hosts::AllowedHosts, mount::Mounts, quota::Quota, service::Api};
 
 /// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
 const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
@@ -61,16 +63,24 @@ pub struct ClientPort {
     monitoring: Router,
     allowed_hosts: AllowedHosts,
     event_streams: Quota,
+    mounts: Mounts,
 }
 
 impl ClientPort {
     /// Creates the service. `monitoring` serves `/livez`, `/readyz` and `/metrics`.
-    pub fn new(api: Api, monitoring: Router, allowed_hosts: AllowedHosts, event_streams: Quota) -> Self {
+    pub fn new(
+        api: Api,
+        monitoring: Router,
+        allowed_hosts: AllowedHosts,
+        event_streams: Quota,
+        mounts: Mounts,
+    ) -> Self {
         Self {
             api,
             monitoring,
             allowed_hosts,
             event_streams,
+            mounts,
         }
     }
 
@@ -104,7 +114,7 @@ impl ClientPort {
             "/ui" if is_get => Ok(Redirect::to("/ui/").into_response()),
             path => match path.strip_prefix("/ui/") {
                 Some(name) if is_get => ui::file(name).await,
-                _ => routes::serve(self.api, self.event_streams, head, body).await,
+                _ => routes::serve(self, head, body).await,
             },
         }
     }

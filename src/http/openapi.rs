@@ -11,11 +11,26 @@ use super::{
     call::REQUEST_ID_HEADER,
     events, grpc,
     params::{self, Param},
-    routes::{PROMETHEUS_PATH, ROUTES, Route},
+    routes::{Action, PROMETHEUS_PATH, ROUTES, Route},
 };
 
-const DESCRIPTORS_WITH_COMMENTS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1_with_comments.bin"));
-const API_PACKAGE: &str = "roster.v1";
+const HTTP_PACKAGE: &str = "roster.http";
+const PACKAGES: [&str; 2] = ["roster.v1", HTTP_PACKAGE];
+
+/// The descriptors of both packages, with their comments.
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    let encoded: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/http/descriptors.bin"));
+    DescriptorPool::decode(encoded).expect("the build generates a valid descriptor set")
+});
+
+/// Returns the message that an action responds with.
+pub(super) fn response_message(action: &Action) -> MessageDescriptor {
+    let Some(name) = action.response else {
+        return grpc::method(action.rpc).output();
+    };
+    let message = DESCRIPTORS.get_message_by_name(&format!("{HTTP_PACKAGE}.{name}"));
+    message.expect("the package defines the message")
+}
 
 pub(super) fn document() -> Bytes {
     static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| grpc::to_json_line(&generate()).into());
@@ -23,10 +38,9 @@ pub(super) fn document() -> Bytes {
 }
 
 fn generate() -> Value {
-    let pool = DescriptorPool::decode(DESCRIPTORS_WITH_COMMENTS).expect("the build generates a valid descriptor set");
-    let messages = pool
+    let messages = DESCRIPTORS
         .all_messages()
-        .filter(|message| message.package_name() == API_PACKAGE && !message.is_map_entry());
+        .filter(|message| PACKAGES.contains(&message.package_name()) && !message.is_map_entry());
     let mut schemas: Map<_, _> = messages
         .map(|message| (message.name().to_owned(), message_schema(&message)))
         .collect();
@@ -51,12 +65,12 @@ fn generate() -> Value {
 fn operation(route: &Route) -> Value {
     let mut content = json_content(&match route.path {
         PROMETHEUS_PATH => prometheus_schema(),
-        _ => reference(grpc::method(route.action.rpc).output().name()),
+        _ => reference(response_message(&route.action).name()),
     });
     let mut description = "Success.".to_owned();
     if let Some(stream) = &route.stream {
         content[events::MEDIA_TYPE] = json!({ "schema": { "type": "string" } });
-        let message = grpc::method(stream.rpc).output();
+        let message = response_message(stream);
         description += &format!(" In a stream, the data of each event is a {}.", message.name());
     }
     let mut operation = json!({
@@ -92,7 +106,9 @@ fn parameters(route: &Route) -> Vec<Value> {
     let actions = [&route.action].into_iter().chain(&route.stream);
     let in_query = actions.flat_map(|action| action.params).copied().flatten();
     let in_query: BTreeMap<_, _> = in_query.map(|param| (param.name, query_parameter(param))).collect();
-    let request_id = grpc::method(route.action.rpc).input().get_field_by_name("request_id").map(|_| {
+    let request_id =
+        grpc::find_method(route.action.rpc).and_then(|method| method.input().get_field_by_name("request_id"));
+    let request_id = request_id.map(|_| {
         let description = "A unique key of up to 128 bytes. Retries with this key within 60 s are applied once.";
         json!({ "name": REQUEST_ID_HEADER, "in": "header", "description": description, "schema": { "type": "string" } })
     });
@@ -153,7 +169,7 @@ fn value_schema(kind: &Kind) -> Value {
         Kind::Message(message) => match message.full_name() {
             "google.protobuf.Duration" => json!({ "type": "string", "pattern": r"^[0-9]+(\.[0-9]{1,9})?s$" }),
             "google.protobuf.Timestamp" => json!({ "type": "string", "format": "date-time" }),
-            _ if message.package_name() == API_PACKAGE => reference(message.name()),
+            _ if PACKAGES.contains(&message.package_name()) => reference(message.name()),
             _ => json!({ "type": "object" }),
         },
     }

@@ -68,6 +68,10 @@ params! {
     CHANGED_SERVICE = "service", Text, "The service whose changes to return. Required.";
     CHANGED_ID = "id", Text, "Only changes of the instance with this id.";
     LIMIT = "limit", Integer, "The maximum number of changes: up to 1,000. The default is 100.";
+    KEY = "key", Text, "The key. Required. Write control characters and bytes that aren't UTF-8 as \\xHH.";
+    KEY_PREFIX = "prefix", Text, "Only keys that start with this. Write unprintable bytes as \\xHH.";
+    REVISION = "revision", Integer, "Only versions up to this revision.";
+    FOLDERS = "folders", Flag, "Group the keys that have a slash after the prefix into folders.";
     PORT = "port", Text, "The name of the port to scrape. The default is `metrics`, or else the first port.";
 }
 

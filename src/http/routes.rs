@@ -5,16 +5,15 @@ use futures_util::future::BoxFuture;
 use http::{Method, StatusCode, request::Parts};
 
 use super::{
-    accepts,
+    ClientPort, accepts,
     body::read_body,
     browser,
     call::Call,
     error::{Error, Result},
-    events,
+    events, keys,
     params::{self, *},
     prometheus, reads, writes,
 };
-use crate::{quota::Quota, service::Api};
 
 pub(super) const PROMETHEUS_PATH: &str = "/v1/prometheus";
 
@@ -43,15 +42,25 @@ pub(super) struct Route {
 
 /// A gRPC method, the handler that calls it, and the parameters that the handler reads.
 pub(super) struct Action {
+    /// The name of the method: `Registry/List` in Roster's API, and with its package in etcd's.
     pub(super) rpc: &'static str,
+    /// The name of the response message in `roster.http`, unless the response is that of the method.
+    pub(super) response: Option<&'static str>,
     handler: fn(Call) -> BoxFuture<'static, Result<Response>>,
     pub(super) params: &'static [&'static [Param]],
 }
 
 macro_rules! action {
     ($rpc:literal, $handler:path, $params:expr) => {
+        action!(@ $rpc, None, $handler, $params)
+    };
+    ($rpc:literal => $response:literal, $handler:path, $params:expr) => {
+        action!(@ $rpc, Some($response), $handler, $params)
+    };
+    (@ $rpc:literal, $response:expr, $handler:path, $params:expr) => {
         Action {
             rpc: $rpc,
+            response: $response,
             handler: |call| Box::pin($handler(call)),
             params: &$params,
         }
@@ -59,7 +68,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 19] = [
+pub(super) static ROUTES: [Route; 24] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
@@ -98,6 +107,17 @@ pub(super) static ROUTES: [Route; 19] = [
         action!("Leases/Renew", writes::renew_lease, [])),
     route(Method::DELETE, "/v1/leases/{lease}", "revokeLease", "Revoke a lease and remove its instances",
         action!("Leases/RevokeLease", writes::revoke_lease, [])),
+    route(Method::GET, "/v1/leases/{lease}/keys", "listLeaseKeys", "List the stored keys of a lease",
+        action!("etcdserverpb.Lease/LeaseTimeToLive" => "LeaseKeyList", keys::list::lease_keys, [PAGE])),
+    route(Method::GET, "/v1/keys", "listKeys", "List the stored keys, with the beginnings of their values",
+        action!("etcdserverpb.KV/Range" => "KeyList", keys::list::keys, [&[KEY_PREFIX, FOLDERS, STALE], PAGE])),
+    route(Method::GET, "/v1/key", "getKey", "Get a key with its value",
+        action!("etcdserverpb.KV/Range" => "KeyLookup", keys::list::key, [&[KEY, STALE]])),
+    route(Method::GET, "/v1/key/versions", "listKeyVersions", "List the recent versions of a key",
+        action!("etcdserverpb.Watch/Watch" => "KeyHistory", keys::history::versions,
+            [&[KEY, REVISION, STALE], PAGE])),
+    route(Method::GET, "/v1/locks", "listLocks", "List locks and elections, with their holders and waiters",
+        action!("etcdserverpb.KV/Range" => "LockList", keys::locks::locks, [&[KEY_PREFIX, STALE], PAGE])),
     route(Method::GET, "/v1/cluster", "getCluster", "Get the status of all nodes",
         action!("Cluster/GetClusterStatus", reads::status, [])),
     route(Method::GET, "/v1/node", "getNode", "Get the status of this node",
@@ -151,7 +171,7 @@ impl Route {
     }
 }
 
-pub(super) async fn serve(api: Api, event_streams: Quota, head: Parts, body: Body) -> Result<Response> {
+pub(super) async fn serve(port: ClientPort, head: Parts, body: Body) -> Result<Response> {
     let (route, path_values) = find(&head)?;
     if route.method == Method::POST {
         browser::require_json(&head)?;
@@ -174,9 +194,10 @@ pub(super) async fn serve(api: Api, event_streams: Quota, head: Parts, body: Bod
         return Err(Error::invalid("body", "must be empty for this URL"));
     }
     let call = Call {
-        api,
-        event_streams,
-        rpc: action.rpc,
+        api: port.api,
+        event_streams: port.event_streams,
+        mounts: port.mounts,
+        action,
         path_values,
         query,
         headers: head.headers,

@@ -37,6 +37,7 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
         Router::new(),
         AllowedHosts::parse(["roster.example"]).unwrap(),
         Quota::new(1),
+        Mounts::built_in_only(),
     );
     let response = port.oneshot(request.body(body.into()).unwrap()).await.unwrap();
     let status = response.status();
@@ -51,6 +52,7 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
 fn every_unary_call_has_a_short_url() {
     let covered: BTreeSet<_> = ROUTES
         .iter()
+        .filter(|route| route.action.response.is_none())
         .map(|route| route.action.rpc)
         .chain(ONLY_AT_GRPC_PATH)
         .map(String::from)
@@ -104,6 +106,10 @@ async fn errors_name_the_invalid_part() {
         ("GET /v1/services?stale&max-age=18446744073709551615s1000ms", "", 400, "max-age: invalid duration"),
         ("GET /v1/prometheus?port=%00", "", 400, "port: must be"),
         ("GET /v1/leases/x", "", 400, "lease: invalid lease id"),
+        ("GET /v1/key", "", 400, "key: is required"),
+        ("GET /v1/keys?prefix=%0a", "", 400, "prefix: must not contain control characters"),
+        ("GET /v1/locks?prefix=a&page-token=Yg", "", 400, "page-token: must be the nextPageToken"),
+        ("GET /v1/key/versions?key=a&page-token=-1", "", 400, "page-token: must be the nextPageToken"),
         ("PUT /v1/services/web/a?ttl=30", "{}", 400, "ttl: invalid duration"),
         ("PUT /v1/services/web/a?ttl=3s&permanent", "{}", 400, "query: must have at most one of"),
         ("PUT /v1/services/web/a", r#"{"ports":[{"number":"x"}]}"#, 400, "ports[0].number: "),

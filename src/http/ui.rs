@@ -28,13 +28,18 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "api.js",
     "app.js",
     "cluster.js",
+    "diff.js",
     "dom.js",
     "format.js",
     "instance.js",
+    "key.js",
+    "keys.js",
     "leases.js",
+    "locks.js",
     "parts.js",
     "service.js",
-    "services.js"
+    "services.js",
+    "value.js"
 ];
 
 pub(super) async fn file(name: &str) -> Result<Response> {

@@ -154,7 +154,7 @@ pub(super) async fn renew_lease(call: Call) -> Result<Response> {
         seq: 0,
         lease_ids: vec![lease_id],
     };
-    let response: v1::RenewResponse = grpc::call(&call.api, call.rpc, &request).await?;
+    let response: v1::RenewResponse = grpc::call(&call.api, call.action.rpc, &request).await?;
     match response.results.first().map(v1::RenewResult::outcome) {
         Some(Outcome::Renewed) => Ok(grpc::json_response(grpc::to_json_line(&Json::new(&response)))),
         Some(Outcome::NotFound) => Err(Error::rejected(ApiError {

@@ -151,12 +151,18 @@ impl Mount {
         self.config.path.split('{').next().unwrap_or_default()
     }
 
+    /// Returns the text before the first placeholder of the path, unless it only has slashes. No stored key may start
+    /// with it.
+    pub fn reserved_prefix(&self) -> Option<&str> {
+        Some(self.literal_prefix()).filter(|prefix| prefix.contains(|character| character != '/'))
+    }
+
     /// Returns true if all keys that start with `text` belong to this mount, even those that don't match its path.
     fn reserves(&self, text: &str) -> bool {
-        let prefix = self.literal_prefix();
-        if prefix.contains(|character| character != '/') {
+        if let Some(prefix) = self.reserved_prefix() {
             return text.starts_with(prefix);
         }
+        let prefix = self.literal_prefix();
         // The prefix says nothing, as in `{service}/{id}`, so the first segment with a placeholder must match.
         let end = text.strip_prefix(prefix).and_then(|rest| rest.find('/'));
         end.is_some_and(|end| self.selector_below(&text[..prefix.len() + end]).is_some())

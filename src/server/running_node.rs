@@ -89,6 +89,7 @@ impl Ports {
             monitoring,
             config.allowed_hosts.clone(),
             quotas.event_streams,
+            config.mounts.clone(),
         );
         let stop = ports.stop_client_port.clone();
         let admin_server = admin_socket::serve(storage.data_dir, service.clone(), stop.clone());

@@ -144,6 +144,12 @@ impl KeyHistory {
         Ok(found)
     }
 
+    /// Returns true if the history reaches back to a revision, and has no changes after it.
+    pub fn is_unchanged_after(&self, revision: Revision) -> bool {
+        let changes = self.changes_from(KeyCursor::after(revision));
+        changes.is_ok_and(|mut changes| changes.next().is_none())
+    }
+
     /// Returns true if [`Self::range_at`] would visit at most `limit` changes and `limit` keys.
     pub fn is_short(&self, cursor: KeyCursor, range: &KeyRange, limit: usize) -> bool {
         self.changes.range(cursor..).nth(limit).is_none() && self.keys.range(range).nth(limit).is_none()

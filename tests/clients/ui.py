@@ -10,39 +10,25 @@ is skipped, because the times say nothing about the UI.
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 import time
 
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
-from prove.checks import CheckSkipped, assert_equal, check, poll, require
+from prove.checks import assert_equal, check, poll, require
 from prove.client import batch_register, new_instance
 from prove.cluster import Server
 
+from . import ui_keys  # noqa: F401 - registers its checks
+from .etcd_keys import Keys
 from .support import request, run_suite, start_tls_cluster, url
-from .ui_browser import PHONE, frame_watcher, new_page, painted_at, set_hidden, visit
-from .ui_sample import SCREENS, register_sample, write_screenshots
+from .ui_browser import PHONE, frame_watcher, new_page, painted_at, require_accessible, rows, set_hidden, visit, within
+from .ui_sample import SCREENS, sample_node, write_screenshots
 
-ATTEMPTS = 8
-# The load average per core above which the machine counts as overloaded.
-MAX_LOAD_PER_CORE = 1.5
 MAX_ROWS = 1000
 RECORD = {"address": "10.0.0.1"}
 SERVICES_STREAM = re.compile(r"/v1/services\?")
-
-
-def sample_node(harness):
-    """Returns a node of the cluster with the sample data. Checks add their own data in the namespace "test"."""
-    cluster = harness.healthy_cluster()
-
-    def fill():
-        register_sample(cluster["n1"])
-        return cluster
-
-    return harness.fixture("sample", fill)["n1"]
 
 
 def scratch_cluster(harness):
@@ -50,33 +36,6 @@ def scratch_cluster(harness):
     cluster = harness.fixture("scratch", lambda: harness.new_cluster("scratch").start())
     cluster.heal()
     return cluster
-
-
-def within(limit_s: float, description: str, attempt) -> str:
-    """Calls `attempt` until it returns a duration within the limit. Returns a summary with all durations."""
-    durations = []
-    while len(durations) < ATTEMPTS and not (durations and durations[-1] <= limit_s):
-        durations.append(attempt())
-    summary = f"{description} after {', '.join(f'{duration * 1000:.0f}' for duration in durations)} ms"
-    load = os.getloadavg()[0]
-    if durations[-1] > limit_s and load > MAX_LOAD_PER_CORE * os.cpu_count():
-        raise CheckSkipped(f"{summary}, but the load average is {load:.1f}")
-    require(durations[-1] <= limit_s, f"{summary}, want at most {limit_s * 1000:.0f} ms")
-    return summary
-
-
-def require_accessible(page, description: str) -> None:
-    """Asserts that axe finds no violations, in the light and in the dark theme."""
-    for color_scheme in ("light", "dark"):
-        page.emulate_media(color_scheme=color_scheme)
-        violations = Axe().run(page).response["violations"]
-        found = [(violation["id"], violation["nodes"][0]["html"]) for violation in violations]
-        assert_equal(found, [], f"violations on {description}, {color_scheme}")
-
-
-def rows(page):
-    """Returns a locator for the names in the table."""
-    return page.locator(".row-link")
 
 
 # The screens
@@ -298,6 +257,8 @@ def no_quorum(harness):
         cluster = scratch_cluster(harness)
         survivor = cluster.leader()
         request(survivor, "PUT", "/v1/services/web/a?ttl=600s", RECORD).ok()
+        keys = Keys(survivor)
+        keys.put("claimed", "by me", keys.grant())
         with new_page(harness) as page:
             visit(page, survivor, "/services", "web")
             expect(page.get_by_role("alert")).to_have_count(0)
@@ -311,6 +272,8 @@ def no_quorum(harness):
             visit(page, survivor, "/services/default/web", "1 of 1 instance up")
             visit(page, survivor, "/services/default/web/a", "On time")
             visit(page, survivor, "/leases", "web/a")
+            for route in ("/keys", "/keys/claimed", "/locks", "/locks/claimed"):
+                visit(page, survivor, route, "by me")
             visit(page, survivor, *SCREENS["cluster"])
             expect(page.locator(".warning")).to_contain_text(re.compile(r"No quorum.* for \d+\ss"))
             require_accessible(page, "the cluster without a quorum")

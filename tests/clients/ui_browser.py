@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from contextlib import contextmanager
 
+from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, expect, sync_playwright
 
-from prove.checks import assert_equal, require
+from prove.checks import CheckSkipped, assert_equal, require
 from prove.cluster import Server
 
 from .support import url
@@ -15,6 +17,9 @@ from .support import url
 DESKTOP = {"width": 1280, "height": 800}
 PHONE = {"width": 390, "height": 844}
 TIMEOUT_MS = 15_000
+ATTEMPTS = 8
+# The load average per core above which the machine counts as overloaded.
+MAX_LOAD_PER_CORE = 1.5
 # Chromium logs this for every request that fails, even if the page handles the failure.
 FAILED_REQUEST = "Failed to load resource"
 
@@ -90,3 +95,30 @@ def painted_at(page: Page, description: str) -> float:
     milliseconds = page.evaluate("window.paintedAt")
     require(milliseconds, f"timed out after {TIMEOUT_MS / 1000:g} s: the page shows {description}")
     return milliseconds / 1000
+
+
+def within(limit_s: float, description: str, attempt) -> str:
+    """Calls `attempt` until it returns a duration within the limit. Returns a summary with all durations."""
+    durations = []
+    while len(durations) < ATTEMPTS and not (durations and durations[-1] <= limit_s):
+        durations.append(attempt())
+    summary = f"{description} after {', '.join(f'{duration * 1000:.0f}' for duration in durations)} ms"
+    load = os.getloadavg()[0]
+    if durations[-1] > limit_s and load > MAX_LOAD_PER_CORE * os.cpu_count():
+        raise CheckSkipped(f"{summary}, but the load average is {load:.1f}")
+    require(durations[-1] <= limit_s, f"{summary}, want at most {limit_s * 1000:.0f} ms")
+    return summary
+
+
+def require_accessible(page, description: str) -> None:
+    """Asserts that axe finds no violations, in the light and in the dark theme."""
+    for color_scheme in ("light", "dark"):
+        page.emulate_media(color_scheme=color_scheme)
+        violations = Axe().run(page).response["violations"]
+        found = [(violation["id"], violation["nodes"][0]["html"]) for violation in violations]
+        assert_equal(found, [], f"violations on {description}, {color_scheme}")
+
+
+def rows(page):
+    """Returns a locator for the names in the table."""
+    return page.locator(".row-link")

@@ -11,6 +11,7 @@ from prove.client import grant_lease
 from prove.cluster import Server
 from prove.runner import new_harness
 
+from .etcd_keys import Keys
 from .support import request
 from .ui_browser import new_page, visit
 
@@ -41,14 +42,57 @@ UPDATES = [
     ("checkout", 2, {"status": "STARTING", "version": "2.14.0"}),
     ("checkout", 3, {"status": "DRAINING"}),
 ]
+CONFIG = """\
+server:
+  port: 9090
+  timeout: 2s
+payments:
+  provider: acme
+  retries: 3
+  currencies: [EUR, USD]
+features:
+  gift_cards: true
+  one_click: false
+"""
+# Each version of CONFIG replaces parts of the previous one.
+CONFIG_EDITS = [
+    {},
+    {"timeout: 2s": "timeout: 5s"},
+    {"gift_cards: true": "gift_cards: false"},
+    {"retries: 3": "retries: 5\n  backoff: 200ms", "USD]": "USD, GBP]", "one_click: false": "one_click: true"},
+]
+KEYS = {
+    "config/cart/limits.json": '{"maxItems": 100, "maxTotal": "5000.00"}',
+    "config/search/synonyms": "sofa, couch\ntv, television\n",
+    "flags/dark-mode": "on",
+    "flags/new-checkout": "10%",
+    "maintenance": "false",
+    "schema-version": "42",
+    "thumbnails/1041": "products/1041.jpg",
+}
 # The route of each screen, and a text that appears once all of its data has arrived.
 SCREENS = {
     "services": ("/services", "thumbnails"),
     "service": ("/services/default/checkout", "Status UP → DRAINING"),
     "instance": ("/services/default/checkout/checkout-1", "On time"),
     "cluster": ("/cluster", "Cluster id"),
+    "keys": ("/keys", "schema-version"),
+    "key": ("/keys/config/checkout/app.yaml", "4 lines added, 3 removed"),
+    "locks": ("/locks", "worker-2"),
+    "lock": ("/locks/scheduler/", "Waiter 2"),
     "leases": ("/leases", "api-gateway/api-gateway-1"),
 }
+
+
+def sample_node(harness):
+    """Returns a node of the cluster with the sample data. Checks add their own data under the name "test"."""
+    cluster = harness.healthy_cluster()
+
+    def fill():
+        register_sample(cluster["n1"])
+        return cluster
+
+    return harness.fixture("sample", fill)["n1"]
 
 
 def register_sample(server: Server) -> None:
@@ -61,6 +105,23 @@ def register_sample(server: Server) -> None:
             request(server, "PUT", path, _instance(subnet, number, version)).ok()
     for service, number, update in UPDATES:
         request(server, "PATCH", f"/v1/services/{service}/{service}-{number}", update).ok()
+    _put_keys(Keys(server))
+
+
+def _put_keys(keys: Keys) -> None:
+    config = CONFIG
+    for edits in CONFIG_EDITS:
+        for old, new in edits.items():
+            config = config.replace(old, new)
+        keys.put("config/checkout/app.yaml", config)
+    for key, value in KEYS.items():
+        keys.put(key, value)
+    for number in (2, 1, 3):
+        keys.contend("scheduler", f"scheduler-{number}")
+    for _ in range(2):
+        keys.contend("migrations")
+    keys.put("/locks/reindex", bytes(range(16)), keys.grant())
+    keys.put("thumbnails/1041/owner", "worker-2", keys.grant())
 
 
 def _instance(subnet: int, number: int, version: str) -> dict:
@@ -80,7 +141,7 @@ def write_screenshots() -> None:
     server = harness.healthy_cluster()["n1"]
     register_sample(server)
     shots = [(name, name, "light") for name in ("services", "service", "instance", "cluster")]
-    for name, screen, color_scheme in [*shots, ("services-dark", "services", "dark")]:
+    for name, screen, color_scheme in [*shots, ("keys", "key", "light"), ("services-dark", "services", "dark")]:
         path = harness.repo_root / "docs" / "images" / f"{name}.png"
         with new_page(harness, color_scheme=color_scheme) as page:
             visit(page, server, *SCREENS[screen])

@@ -72,7 +72,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     // The HTTP API only reaches the node through the gRPC services.
     Layer {
         name: "http",
-        imports: &["allowed_hosts", "blocking", "model", "quota", "wire", "service"],
+        imports: &["allowed_hosts", "blocking", "model", "quota", "wire", "mount", "service"],
         banned: &["openraft", "rocksdb"],
     },
     // `config` imports `raft` to convert settings into Raft options.

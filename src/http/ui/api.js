@@ -1,8 +1,13 @@
 // Reads from the node that served the page, and keeps the results up to date.
 //
-// The UI never writes. It asks only for the node's local state, so every screen keeps working without a quorum.
+// The UI never writes. It asks for the node's local state, so every screen keeps working without a quorum.
 
 const REQUEST_TIMEOUT_MS = 3000;
+/** The timeout for requests that make the node go through many keys or changes. */
+const SLOW_REQUEST_TIMEOUT_MS = 15_000;
+/** A source that follows the route rests this many times as long as its last update took, to spare the node. */
+const REST_FACTOR = 4;
+const PAGE_SIZE = 200;
 const RECONNECT_DELAY_MS = 1000;
 /** An idle stream has a PROGRESS event every 2 s. A stream that stays silent for this long is broken. */
 const STREAM_TIMEOUT_MS = 7000;
@@ -31,9 +36,20 @@ async function request(path, params, options) {
 }
 
 /** Returns the JSON at `path`. */
-export async function get(path, params = {}) {
-  const response = await request(path, params, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+export async function get(path, params = {}, timeoutMs = REQUEST_TIMEOUT_MS) {
+  const response = await request(path, params, { signal: AbortSignal.timeout(timeoutMs) });
   return response.json();
+}
+
+export function getSlowly(path, params) {
+  return get(path, params, SLOW_REQUEST_TIMEOUT_MS);
+}
+
+/** Returns a page of keys or locks. The node retains nothing for these, so the next token is just called `next`. */
+export async function getPage(path, params, token) {
+  const paging = { "page-size": PAGE_SIZE, "page-token": token };
+  const { nextPageToken, ...page } = await getSlowly(path, { ...params, ...paging, stale: true });
+  return { ...page, next: nextPageToken };
 }
 
 /** Like `get`, but returns null if the instance or lease doesn't exist. */
@@ -61,10 +77,15 @@ export class Sources {
 
   /** Returns a source that calls `load` repeatedly, with the previous data, which `load` may return unchanged. */
   poll(intervalMs, load) {
-    return this.#add(intervalMs, async (publish, previous) => {
-      const data = await load(previous);
-      publish(data, data !== previous);
-    });
+    const rest = ({ data }) => sleep(data?.nextPageToken ? PARTIAL_LIST_INTERVAL_MS : intervalMs);
+    return this.#add(rest, updateWith(load));
+  }
+
+  /** Like `poll`, but also calls `load` as soon as a parameter of the route changes. */
+  pollRoute(intervalMs, load) {
+    const rest = ({ error }, { hash, elapsedMs }) =>
+      hash === location.hash && sleepUntilRouteChanges(Math.max(intervalMs, error ? 0 : REST_FACTOR * elapsedMs));
+    return this.#add(rest, updateWith(load));
   }
 
   /**
@@ -73,7 +94,7 @@ export class Sources {
    */
   watch(path, params, apply) {
     let position = null;
-    return this.#add(RECONNECT_DELAY_MS, async (publish, map, signal) => {
+    return this.#add(() => sleep(RECONNECT_DELAY_MS), async (publish, map, signal) => {
       let step = [];
       for await (const { id, data } of stream(path, { ...params, "max-age": "0s" }, position, signal)) {
         if (data.kind !== "PROGRESS") step.push(data);
@@ -96,14 +117,14 @@ export class Sources {
     this.#closed.abort();
   }
 
-  #add(delayMs, update) {
+  #add(rest, update) {
     const source = { data: undefined, error: null, updatedAt: null };
     this.#sources.push(source);
-    this.#keepUpdated(source, delayMs, update);
+    this.#keepUpdated(source, rest, update);
     return source;
   }
 
-  async #keepUpdated(source, delayMs, update) {
+  async #keepUpdated(source, rest, update) {
     const publish = (data, hasChanged) => {
       const hasRecovered = source.error !== null;
       Object.assign(source, { data, error: null, updatedAt: Date.now() });
@@ -112,6 +133,7 @@ export class Sources {
     while (!this.#closed.signal.aborted) {
       await untilVisible();
       const signal = AbortSignal.any([this.#closed.signal, tabHidden.signal]);
+      const [hash, startedAt] = [location.hash, performance.now()];
       try {
         await update(publish, source.data, signal);
       } catch (error) {
@@ -119,9 +141,22 @@ export class Sources {
         source.error = error;
         this.#onChange();
       }
-      await sleep(source.data?.nextPageToken ? PARTIAL_LIST_INTERVAL_MS : delayMs);
+      await rest(source, { hash, elapsedMs: performance.now() - startedAt });
     }
   }
+}
+
+function updateWith(load) {
+  return async (publish, previous) => {
+    const data = await load(previous);
+    publish(data, data !== previous);
+  };
+}
+
+function sleepUntilRouteChanges(durationMs) {
+  const signal = AbortSignal.timeout(Math.ceil(durationMs));
+  const routeChange = new Promise((resolve) => addEventListener("hashchange", resolve, { signal }));
+  return Promise.race([sleep(durationMs), routeChange]);
 }
 
 function sleep(durationMs) {

@@ -9,22 +9,32 @@ import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
 import { currentRoute, h, param, renderer, setParam } from "./dom.js";
 import { number } from "./format.js";
 import { openInstance } from "./instance.js";
+import { openKey } from "./key.js";
+import { openKeys } from "./keys.js";
 import { openLease, openLeases } from "./leases.js";
+import { openLock, openLocks } from "./locks.js";
 import { emptyState, heading, icon } from "./parts.js";
 import { openService } from "./service.js";
 import { openServices } from "./services.js";
 
-/** The patterns admit only the characters of valid names, so a crafted link can't alter a command that we show. */
+/**
+ * The patterns admit only the characters of valid names, so a crafted link can't alter a command that we show. Keys may
+ * be any text, and therefore appear in no command.
+ */
 const ROUTES = [
   [/^(?:\/|\/services)?$/, openServices],
   [/^\/services\/([\w.-]+)\/([\w.-]+)$/, openService],
   [/^\/services\/([\w.-]+)\/([\w.-]+)\/([\w.:-]+)$/, openInstance],
+  [/^\/keys$/, openKeys],
+  [/^\/keys\/(.+)$/, withDecodedName(openKey)],
+  [/^\/locks$/, openLocks],
+  [/^\/locks\/(.+)$/, withDecodedName(openLock)],
   [/^\/cluster$/, openCluster],
   [/^\/leases$/, openLeases],
   [/^\/leases\/(\d+)$/, openLease],
   [/^/, openNotFound],
 ];
-const SECTIONS = { services: "Services", cluster: "Cluster", leases: "Leases" };
+const SECTIONS = { services: "Services", keys: "Keys", locks: "Locks", leases: "Leases", cluster: "Cluster" };
 const KEYS = {
   "/": focusSearch,
   ArrowDown: () => moveFocus(1),
@@ -54,6 +64,17 @@ function navigate() {
   if (isFirstScreen) return;
   document.querySelector("main").focus();
   scrollTo(0, 0);
+}
+
+function withDecodedName(open) {
+  return (sources, name) => {
+    try {
+      return open(sources, decodeURIComponent(name));
+    } catch (error) {
+      if (error instanceof URIError) return openNotFound();
+      throw error;
+    }
+  };
 }
 
 function openNotFound() {
@@ -97,7 +118,8 @@ function topBar(cluster) {
 function footer({ node }) {
   const hint = (keys, action) => h("span", keys.map((key) => h("kbd", key)), action);
   return h("footer",
-    h("p.keys", hint(["/"], "Search"), hint(["↑", "↓"], "Select"), hint(["Enter"], "Open"), hint(["Esc"], "Back")),
+    h("p.shortcuts",
+      hint(["/"], "Search"), hint(["↑", "↓"], "Select"), hint(["Enter"], "Open"), hint(["Esc"], "Back")),
     node && h("p", `Roster ${node.version} on ${node.header.node} · revision ${number(node.header.revision)}`));
 }
 
@@ -141,7 +163,7 @@ function moveFocus(step) {
 
 function openFirstRow() {
   if (!isSearching()) return false;
-  document.querySelector(".row-link, .notice a")?.click();
+  document.querySelector(".row-link, .notice:not(.pager) a")?.click();
   return true;
 }
 

@@ -129,9 +129,13 @@ export function param(name) {
   return currentRoute().params.get(name) ?? "";
 }
 
-/** Sets a parameter of the route without adding to the browser's history. An empty value removes it. */
+/**
+ * Sets a parameter of the route without adding to the browser's history. An empty value removes it. A list then returns
+ * to its first page.
+ */
 export function setParam(name, value) {
   const { path, params } = currentRoute();
+  params.delete("page");
   if (value) params.set(name, value);
   else params.delete(name);
   history.replaceState(null, "", params.size > 0 ? `#${path}?${params}` : `#${path}`);

@@ -14,6 +14,11 @@ export function count(value, noun) {
   return `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 }
 
+/** Formats a size: "412 B", "1.5 KiB". */
+export function byteSize(bytes) {
+  return bytes < 1024 ? `${bytes}\u00a0B` : `${Number((bytes / 1024).toFixed(1))}\u00a0KiB`;
+}
+
 export function capitalize(word) {
   return word.charAt(0).toUpperCase() + word.slice(1).toLowerCase();
 }

@@ -1,18 +1,18 @@
-// The leases screen: all leases or only the late ones, and the instances of a selected lease.
+// The leases screen: all leases or only the late ones, and the instances and keys of a selected lease.
 
 import { apiPath, find, get } from "./api.js";
 import { h, param } from "./dom.js";
 import { count, duration, number, qualifiedName, seconds } from "./format.js";
 import {
-  MAX_ROWS, card, emptyState, facts, filter, heading, instanceHref, isLate, leaseHref, leaseMeter, leaseStatus, loading,
-  noMatches, notice, registerCommand, rowLink, search, searchBox, table,
+  MAX_ROWS, card, emptyState, facts, filter, heading, instanceHref, isLate, keyHref, leaseHref, leaseMeter, leaseStatus,
+  loading, noMatches, notice, registerCommand, rowLink, search, searchBox, table,
 } from "./parts.js";
 
 const INTERVAL_MS = 1000;
 /** The list of leases doesn't name their instances. Finding one costs a request, so they are found in batches. */
 const LOOKUPS_PER_BATCH = 25;
 const LOOKUP_INTERVAL_MS = 300;
-const SUMMARY = "A lease keeps instances registered. It is late when less than 60% of its TTL is left.";
+const SUMMARY = "A lease keeps instances and keys alive. It is late when less than 60% of its TTL is left.";
 
 const COLUMNS = [
   { label: "Lease", cell: (lease) => rowLink(leaseHref(lease.leaseId), lease.leaseId) },
@@ -33,7 +33,9 @@ export function openLeases(sources) {
 export function openLease(sources, id) {
   const params = { stale: true, "page-size": MAX_ROWS };
   const details = sources.poll(INTERVAL_MS, () => find(apiPath("leases", id), params));
-  return { title: `Lease ${id}`, view: () => leaseView(id, details.data) };
+  // Unlike all other reads of the UI, this one needs a quorum. Without one, the screen shows no keys.
+  const keys = sources.poll(INTERVAL_MS, () => find(apiPath("leases", id, "keys"), { "page-size": MAX_ROWS }));
+  return { title: `Lease ${id}`, view: () => leaseView(id, details.data, keys.data) };
 }
 
 /** Returns up to MAX_ROWS leases. A filtered page can be short even if it isn't the last one. */
@@ -109,7 +111,7 @@ function noLeases() {
     registerCommand({ namespace: "default", service: "hello" }));
 }
 
-function leaseView(id, details) {
+function leaseView(id, details, keys) {
   const title = { trail: [["Leases", "#/leases"]], title: `Lease ${id}` };
   if (details === undefined) return [heading(title), loading()];
   if (details === null) {
@@ -117,21 +119,24 @@ function leaseView(id, details) {
     return [heading(title), h("div.card", gone)];
   }
   const { lease } = details;
+  const hasKeys = keys?.total > 0;
   return [
     heading({ ...title, badge: leaseStatus(lease) }),
     h("div.columns",
-      h("div.card.list", heldInstances(details)),
+      h("div.stack",
+        (lease.instances > 0 || !hasKeys) && h("div.card.list", heldInstances(details)),
+        hasKeys && h("div.card.list", heldKeys(keys))),
       card("Lease", facts([
         ["Expires in", leaseMeter(lease)],
         ["TTL", duration(seconds(lease.ttl))],
         ["Type", lease.own ? "Dedicated" : "Shared"],
-        ["Holds", count(lease.instances, "instance")],
+        ["Holds", [count(lease.instances, "instance"), hasKeys && `, ${count(keys.total, "key")}`]],
       ]))),
   ];
 }
 
 function heldInstances({ lease, instances }) {
-  if (instances.length === 0) return emptyState("list", "No instances", "Nothing is registered under this lease.");
+  if (instances.length === 0) return emptyState("list", "No instances", "No instance is registered under this lease.");
   const columns = [
     { label: "Instance", cell: (key) => rowLink(instanceHref(key), key.id) },
     { label: "Service", cell: (key) => h("span", qualifiedName(key)) },
@@ -140,5 +145,13 @@ function heldInstances({ lease, instances }) {
     lease.instances > instances.length &&
       notice(`Showing the first ${number(instances.length)} of ${count(lease.instances, "instance")}.`),
     table({ name: "holdings", columns, items: instances, keyOf: instanceName }),
+  ];
+}
+
+function heldKeys({ total, keys }) {
+  const columns = [{ label: "Key", cell: ({ key }) => rowLink(keyHref(key), key) }];
+  return [
+    total > keys.length && notice(`Showing the first ${number(keys.length)} of ${count(total, "key")}.`),
+    table({ name: "names", columns, items: keys.map((key) => ({ key })), keyOf: ({ key }) => key }),
   ];
 }

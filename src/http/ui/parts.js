@@ -1,6 +1,6 @@
 // The building blocks that the screens share. Each is a function from data to a description of elements (see dom.js).
 
-import { h, param, setParam } from "./dom.js";
+import { currentRoute, h, param, setParam } from "./dom.js";
 import { ago, capitalize, describeChange, duration, number, seconds } from "./format.js";
 
 /** The most rows that a table draws. Beyond this, updates become slow, and nobody scrolls that far. */
@@ -16,7 +16,10 @@ const ICONS = {
   check: "m3 8.5 3.5 3.5L13 4.5",
   chevron: "m4.5 6.5 3.5 3.5 3.5-3.5",
   copy: "M6 6h7.5v7.5H6zM10 3.5v-1H2.5V10h1",
+  folder: "M2 3.5h4L7.5 5.5H14v7.5H2z",
+  key: "M5.25 8a2.75 2.75 0 1 0 0 5.5 2.75 2.75 0 0 0 0-5.5zM7.25 8.75 13 3M11 5l2 2",
   list: "M6 4h8M6 8h8M6 12h5M2.5 4h.01M2.5 8h.01M2.5 12h.01",
+  lock: "M3.5 7h9v6.5h-9zM5.5 7V5a2.5 2.5 0 0 1 5 0v2",
   search: "M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9zM10.5 10.5l3 3",
   theme: "M13.5 9.5a5.75 5.75 0 1 1-7-7 5 5 0 0 0 7 7z",
 };
@@ -25,11 +28,18 @@ export function icon(name) {
   return h(`svg.icon.icon-${name}`, { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: ICONS[name] }));
 }
 
-// Links. Valid names contain nothing that needs escaping.
+// Links. Unlike keys, valid names contain nothing that needs escaping.
 
 export const serviceHref = ({ namespace, service }) => `#/services/${namespace}/${service}`;
 export const instanceHref = (key) => `${serviceHref(key)}/${key.id}`;
 export const leaseHref = (id) => `#/leases/${id}`;
+export const keyHref = (key) => `#/keys/${escapeKey(key)}`;
+export const keysHref = (prefix) => `#/keys?q=${escapeKey(prefix)}`;
+export const lockHref = (name) => `#/locks/${escapeKey(name)}`;
+
+function escapeKey(key) {
+  return encodeURIComponent(key).replaceAll("%2F", "/");
+}
 
 /** Returns the link that represents a row. The arrow keys move between these links. */
 export function rowLink(href, text) {
@@ -137,11 +147,11 @@ export function search(items, textOf) {
   });
 }
 
-/** Returns buttons that set the route parameter `name`. Each option is `{ value, label, total }`. */
+/** Returns buttons that set the route parameter `name`. Each option is `{ value, label }`, and may have a `total`. */
 export function filter(name, description, options) {
   return h("div.filter", { role: "group", "aria-label": description }, options.map(({ value, label, total }) =>
     h("button", { "aria-pressed": String(param(name) === value), onclick: () => setParam(name, value) },
-      label, " ", h("span.total", total))));
+      label, total && [" ", h("span.total", total)])));
 }
 
 // Tables
@@ -182,10 +192,29 @@ export function notice(text) {
   return h("p.notice", text);
 }
 
+/** Returns the links of a list that the node pages. `next` is the token of the next page, if there is one. */
+export function pager(next) {
+  const { path, params } = currentRoute();
+  const isFirst = !params.get("page");
+  if (isFirst && !next) return null;
+  const link = (text, token) => {
+    if (token) params.set("page", token);
+    else params.delete("page");
+    return h("a", { href: `#${path}?${params}` }, text);
+  };
+  return h("p.notice.pager",
+    h("span", next ? "There are more pages. Enter a prefix to narrow the list." : "This is the last page."),
+    !isFirst && link("First page", ""), next && link("Next page", next));
+}
+
 // States without data
 
 export function loading() {
-  return h("div.card.loading", { role: "status" },
+  return h("div.card.list", loadingRows());
+}
+
+export function loadingRows() {
+  return h("div.loading", { role: "status" },
     h("span.visually-hidden", "Loading"),
     Array.from({ length: 6 }, () => h("div")));
 }
@@ -199,6 +228,12 @@ export function noMatches(noun) {
   const clear = () => ["q", "status", "namespace"].forEach((name) => setParam(name, ""));
   return emptyState("search", `No matching ${noun}`, "Try fewer words or another filter.",
     h("button.button", { onclick: clear }, "Clear search and filters"));
+}
+
+/** Returns the state of a list in which nothing has the prefix in the search box. */
+export function noSuchPrefix(noun) {
+  return emptyState("search", `No matching ${noun}`, "The filter is a prefix, and is case-sensitive.",
+    h("button.button", { onclick: () => setParam("q", "") }, "Clear the filter"));
 }
 
 /** Returns a command with a button that copies it. */

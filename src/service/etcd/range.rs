@@ -47,6 +47,8 @@ impl EtcdService {
             .filter(|revision| *revision < current);
         let range = KeyRange::new(&request.key, &request.range_end);
         let (has_mounted, has_stored) = (range.overlaps_mount(mounts), !range.is_inside_mount(mounts));
+        // The revision also advances with instances and leases, which don't affect stored keys.
+        let past = past.filter(|revision| has_mounted || !self.node.hub().key_history().is_unchanged_after(*revision));
         let is_small = past.is_none()
             && !sorts_by_value(&request)
             && (!has_stored || has_few_keys(&state, &range))

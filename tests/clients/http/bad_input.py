@@ -80,6 +80,8 @@ def short_url_requests(rng, document: dict, existing: dict):
             body = json.dumps(valid).encode() if "requestBody" in operation else None
             parameters = operation.get("parameters", [])
             required = {p["name"]: existing[p["name"]] for p in parameters if p["in"] == "query" and p.get("required")}
+            # Without a key, the other parameters wouldn't be examined.
+            required |= {"key": "k"} if any(p["name"] == "key" for p in parameters) else {}
 
             def with_query(path, required=required, **query):
                 return path + "?" + "&".join(f"{name}={value}" for name, value in {**required, **query}.items())

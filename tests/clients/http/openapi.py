@@ -12,6 +12,7 @@ import schemathesis
 from prove.checks import CheckFailed, assert_equal, check, require
 from prove.cluster import child_env
 
+from ..etcd_keys import Keys
 from ..support import request, url
 
 # The seed is fixed, so that a new failure points to a code change.
@@ -22,7 +23,12 @@ CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,re
 INSTANCE = {"address": "10.0.0.1", "ports": [{"number": 80}], "tags": ["t"], "metadata": {"k": "v"}}
 JSON = {"content-type": "application/json"}
 BODIES = {"POST": INSTANCE, "PUT": INSTANCE, "PATCH": {"weight": 5}}
-QUERIES = {"listChanges": {"service": "documented"}, "grantLease": {"ttl": "1h"}}
+QUERIES = {
+    "listChanges": {"service": "documented"},
+    "grantLease": {"ttl": "1h"},
+    "getKey": {"key": "documented"},
+    "listKeyVersions": {"key": "documented"},
+}
 
 
 @check("openapi-successes")
@@ -30,6 +36,9 @@ def every_operation_succeeds_as_documented(harness):
     """Few generated requests are valid, so this check covers the schemas of successful responses."""
     with closing(harness.new_cluster("openapi", size=1).start()) as cluster:
         server = cluster["n1"]
+        keys = Keys(server)
+        keys.contend("documented", "text")
+        keys.put("documented", b"\0")
         schema = schemathesis.openapi.from_dict(request(server, "GET", "/v1/openapi.json").ok())
         operations = [result.ok() for result in schema.get_all_operations()]
         for operation in operations:

@@ -1,0 +1,157 @@
+//! Returns the versions of a key. etcd's API has no call for them, so a watch replays the node's history.
+
+use std::{collections::VecDeque, time::Duration};
+
+use axum::response::Response;
+use prost::Message as _;
+
+use super::{
+    invalid_page_token,
+    messages::KeyHistory,
+    page_size,
+    reader::{Reader, decode, with_reason},
+    required_key, respond,
+    text::with_value,
+};
+use crate::{
+    http::{
+        call::Call,
+        error::{Error, Result},
+        grpc, params,
+    },
+    wire::{
+        ApiError, Reason,
+        etcd::{
+            Event, KeyValue, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+            watch_request::RequestUnion,
+        },
+        text::parse_digits,
+    },
+};
+
+/// The maximum size of the keys and values on a page.
+const PAGE_MAX_BYTES: usize = 4 << 20;
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
+    let (key, size) = (required_key(&call)?, page_size(&call)?);
+    // The token is the revision of the first version on the page.
+    let newest: i64 = match call.query.get(params::PAGE_TOKEN) {
+        None | Some("") => i64::MAX,
+        Some(token) => parse_digits(token).ok_or_else(invalid_page_token)?,
+    };
+    let newest = newest.min(call.query.integer(params::REVISION)?.unwrap_or(i64::MAX));
+    let reader = Reader::open(&call).await?;
+    let current = reader.get(&key).await?;
+    let mut page = Page {
+        size,
+        newest: newest.min(reader.revision),
+        ..Page::default()
+    };
+    let replay = tokio::time::timeout(REPLAY_TIMEOUT, replay_all(&call, &key, &mut page)).await;
+    let first_revision = replay.map_err(|_| replay_failed(Reason::Overloaded, "it took too long; try again"))??;
+    if !page.has_events {
+        page.extend(current);
+    }
+    let history = KeyHistory {
+        revision: reader.revision,
+        versions: page.versions.iter().map(|kv| with_value(kv, usize::MAX)).collect(),
+        first_revision,
+        next_page_token: page.next.map(|revision| revision.to_string()).unwrap_or_default(),
+    };
+    respond(&call, &history).await
+}
+
+/// Replays the changes of a key from the start of the history, and returns the revision of that start.
+async fn replay_all(call: &Call, key: &[u8], page: &mut Page) -> Result<i64> {
+    let (mut start, mut margin) = (1, 0_i64);
+    while let Some(oldest) = replay(call, key, start, page).await? {
+        // A busy node keeps discarding its oldest changes, so each attempt leaves more room.
+        start = oldest.saturating_add(margin).min(page.newest).max(oldest);
+        margin = margin.saturating_mul(4).max(64);
+        page.clear();
+    }
+    Ok(start)
+}
+
+/// Adds the changes from `start` on to the page. If the history begins later, returns its first revision.
+async fn replay(call: &Call, key: &[u8], start: i64, page: &mut Page) -> Result<Option<i64>> {
+    let create = RequestUnion::CreateRequest(WatchCreateRequest {
+        key: key.into(),
+        start_revision: start,
+        prev_kv: true,
+        ..Default::default()
+    });
+    // The node answers a progress request after it has sent all events so far.
+    let requests = [create, RequestUnion::ProgressRequest(WatchProgressRequest {})].map(|request| WatchRequest {
+        request_union: Some(request),
+    });
+    let stream = grpc::open_stream(&call.api, call.action.rpc, &requests).await;
+    let mut stream = stream.map_err(|error| with_reason(error.into_status()))?;
+    while let Some(encoded) = stream.message().await.map_err(with_reason)? {
+        let response: WatchResponse = decode(encoded).await?;
+        if response.compact_revision > 0 {
+            return Ok(Some(response.compact_revision));
+        }
+        if response.canceled {
+            return Err(replay_failed(Reason::TooManyWatches, &response.cancel_reason));
+        }
+        if !response.created && response.events.is_empty() {
+            return Ok(None);
+        }
+        response.events.into_iter().for_each(|event| page.add(event));
+    }
+    Err(replay_failed(Reason::ShuttingDown, "the watch ended; try another node"))
+}
+
+fn replay_failed(reason: Reason, cause: &str) -> Error {
+    let message = format!("cannot read the history of the key: {cause}");
+    ApiError::new(reason, message).into_status().into()
+}
+
+/// The newest versions up to a revision.
+#[derive(Default)]
+struct Page {
+    size: usize,
+    /// The greatest revision that belongs on the page.
+    newest: i64,
+    /// The versions, newest first.
+    versions: VecDeque<KeyValue>,
+    bytes: usize,
+    has_events: bool,
+    /// The revision of the newest version that didn't fit.
+    next: Option<i64>,
+}
+
+impl Page {
+    fn add(&mut self, event: Event) {
+        // The version before the first change is older than the history, but still known.
+        if !self.has_events {
+            self.extend(event.prev_kv);
+        }
+        self.has_events = true;
+        self.extend(event.kv);
+    }
+
+    fn extend(&mut self, version: Option<KeyValue>) {
+        let Some(version) = version.filter(|version| version.mod_revision <= self.newest) else {
+            return;
+        };
+        self.bytes += version.encoded_len();
+        self.versions.push_front(version);
+        while (self.versions.len() > self.size || self.bytes > PAGE_MAX_BYTES)
+            && let Some(oldest) = self.versions.pop_back()
+        {
+            self.bytes -= oldest.encoded_len();
+            self.next = Some(oldest.mod_revision);
+        }
+    }
+
+    fn clear(&mut self) {
+        *self = Self {
+            size: self.size,
+            newest: self.newest,
+            ..Self::default()
+        };
+    }
+}

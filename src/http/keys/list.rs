@@ -1,0 +1,156 @@
+//! Returns one key, the keys with a prefix, or the keys of a lease.
+
+use axum::response::Response;
+
+use super::{
+    key_param,
+    messages::{KeyFolder, KeyList, KeyLookup, LeaseKeyList, StoredKey},
+    page_size, page_start, page_token,
+    reader::{CHUNK_MAX_KEYS, Cursor, Reader, call_etcd},
+    required_key, respond,
+    text::{PREVIEW_BYTES, format_key, with_value, without_value},
+    to_i32,
+};
+use crate::{
+    http::{call::Call, error::Result, params},
+    model::LeaseId,
+    mount::etcd::lease_to_etcd,
+    wire::{
+        ApiError, Reason,
+        etcd::{KeyValue, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse},
+    },
+};
+
+/// The maximum number of chunks that are read for a page. A large folder takes a chunk of its own.
+const PAGE_MAX_CHUNKS: usize = 64;
+/// The maximum size of the values that are read for the previews of a page.
+const PREVIEWED_MAX_BYTES: usize = 16 << 20;
+
+pub(in crate::http) async fn key(call: Call) -> Result<Response> {
+    let key = required_key(&call)?;
+    let reader = Reader::open(&call).await?;
+    let lookup = KeyLookup {
+        revision: reader.revision,
+        current: reader.get(&key).await?.map(|kv| with_value(&kv, usize::MAX)),
+    };
+    respond(&call, &lookup).await
+}
+
+pub(in crate::http) async fn keys(call: Call) -> Result<Response> {
+    let prefix = key_param(&call, params::KEY_PREFIX)?;
+    let cursor = Cursor::new(&prefix, &page_start(&call, &prefix)?);
+    let mut page = Page {
+        size: page_size(&call)?,
+        // The slash at the start of a key like `/config/web` doesn't end a folder.
+        folders_from: call.query.flag(params::FOLDERS)?.then_some(prefix.len().max(1)),
+        ..Page::default()
+    };
+    let reader = Reader::open(&call).await?;
+    let next_start = page.fill(&reader, cursor).await?;
+    let folders = page.folders.iter().map(|(prefix, count)| KeyFolder {
+        prefix: format_key(prefix),
+        keys: to_i32(*count),
+    });
+    let list = KeyList {
+        revision: reader.revision,
+        total: to_i32(reader.count(Cursor::new(&prefix, &prefix)).await?),
+        folders: folders.collect(),
+        keys: Previews::new(&reader).add_to(&page.keys).await?,
+        next_page_token: page_token(next_start),
+    };
+    respond(&call, &list).await
+}
+
+pub(in crate::http) async fn lease_keys(call: Call) -> Result<Response> {
+    let (lease_id, size, start) = (call.lease_id()?, page_size(&call)?, page_start(&call, b"")?);
+    let request = LeaseTimeToLiveRequest {
+        id: lease_to_etcd(LeaseId(lease_id.unsigned_abs())),
+        keys: true,
+    };
+    let LeaseTimeToLiveResponse { ttl, mut keys, .. } = call_etcd(&call.api, call.action.rpc, &request).await?;
+    if ttl < 0 {
+        let error = ApiError::new(Reason::LeaseNotFound, format!("lease {lease_id} not found"));
+        return Err(error.into_status().into());
+    }
+    keys.retain(|key| !call.mounts.has_etcd_key(key));
+    keys.sort_unstable();
+    let rest = &keys[keys.partition_point(|key| *key < start)..];
+    let list = LeaseKeyList {
+        total: to_i32(keys.len()),
+        keys: rest.iter().take(size).map(|key| format_key(key)).collect(),
+        next_page_token: page_token(rest.get(size)),
+    };
+    respond(&call, &list).await
+}
+
+#[derive(Default)]
+struct Page {
+    /// The maximum number of folders and keys together.
+    size: usize,
+    /// The position in a key from which a slash ends a folder, or `None` for a list without folders.
+    folders_from: Option<usize>,
+    /// The prefix of each folder, and its number of keys.
+    folders: Vec<(Vec<u8>, i64)>,
+    keys: Vec<KeyValue>,
+}
+
+impl Page {
+    /// Reads the page, and returns the first key of the next one.
+    async fn fill(&mut self, reader: &Reader, mut cursor: Cursor) -> Result<Option<Vec<u8>>> {
+        let (mut chunks, chunk_size) = (0, self.folders_from.map_or(self.size + 1, |_| CHUNK_MAX_KEYS));
+        while let Some(chunk) = reader.next_chunk(&mut cursor, chunk_size).await? {
+            chunks += 1;
+            let ends_in_folder = chunk.last().is_some_and(|kv| self.folder_of(&kv.key).is_some());
+            for kv in chunk {
+                let folder = self.folder_of(&kv.key);
+                let is_full = self.folders.len() + self.keys.len() == self.size || chunks > PAGE_MAX_CHUNKS;
+                match (folder, self.folders.last_mut()) {
+                    (Some(folder), Some((last, count))) if folder == last.as_slice() => *count += 1,
+                    _ if is_full => return Ok(Some(kv.key)),
+                    (Some(folder), _) => self.folders.push((folder.into(), 1)),
+                    (None, _) => self.keys.push(kv),
+                }
+            }
+            // The folder may be large, so the rest of it is counted instead of read.
+            if let Some((folder, count)) = self.folders.last_mut().filter(|_| ends_in_folder) {
+                *count = reader.count(Cursor::new(folder, folder)).await?;
+                cursor.skip(folder);
+            }
+        }
+        Ok(None)
+    }
+
+    fn folder_of<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        let from = self.folders_from?;
+        let slash = from + key.get(from..)?.iter().position(|byte| *byte == b'/')?;
+        Some(&key[..=slash])
+    }
+}
+
+/// Reads the beginnings of values for one page. It reads one key at a time, because a range of values may be too large
+/// for a response.
+pub(super) struct Previews<'a> {
+    reader: &'a Reader,
+    read_bytes: usize,
+}
+
+impl<'a> Previews<'a> {
+    pub(super) fn new(reader: &'a Reader) -> Self {
+        Self { reader, read_bytes: 0 }
+    }
+
+    pub(super) async fn add_to(&mut self, keys: &[KeyValue]) -> Result<Vec<StoredKey>> {
+        let mut previewed = Vec::new();
+        for kv in keys {
+            if self.read_bytes < PREVIEWED_MAX_BYTES
+                && let Some(kv) = self.reader.get(&kv.key).await?
+            {
+                self.read_bytes += kv.value.len();
+                previewed.push(with_value(&kv, PREVIEW_BYTES));
+            } else {
+                previewed.push(without_value(kv));
+            }
+        }
+        Ok(previewed)
+    }
+}

@@ -1,0 +1,168 @@
+//! Lists locks and elections. The registry doesn't know about them, so they are recognized by their keys:
+//!
+//! - Contenders put `NAME/LEASE` under that lease, with its id in hex. The one with the oldest key is the holder.
+//! - Any other key under a lease has one holder and no visible waiters.
+
+use std::collections::BTreeMap;
+
+use axum::response::Response;
+
+use super::{
+    key_param,
+    list::Previews,
+    messages::{Contender, Lock, LockList, StoredKey, lock::Kind},
+    page_size, page_start, page_token,
+    reader::{CHUNK_MAX_KEYS, Cursor, Reader},
+    respond,
+    text::format_key,
+    to_i32,
+};
+use crate::{
+    http::{
+        call::Call,
+        error::{Error, Result},
+        grpc, params,
+    },
+    model::limits::PAGE_SIZE_MAX,
+    wire::{
+        Reason,
+        etcd::KeyValue,
+        v1::{self, read_options::Consistency},
+    },
+};
+
+/// The maximum number of keys that a request examines. Any key may be a lock, so it must read them all.
+const EXAMINED_MAX_KEYS: i64 = 250_000;
+const LISTED_WAITERS_MAX: usize = 100;
+/// The maximum number of contenders on a page, each of which takes two calls.
+const PAGE_MAX_CONTENDERS: usize = 1_000;
+
+pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
+    let prefix = key_param(&call, params::KEY_PREFIX)?;
+    let (start, size) = (page_start(&call, &prefix)?, page_size(&call)?);
+    let reader = Reader::open(&call).await?;
+    if reader.count(Cursor::new(&prefix, &prefix)).await? > EXAMINED_MAX_KEYS {
+        let description = format!("selects more than {EXAMINED_MAX_KEYS} keys; use a longer one");
+        return Err(Error::invalid("prefix", description));
+    }
+    let mut page = Page::new(size);
+    let mut cursor = Cursor::new(&prefix, &start);
+    while let Some(chunk) = reader.next_chunk(&mut cursor, CHUNK_MAX_KEYS).await? {
+        // A lock whose name precedes the start is incomplete, so its oldest key here may not be the holder's.
+        let is_contender =
+            |kv: &KeyValue| kv.lease != 0 && !call.mounts.has_etcd_key(&kv.key) && lock_name(kv) >= start.as_slice();
+        chunk.into_iter().filter(is_contender).for_each(|kv| page.add(kv));
+    }
+    let (mut locks, mut previews) = (Vec::new(), Previews::new(&reader));
+    for (name, queue) in &page.queues {
+        let keys = previews.add_to(&queue.oldest).await?;
+        locks.push(Lock {
+            name: format_key(name),
+            kind: kind(name, &keys).into(),
+            contenders: with_leases(&call, keys).await?,
+            waiters: to_i32(queue.len - 1),
+        });
+    }
+    let list = LockList {
+        revision: reader.revision,
+        locks,
+        next_page_token: page_token(page.next),
+    };
+    respond(&call, &list).await
+}
+
+/// Returns `NAME/` for a key `NAME/LEASE`, and otherwise the key.
+fn lock_name(kv: &KeyValue) -> &[u8] {
+    let name = kv.key.strip_suffix(format!("{:x}", kv.lease).as_bytes());
+    name.filter(|name| name.ends_with(b"/")).unwrap_or(&kv.key)
+}
+
+fn kind(name: &[u8], keys: &[StoredKey]) -> Kind {
+    let has_value = |key: &StoredKey| key.value.as_ref().is_some_and(|value| value.size > 0);
+    if name.ends_with(b"/") && keys.iter().any(has_value) {
+        Kind::LockOrElection
+    } else if name.ends_with(b"/") || name.starts_with(b"/locks/") {
+        Kind::Lock
+    } else if name.ends_with(b"/owner") {
+        Kind::Claim
+    } else {
+        Kind::LeasedKey
+    }
+}
+
+async fn with_leases(call: &Call, keys: Vec<StoredKey>) -> Result<Vec<Contender>> {
+    let mut contenders = Vec::new();
+    for key in keys {
+        let lease = lease(call, key.lease_id).await?;
+        contenders.push(Contender { key: Some(key), lease });
+    }
+    Ok(contenders)
+}
+
+/// Returns a lease from the node's own state. etcd's LeaseTimeToLive would fail without a quorum.
+async fn lease(call: &Call, lease_id: i64) -> Result<Option<v1::Lease>> {
+    let request = v1::GetLeaseRequest {
+        lease_id,
+        read: Some(v1::ReadOptions {
+            consistency: Consistency::Stale.into(),
+            ..Default::default()
+        }),
+        // The node retains its state for each response that has more pages.
+        page_size: to_i32(PAGE_SIZE_MAX),
+        page_token: String::new(),
+    };
+    match grpc::call::<v1::GetLeaseResponse>(&call.api, "Leases/GetLease", &request).await {
+        Ok(response) => Ok(response.lease),
+        Err(error) if error.detail().is_some_and(|api| api.reason == Reason::LeaseNotFound) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The contenders of one lock.
+#[derive(Default)]
+struct Queue {
+    /// The keys of the holder and the first waiters.
+    oldest: Vec<KeyValue>,
+    len: usize,
+}
+
+/// The locks with the first names. Keys don't arrive in the order of these names: `a/b/1f` precedes `a/f0`.
+struct Page {
+    size: usize,
+    queues: BTreeMap<Vec<u8>, Queue>,
+    contenders: usize,
+    /// The first name that didn't fit.
+    next: Option<Vec<u8>>,
+}
+
+impl Page {
+    fn new(size: usize) -> Self {
+        Self {
+            size,
+            queues: BTreeMap::new(),
+            contenders: 0,
+            next: None,
+        }
+    }
+
+    fn add(&mut self, kv: KeyValue) {
+        let name = lock_name(&kv);
+        if self.next.as_deref().is_some_and(|next| name >= next) {
+            return;
+        }
+        let queue = self.queues.entry(name.into()).or_default();
+        let position = queue
+            .oldest
+            .partition_point(|other| other.create_revision <= kv.create_revision);
+        queue.oldest.insert(position, kv);
+        queue.oldest.truncate(1 + LISTED_WAITERS_MAX);
+        queue.len += 1;
+        self.contenders += usize::from(queue.len == queue.oldest.len());
+        while (self.queues.len() > self.size || self.contenders > PAGE_MAX_CONTENDERS)
+            && let Some((name, queue)) = self.queues.pop_last()
+        {
+            self.contenders -= queue.oldest.len();
+            self.next = Some(name);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Reads keys through etcd's API, all at one revision.
+
+use bytes::Bytes;
+use prost::Message;
+use tonic::{Code, Status};
+
+use crate::{
+    http::{
+        call::Call,
+        error::{Error, Result},
+        grpc, params,
+    },
+    mount::{Adapter, Mount},
+    service::Api,
+    wire::{
+        ApiError, Reason,
+        etcd::{KeyValue, RangeRequest, RangeResponse},
+    },
+};
+
+const RANGE: &str = "etcdserverpb.KV/Range";
+/// The maximum number of keys in one call. Keys of the greatest length still fit into etcd's response of 16 MiB.
+pub(super) const CHUNK_MAX_KEYS: usize = 3_000;
+
+/// A view of the keys at one revision.
+pub(super) struct Reader {
+    api: Api,
+    /// The prefixes of the mounts. Their keys are instances, which have their own URLs.
+    mounts: Vec<Vec<u8>>,
+    pub(super) revision: i64,
+}
+
+/// The part of a range that hasn't been read yet. `None` is the position after all keys.
+pub(super) struct Cursor {
+    start: Option<Vec<u8>>,
+    end: Option<Vec<u8>>,
+}
+
+impl Cursor {
+    /// Returns a cursor for the keys with `prefix`, from `start` on.
+    pub(super) fn new(prefix: &[u8], start: &[u8]) -> Self {
+        Self {
+            // etcd has no empty key.
+            start: Some(start.max([0].as_slice()).into()),
+            end: prefix_end(prefix),
+        }
+    }
+
+    /// Moves behind all keys with `prefix`.
+    pub(super) fn skip(&mut self, prefix: &[u8]) {
+        self.start = prefix_end(prefix);
+    }
+
+    /// Returns the next range that contains no mount, and moves behind it.
+    fn next_range(&mut self, mounts: &[Vec<u8>]) -> Option<RangeRequest> {
+        let mut start = self.start.take()?;
+        while let Some(mount) = mounts.iter().find(|mount| start.starts_with(mount)) {
+            start = prefix_end(mount)?;
+        }
+        if self.end.as_ref().is_some_and(|end| start >= *end) {
+            return None;
+        }
+        let later_mounts = mounts.iter().filter(|mount| **mount > start);
+        self.start = later_mounts.chain(&self.end).min().cloned();
+        Some(RangeRequest {
+            key: start,
+            range_end: self.start.clone().unwrap_or_else(|| vec![0]),
+            ..Default::default()
+        })
+    }
+}
+
+/// Returns the first key after all keys with `prefix`, if there is one.
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+}
+
+impl Reader {
+    /// Chooses the revision: the cluster's, or the node's own if the request has the parameter `stale`.
+    pub(super) async fn open(call: &Call) -> Result<Self> {
+        let request = RangeRequest {
+            key: vec![0],
+            count_only: true,
+            serializable: call.query.flag(params::STALE)?,
+            ..Default::default()
+        };
+        let response: RangeResponse = call_etcd(&call.api, RANGE, &request).await?;
+        let prefixes = call.mounts.of(Adapter::Etcd).filter_map(Mount::reserved_prefix);
+        Ok(Self {
+            api: call.api.clone(),
+            mounts: prefixes.map(Vec::from).collect(),
+            revision: response.header.map_or(0, |header| header.revision),
+        })
+    }
+
+    pub(super) async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
+        let request = RangeRequest {
+            key: key.into(),
+            ..Default::default()
+        };
+        Ok(self.range(request).await?.kvs.pop())
+    }
+
+    /// Returns the number of stored keys that a cursor has yet to read.
+    pub(super) async fn count(&self, mut cursor: Cursor) -> Result<i64> {
+        let mut count = 0;
+        while let Some(mut request) = cursor.next_range(&self.mounts) {
+            request.count_only = true;
+            count += self.range(request).await?.count;
+        }
+        Ok(count)
+    }
+
+    /// Returns the next stored keys without their values, or `None` at the end. A chunk may be empty.
+    pub(super) async fn next_chunk(&self, cursor: &mut Cursor, max_keys: usize) -> Result<Option<Vec<KeyValue>>> {
+        let Some(mut request) = cursor.next_range(&self.mounts) else {
+            return Ok(None);
+        };
+        request.keys_only = true;
+        request.limit = super::to_i32(max_keys.min(CHUNK_MAX_KEYS)).into();
+        let response = self.range(request).await?;
+        if let Some(last) = response.kvs.last().filter(|_| response.more) {
+            cursor.start = Some([&last.key[..], &[0]].concat());
+        }
+        Ok(Some(response.kvs))
+    }
+
+    async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
+        // To etcd, revision 0 means the latest one.
+        if self.revision == 0 {
+            return Ok(RangeResponse::default());
+        }
+        (request.revision, request.serializable) = (self.revision, true);
+        call_etcd(&self.api, RANGE, &request).await
+    }
+}
+
+/// Makes a unary call of etcd's API.
+pub(super) async fn call_etcd<R>(api: &Api, name: &str, request: &impl Message) -> Result<R>
+where
+    R: Message + Default + 'static,
+{
+    let response = grpc::call_encoded(api, name, request.encode_to_vec().into(), None).await;
+    decode(response.map_err(|error| with_reason(error.into_status()))?).await
+}
+
+pub(super) async fn decode<R: Message + Default + 'static>(encoded: Bytes) -> Result<R> {
+    let size_bytes = encoded.len();
+    let decode = || R::decode(encoded).expect("the node's own response is valid");
+    grpc::convert(size_bytes, decode).await
+}
+
+/// Gives an error of etcd's API the reason that all errors of the HTTP API have.
+pub(super) fn with_reason(status: Status) -> Error {
+    let (reason, advice) = match status.code() {
+        _ if ApiError::from_status(&status).is_some() => return status.into(),
+        Code::Unavailable => (Reason::NoQuorum, "try another node, or a stale read"),
+        Code::ResourceExhausted => (Reason::Overloaded, "try again"),
+        Code::OutOfRange => (Reason::PageExpired, "try again"),
+        _ => return status.into(),
+    };
+    let message = format!("cannot read keys: {}; {advice}", status.message());
+    ApiError::new(reason, message).into_status().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ranges(prefix: &[u8]) -> Vec<String> {
+        let (mut cursor, mounts) = (Cursor::new(prefix, prefix), [b"/s/".to_vec(), b"/r/".to_vec()]);
+        std::iter::from_fn(|| cursor.next_range(&mounts))
+            .map(|range| format!("{}..{}", range.key.escape_ascii(), range.range_end.escape_ascii()))
+            .collect()
+    }
+
+    #[test]
+    fn ranges_leave_out_the_mounts() {
+        assert_eq!(ranges(b""), [r"\x00../r/", "/r0../s/", r"/s0..\x00"]);
+        assert_eq!(ranges(b"/r"), ["/r../r/", "/r0../s"]);
+        assert!(ranges(b"/r/a").is_empty());
+        assert_eq!(ranges(b"a\xff"), [r"a\xff..b"]);
+        assert_eq!(ranges(b"\xff"), [r"\xff..\x00"]);
+    }
+}

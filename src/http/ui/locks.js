@@ -1,0 +1,131 @@
+// The locks screen: locks and elections with their holders, and the queue of a selected one.
+
+import { getPage, getSlowly } from "./api.js";
+import { h, param } from "./dom.js";
+import { count, duration, number, seconds } from "./format.js";
+import {
+  command, emptyState, figures, heading, isLate, keyHref, leaseHref, leaseMeter, loading, loadingRows, lockHref,
+  noSuchPrefix, notice, pager, rowLink, searchBox, status, table,
+} from "./parts.js";
+
+const INTERVAL_MS = 1000;
+const SUMMARY = "A client holds a lock or leads an election until it deletes its key or its lease ends.";
+const KINDS = { LOCK: "Lock", LOCK_OR_ELECTION: "Lock or election", CLAIM: "Queue claim", LEASED_KEY: "Leased key" };
+
+const COLUMNS = [
+  { label: "Name", cell: ({ name }) => rowLink(lockHref(name), titleOf(name)) },
+  { label: "Kind", cell: ({ kind }) => h("span.tag", KINDS[kind]) },
+  { label: "Holder", cell: holderCell },
+  { label: "Expires in", cell: ({ contenders }) => expiryCell(contenders[0]) },
+  { label: "Fencing token", cell: ({ contenders }) => tokenOf(contenders[0]), numeric: true },
+  { label: "Waiters", cell: waitersCell, numeric: true },
+];
+
+const QUEUE_COLUMNS = [
+  { label: "Client", cell: ({ key }) => rowLink(keyHref(key.key), clientName(key)) },
+  { label: "State", cell: ({ state }) => state },
+  { label: "Key", cell: ({ key }) => h("code", { title: key.key }, key.key) },
+  { label: "Expires in", cell: expiryCell },
+  { label: "Fencing token", cell: tokenOf, numeric: true },
+];
+
+export function openLocks(sources) {
+  const list = sources.pollRoute(INTERVAL_MS, async () => {
+    const prefix = param("q");
+    return { prefix, ...await getPage("/v1/locks", { prefix }, param("page")) };
+  });
+  return { title: "Locks", view: () => listView(list.data) };
+}
+
+export function openLock(sources, name) {
+  const lock = sources.pollRoute(INTERVAL_MS, async () => {
+    const { locks } = await getSlowly("/v1/locks", { prefix: name, "page-size": 1, stale: true });
+    return locks.find((lock) => lock.name === name) ?? null;
+  });
+  return { title: titleOf(name), view: () => lockView(name, lock.data) };
+}
+
+/** A name that ends with a slash stands for the keys NAME/LEASE. Only these have waiters that the node can see. */
+const hasQueue = (name) => name.endsWith("/");
+const titleOf = (name) => name.replace(/(?<=.)\/$/, "");
+
+/** Returns a fencing token without separators, so that it can be compared with the one in a log. */
+function tokenOf({ key }) {
+  return key.createRevision;
+}
+
+function clientName(key) {
+  return key.value?.text || `Lease ${key.leaseId}`;
+}
+
+function holderCell({ contenders: [{ key }] }) {
+  const name = clientName(key);
+  return key.value?.text ? h("span", { title: name }, name) : h("a", { href: leaseHref(key.leaseId) }, name);
+}
+
+function expiryCell({ lease }) {
+  return lease ? leaseMeter(lease) : h("span.muted", "Ended");
+}
+
+function waitersCell({ name, waiters }) {
+  if (!hasQueue(name)) return h("span.muted", { title: "Clients wait for this key without a key of their own" }, "–");
+  return h("span.count", { "data-tone": waiters > 0 && "up" }, number(waiters));
+}
+
+function listView(list) {
+  const title = heading({ title: "Locks and elections", summary: SUMMARY });
+  const isFiltered = list?.prefix || param("q") || param("page");
+  if (list?.locks.length === 0 && !isFiltered) return [title, h("div.card", noLocks())];
+  return [
+    title,
+    h("div.card.list", h("div.toolbar", searchBox("Filter by prefix")), list ? lockTable(list) : loadingRows()),
+  ];
+}
+
+function lockTable({ locks, next }) {
+  const keyOf = (lock) => lock.name;
+  return [
+    pager(next),
+    locks.length > 0 ? table({ name: "locks", columns: COLUMNS, items: locks, keyOf }) : noSuchPrefix("locks"),
+  ];
+}
+
+function noLocks() {
+  return emptyState("lock", "Nobody holds a lock", "Take one with any etcd client, and it will appear here.",
+    command(`etcdctl --endpoints=${location.origin} lock deploy`));
+}
+
+function lockView(name, lock) {
+  const title = { trail: [["Locks", "#/locks"]], title: titleOf(name) };
+  if (lock === undefined) return [heading(title), loading()];
+  if (lock === null) {
+    const free = emptyState("lock", "Nobody holds this lock", "The next client that asks for it will get it.");
+    return [heading({ ...title, badge: status("unknown", "Free") }), h("div.card", free)];
+  }
+  const { kind, contenders, waiters } = lock;
+  const stateOf = (index) => index === 0 ? status("up", "Holder") : status("starting", `Waiter ${index}`);
+  const items = contenders.map((contender, index) => ({ ...contender, state: stateOf(index) }));
+  return [
+    heading({ ...title, badge: h("span.tag", KINDS[kind]) }),
+    overview(lock),
+    h("div.card.list",
+      waiters >= items.length && notice(`Showing the first ${items.length - 1} of ${count(waiters, "waiter")}.`),
+      table({ name: "contenders", columns: QUEUE_COLUMNS, items, keyOf: ({ key }) => key.key })),
+  ];
+}
+
+function overview({ name, contenders: [holder], waiters }) {
+  const { key, lease } = holder;
+  return figures(
+    { label: "Holder", value: clientName(key), note: "has the oldest key" },
+    { label: "Fencing token", value: tokenOf(holder), note: "greater for each new holder" },
+    {
+      label: "Expires in",
+      value: lease ? duration(seconds(lease.remaining)) : "Ended",
+      note: lease && `unless renewed; the TTL is ${duration(seconds(lease.ttl))}`,
+      tone: lease && isLate(lease) && "draining",
+    },
+    hasQueue(name)
+      ? { label: "Waiters", value: number(waiters), note: "served in order" }
+      : { label: "Waiters", value: "–", note: "not visible for a single key" });
+}
