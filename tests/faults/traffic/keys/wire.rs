@@ -83,6 +83,7 @@ pub(super) fn reply_from_wire(succeeded: bool, responses: impl IntoIterator<Item
             Response::ResponseRange(range) => (range.count, range.kvs),
             Response::ResponsePut(put) => (0, Vec::from_iter(put.prev_kv)),
             Response::ResponseDeleteRange(delete) => (delete.deleted, delete.prev_kvs),
+            Response::ResponseTxn(_) => unreachable!("the traffic has no nested transactions"),
         };
         OperationResult {
             count: usize::try_from(count).unwrap_or(usize::MAX),
