@@ -24,7 +24,7 @@ Settings:
                         so that an outdated process cannot register the instance again
   remembered-requests   maximum number of recent request ids ({}); the oldest are evicted first.
                         The cluster stores these ids so that a retried write is applied only once
-  key-bytes             maximum total size of the stored keys and their values ({})
+  total-key-bytes       maximum total size of the stored keys and their values ({})
   format-max            highest log format version to use; auto = the highest that all nodes support
 
 Examples:
@@ -37,7 +37,7 @@ Examples:
     format_range(&limits::INSTANCES_PER_LEASE_MAX_RANGE),
     format_range(&limits::TOMBSTONES_MAX_RANGE),
     format_range(&limits::REMEMBERED_REQUESTS_MAX_RANGE),
-    format_range(&limits::KEY_BYTES_MAX_RANGE),
+    format_range(&limits::TOTAL_KEY_BYTES_MAX_RANGE),
 ))]
 pub(super) struct SettingsArgs {
     /// Settings to change
@@ -79,7 +79,7 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         max_tombstones,
         format_max: _,
         max_remembered_requests,
-        max_key_bytes,
+        max_total_key_bytes,
     } = settings;
     [
         ("instances", max_instances),
@@ -87,7 +87,7 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         ("instances-per-lease", max_instances_per_lease),
         ("tombstones", max_tombstones),
         ("remembered-requests", max_remembered_requests),
-        ("key-bytes", max_key_bytes),
+        ("total-key-bytes", max_total_key_bytes),
     ]
 }
 

@@ -136,7 +136,15 @@ async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
     }
     let (count, revision) = (backup.state.instance_count(), backup.state.revision());
     let noun = if count == 1 { "instance" } else { "instances" };
-    let line = format!("saved {count} {noun} at revision {revision} to {}", path.display());
+    let keys = match backup.state.keys().count() {
+        0 => String::new(),
+        1 => " and 1 key".to_owned(),
+        count => format!(" and {count} keys"),
+    };
+    let line = format!(
+        "saved {count} {noun}{keys} at revision {revision} to {}",
+        path.display()
+    );
     session.output.print_line(&line)
 }
 

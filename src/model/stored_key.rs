@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{LeaseId, Revision};
 
 /// The estimated memory usage of a stored key, apart from its name and value. It is part of the log's format, because
-/// `max_key_bytes` depends on it.
+/// `max_total_key_bytes` depends on it.
 const KEY_OVERHEAD_BYTES: u64 = 256;
 
 /// A key with its value. Unlike the keys of a mount, it doesn't describe an instance.
@@ -24,7 +24,7 @@ pub struct StoredKey {
 }
 
 impl StoredKey {
-    /// Returns the size that counts towards `max_key_bytes`.
+    /// Returns the size that counts towards `max_total_key_bytes`.
     pub fn size_bytes(&self) -> u64 {
         KEY_OVERHEAD_BYTES + (self.key.len() + self.value.len()) as u64
     }
@@ -32,6 +32,8 @@ impl StoredKey {
 
 /// The keys from `start` up to but excluding `end`. As in etcd, an empty `end` selects only the key `start`, and
 /// [`KeyRange::UNBOUNDED`] all keys from `start` on.
+///
+/// `mount::etcd` has the methods that relate a range to mounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     pub start: Vec<u8>,

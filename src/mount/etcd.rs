@@ -19,7 +19,7 @@ impl KeyRange {
     /// Returns true if all keys of the range belong to mounts, so that it can't have stored keys.
     pub fn is_inside_mount(&self, mounts: &Mounts) -> bool {
         if self.is_single_key() {
-            return mounts.has_etcd_key(&self.start);
+            return mounts.is_mounted_key(&self.start);
         }
         mounts.of(Adapter::Etcd).any(|mount| mount.reserves(self.prefix()))
     }
@@ -27,7 +27,7 @@ impl KeyRange {
     /// Returns false if no key of the range can show an instance.
     pub fn overlaps_mount(&self, mounts: &Mounts) -> bool {
         if self.is_single_key() {
-            return mounts.has_etcd_key(&self.start);
+            return mounts.is_mounted_key(&self.start);
         }
         self.mounts(mounts).next().is_some()
     }

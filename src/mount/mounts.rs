@@ -43,7 +43,7 @@ impl Mounts {
     }
 
     /// Returns true if a key of etcd's API belongs to a mount. All other keys are stored keys.
-    pub fn has_etcd_key(&self, key: &[u8]) -> bool {
+    pub fn is_mounted_key(&self, key: &[u8]) -> bool {
         let text = key.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         self.of(Adapter::Etcd)
             .any(|mount| text.starts_with(mount.literal_prefix()) && (mount.reserves(text) || mount.matches_key(text)))

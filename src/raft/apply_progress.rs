@@ -27,6 +27,10 @@ const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
 /// The delay before retrying a snapshot that didn't fit on the disk.
 pub(super) const SNAPSHOT_NO_SPACE_BACKOFF: Duration = Duration::from_secs(5);
+/// The approximate size limit of the log behind a snapshot. openraft only limits the number of entries.
+const LOG_KEPT_MAX_BYTES: u64 = 1 << 30;
+/// The default number of kept entries exceeds that limit if they have this size.
+const LARGE_ENTRY_BYTES: u64 = LOG_KEPT_MAX_BYTES / super::LOG_KEPT_ENTRIES;
 const STATE_WAITERS_MAX: usize = 64;
 const NO_DEADLINE: u64 = u64::MAX;
 
@@ -47,6 +51,8 @@ pub(super) struct ApplyProgress {
 struct LogGrowth {
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     threshold_bytes: u64,
+    /// The size of the large entries since the log was last purged because of them.
+    large_entry_bytes: u64,
     current: GrowthCounters,
     /// The counters at the start of the snapshot in progress, if any.
     in_progress: Option<GrowthCounters>,
@@ -198,6 +204,9 @@ impl ApplyProgress {
     /// Accounts for an applied entry. `instances` is the instance count after applying it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
+        if log_bytes as u64 >= LARGE_ENTRY_BYTES {
+            growth.large_entry_bytes += log_bytes as u64;
+        }
         growth.current.entries += 1;
         growth.current.log_bytes += log_bytes as u64;
         growth.current.renewals += renewals as u64;
@@ -206,10 +215,17 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Returns the number of entries that fit into `bytes`, at the average size of those since the last snapshot.
-    pub(super) fn entries_within(&self, bytes: u64) -> u64 {
-        let GrowthCounters { entries, log_bytes, .. } = self.growth.lock().current;
-        bytes / (log_bytes / entries.max(1)).max(1)
+    /// Returns the number of entries to keep, if so many large ones were applied that the log should be purged early.
+    /// The number is based on the average size of the entries since the last snapshot.
+    pub(super) fn take_entry_limit(&self) -> Option<u64> {
+        let mut growth = self.growth.lock();
+        let GrowthCounters { entries, log_bytes, .. } = growth.current;
+        let entry_bytes = log_bytes / entries.max(1);
+        if growth.large_entry_bytes < LOG_KEPT_MAX_BYTES / 4 || entry_bytes < LARGE_ENTRY_BYTES {
+            return None;
+        }
+        growth.large_entry_bytes = 0;
+        Some(LOG_KEPT_MAX_BYTES / entry_bytes)
     }
 
     /// Marks a snapshot as in progress and resets the growth counters.
@@ -300,14 +316,14 @@ mod tests {
     }
 
     #[test]
-    fn fewer_large_entries_fit_into_the_kept_log() {
+    fn only_many_large_entries_shorten_the_kept_log() {
         let progress = ApplyProgress::new(1 << 20);
-        progress.record_growth(10, 0, 0);
-        assert_eq!(progress.entries_within(1_000), 100);
-        progress.snapshot_started(0);
-        progress.record_growth(100, 0, 0);
-        progress.record_growth(400, 0, 0);
-        assert_eq!(progress.entries_within(1_000), 4);
+        let apply = |count, bytes| (0..count).for_each(|_| progress.record_growth(bytes, 0, 0));
+        apply(255, 1 << 20);
+        assert_eq!(progress.take_entry_limit(), None);
+        apply(1, 1 << 20);
+        assert_eq!(progress.take_entry_limit(), Some(1_024));
+        assert_eq!(progress.take_entry_limit(), None);
     }
 
     #[test]

@@ -302,7 +302,7 @@ fn change_settings() -> WriteRequest {
         max_tombstones: Some(50),
         format_max: Some(Format::FIRST),
         max_remembered_requests: Some(60),
-        max_key_bytes: None,
+        max_total_key_bytes: None,
     });
     WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
         settings,

@@ -184,9 +184,6 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
     file.commit().map_err(io::Error::other)
 }
 
-/// The approximate size limit of the log behind a snapshot. openraft only limits the number of entries.
-const LOG_KEPT_MAX_BYTES: u64 = 1 << 30;
-
 /// Triggers a snapshot whenever one is due and fits on the disk. openraft ignores the trigger while it is building a
 /// snapshot, so this task repeats the trigger for as long as a snapshot is due.
 pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
@@ -196,10 +193,8 @@ pub(super) async fn take_snapshots(raft: Arc<SharedState>) {
         raft.progress.snapshot_due().await;
         let (store, view) = (raft.snapshots.clone(), raft.hub.view());
         // openraft never purges beyond the latest snapshot.
-        if let Some(index) = view
-            .applied
-            .0
-            .checked_sub(raft.progress.entries_within(LOG_KEPT_MAX_BYTES))
+        if let Some(kept) = raft.progress.take_entry_limit()
+            && let Some(index) = view.applied.0.checked_sub(kept)
             && raft.core.trigger().purge_log(index).await.is_err()
         {
             return;

@@ -490,13 +490,13 @@ impl Applier<'_> {
     /// Removes a lease, its instances and its stored keys, in key order and in one revision. Returns the number of
     /// instances, or `None` if the lease doesn't exist.
     fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
-        let keys = self.state.leases.remove(id)?;
+        let instances = self.state.leases.remove(id)?;
         self.state.revision = self.next_revision();
-        for key in keys.to_vec() {
+        for key in instances.to_vec() {
             self.remove(&key, reason, None);
         }
         self.delete_keys_of_lease(id);
-        Some(keys.len())
+        Some(instances.len())
     }
 }
 

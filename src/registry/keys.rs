@@ -45,7 +45,7 @@ impl Keys {
         self.entries.len()
     }
 
-    /// Returns the size that counts towards `max_key_bytes`.
+    /// Returns the size that counts towards `max_total_key_bytes`.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }

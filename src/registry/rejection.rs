@@ -86,11 +86,11 @@ pub enum InvalidFieldReason {
     BelowFormatInUse(u64),
     #[error("must exist, because the put keeps its value or lease")]
     KeyNotFound,
-    #[error("would make the stored keys larger than the max_key_bytes setting ({0})")]
+    #[error("would make the stored keys larger than the max_total_key_bytes setting ({0})")]
     KeyQuotaExceeded(u64),
     #[error("would compare or delete more than {EXAMINED_KEYS_MAX} keys; use smaller ranges")]
     TooManyKeysExamined,
-    #[error("covers too many keys while other transactions do so too; try again")]
+    #[error("covers too many keys while the cluster is busy; try again")]
     EntryBusy,
 }
 

@@ -19,7 +19,7 @@ pub struct Settings {
     /// The capacity of the deduplication table.
     pub max_remembered_requests: u64,
     /// The maximum total size of the stored keys.
-    pub max_key_bytes: u64,
+    pub max_total_key_bytes: u64,
 }
 
 impl Default for Settings {
@@ -31,7 +31,7 @@ impl Default for Settings {
             max_tombstones: limits::TOMBSTONES_MAX_DEFAULT,
             format_max: 0,
             max_remembered_requests: limits::REMEMBERED_REQUESTS_MAX_DEFAULT,
-            max_key_bytes: limits::KEY_BYTES_MAX_DEFAULT,
+            max_total_key_bytes: limits::TOTAL_KEY_BYTES_MAX_DEFAULT,
         }
     }
 }
@@ -45,7 +45,7 @@ pub struct SettingsChange {
     pub max_tombstones: Option<u64>,
     pub format_max: Option<u32>,
     pub max_remembered_requests: Option<u64>,
-    pub max_key_bytes: Option<u64>,
+    pub max_total_key_bytes: Option<u64>,
 }
 
 impl SettingsChange {
@@ -58,7 +58,7 @@ impl SettingsChange {
             max_tombstones,
             format_max,
             max_remembered_requests,
-            max_key_bytes,
+            max_total_key_bytes,
         } = *self;
         Settings {
             max_instances: max_instances.unwrap_or(before.max_instances),
@@ -67,7 +67,7 @@ impl SettingsChange {
             max_tombstones: max_tombstones.unwrap_or(before.max_tombstones),
             format_max: format_max.unwrap_or(before.format_max),
             max_remembered_requests: max_remembered_requests.unwrap_or(before.max_remembered_requests),
-            max_key_bytes: max_key_bytes.unwrap_or(before.max_key_bytes),
+            max_total_key_bytes: max_total_key_bytes.unwrap_or(before.max_total_key_bytes),
         }
     }
 }
@@ -128,13 +128,13 @@ impl Applier<'_> {
             max_tombstones,
             format_max,
             max_remembered_requests: _,
-            max_key_bytes,
+            max_total_key_bytes,
         } = *change;
         check_limit("max_instances", max_instances, || state.instance_count() as u64)?;
         check_limit("max_leases", max_leases, || state.lease_count() as u64)?;
         check_limit("max_instances_per_lease", max_instances_per_lease, largest_lease)?;
         check_limit("max_tombstones", max_tombstones, || state.tombstones.len() as u64)?;
-        check_limit("max_key_bytes", max_key_bytes, || state.keys.size_bytes())?;
+        check_limit("max_total_key_bytes", max_total_key_bytes, || state.keys.size_bytes())?;
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
             let reason = InvalidFieldReason::BelowFormatInUse(format.into());

@@ -343,7 +343,7 @@ impl StateBuilder {
             before: None,
             after: Some(stored),
         });
-        let limit = self.state.settings.max_key_bytes;
+        let limit = self.state.settings.max_total_key_bytes;
         let fits = self.state.keys.size_bytes() <= limit;
         ensure!(fits, "the stored keys have more than {limit} bytes");
         Ok(())

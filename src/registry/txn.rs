@@ -80,17 +80,17 @@ impl Txn {
 
     /// Returns true if all comparisons hold.
     pub fn evaluate(&self, keys: &Keys) -> Result<bool, Rejection> {
-        self.evaluate_within(keys, &mut Budget::new(0))
+        self.evaluate_within(keys, &mut ScanLimit::new(0))
     }
 
-    fn evaluate_within(&self, keys: &Keys, budget: &mut Budget) -> Result<bool, Rejection> {
+    fn evaluate_within(&self, keys: &Keys, scan_limit: &mut ScanLimit) -> Result<bool, Rejection> {
         for compare in &self.compares {
             let mut found = keys.range(&compare.range).peekable();
             if found.peek().is_none() && !compare.holds_for(None) {
                 return Ok(false);
             }
             for stored in found {
-                budget.visit(&compare.range, compare.value_len())?;
+                scan_limit.visit(&compare.range, compare.value_len())?;
                 if !compare.holds_for(Some(stored)) {
                     return Ok(false);
                 }
@@ -129,12 +129,12 @@ impl Compare {
 }
 
 /// Limits the keys that the ranges of a transaction visit.
-struct Budget {
+struct ScanLimit {
     spent: usize,
     is_entry_busy: bool,
 }
 
-impl Budget {
+impl ScanLimit {
     fn new(spent_by_entry: usize) -> Self {
         Self {
             spent: 0,
@@ -162,9 +162,9 @@ impl Budget {
 impl Applier<'_> {
     /// Runs a transaction. Its changes share one revision, and are in the order of its writes.
     pub(super) fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let (revision, mut budget) = (self.next_revision(), Budget::new(self.examined_keys));
-        let plan = self.state.plan_txn(txn, revision, &mut budget);
-        self.examined_keys += budget.spent;
+        let (revision, mut scan_limit) = (self.next_revision(), ScanLimit::new(self.examined_keys));
+        let plan = self.state.plan_txn(txn, revision, &mut scan_limit);
+        self.examined_keys += scan_limit.spent;
         let (succeeded, puts) = plan?;
         let (mut puts, mut deleted, first_change) = (puts.into_iter(), Vec::new(), self.key_changes.len());
         for write in txn.branch(succeeded) {
@@ -179,7 +179,7 @@ impl Applier<'_> {
                 .range(range)
                 .map(|it| KeyChange::deletion(revision, it))
                 .collect();
-            deleted.push(u32::try_from(deletions.len()).expect("the budget limits the number of keys"));
+            deleted.push(u32::try_from(deletions.len()).expect("the number of examined keys is limited"));
             self.change_keys(deletions);
         }
         if self.key_changes.len() > first_change {
@@ -211,14 +211,14 @@ impl State {
         &self,
         txn: &Txn,
         revision: Revision,
-        budget: &mut Budget,
+        scan_limit: &mut ScanLimit,
     ) -> Result<(bool, Vec<KeyChange>), Rejection> {
-        let succeeded = txn.evaluate_within(&self.keys, budget)?;
+        let succeeded = txn.evaluate_within(&self.keys, scan_limit)?;
         let mut puts = Vec::new();
         for write in txn.branch(succeeded) {
             match write {
                 KeyWrite::Put(put) => puts.push(self.plan_put(put, revision)?),
-                KeyWrite::Delete(range) => self.keys.range(range).try_for_each(|_| budget.visit(range, 0))?,
+                KeyWrite::Delete(range) => self.keys.range(range).try_for_each(|_| scan_limit.visit(range, 0))?,
             }
         }
         self.check_key_limits(&puts)?;
@@ -271,7 +271,7 @@ impl State {
                 count(after, 1);
             }
         }
-        let limit = self.settings.max_key_bytes;
+        let limit = self.settings.max_total_key_bytes;
         if size_bytes > limit {
             let reason = InvalidFieldReason::KeyQuotaExceeded(limit);
             return Err(Rejection::invalid_field("value", reason));

@@ -80,7 +80,7 @@ impl KeyHistory {
             let (mut max_changes, mut max_bytes) = (limits.history_changes, limits.history_bytes as u64);
             if state.clock().since(oldest.published_at) < GRACE_PERIOD {
                 max_changes *= GRACE_FACTOR;
-                max_bytes += state.settings().max_key_bytes;
+                max_bytes += state.settings().max_total_key_bytes;
             }
             if self.changes.len() <= max_changes && self.size_bytes <= max_bytes {
                 return;

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     model::limits::{
-        INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, KEY_BYTES_MAX_RANGE, LEASES_MAX_RANGE,
-        REMEMBERED_REQUESTS_MAX_RANGE, TOMBSTONES_MAX_RANGE,
+        INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, LEASES_MAX_RANGE, REMEMBERED_REQUESTS_MAX_RANGE,
+        TOMBSTONES_MAX_RANGE, TOTAL_KEY_BYTES_MAX_RANGE,
     },
     registry::{Format, Settings, SettingsChange},
 };
@@ -23,7 +23,7 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         max_tombstones,
         format_max,
         max_remembered_requests,
-        max_key_bytes,
+        max_total_key_bytes,
     } = *settings;
     let signed = |limit: u64| Some(i64::try_from(limit).unwrap_or(i64::MAX));
     v1::Settings {
@@ -33,7 +33,7 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         max_tombstones: signed(max_tombstones),
         format_max: Some(format_max),
         max_remembered_requests: signed(max_remembered_requests),
-        max_key_bytes: signed(max_key_bytes),
+        max_total_key_bytes: signed(max_total_key_bytes),
     }
 }
 
@@ -62,7 +62,7 @@ impl Validator {
             max_tombstones,
             format_max,
             max_remembered_requests,
-            max_key_bytes,
+            max_total_key_bytes,
         } = proto;
         let mut limit = |field: &str, value: Option<i64>, range: RangeInclusive<i64>| {
             let (value, range) = (value?, if self.enforces_limits() { range } else { 1..=i64::MAX });
@@ -87,7 +87,7 @@ impl Validator {
                 max_remembered_requests,
                 REMEMBERED_REQUESTS_MAX_RANGE,
             ),
-            max_key_bytes: limit("max_key_bytes", max_key_bytes, KEY_BYTES_MAX_RANGE),
+            max_total_key_bytes: limit("max_total_key_bytes", max_total_key_bytes, TOTAL_KEY_BYTES_MAX_RANGE),
         }
     }
 }

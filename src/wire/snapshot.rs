@@ -26,7 +26,7 @@ use super::{
     txn::{stored_key_from_proto, stored_key_to_proto},
 };
 use crate::{
-    model::{Incarnation, LeaseId, LeaseTime, Revision, limits::KEY_BYTES_MAX_DEFAULT},
+    model::{Incarnation, LeaseId, LeaseTime, Revision, limits::TOTAL_KEY_BYTES_MAX_DEFAULT},
     registry::{Settings, SnapshotItem, State},
 };
 
@@ -63,7 +63,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
                     max_tombstones,
                     format_max,
                     max_remembered_requests,
-                    max_key_bytes,
+                    max_total_key_bytes,
                 },
         } => Item::State(internal::StateItem {
             revision: revision.0,
@@ -75,7 +75,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             max_tombstones: *max_tombstones,
             format_max: *format_max,
             max_remembered_requests: *max_remembered_requests,
-            max_key_bytes: Some(*max_key_bytes).filter(|limit| *limit != KEY_BYTES_MAX_DEFAULT),
+            max_total_key_bytes: Some(*max_total_key_bytes).filter(|limit| *limit != TOTAL_KEY_BYTES_MAX_DEFAULT),
         }),
         SnapshotItem::Lease {
             lease_id,
@@ -121,7 +121,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             max_tombstones,
             format_max,
             max_remembered_requests,
-            max_key_bytes,
+            max_total_key_bytes,
         })) => SnapshotItem::State {
             revision: Revision(revision),
             clock: LeaseTime(clock_ns),
@@ -133,7 +133,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
                 max_tombstones,
                 format_max,
                 max_remembered_requests,
-                max_key_bytes: max_key_bytes.unwrap_or(KEY_BYTES_MAX_DEFAULT),
+                max_total_key_bytes: max_total_key_bytes.unwrap_or(TOTAL_KEY_BYTES_MAX_DEFAULT),
             },
         },
         Some(Item::Lease(internal::LeaseItem {

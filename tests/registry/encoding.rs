@@ -136,7 +136,7 @@ fn format() -> impl Strategy<Value = Format> {
 fn settings_change() -> impl Strategy<Value = SettingsChange> {
     let limit = || option::of(non_negative_int64().prop_map(|limit| limit.max(1)));
     let limits = (limit(), limit(), limit(), limit(), limit());
-    (limits, option::of(any::<u32>()), limit()).prop_map(|(limits, format_max, max_key_bytes)| {
+    (limits, option::of(any::<u32>()), limit()).prop_map(|(limits, format_max, max_total_key_bytes)| {
         let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;
         SettingsChange {
             max_instances,
@@ -145,7 +145,7 @@ fn settings_change() -> impl Strategy<Value = SettingsChange> {
             max_tombstones,
             format_max,
             max_remembered_requests,
-            max_key_bytes,
+            max_total_key_bytes,
         }
     })
 }

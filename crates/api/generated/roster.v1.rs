@@ -506,7 +506,7 @@ pub struct Settings {
     /// The maximum total size of the stored keys in bytes: 1 MiB to 4 GiB. Each key counts with its value and 256 more
     /// bytes. The default is 256 MiB.
     #[prost(int64, optional, tag = "8")]
-    pub max_key_bytes: ::core::option::Option<i64>,
+    pub max_total_key_bytes: ::core::option::Option<i64>,
 }
 impl ::prost::Name for Settings {
     const NAME: &'static str = "Settings";

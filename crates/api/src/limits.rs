@@ -104,6 +104,6 @@ pub const VALUE_MAX_BYTES: usize = 512 << 10;
 /// The maximum number of comparisons in a transaction, and of operations in each of its branches.
 pub const TXN_OPERATIONS_MAX: usize = 128;
 /// The default limit on the total size of the stored keys (a replicated setting).
-pub const KEY_BYTES_MAX_DEFAULT: u64 = 256 << 20;
-/// The valid range of `max_key_bytes`.
-pub const KEY_BYTES_MAX_RANGE: RangeInclusive<i64> = (1 << 20)..=(4 << 30);
+pub const TOTAL_KEY_BYTES_MAX_DEFAULT: u64 = 256 << 20;
+/// The valid range of `max_total_key_bytes`.
+pub const TOTAL_KEY_BYTES_MAX_RANGE: RangeInclusive<i64> = (1 << 20)..=(4 << 30);

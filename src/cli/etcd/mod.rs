@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The size limit for a response. It is above the largest one that a node sends.
-const RESPONSE_MAX_BYTES: usize = 64 << 20;
+const DECODE_MAX_BYTES: usize = 64 << 20;
 /// The start of the messages of etcd's own errors. Only their texts tell them apart.
 const ERROR_PREFIX: &str = "etcdserver: ";
 /// etcd's errors after which a write hasn't been applied, with the equivalent reasons.
@@ -33,7 +33,7 @@ const DEFINITE_ERRORS: [(&str, Reason); 4] = [
 const ADVICE: [(&str, &str); 3] = [
     (
         "mvcc: database space exceeded",
-        "delete keys, increase key-bytes with `roster cluster settings`, or free up disk space on the nodes",
+        "delete keys, increase total-key-bytes with `roster cluster settings`, or free up disk space on the nodes",
     ),
     (
         "mvcc: required revision has been compacted",
@@ -147,7 +147,7 @@ pub(super) fn advice(message: &str) -> Option<&'static str> {
 }
 
 fn kv_stub(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(RESPONSE_MAX_BYTES)
+    KvClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES)
 }
 
 /// Adds Roster's reason to an error of etcd that has one, so that the client library knows whether it may retry.

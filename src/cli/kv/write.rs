@@ -138,7 +138,7 @@ pub(in crate::cli) struct DeleteArgs {
 
 impl DeleteArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        // An empty prefix is more likely an unset variable than a wish to delete all keys and all mounted instances.
+        // An empty prefix is more likely an unset variable than a wish to delete all keys.
         let key = nonempty_key(&self.keys.key)?;
         if self.keys.prefix && self.conditions.if_revision.is_some() {
             return Err(Failure::Usage(
@@ -152,7 +152,6 @@ impl DeleteArgs {
             prev_kv: false,
         };
         let DeleteRangeResponse { header, deleted, .. } = if compares.is_empty() {
-            // In a mount, a transaction can't delete a range.
             etcd::write(client, key, request, |mut kv, request| async move {
                 kv.delete_range(request).await
             })

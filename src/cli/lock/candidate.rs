@@ -1,4 +1,4 @@
-//! A place in the line for a lock or an election, in the layout of etcd's `concurrency` package.
+//! A candidate for a lock or an election, in the layout of etcd's `concurrency` package.
 //!
 //! Each candidate puts `NAME/LEASE` under its lease, and the key with the lowest `create_revision` holds the lock. A
 //! waiter only watches the key before its own, so a release wakes one process.
@@ -28,7 +28,7 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const KEY_GONE: &str = "its key was deleted, or its lease has ended";
 
-/// The time until which the lease can't expire, or the reason why the candidate is no longer in line.
+/// The time until which the lease can't expire, or the reason why the candidate is no longer in the queue.
 type Status = Result<ClockInstant, String>;
 
 pub(super) struct Candidate {
@@ -74,7 +74,7 @@ impl Candidate {
         })
     }
 
-    /// Returns the time until which the lease can't expire. Fails if the candidate is no longer in line.
+    /// Returns the time until which the lease can't expire. Fails if the candidate is no longer in the queue.
     pub(super) fn valid_until(&mut self) -> Result<ClockInstant, Failure> {
         self.status.borrow_and_update().clone().map_err(Failure::LockLost)
     }
@@ -102,7 +102,7 @@ impl Candidate {
         }
     }
 
-    /// Waits until the candidate is first in line, and at least half of its TTL is left. Outlasts any outage.
+    /// Waits until the candidate is first in the queue, and at least half of its TTL is left. Outlasts any outage.
     pub(super) async fn wait_for_turn(&mut self) -> Result<(), Failure> {
         let mut status = self.status.clone();
         let loss = async { status.wait_for(Result::is_err).await.map(|_| ()) };

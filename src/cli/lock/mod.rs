@@ -1,6 +1,6 @@
 //! `roster lock` and `roster elect`: run a command on at most one host at a time.
 //!
-//! Both take a place in line (`candidate`), and run the command once it is their turn (`command`). A second process
+//! Both join the queue (`candidate`), and run the command once it is their turn (`command`). A second process
 //! kills the command if this one can't (`watchdog`).
 
 mod candidate;
@@ -115,7 +115,7 @@ struct HolderArgs {
     /// The name; its keys are NAME/LEASE
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
-    /// Time after which the next in line takes over if this host fails, 1s to 24h [default: 15s]
+    /// Time after which the next candidate takes over if this host fails, 1s to 24h [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// Time from SIGTERM to SIGKILL when the command must stop, at most a third of the TTL [default: a fifth]
@@ -138,7 +138,7 @@ impl HolderArgs {
         self.grace.unwrap_or(self.ttl() / 5)
     }
 
-    /// Takes a place in line, runs the command in its turn, and gives the place up. `noun` is for messages.
+    /// Joins the queue, runs the command in its turn, and leaves the queue. `noun` is for messages.
     async fn run(
         &self,
         session: &mut Session,

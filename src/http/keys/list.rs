@@ -72,7 +72,7 @@ pub(in crate::http) async fn lease_keys(call: Call) -> Result<Response> {
         let error = ApiError::new(Reason::LeaseNotFound, format!("lease {lease_id} not found"));
         return Err(error.into_status().into());
     }
-    keys.retain(|key| !call.mounts.has_etcd_key(key));
+    keys.retain(|key| !call.mounts.is_mounted_key(key));
     keys.sort_unstable();
     let rest = &keys[keys.partition_point(|key| *key < start)..];
     let list = LeaseKeyList {

@@ -50,7 +50,7 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     while let Some(chunk) = reader.next_chunk(&mut cursor, CHUNK_MAX_KEYS).await? {
         // A lock whose name precedes the start is incomplete, so its oldest key here may not be the holder's.
         let is_contender =
-            |kv: &KeyValue| kv.lease != 0 && !call.mounts.has_etcd_key(&kv.key) && lock_name(kv) >= start.as_slice();
+            |kv: &KeyValue| kv.lease != 0 && !call.mounts.is_mounted_key(&kv.key) && lock_name(kv) >= start.as_slice();
         chunk.into_iter().filter(is_contender).for_each(|kv| page.add(kv));
     }
     let (mut locks, mut previews) = (Vec::new(), Previews::new(&reader));

@@ -163,7 +163,7 @@ fn keys_count_towards_the_removals_of_an_entry() {
 fn full_store_accepts_writes_that_do_not_grow_it() {
     let mut harness = RegistryHarness::default();
     let change = SettingsChange {
-        max_key_bytes: Some(260),
+        max_total_key_bytes: Some(260),
         ..SettingsChange::default()
     };
     harness.run(Command::ChangeSettings(change)).unwrap();

@@ -34,7 +34,7 @@ pub(super) type Step = Result<(Vec<Event>, Revision), Revision>;
 pub(super) struct EventFilter {
     pub(super) range: KeyRange,
     /// False if the range is inside a mount.
-    pub(super) has_stored_keys: bool,
+    pub(super) may_have_stored_keys: bool,
     with_previous: bool,
     with_puts: bool,
     with_deletes: bool,
@@ -44,7 +44,7 @@ impl EventFilter {
     pub(super) fn new(node: &Node, request: &WatchCreateRequest) -> Self {
         let range = KeyRange::new(&request.key, &request.range_end);
         Self {
-            has_stored_keys: !range.is_inside_mount(node.mounts()),
+            may_have_stored_keys: !range.is_inside_mount(node.mounts()),
             range,
             with_previous: request.prev_kv,
             with_puts: !request.filters.contains(&FilterType::Noput.into()),
@@ -68,7 +68,7 @@ impl EventFilter {
         let history = node.hub().key_history();
         let has_more_key_changes_than = |count| {
             let changes = history.changes_near(KeyCursor::after(after), &self.range);
-            self.has_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
+            self.may_have_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
         };
         let queue = match mounted_after {
             None if !has_more_key_changes_than(INLINE_KEYS_MAX) => {
@@ -89,7 +89,7 @@ impl EventFilter {
             Some(after) => self.mounted_events(node, after)?,
             None => (Vec::new(), end),
         };
-        if self.has_stored_keys {
+        if self.may_have_stored_keys {
             let stored;
             (stored, reached) = self.stored_events(node, after, reached)?;
             events.retain(|event| revision_of(event) <= reached.as_i64());
@@ -113,7 +113,7 @@ impl EventFilter {
             }
             last = change.revision;
             let key = change.key();
-            if self.wants(change.after.is_some()) && self.range.contains(key) && !node.mounts().has_etcd_key(key) {
+            if self.wants(change.after.is_some()) && self.range.contains(key) && !node.mounts().is_mounted_key(key) {
                 let event = self.stored_event(change);
                 bytes += event.encoded_len();
                 events.push(event);

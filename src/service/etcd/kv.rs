@@ -61,7 +61,10 @@ impl Kv for EtcdService {
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let (deadline, mut request) = (deadline(request.metadata()), request.into_inner());
         let (success, failure) = (flatten(&mut request.success)?, flatten(&mut request.failure)?);
-        let mut response = if self.uses_mounts(validate(&request)?, deadline).await? {
+        let mut response = if self
+            .uses_mounts(validate(&request)?, has_delete(&request), deadline)
+            .await?
+        {
             self.run_mounted_txn(&request, deadline).await?
         } else {
             self.run_stored_txn(request, deadline).await?
@@ -116,6 +119,11 @@ fn validate(request: &TxnRequest) -> Result<Vec<KeyRange>, Status> {
     Ok(ranges)
 }
 
+fn has_delete(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure);
+    operations.any(|operation| matches!(operation.request, Some(Operation::RequestDeleteRange(_))))
+}
+
 impl EtcdService {
     async fn run_as_txn(&self, request: Request<Operation>) -> Result<Option<OpResponse>, Status> {
         let request = request.map(|operation| TxnRequest {
@@ -130,13 +138,14 @@ impl EtcdService {
 
     /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that could
     /// have both kinds counts as those that it has now.
-    async fn uses_mounts(&self, ranges: Vec<KeyRange>, deadline: Instant) -> Result<bool, Status> {
+    async fn uses_mounts(&self, ranges: Vec<KeyRange>, has_delete: bool, deadline: Instant) -> Result<bool, Status> {
         let mounts = self.node.mounts();
         let (inside, outside): (Vec<_>, Vec<_>) = ranges.into_iter().partition(|range| range.is_inside_mount(mounts));
         let (wide, stored): (Vec<_>, Vec<_>) = outside.into_iter().partition(|range| range.overlaps_mount(mounts));
         let (mut uses_mounts, mut uses_stored) = (!inside.is_empty(), !stored.is_empty());
         if wide.len() > WIDE_RANGES_MAX {
-            let message = format!("at most {WIDE_RANGES_MAX} ranges may include a mount: use longer prefixes");
+            let message =
+                format!("too many ranges overlap a mount: at most {WIDE_RANGES_MAX} may; use longer prefixes");
             return Err(Status::invalid_argument(message));
         }
         if !wide.is_empty() {
@@ -147,11 +156,17 @@ impl EtcdService {
                     state
                         .keys()
                         .range(range)
-                        .any(|stored| !mounts.has_etcd_key(&stored.key))
+                        .any(|stored| !mounts.is_mounted_key(&stored.key))
                 };
                 (wide.iter().any(has_records), wide.iter().any(has_keys))
             };
             let (has_records, has_keys) = scan(find).await?;
+            // Somebody who deletes the prefix `/` to remove stored keys doesn't mean to deregister all instances.
+            if has_records && has_delete {
+                return Err(Status::invalid_argument(
+                    "cannot delete a range that is wider than a mount and has instances: use a longer prefix",
+                ));
+            }
             uses_mounts |= has_records;
             uses_stored |= has_keys;
         }

@@ -149,7 +149,7 @@ impl EtcdService {
         mounted: &MountedEntries<'_>,
     ) -> Result<RangeResponse, Status> {
         // A key may have been stored before its mount was configured.
-        let visible = stored.iter().filter(|it| !self.node.mounts().has_etcd_key(&it.key));
+        let visible = stored.iter().filter(|it| !self.node.mounts().is_mounted_key(&it.key));
         let mut rows: Vec<_> = visible
             .map(|it| Row::Stored(it))
             .chain(Row::all_mounted(mounted))

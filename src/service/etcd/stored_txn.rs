@@ -93,7 +93,8 @@ impl EtcdService {
         })
     }
 
-    /// Fails if a read names a revision that this node can't serve. Later, the writes may have been applied.
+    /// Fails if a read names a revision that this node can't serve. This runs before the write, because an
+    /// error after it would be ambiguous.
     async fn check_read_revisions(&self, request: &TxnRequest, deadline: Instant) -> Result<(), Status> {
         let failure = request.failure.iter().filter(|_| !request.compare.is_empty());
         for operation in request.success.iter().chain(failure) {
@@ -149,7 +150,7 @@ impl EtcdService {
             let response = match operation {
                 Operation::RequestPut(put) => {
                     deleted.next();
-                    let prev_kv = self.pass_changes(&mut cursor, 1, put.prev_kv).await?.pop();
+                    let prev_kv = self.advance_cursor(&mut cursor, 1, put.prev_kv).await?.pop();
                     OpResponse::ResponsePut(PutResponse { header, prev_kv })
                 }
                 Operation::RequestDeleteRange(delete) => {
@@ -157,7 +158,7 @@ impl EtcdService {
                     OpResponse::ResponseDeleteRange(DeleteRangeResponse {
                         header,
                         deleted: count.into(),
-                        prev_kvs: self.pass_changes(&mut cursor, count as usize, delete.prev_kv).await?,
+                        prev_kvs: self.advance_cursor(&mut cursor, count as usize, delete.prev_kv).await?,
                     })
                 }
                 Operation::RequestRange(read) => {
@@ -179,7 +180,7 @@ impl EtcdService {
     }
 
     /// Moves the cursor past the changes of one write. If `with_previous` is set, returns the keys that they replaced.
-    async fn pass_changes(
+    async fn advance_cursor(
         &self,
         cursor: &mut KeyCursor,
         count: usize,
@@ -234,7 +235,7 @@ fn take_branch(branch: &mut [RequestOp]) -> Vec<internal::KeyWrite> {
             Operation::RequestPut(put) => Some(key_write::Write::Put(internal::PutKey {
                 key: mem::take(&mut put.key),
                 value: (!put.ignore_value).then(|| mem::take(&mut put.value)),
-                lease_id: (!put.ignore_lease).then(|| lease_to_proto(put.lease)),
+                lease_id: (!put.ignore_lease).then(|| lease_id_for_log(put.lease)),
             })),
             Operation::RequestDeleteRange(delete) => {
                 let range = range_to_proto(mem::take(&mut delete.key), mem::take(&mut delete.range_end));
@@ -245,7 +246,7 @@ fn take_branch(branch: &mut [RequestOp]) -> Vec<internal::KeyWrite> {
     writes.map(|write| internal::KeyWrite { write: Some(write) }).collect()
 }
 
-fn lease_to_proto(id: i64) -> u64 {
+fn lease_id_for_log(id: i64) -> u64 {
     match lease_from_etcd(id) {
         Some(id) => id.0,
         None if id == 0 => 0,
@@ -254,7 +255,7 @@ fn lease_to_proto(id: i64) -> u64 {
 }
 
 fn compare_to_proto(compare: Compare) -> Result<internal::Compare, Status> {
-    let unknown = |field| Status::invalid_argument(format!("compare.{field}: has an unknown value"));
+    let unknown = |field| Status::invalid_argument(format!("invalid compare.{field}: unknown value"));
     let result = CompareResult::try_from(compare.result).map_err(|_| unknown("result"))?;
     let unsigned = |number: i64| u64::try_from(number).unwrap_or(UNREACHABLE);
     let (operand, target) = match CompareTarget::try_from(compare.target).map_err(|_| unknown("target"))? {
@@ -267,7 +268,7 @@ fn compare_to_proto(compare: Compare) -> Result<internal::Compare, Status> {
             compare.mod_revision,
             Target::ModRevision(unsigned(compare.mod_revision)),
         ),
-        CompareTarget::Lease => (compare.lease, Target::LeaseId(lease_to_proto(compare.lease))),
+        CompareTarget::Lease => (compare.lease, Target::LeaseId(lease_id_for_log(compare.lease))),
         CompareTarget::Value => (0, Target::Value(compare.value)),
     };
     // The log has no negative numbers. Every field is greater than a negative number, and less than `UNREACHABLE`.

@@ -48,6 +48,7 @@ const UNRESERVED_MAX_BYTES: usize = 3 * VALUE_MAX_BYTES;
 /// A larger response is built again after this delay if the budget is used up. After the last attempt, the stream ends.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
 const BUDGET_ATTEMPTS: u32 = 4;
+/// A stream lets other tasks run after it has built a response of this size.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -108,13 +109,15 @@ struct KeyWatch {
     overlaps_mount: bool,
     /// The revision up to which the client has all events.
     position: Revision,
-    /// All signalled changes of instances are after the first of these revisions, and not after the second.
-    signalled: (Revision, Revision),
+    /// The changes of instances that have been signalled are after this revision.
+    signalled_after: Revision,
+    /// The revision of the last such change.
+    signalled_until: Revision,
 }
 
 impl KeyWatch {
     /// Records which revisions a delivery has changes in.
-    fn note(&mut self, delivery: &Delivery) {
+    fn record_delivery(&mut self, delivery: &Delivery) {
         let (after, until) = match delivery {
             Delivery::Changes { changes, revision } => {
                 let first = changes.first().map_or(0, |change| change.revision.0);
@@ -122,23 +125,23 @@ impl KeyWatch {
             }
             Delivery::Snapshot { state, .. } => (self.position, state.revision()),
         };
-        let after = self.mounted_after().map_or(after, |earlier| earlier.min(after));
-        self.signalled = (after, until.max(self.signalled.1));
+        self.signalled_after = self.mounted_after().map_or(after, |earlier| earlier.min(after));
+        self.signalled_until = until.max(self.signalled_until);
     }
 
     /// Reads the signals for all revisions up to `end`.
     fn drain_wakeups(&mut self, end: Revision) {
         while self.overlaps_mount
-            && self.signalled.1 <= end
+            && self.signalled_until <= end
             && let Some(delivery) = self.wakeups.try_next()
         {
-            self.note(&delivery);
+            self.record_delivery(&delivery);
         }
     }
 
     /// Returns the revision after which the instances have changes that the client lacks, if there are any.
     fn mounted_after(&self) -> Option<Revision> {
-        let (after, until) = self.signalled;
+        let (after, until) = (self.signalled_after, self.signalled_until);
         (self.overlaps_mount && until > self.position).then_some(after.max(self.position))
     }
 }
@@ -160,7 +163,7 @@ impl WatchStream {
         while is_open || !self.watches.is_empty() {
             // Buffered requests are always ready, so a client could otherwise occupy the thread.
             yield_now().await;
-            let has_stored_keys = self.watches.values().any(|watch| watch.filter.has_stored_keys);
+            let may_have_stored_keys = self.watches.values().any(|watch| watch.filter.may_have_stored_keys);
             tokio::select! {
                 biased;
                 request = requests.message(), if is_open => match request? {
@@ -179,7 +182,7 @@ impl WatchStream {
                     result.map_err(|_| error::no_leader())?;
                 }
                 () = next_wakeup(&mut self.watches) => self.deliver().await?,
-                Ok(()) = key_changes.changed(), if has_stored_keys => self.deliver().await?,
+                Ok(()) = key_changes.changed(), if may_have_stored_keys => self.deliver().await?,
             }
         }
         Ok(())
@@ -248,7 +251,8 @@ impl WatchStream {
             wants_progress: request.progress_notify,
             wakeups,
             position,
-            signalled: (position, revision),
+            signalled_after: position,
+            signalled_until: revision,
         };
         self.watches.insert(id, watch);
         // Clients resume from this revision, inclusive. They would take the 0 of a new cluster to mean "from now".
@@ -325,7 +329,7 @@ impl WatchStream {
                 sleep(BUDGET_RETRY_DELAY).await;
                 continue;
             };
-            watch.position = reached;
+            (watch.position, attempts) = (reached, 0);
             let response = WatchResponse {
                 events,
                 ..Default::default()
@@ -382,7 +386,7 @@ async fn next_wakeup(watches: &mut BTreeMap<i64, KeyWatch>) {
             // An earlier call may have read the signal for a revision that it didn't reach.
             if watch.mounted_after().is_none() {
                 let delivery = watch.wakeups.next().await;
-                watch.note(&delivery);
+                watch.record_delivery(&delivery);
             }
         })
     });

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import etcd3
 import grpc
 from etcd3 import etcdrpc
-from prove.checks import assert_equal, check, poll
+from prove.checks import assert_equal, check, poll, require
 
 from ..agent import start_cluster
 from .support import TIMEOUT_S, WatchStream, connect, expect_error, get_range, key, prefix, put, value
@@ -27,7 +27,7 @@ def wide_ranges_have_both_kinds_of_keys(harness):
         names = sorted(name for _, name in expected)
         assert_equal([kv.key for kv in get_range(client, **prefix("/")).kvs], names, "all keys")
         assert_equal(sorted(lease.keys), names[1:], "keys of the lease")
-        expect_error("a delete of both kinds", lambda: client.delete_prefix("/"), text="both")
+        expect_error("a delete of both kinds", lambda: client.delete_prefix("/"), text="longer prefix")
 
         lease.revoke()
         events = watch.expect(*[("DELETE", name) for name in names[1:]])
@@ -37,7 +37,8 @@ def wide_ranges_have_both_kinds_of_keys(harness):
         replay.expect(*expected, *[("DELETE", name) for name in names[1:]])
     assert_equal(client.delete_prefix("/").deleted, 1, "deleted keys, once there are no instances")
     client.put(mounted, value(80))
-    assert_equal(client.delete_prefix("/se").deleted, 1, "deleted keys, once there are only instances")
+    expect_error("a wide delete of instances", lambda: client.delete_prefix("/"), text="longer prefix")
+    assert_equal(client.delete_prefix("/services/").deleted, 1, "deleted keys in the mount")
     cluster.close()
 
 
@@ -121,4 +122,27 @@ def invalid_read_rejects_the_transaction(harness):
     txn = etcdrpc.TxnRequest(success=[write, read])
     expect_error("a future read", lambda: client.kvstub.Txn(txn, TIMEOUT_S), "OUT_OF_RANGE", "future")
     assert_equal(client.get("a"), (None, None), "the key")
+    cluster.close()
+
+
+@check("stored-backup")
+def backup_restores_keys_with_their_leases(harness):
+    cluster = start_cluster(harness, "saved", size=1)
+    client, file = connect(cluster["n1"]), harness.new_dir("backup") / "roster.backup"
+    lease = client.lease(60)
+    client.put("config", b"\xff")
+    token = client.put("lock", "", lease=lease).header.revision
+    before = list(get_range(client, key=b"a", range_end=b"z").kvs)
+    require("and 2 keys" in cluster.cli("snapshot", "save", file), "the keys aren't counted")
+    cluster.close()
+
+    cluster = harness.new_cluster("restored", size=1)
+    cluster["n1"].flags["restore"] = file
+    client = connect(cluster.start()["n1"])
+    assert_equal(list(get_range(client, key=b"a", range_end=b"z").kvs), before, "keys")
+    with WatchStream(client, key=b"lock", start_revision=token + 1) as watch:
+        require(watch.next().compact_revision, "a watch of the old cluster was resumed")
+    client.revoke_lease(lease.id)
+    require(client.put_if_not_exists("lock", ""), "the lock outlived its lease")
+    require(client.get("lock")[1].create_revision > token + 10**9, "the fencing token may have been used before")
     cluster.close()

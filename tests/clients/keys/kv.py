@@ -175,9 +175,9 @@ def bad_input_is_rejected(harness):
 @check("kv-quota")
 def full_store_rejects_puts_until_a_delete(harness):
     with closing(harness.new_cluster("quota", size=1).start()) as cluster:
-        cluster.cli("cluster", "settings", f"key-bytes={2 * VALUE_MAX_BYTES}")
+        cluster.cli("cluster", "settings", f"total-key-bytes={2 * VALUE_MAX_BYTES}")
         put(cluster, "a", input=bytes(VALUE_MAX_BYTES))
-        fails(cluster, 1, "increase key-bytes", "kv", "put", "b", input=bytes(VALUE_MAX_BYTES))
+        fails(cluster, 1, "increase total-key-bytes", "kv", "put", "b", input=bytes(VALUE_MAX_BYTES))
         kv(cluster, "delete", "a")
         put(cluster, "b", input=bytes(VALUE_MAX_BYTES))
 

@@ -99,7 +99,7 @@ pub(crate) const LOW_LIMITS: Settings = Settings {
     format_max: 0,
     max_tombstones: 3,
     max_remembered_requests: 2,
-    max_key_bytes: 774,
+    max_total_key_bytes: 774,
 };
 
 /// Returns an empty registry with the given settings.

@@ -204,7 +204,7 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
     let limit = || prop::option::of(1..8_u64);
     let limits = (limit(), limit(), limit(), limit(), limit());
     let key_bytes = prop::option::of(1..1_500_u64);
-    (limits, prop::option::of(0..4_u32), key_bytes).prop_map(|(limits, format_max, max_key_bytes)| {
+    (limits, prop::option::of(0..4_u32), key_bytes).prop_map(|(limits, format_max, max_total_key_bytes)| {
         let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;
         Command::ChangeSettings(SettingsChange {
             max_instances,
@@ -213,7 +213,7 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
             max_tombstones,
             format_max,
             max_remembered_requests,
-            max_key_bytes,
+            max_total_key_bytes,
         })
     })
 }
@@ -260,7 +260,7 @@ pub fn low_limits() -> Settings {
         max_tombstones: 3,
         format_max: 0,
         max_remembered_requests: 2,
-        max_key_bytes: 774,
+        max_total_key_bytes: 774,
     }
 }
 

@@ -334,7 +334,11 @@ impl NaiveModel {
             ("max_leases", change.max_leases, self.leases.len()),
             ("max_instances_per_lease", change.max_instances_per_lease, largest),
             ("max_tombstones", change.max_tombstones, tombstones),
-            ("max_key_bytes", change.max_key_bytes, total_bytes(&self.stored_keys)),
+            (
+                "max_total_key_bytes",
+                change.max_total_key_bytes,
+                total_bytes(&self.stored_keys),
+            ),
         ] {
             if limit.is_some_and(|limit| limit < count as u64) {
                 return Err(invalid_field(&format!("settings.{field}")));
@@ -680,7 +684,7 @@ impl NaiveModel {
         // The limits apply as if nothing had been deleted.
         let mut undeleted = self.stored_keys.clone();
         undeleted.extend(keys.clone());
-        if total_bytes(&undeleted) as u64 > self.settings.max_key_bytes {
+        if total_bytes(&undeleted) as u64 > self.settings.max_total_key_bytes {
             return Err(invalid_field("value"));
         }
         let limit = self.settings.max_instances_per_lease;
