@@ -21,10 +21,10 @@ const DEFECTS: &[Defect] = &[
     }),
     ("a write reports another revision", "K2", |it| *done(it, 1).0 = 1),
     ("a write reports the wrong branch", "K2", |it| {
-        done(it, 1).1.succeeded = false
+        done(it, 1).1.succeeded = false;
     }),
     ("a previous pair is missing", "K2", |it| {
-        it.key_calls[1].with_previous = true
+        it.key_calls[1].with_previous = true;
     }),
     ("an applied write is rejected", "K2", |it| {
         it.key_calls[1].answer = KeyAnswer::Rejected(KeyRejection::LeaseNotFound);
@@ -33,19 +33,19 @@ const DEFECTS: &[Defect] = &[
         (it.key_calls[0].sent, it.key_calls[0].ended) = (50_000_000, 60_000_000);
     }),
     ("a change is repeated", "K4", |it| {
-        responses(it)[1] = responses(it)[0].clone()
+        responses(it)[1] = responses(it)[0].clone();
     }),
     ("changes are reordered", "K4", |it| responses(it)[0].changes.reverse()),
     ("a change has no previous pair", "K4", |it| {
-        responses(it)[0].changes[1].before = None
+        responses(it)[0].changes[1].before = None;
     }),
     ("progress skips changes", "K4", |it| responses(it)[0].changes.clear()),
     ("progress moves backwards", "K4", |it| responses(it)[1].revision = 1),
     ("a change precedes the start", "K4", |it| {
-        it.key_watches[0].start_revision = 2
+        it.key_watches[0].start_revision = 2;
     }),
     ("a change is outside the range", "K4", |it| {
-        it.key_watches[0].range.start = "b".into()
+        it.key_watches[0].range.start = "b".into();
     }),
     ("two clients use one token", "K5", |it| {
         let (lock, token) = ("lock".into(), 3);
@@ -53,7 +53,7 @@ const DEFECTS: &[Defect] = &[
     }),
     ("two holders have one token", "K6", |it| it.lock_periods[1].token = 1),
     ("a later holder has a lower token", "K6", |it| {
-        it.lock_periods[0].token = 4
+        it.lock_periods[0].token = 4;
     }),
 ];
 
