@@ -56,7 +56,7 @@ pub(super) fn render(node: &Node, Sources { storage, quotas, tls }: &Sources) ->
         ("watch_queued_bytes", "The total size of all watch queues in bytes", hub.queued_bytes),
         ("watch_history_changes", "The number of instance changes in the watch history", hub.history_changes as u64),
         ("watch_history_bytes", "The size of the watch history in bytes", hub.history_bytes as u64),
-        ("watch_oldest_revision", "The oldest revision that an instance watch can resume from", hub.compacted_revision.0),
+        ("watch_oldest_revision", "The oldest revision for resuming instance watches", hub.compacted_revision.0),
         ("lease_clock_running", "1 if lease TTLs are known to be counting down", status.lease_clock_running.into()),
         ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
         ("disk_usable_bytes", "Bytes left before the disk is considered full", usable_disk_bytes),

@@ -1,4 +1,5 @@
-//! The recent changes to stored keys. They are kept apart from those of instances, so that a busy lock can't evict them.
+//! The recent changes to stored keys. They are kept apart from those of instances, so that a busy lock can't evict
+//! them.
 
 use std::{collections::BTreeMap, iter, sync::Arc, time::Duration};
 

@@ -10,7 +10,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue, transport::Channel};
 
-use super::{RESPONSE_MAX_BYTES, kv_stub, read_key, revision_of, with_reason};
+use super::{DECODE_MAX_BYTES, kv_stub, read_key, revision_of, with_reason};
 use crate::{
     cli::failure::Failure,
     model::KeyRange,
@@ -171,7 +171,7 @@ impl Stream {
         // This makes the node end the stream when it loses the quorum.
         let metadata = request.metadata_mut();
         metadata.insert("hasleader", MetadataValue::from_static("true"));
-        let mut stub = WatchClient::new(channel).max_decoding_message_size(RESPONSE_MAX_BYTES);
+        let mut stub = WatchClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES);
         Ok(Self {
             responses: stub.watch(request).await?.into_inner(),
             requests,

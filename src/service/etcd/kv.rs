@@ -136,8 +136,8 @@ impl EtcdService {
         Ok(response.responses.pop().and_then(|response| response.response))
     }
 
-    /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that could
-    /// have both kinds counts as those that it has now.
+    /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that
+    /// could have both kinds counts as those that it has now.
     async fn uses_mounts(&self, ranges: Vec<KeyRange>, has_delete: bool, deadline: Instant) -> Result<bool, Status> {
         let mounts = self.node.mounts();
         let (inside, outside): (Vec<_>, Vec<_>) = ranges.into_iter().partition(|range| range.is_inside_mount(mounts));

@@ -42,8 +42,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// A stream that requires a leader ends once the node has had no contact with a quorum for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Responses up to this size never wait for the node's budget, so that streams that aren't read can't delay the events of
-/// single puts.
+/// Responses up to this size never wait for the node's budget, so that streams that aren't read can't delay the events
+/// of single puts.
 const UNRESERVED_MAX_BYTES: usize = 3 * VALUE_MAX_BYTES;
 /// A larger response is built again after this delay if the budget is used up. After the last attempt, the stream ends.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -68,7 +68,8 @@ impl Watcher {
     }
 }
 
-/// Reads the keys and watches a range from that revision, until the client is stopped. Starts over if the watch is canceled.
+/// Reads the keys and watches a range from that revision, until the client is stopped. Starts over if the watch is
+/// canceled.
 pub(super) async fn run(mut session: Session) {
     while session.is_running() {
         let range = match session.rng.random_range(0..8) {
