@@ -20,6 +20,7 @@ use super::{
     table::{Table, duration_or_dash},
     values::{parse_duration, parse_lease_id},
 };
+use crate::model::LeaseId;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum LeaseCommand {
@@ -104,6 +105,8 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
 /// Grants a lease for the keys of another command, and returns its id.
 pub(super) async fn grant_lease(client: &Client, ttl: Duration) -> Result<i64, Failure> {
     let request = v1::GrantLeaseRequest {
+        // If an empty cluster replaces this one, it assigns the same ids again, but it won't have this one.
+        lease_id: rand::random_range(LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 1..=i64::MAX),
         ttl: Some(duration_to_proto(ttl)),
         ..Default::default()
     };

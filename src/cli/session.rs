@@ -97,6 +97,16 @@ impl Session {
         Ok(())
     }
 
+    /// Fails if `--namespace` was given to a command on keys. `ROSTER_NAMESPACE` may be meant for other commands.
+    pub(super) fn reject_namespace_flag(&self) -> Result<(), Failure> {
+        if self.namespace.is_some() && self.namespace != env::var("ROSTER_NAMESPACE").ok() {
+            return Err(Failure::Usage(
+                "keys and locks have no namespace: remove --namespace, and use a prefix such as prod/".into(),
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns the namespace to send in requests. The server treats an empty string as `default`.
     pub(super) fn namespace(&self) -> String {
         self.namespace.clone().unwrap_or_default()

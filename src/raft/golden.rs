@@ -43,6 +43,7 @@ use crate::{
         log::Proposal,
         snapshot::{item_to_proto, write_item},
         time::duration_to_proto,
+        txn::range_to_proto,
         v1::{self, batch_register_request::Hold as BatchHold, instance::Status, register_request::Hold},
     },
 };
@@ -294,6 +295,57 @@ fn grant(lease_id: Option<i64>, ms: u64) -> WriteRequest {
     })
 }
 
+fn batch_deregister(ids: [&str; 2]) -> WriteRequest {
+    let request = |id| v1::DeregisterRequest {
+        key: key(id),
+        ..Default::default()
+    };
+    WriteRequest::BatchDeregister(internal::BatchDeregister {
+        instances: ids.map(request).into(),
+    })
+}
+
+/// Returns a transaction with every kind of comparison. It fails while the key `lock` is missing, and then creates it.
+fn txn(lease_id: i64) -> WriteRequest {
+    use internal::{
+        Relation,
+        compare::Target,
+        key_write::Write::{Delete, Put},
+    };
+    let range = |start: &str, end: &str| range_to_proto(start.into(), end.into());
+    let put = |key: &str, value: Option<&str>, lease_id| {
+        let (key, value) = (key.into(), value.map(Vec::from));
+        Put(internal::PutKey { key, value, lease_id })
+    };
+    let compares = [
+        (Relation::Greater, Target::Version(0)),
+        (Relation::NotEqual, Target::CreateRevision(0)),
+        (Relation::Less, Target::ModRevision(99)),
+        (Relation::Equal, Target::Value(b"holder".into())),
+        (Relation::Equal, Target::LeaseId(lease_id.unsigned_abs())),
+    ];
+    let compares = compares.map(|(relation, target)| internal::Compare {
+        range: Some(range("lock", "")),
+        relation: relation.into(),
+        target: Some(target),
+    });
+    let success = [
+        put("lock", None, None),
+        Delete(range("a", "c")),
+        Delete(range("x", "\0")),
+    ];
+    let failure = [
+        put("lock", Some("holder"), Some(lease_id.unsigned_abs())),
+        put("b", Some(""), Some(0)),
+    ];
+    let to_write = |write| internal::KeyWrite { write: Some(write) };
+    WriteRequest::Txn(internal::Txn {
+        compares: compares.into(),
+        success: success.map(to_write).into(),
+        failure: failure.map(to_write).into(),
+    })
+}
+
 fn change_settings() -> WriteRequest {
     let settings = Some(v1::Settings {
         max_instances: Some(5),
@@ -302,7 +354,7 @@ fn change_settings() -> WriteRequest {
         max_tombstones: Some(50),
         format_max: Some(Format::FIRST),
         max_remembered_requests: Some(60),
-        max_total_key_bytes: None,
+        max_total_key_bytes: Some(1 << 20),
     });
     WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
         settings,
@@ -331,6 +383,7 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (2, vec![update("a"), batch(BatchHold::LeaseId(1)), batch(BatchHold::LeaseId(1))]),
         (2, vec![register("d", 1, permanent), register("d", 1, shared(chosen_id))]),
         (3, vec![deregister("gone", None, Some(2)), deregister("gone", None, None), grant(Some(chosen_id), 30_000)]),
+        (3, vec![txn(77), txn(chosen_id), txn(chosen_id)]),
         // Rejections.
         (3, vec![update("nobody"), register_if_revision(99), register("a", 4, lease), register("x", 0, shared(77))]),
         (3, vec![grant(Some(chosen_id), 40_000), register("x", 0, shared(3))]),
@@ -340,6 +393,7 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (9, vec![revoke(), revoke()]),
         (9, vec![register_if_revision(0), deregister("d", Some(99), None)]),
         (80, vec![register("a", 6, permanent), batch(BatchHold::Permanent(true)), minimal_register()]),
+        (80, vec![batch_deregister(["b", "nobody"])]),
     ]
 }
 

@@ -25,6 +25,7 @@ pub(super) enum KvCommand {
 
 impl KvCommand {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        session.reject_namespace_flag()?;
         match self {
             Self::Get(args) => args.run(session).await,
             Self::Put(args) => args.run(session).await,

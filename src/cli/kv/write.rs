@@ -10,7 +10,7 @@ use std::{
 
 use clap::Args;
 use roster_client::Client;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     KeysArgs,
@@ -93,7 +93,8 @@ impl PutArgs {
         let object = json!({ "revision": revision.to_string(), "leaseId": lease.map(|id| id.to_string()) });
         let lease = lease.map(|id| format!("lease {id}; ")).unwrap_or_default();
         let line = format!("put {} ({lease}revision {revision})", text(key));
-        print_result(&mut session.output, &object, &line)
+        report(session, &object, &line);
+        Ok(())
     }
 
     fn value(&self) -> Result<Vec<u8>, Failure> {
@@ -179,7 +180,8 @@ impl DeleteArgs {
             (true, _) => format!("deleted the keys with prefix {key} (keys: {deleted}; revision {revision})"),
         };
         let object = json!({ "revision": revision.to_string(), "deleted": deleted.to_string() });
-        print_result(&mut session.output, &object, &line)
+        report(session, &object, &line);
+        Ok(())
     }
 }
 
@@ -251,6 +253,14 @@ impl ConditionArgs {
             Some(expected) => format!("the key has revision {actual}, not {expected}; read it again before retrying"),
         };
         Err(Failure::Other(format!("cannot write {}: {reason}", text(key))))
+    }
+}
+
+/// Prints the result of a write. A failure to do so must not look like a failed write.
+fn report(session: &mut Session, object: &Value, line: &str) {
+    match print_result(&mut session.output, object, line) {
+        Ok(()) | Err(Failure::ClosedPipe) => {}
+        Err(failure) => session.output.print_note(&format!("{line}, but {}", failure.message())),
     }
 }
 

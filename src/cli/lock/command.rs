@@ -33,6 +33,7 @@ pub(super) async fn run(
                 .env(KEY_VARIABLE, &holder.key)
                 .env(TOKEN_VARIABLE, holder.token.to_string())
         })?;
+        watchdog.set_command(process::pid(&child).expect("the process hasn't been waited for"))?;
         let mut command = RunningCommand {
             child,
             watchdog: &mut watchdog,
@@ -105,8 +106,16 @@ impl RunningCommand<'_> {
     async fn stop(&mut self) -> Result<(), Failure> {
         self.watchdog.signal_group(Signal::TERM);
         self.watchdog.signal_group(Signal::CONT);
+        // A shell exits at once, but its children may need the grace period.
+        let all_exited = async {
+            process::wait(&mut self.child).await?;
+            while self.watchdog.has_processes() {
+                sleep(CLOCK_POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
         tokio::select! {
-            result = process::wait(&mut self.child) => return result.map(|_| ()),
+            result = all_exited => return result,
             () = sleep(self.grace) => {}
             () = sleep_until_left(self.deadline, Duration::ZERO) => {}
         }

@@ -7,11 +7,12 @@ mod candidate;
 mod command;
 pub(super) mod watchdog;
 
-use std::{ffi::OsString, process::ExitCode, time::Duration};
+use std::{ffi::OsString, fs, process::ExitCode, time::Duration};
 
 use clap::{Args, builder::NonEmptyStringValueParser};
 use roster_api::time::format_duration;
 use roster_client::DEFAULT_TTL;
+use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use self::candidate::Candidate;
@@ -61,7 +62,7 @@ pub(super) struct LockArgs {
 impl LockArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         let wait = self.wait.or(self.no_wait.then_some(Duration::ZERO));
-        let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
+        let mut signals = listen_for_signals()?;
         self.holder.run(session, &mut signals, "lock", wait).await
     }
 }
@@ -87,7 +88,7 @@ pub(super) struct ElectArgs {
 
 impl ElectArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
-        let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
+        let mut signals = listen_for_signals()?;
         loop {
             let failure = match self.holder.run(session, &mut signals, "leadership of", None).await {
                 Err(failure) if self.rejoin && is_transient(&failure) && !signals.was_told_to_exit() => failure,
@@ -100,6 +101,19 @@ impl ElectArgs {
             }
         }
     }
+}
+
+/// Listens for the signals that are forwarded. Under `nohup`, SIGHUP stays ignored, also for the command.
+fn listen_for_signals() -> Result<Signals, Failure> {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    // The lowest bit of the mask is signal 1, SIGHUP.
+    let ignores_hangup = ignored.is_some_and(|mask| mask & 1 == 1);
+    let mut signals = FORWARDED_SIGNALS.to_vec();
+    signals.retain(|signal| *signal != Signal::HUP || !ignores_hangup);
+    Signals::listen(&signals)
 }
 
 fn is_transient(failure: &Failure) -> bool {
@@ -146,6 +160,7 @@ impl HolderArgs {
         noun: &str,
         wait: Option<Duration>,
     ) -> Result<ExitCode, Failure> {
+        session.reject_namespace_flag()?;
         // A longer time would have the command stopped between two successful renewals.
         if self.grace() > self.ttl() / 3 {
             return Err(Failure::Usage(

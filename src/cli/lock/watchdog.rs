@@ -2,13 +2,14 @@
 //!
 //! The watchdog is this binary under another name. It leads a new process group, which the command joins, so the
 //! command never runs without it. Its standard input is a socket, on which `roster` sends a deadline after each
-//! renewal. When a deadline passes or the socket is closed, the watchdog kills the group, including itself.
+//! renewal. When a deadline passes or the socket is closed, the watchdog kills the group, including itself. Some
+//! commands, such as `timeout`, start a group of their own, so the watchdog also kills the group with the command's id.
 //!
 //! If `roster` has the terminal, it passes it to the group so that the command can read from it. The watchdog returns
 //! the terminal, because a process in the background would be stopped for trying.
 
 use std::{
-    env,
+    env, fs,
     io::{self, ErrorKind, IsTerminal as _, Read as _, Write as _},
     os::{
         fd::{AsFd as _, OwnedFd},
@@ -43,12 +44,16 @@ const NAME: &str = "lock-watchdog";
 pub(super) const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time that the watchdog needs at most to act on a deadline that has passed.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Marks a message that has the process id of the command instead of a deadline.
+const COMMAND_FLAG: u64 = 1 << 63;
 
 /// The handle of a watchdog, in the process that holds the lock.
 pub(super) struct Watchdog {
     /// The process. It isn't waited for until the end, so that the id of its group can't be reused.
     process: Child,
     group: Pid,
+    /// The process id of the command, which is also the id of its own group if it creates one.
+    command: Option<Pid>,
     socket: tokio::net::UnixStream,
 }
 
@@ -77,7 +82,12 @@ impl Watchdog {
         if has_terminal {
             tcsetpgrp(io::stdout(), group)?;
         }
-        Ok(Self { process, group, socket })
+        Ok(Self {
+            process,
+            group,
+            command: None,
+            socket,
+        })
     }
 
     pub(super) fn group(&self) -> Pid {
@@ -88,7 +98,16 @@ impl Watchdog {
         // The clock is read first, so that a pause between the two readings makes the deadline earlier, not later.
         let since_boot = since_boot() + deadline.remaining();
         let millis = u64::try_from(since_boot.as_millis()).expect("the host booted less than 2^64 ms ago");
-        match rustix::io::write(&self.socket, &millis.to_le_bytes()) {
+        self.send(millis)
+    }
+
+    pub(super) fn set_command(&mut self, pid: Pid) -> Result<(), Failure> {
+        self.command = Some(pid);
+        self.send(COMMAND_FLAG | u64::from(pid.as_raw_pid().unsigned_abs()))
+    }
+
+    fn send(&self, message: u64) -> Result<(), Failure> {
+        match rustix::io::write(&self.socket, &message.to_le_bytes()) {
             Ok(_) => Ok(()),
             Err(error) => Err(Failure::LockLost(format!("cannot reach its watchdog process: {error}"))),
         }
@@ -106,15 +125,25 @@ impl Watchdog {
     }
 
     pub(super) fn signal_group(&self, signal: Signal) {
-        if let Err(error) = kill_process_group(self.group, signal) {
-            tracing::debug!(%error, ?signal, "cannot signal the command");
+        for group in self.command.into_iter().chain([self.group]) {
+            if let Err(error) = kill_process_group(group, signal) {
+                tracing::debug!(%error, ?signal, "cannot signal a process group");
+            }
         }
+    }
+
+    /// Returns true if a process of the command is left.
+    pub(super) fn has_processes(&self) -> bool {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let mut pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+        let is_ours = |group| group == self.group || Some(group) == self.command;
+        pids.any(|pid| pid != self.group && getpgid(Some(pid)).is_ok_and(is_ours))
     }
 
     /// Kills all processes of the group.
     pub(super) async fn kill_group(mut self) {
         let has_terminal = tcgetpgrp(io::stdout()) == Ok(self.group);
-        if has_terminal && rustix::io::write(&self.socket, &0_u64.to_le_bytes()).is_ok() {
+        if has_terminal && self.send(0).is_ok() {
             self.exits_soon().await;
         }
         self.signal_group(Signal::KILL);
@@ -136,7 +165,12 @@ pub(in crate::cli) fn main() -> ExitCode {
         tokio::spawn(undo_suspensions(signals));
         let holder_group = getpgid(getppid());
         // A broken socket means the same as a closed one: no further deadline will arrive.
-        wait_for_deadline().ok();
+        let mut command = None;
+        wait_for_deadline(&mut command).ok();
+        if let Some(group) = command {
+            // Most commands have no group of their own.
+            kill_process_group(group, Signal::KILL).ok();
+        }
         if let Ok(group) = holder_group
             && tcgetpgrp(io::stdout()) == Ok(getpgrp())
         {
@@ -158,14 +192,17 @@ async fn undo_suspensions(mut signals: Signals) {
 }
 
 /// Reports that the watchdog is ready, and blocks until the latest deadline has passed or the socket is closed.
-fn wait_for_deadline() -> io::Result<()> {
+fn wait_for_deadline(command: &mut Option<Pid>) -> io::Result<()> {
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.write_all(&[0])?;
     let (mut deadline, mut message) = (Duration::MAX, [0; 8]);
     while let Some(left) = deadline.checked_sub(since_boot()).filter(|left| !left.is_zero()) {
         socket.set_read_timeout(Some(left.min(CLOCK_POLL_INTERVAL)))?;
         match socket.read(&mut message) {
-            Ok(length) if length == message.len() => deadline = Duration::from_millis(u64::from_le_bytes(message)),
+            Ok(length) if length == message.len() => match u64::from_le_bytes(message) {
+                millis @ ..COMMAND_FLAG => deadline = Duration::from_millis(millis),
+                flagged => *command = i32::try_from(flagged - COMMAND_FLAG).ok().and_then(Pid::from_raw),
+            },
             Ok(_) => break,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
             Err(error) => return Err(error),

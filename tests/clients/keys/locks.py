@@ -9,6 +9,7 @@ import select
 import signal
 import subprocess
 import termios
+from contextlib import closing
 
 from prove.checks import assert_equal, check, poll, require
 
@@ -19,6 +20,7 @@ from .support import (
     Holder,
     environment,
     fails,
+    is_running,
     kv,
     line,
     run,
@@ -226,3 +228,47 @@ def command_can_use_the_terminal(harness):
         os.killpg(shell.pid, signal.SIGKILL)
         shell.wait()
         os.close(terminal), os.close(device)
+
+
+@check("lock-own-group")
+def command_with_its_own_group_is_stopped(harness):
+    cluster = harness.healthy_cluster()
+    for name in ("deleted", "killed"):
+        script = "trap 'sleep 0.5; echo cleaned up; exit' TERM; echo pid $$; while :; do sleep 0.1; done"
+        # `timeout` starts a process group, and the outer shell exits before the inner one.
+        command = ["timeout", "1h", "sh", "-c", 'sh -c "$1"; true', "sh", script]
+        holder = start(harness, cluster, "roster", "lock", name, "--ttl", "5m", "--grace", "10s", "--", *command)
+        wait_for_text(holder, "pid ")
+        pid = int(holder.output().split("pid ")[1].split()[0])
+        if name == "deleted":
+            kv(cluster, "delete", "--prefix", f"{name}/")
+            assert_equal(holder.wait(TIMEOUT_S), LOST, "exit code")
+            require("cleaned up" in holder.output(), f"the worker had no grace period: {holder.output()!r}")
+        else:
+            holder.signal(signal.SIGKILL)
+        poll("the worker is gone", lambda pid=pid: not is_running(pid), TIMEOUT_S)
+
+
+@check("lock-nohup")
+def hangup_stays_ignored_under_nohup(harness):
+    run(harness.healthy_cluster(), "nohup", "roster", "lock", "nohup", "--", "sh", "-c", "kill -HUP $PPID $$")
+
+
+@check("lock-new-cluster")
+def token_of_another_cluster_is_rejected(harness):
+    variables = []
+    for name in ("old", "new"):
+        with closing(harness.new_cluster(name, size=1).start()) as cluster:
+            holder = start(harness, cluster, "roster", "lock", "a", "--", "sleep", "300")
+            (key,) = wait_for_line(cluster, "a", 1)
+            variables = variables or [f"ROSTER_LOCK_KEY={key['key']}", f"ROSTER_FENCING_TOKEN={key['createRevision']}"]
+            run(cluster, "env", *variables, "roster", "kv", "put", "b", "", "--fenced", code=int(name == "new"))
+            holder.kill()
+
+
+@check("keys-without-namespaces")
+def namespace_flag_is_rejected(harness):
+    cluster = harness.healthy_cluster()
+    fails(cluster, 2, "no namespace", "-n", "prod", "kv", "delete", "--prefix", "config/")
+    fails(cluster, 2, "no namespace", "-n", "prod", "lock", "a", "--", "true")
+    run(cluster, "env", "ROSTER_NAMESPACE=prod", "sh", "-c", "roster kv put unprinted x >/dev/full")
