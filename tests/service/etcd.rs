@@ -106,16 +106,17 @@ async fn unguarded_transaction_changes_nothing() {
     let cluster = Cluster::start(1).await;
     let mut client = connect(&cluster, 0).await;
     let future = Some(GetOptions::new().with_revision(1 << 30));
-    for read in [
-        TxnOp::get(key("b"), None),
-        TxnOp::get("", None),
-        TxnOp::get(key("a"), future),
+    for (read, code) in [
+        (TxnOp::get(key("b"), None), Code::Unimplemented),
+        (TxnOp::get("", None), Code::InvalidArgument),
+        (TxnOp::get("stored", None), Code::InvalidArgument),
+        (TxnOp::get(key("a"), future), Code::Unimplemented),
     ] {
         let result = client
             .txn(Txn::new().and_then([TxnOp::put(key("a"), VALUE, None), read]))
             .await;
         assert!(
-            matches!(&result, Err(Error::GRpcStatus(status)) if status.code() == Code::Unimplemented),
+            matches!(&result, Err(Error::GRpcStatus(status)) if status.code() == code),
             "{result:?}"
         );
     }
