@@ -113,6 +113,11 @@ impl Output {
         self.stdout.flush().map_err(failure_from_write_error)
     }
 
+    /// Gives up on standard output, so that a failure to write it no longer fails the command.
+    pub(super) fn discard(&mut self) {
+        self.stdout = Box::new(std::io::sink());
+    }
+
     /// Prints an informational message to standard error, unless the format is JSON.
     pub(super) fn print_note(&mut self, text: &str) {
         if !self.is_json() {

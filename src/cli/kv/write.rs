@@ -258,9 +258,13 @@ impl ConditionArgs {
 
 /// Prints the result of a write. A failure to do so must not look like a failed write.
 fn report(session: &mut Session, object: &Value, line: &str) {
-    match print_result(&mut session.output, object, line) {
+    let output = &mut session.output;
+    match print_result(output, object, line).and_then(|()| output.flush()) {
         Ok(()) | Err(Failure::ClosedPipe) => {}
-        Err(failure) => session.output.print_note(&format!("{line}, but {}", failure.message())),
+        Err(failure) => {
+            output.discard();
+            output.print_note(&format!("{line}, but {}", failure.message()));
+        }
     }
 }
 

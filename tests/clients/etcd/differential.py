@@ -66,7 +66,9 @@ class Requests:
             put = etcdrpc.PutRequest(key=rng.choice(KEYS), prev_kv=rng.random() < 0.5)
             put.ignore_value, put.ignore_lease = rng.random() < 0.1, rng.random() < 0.1
             put.value = b"" if put.ignore_value else rng.choice(VALUES)
-            put.lease = 0 if put.ignore_lease else rng.choice([0] * 9 + LEASES * 5 + [404])
+            # If both the key and the lease are missing, the two systems report different ones.
+            unknown = [] if put.ignore_value else [404]
+            put.lease = 0 if put.ignore_lease else rng.choice([0] * 9 + LEASES * 5 + unknown)
             return etcdrpc.RequestOp(request_put=put)
         if kind < 0.6:
             # etcd misses that a put conflicts with a delete without an upper bound, and rejects some with reversed bounds.
