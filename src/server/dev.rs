@@ -152,6 +152,8 @@ fn agent_config(options: &DevOptions, root: &Path, nodes: &mut [Config]) -> Resu
     if let Some(path) = &options.config {
         settings = settings.with_file(path).map_err(invalid)?;
     }
+    // The host name may change between two runs on one data directory.
+    settings.name.get_or_insert_with(|| "dev".into());
     let config = settings
         .validate(Namespace::default(), "127.0.0.1".into())
         .map_err(invalid)?;

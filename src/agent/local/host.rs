@@ -1,6 +1,6 @@
 //! The services and checks of one host, and the records that follow from them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -210,13 +210,24 @@ impl Host {
         !is_own && self.all_checks().any(|(_, check)| check.spec.id == id)
     }
 
-    /// Removes a service whose registration has failed, and puts back the one that it replaced.
-    pub(super) fn undo_registration(&mut self, id: &str, old: Option<LocalService>) {
+    /// Removes a service whose registration has failed, and puts back the one that it replaced. `registered` holds the
+    /// checks that the registration left it with. Other calls may have changed them since, and those changes stay.
+    pub(super) fn undo_registration(
+        &mut self,
+        id: &str,
+        old: Option<LocalService>,
+        registered: &BTreeMap<String, Check>,
+    ) {
         let Some(mut old) = old else {
             self.services.remove(id);
             return;
         };
         if let Some(failed) = self.services.remove(id) {
+            let is_removed = |id: &String| registered.contains_key(id) && !failed.checks.contains_key(id);
+            old.checks.retain(|id, _| !is_removed(id));
+            let is_added =
+                |(id, check): &(String, Check)| registered.get(id).is_none_or(|it| !Arc::ptr_eq(&it.spec, &check.spec));
+            old.checks.extend(failed.checks.into_iter().filter(is_added));
             // Maintenance mode may have changed meanwhile, and the failed write may have been applied.
             old.maintenance = failed.maintenance;
             old.pending_rewrites = old.pending_rewrites.max(failed.pending_rewrites);

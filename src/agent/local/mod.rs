@@ -167,7 +167,7 @@ impl LocalState {
 
         let _guard = self.lock(host, &id).await?;
         let snapshot = self.backend.view.sync().await?;
-        let old = self.with_host(host, |host| {
+        let (registered, old) = self.with_host(host, |host| {
             if let Some(check_id) = new_checks.keys().find(|check_id| host.is_check_id_taken(check_id, &id)) {
                 let check_id = truncate(check_id);
                 return Err(Error::Invalid(format!(
@@ -181,10 +181,10 @@ impl LocalState {
             let checks = kept.into_iter().flatten().chain(new_checks).collect();
             let incarnation = choose_incarnation(old, snapshot.instance(&key).map(Arc::as_ref));
             let service = LocalService::new(definition, checks, old, incarnation);
-            Ok(host.services.insert(id.clone(), service))
+            Ok((service.checks.clone(), host.services.insert(id.clone(), service)))
         })?;
         if let Err(error) = self.save_and_write(host, &id).await {
-            self.with_host(host, |host| host.undo_registration(&id, old));
+            self.with_host(host, |host| host.undo_registration(&id, old, &registered));
             self.save().await?;
             return Err(error);
         }

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use prost::Message as _;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{EtcdService, error, mounted_write::Abort, range::RESPONSE_MAX_BYTES};
@@ -133,7 +133,9 @@ impl EtcdService {
             request.revision = reached.as_i64();
         }
         let state = if reached > start.revision() {
-            self.read(deadline).await?
+            let applied = timeout_at(deadline, self.node.hub().wait_revision(reached)).await;
+            applied.map_err(|_| error::timed_out())?;
+            self.node.state()
         } else {
             start.clone()
         };

@@ -186,10 +186,13 @@ def failed_registration_keeps_checks_and_maintenance(harness):
         wait_for("the registration removes the check", check_ids, [])
         pool.submit(call, agent, "PUT", "agent/service/maintenance/undone?enable=true")
         poll("the service is in maintenance", check_ids, TIMEOUT_S)
+        added = {"ID": "added", "Name": "added", "ServiceID": "undone", "TTL": "1h"}
+        pool.submit(call, agent, "PUT", "agent/check/register", added)
+        poll("the service has another check", lambda: "added" in check_ids(), TIMEOUT_S)
         with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)):
             assert_equal(failing.result().status, 500, "status of the registration")
             pipe.unlink()
-        require("kept" in check_ids(), "the check wasn't restored")
+        require({"kept", "added"} <= set(check_ids()), f"got the checks {check_ids()}")
         wait_for_statuses(cluster, "undone", {"undone:host11": "DRAINING"})
 
 
