@@ -1,7 +1,8 @@
 //! Limits the number of things that exist at the same time, such as connections.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A limit, and its current usage. Clones share their state.
@@ -36,5 +37,67 @@ impl Quota {
     pub(crate) async fn acquire(&self) -> OwnedSemaphorePermit {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         permit.expect("the semaphore is never closed")
+    }
+}
+
+/// A limit for each remote address. Clones share their state.
+///
+/// Loopback addresses have no limit, because all clients of a local proxy share one.
+#[derive(Clone, Debug)]
+pub(crate) struct AddressQuota {
+    used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    limit: usize,
+}
+
+/// Counts towards the limit of an address until it is dropped.
+pub(crate) struct AddressPermit(AddressQuota, IpAddr);
+
+impl AddressQuota {
+    pub(crate) fn new(limit: usize) -> Self {
+        let used = Arc::default();
+        Self { used, limit }
+    }
+
+    pub(crate) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    pub(crate) fn try_acquire(&self, address: IpAddr) -> Option<AddressPermit> {
+        let mut used = self.used.lock();
+        if used.get(&address).is_some_and(|count| *count >= self.limit) && !address.is_loopback() {
+            return None;
+        }
+        *used.entry(address).or_default() += 1;
+        Some(AddressPermit(self.clone(), address))
+    }
+}
+
+impl Drop for AddressPermit {
+    fn drop(&mut self) {
+        let Self(quota, address) = self;
+        let mut used = quota.used.lock();
+        if let Some(count @ 2..) = used.remove(address) {
+            used.insert(*address, count - 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_remote_address_has_its_own_limit() {
+        let quota = AddressQuota::new(2);
+        let acquire = |address: &str| quota.try_acquire(address.parse().unwrap());
+        let mut permits = Vec::from_iter((0..3).filter_map(|_| acquire("10.0.0.1")));
+        assert_eq!(permits.len(), 2);
+        assert!(acquire("10.0.0.2").is_some());
+        permits.pop();
+        permits.extend(acquire("10.0.0.1"));
+        permits.extend((0..3).filter_map(|_| acquire("127.0.0.1")));
+        assert_eq!(permits.len(), 5);
+        drop(permits);
+        assert!(quota.used.lock().is_empty());
     }
 }

@@ -145,7 +145,10 @@ fn advice(error: &Error) -> Option<&'static str> {
                 Some("remove unused instances or leases, or increase the limit with `roster cluster settings`")
             }
             Reason::DiskFull => Some("free up disk space on the nodes, or deregister instances"),
-            Reason::TokenInvalid | Reason::NotAllowed => Some("contact the cluster administrator"),
+            Reason::TokenInvalid => {
+                Some("pass a valid one with --token-file or ROSTER_TOKEN; on a node, --data-dir needs none")
+            }
+            Reason::NotAllowed => Some("narrow the request, or ask an administrator for another token"),
             Reason::MemberNotFound | Reason::MembershipInProgress | Reason::NotCaughtUp => {
                 Some("`roster cluster members` shows the state of the members")
             }

@@ -6,6 +6,7 @@
 //! The `failure` module defines the exit codes, and `roster --help` documents them.
 
 mod agent;
+mod auth;
 mod bench;
 #[cfg(feature = "server")]
 mod cert;
@@ -123,6 +124,11 @@ enum Command {
     /// Inspects the cluster, and manages its members and settings
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Manages tokens, and what callers without one may do
+    ///
+    /// Commands send the token in --token-file, ROSTER_TOKEN_FILE or ROSTER_TOKEN.
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
     /// Saves and inspects backups
     ///
     /// To restore a backup, start a new cluster with empty data directories and `roster server --restore FILE`.
@@ -199,7 +205,7 @@ impl Command {
 
     fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         if self.calls_cluster() {
-            session.load_ca()?;
+            session.load_credentials()?;
         }
         match self {
             #[cfg(feature = "server")]
@@ -232,6 +238,7 @@ impl Command {
             Self::Wait(args) => block_on(args.run(session)),
             Self::Lease(args) => block_on(args.run(session)),
             Self::Cluster(args) => block_on(args.run(session)),
+            Self::Auth(command) => block_on(command.run(session)),
             Self::Health(args) => block_on(args.run(session)),
             // Benchmarks use one thread per CPU.
             Self::Bench(workload) => {

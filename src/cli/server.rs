@@ -33,13 +33,18 @@ fn print_endpoints(output: &mut Output, cluster: &DevCluster) -> Result<(), Fail
     let DevCluster {
         endpoints,
         ca,
+        token_file,
         protocols,
     } = cluster;
     let ca = ca.as_ref().map(|path| path.to_string_lossy());
+    let token_file = token_file.as_ref().map(|path| path.to_string_lossy());
     if output.is_json() {
         let mut object = json!({ "endpoints": endpoints });
         if let Some(ca) = ca {
             object["ca"] = ca.into();
+        }
+        if let Some(path) = token_file {
+            object["tokenFile"] = path.into();
         }
         for (name, address) in protocols {
             object[name] = address.as_str().into();
@@ -47,8 +52,10 @@ fn print_endpoints(output: &mut Output, cluster: &DevCluster) -> Result<(), Fail
         output.print_line(&object.to_string())?;
     } else {
         output.print_line(&format!("export ROSTER_ENDPOINTS={}", endpoints.join(",")))?;
-        if let Some(ca) = &ca {
-            output.print_line(&format!("export ROSTER_CA='{}'", ca.replace('\'', r"'\''")))?;
+        for (name, path) in [("ROSTER_CA", &ca), ("ROSTER_TOKEN_FILE", &token_file)] {
+            if let Some(path) = path {
+                output.print_line(&format!("export {name}='{}'", path.replace('\'', r"'\''")))?;
+            }
         }
         if let Some(endpoint) = endpoints.first() {
             let scheme = if ca.is_some() { "" } else { "http://" };

@@ -1,14 +1,10 @@
 //! The global options, and the context in which commands run: a client, a namespace and the output.
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{env, fs, path::PathBuf, time::Duration};
 
 use clap::Args;
 use roster_api::transport::Connector;
-use roster_client::{Client, DEFAULT_ENDPOINTS, Endpoint, Endpoints, Options};
+use roster_client::{Client, DEFAULT_ENDPOINTS, Endpoint, Endpoints, Options, Token};
 
 use super::{
     failure::Failure,
@@ -29,6 +25,9 @@ pub(super) struct GlobalArgs {
     /// Certificate of the CA that signed the nodes' certificates; implies TLS [default: the system's root certificates]
     #[arg(long, global = true, value_name = "FILE", env = "ROSTER_CA")]
     ca: Option<PathBuf>,
+    /// File with the token, which is read again when it changes [default: the token in ROSTER_TOKEN, if any]
+    #[arg(long, global = true, value_name = "FILE", env = "ROSTER_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
     /// Use the node with this data directory instead of --endpoints, through its admin socket [default:
     /// ROSTER_DATA_DIR, if no endpoints are set]
     // The variable isn't bound here, because `roster dev` would inherit the value.
@@ -55,6 +54,7 @@ pub(super) struct Session {
     #[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only backups need it"))]
     pub(super) data_dir: Option<PathBuf>,
     ca: Option<PathBuf>,
+    token_file: Option<PathBuf>,
     pub(super) output: Output,
 }
 
@@ -80,29 +80,40 @@ impl Session {
             timeout: global.timeout,
             data_dir: global.data_dir,
             ca: global.ca,
+            token_file: global.token_file,
             output,
         }
     }
 
-    /// Reads the file given with `--ca`, if any, and makes the client use TLS with that CA.
-    pub(super) fn load_ca(&mut self) -> Result<(), Failure> {
-        let Some(path) = &self.ca else { return Ok(()) };
-        let read = |path: &Path| Connector::with_ca(&fs::read(path)?);
-        let connector = read(path).map_err(|error| Failure::Usage(format!("--ca {}: {error}", path.display())))?;
-        let options = Options {
-            connector,
-            ..self.client.options().clone()
+    /// Gives the client the token and the CA, if there are any. A CA implies TLS.
+    pub(super) fn load_credentials(&mut self) -> Result<(), Failure> {
+        let (mut endpoints, mut options) = (self.client.endpoints().clone(), self.client.options().clone());
+        let invalid = |source: String| move |error| Failure::Usage(format!("{source}: {error}"));
+        if let Some(path) = &self.ca {
+            let connector = fs::read(path).and_then(|ca| Connector::with_ca(&ca));
+            options.connector = connector.map_err(invalid(format!("--ca {}", path.display())))?;
+            endpoints = endpoints.with_tls();
+        }
+        let secret = env::var_os("ROSTER_TOKEN").filter(|secret| !secret.is_empty());
+        options.token = match (&self.token_file, secret) {
+            // The admin socket needs no token, and creates the first one.
+            _ if endpoints.as_slice().iter().all(Endpoint::is_unix) => None,
+            (Some(path), _) => {
+                Some(Token::from_file(path).map_err(invalid(format!("--token-file {}", path.display())))?)
+            }
+            (None, Some(secret)) => {
+                Some(Token::new(&secret.to_string_lossy()).map_err(invalid("ROSTER_TOKEN".into()))?)
+            }
+            (None, None) => None,
         };
-        self.client = Client::new(self.client.endpoints().clone().with_tls(), options);
+        self.client = Client::new(endpoints, options);
         Ok(())
     }
 
-    /// Fails if `--namespace` was given to a command on keys. `ROSTER_NAMESPACE` may be meant for other commands.
-    pub(super) fn reject_namespace_flag(&self) -> Result<(), Failure> {
+    /// Fails with `message` if `--namespace` was given. `ROSTER_NAMESPACE` may be meant for other commands.
+    pub(super) fn reject_namespace_flag(&self, message: &str) -> Result<(), Failure> {
         if self.namespace.is_some() && self.namespace != env::var("ROSTER_NAMESPACE").ok() {
-            return Err(Failure::Usage(
-                "keys and locks have no namespace: remove --namespace, and use a prefix such as prod/".into(),
-            ));
+            return Err(Failure::Usage(message.into()));
         }
         Ok(())
     }

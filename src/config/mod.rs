@@ -4,7 +4,7 @@
 //! variable and a `kebab-case` key in the TOML file. [`Settings`] holds the merged raw values, and [`Config`] the
 //! validated result.
 
-use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{fs, net::SocketAddr, num::NonZeroUsize, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Deserializer};
 
@@ -72,6 +72,9 @@ pub struct Settings {
     /// Host names under which browsers and HTTP clients may reach this node, besides localhost and the client addresses
     #[arg(long, env = "ROSTER_ALLOWED_HOST", value_name = "HOST,…", value_delimiter = ',')]
     pub allowed_host: Option<Vec<String>>,
+    /// Maximum number of client connections from one remote address; raise it for proxies [default: a quarter of all]
+    #[arg(long, env = "ROSTER_CONNECTIONS_PER_ADDRESS", value_name = "COUNT")]
+    pub connections_per_address: Option<NonZeroUsize>,
     /// Interval between the leader's heartbeats [default: 100ms]
     #[arg(long, env = "ROSTER_HEARTBEAT", value_name = "DURATION")]
     pub heartbeat: Option<String>,
@@ -150,6 +153,7 @@ pub struct Config {
     /// True if the node may listen on addresses other than loopback.
     pub allows_remote: bool,
     pub allowed_hosts: AllowedHosts,
+    pub connections_per_address: Option<usize>,
     pub mounts: Mounts,
     pub timings: Timings,
     /// The growth of the Raft log that triggers a snapshot. If the last snapshot is larger, its size is the threshold
@@ -186,6 +190,7 @@ impl Settings {
             tls_optional: self.tls_optional.or(fallback.tls_optional),
             insecure: self.insecure.or(fallback.insecure),
             allowed_host: self.allowed_host.or(fallback.allowed_host),
+            connections_per_address: self.connections_per_address.or(fallback.connections_per_address),
             heartbeat: self.heartbeat.or(fallback.heartbeat),
             election_min: self.election_min.or(fallback.election_min),
             election_max: self.election_max.or(fallback.election_max),
@@ -243,6 +248,7 @@ impl Settings {
             restore: self.restore.clone(),
             tls,
             allows_remote,
+            connections_per_address: self.connections_per_address.map(NonZeroUsize::get),
             allowed_hosts: AllowedHosts::parse(self.allowed_host.iter().flatten())
                 .or_else(|error| invalid("allowed-host", error))?,
             mounts: Mounts::new(self.mounts.clone().unwrap_or_default()).or_else(|error| invalid("config", error))?,

@@ -10,13 +10,11 @@ use http::{HeaderValue, StatusCode, header, request::Parts};
 use tonic::Status;
 
 use super::{
+    budget,
     error::{Error, Result},
     grpc,
 };
-use crate::{
-    model::limits::MESSAGE_MAX_BYTES,
-    service::{READ_TIMEOUT, budget},
-};
+use crate::{model::limits::MESSAGE_MAX_BYTES, service::READ_TIMEOUT};
 
 /// The highest compression ratio that gzip can achieve.
 const GZIP_RATIO_MAX: usize = 1_032;

@@ -4,7 +4,7 @@
 //! request that needs no preflight, which is a POST of a form or of plain text, so a POST must be JSON or Protobuf.
 //! That leaves DNS rebinding, which [`AllowedHosts`] prevents.
 
-use http::{StatusCode, request::Parts};
+use http::{StatusCode, header::AUTHORIZATION, request::Parts};
 
 use super::{
     error::{Error, Result},
@@ -12,18 +12,21 @@ use super::{
 };
 use crate::{
     allowed_hosts::{AllowedHosts, host_name, requested_host},
-    service::Api,
+    service::{Api, Connection, Origin, bearer_token},
     wire::{ApiError, Reason, v1},
 };
 
-/// Rejects a request unless its host is an IP address, `localhost`, one of `allowed_hosts`, or a member's client host.
+/// Rejects a request without a token unless its host is an IP address, `localhost`, one of `allowed_hosts`, or a
+/// member's client host. A foreign page may claim to have a token, but then the call fails for that reason.
 pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: &Api) -> Result<()> {
     let host = requested_host(head).map_err(|reason| Error::invalid("Host", reason))?;
-    let Some(host) = host.filter(|host| !allowed_hosts.contains(host)) else {
+    let has_token = head.headers.get(AUTHORIZATION).and_then(bearer_token).is_some();
+    let Some(host) = host.filter(|host| !has_token && !allowed_hosts.contains(host)) else {
         return Ok(());
     };
     let request = v1::ListMembersRequest { local: true };
-    let response: v1::ListMembersResponse = grpc::call(api, "Cluster/ListMembers", &request).await?;
+    let api = api.on_connection(Connection::new(Origin::Node));
+    let response: v1::ListMembersResponse = grpc::call(&api, "Cluster/ListMembers", &request).await?;
     let mut member_hosts = response
         .members
         .iter()

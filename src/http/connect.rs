@@ -17,10 +17,7 @@ use super::{
     error::{Error, Result},
     grpc, media_type,
 };
-use crate::{
-    service::{Api, budget},
-    wire::text::parse_digits,
-};
+use crate::{service::Api, wire::text::parse_digits};
 
 pub(super) const PATH_PREFIX: &str = "/roster.v1.";
 const PROTOBUF: &str = "application/proto";
@@ -62,7 +59,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
     if is_json {
         return grpc::to_json(method.output(), response).await.map(grpc::json_response);
     }
-    Ok(([(header::CONTENT_TYPE, PROTOBUF)], budget::charge(response.into())?).into_response())
+    Ok(([(header::CONTENT_TYPE, PROTOBUF)], response).into_response())
 }
 
 fn timeout(head: &Parts) -> Result<Option<Duration>> {

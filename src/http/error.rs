@@ -117,6 +117,10 @@ impl Error {
                 .headers_mut()
                 .insert(header::RETRY_AFTER, delay.as_secs().max(1).into());
         }
+        if self.http_status == StatusCode::UNAUTHORIZED {
+            let scheme = HeaderValue::from_static("Bearer");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+        }
         response
             .headers_mut()
             .extend(self.allow.map(|allow| (header::ALLOW, allow)));

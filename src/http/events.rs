@@ -18,14 +18,11 @@ use super::{
     error::{Error, Result},
     grpc, params,
 };
-use crate::{
-    service::budget,
-    wire::{
-        ApiError, Reason,
-        json::Json,
-        text::{PositionArg, format_position},
-        v1::{self, watch_request::Start},
-    },
+use crate::wire::{
+    ApiError, Reason,
+    json::Json,
+    text::{PositionArg, format_position},
+    v1::{self, watch_request::Start},
 };
 
 pub(super) const MEDIA_TYPE: &str = "text/event-stream";
@@ -99,7 +96,7 @@ async fn next_event(messages: &mut Streaming<Bytes>, descriptor: MessageDescript
         let id = position(&message).map(|position| format!("id: {}\n", format_position(&position)));
         event(&id.unwrap_or_default(), &Json::from(message))
     });
-    Ok(Some(budget::charge(conversion.await?)?))
+    Ok(Some(conversion.await?.into()))
 }
 
 /// Returns the position of a message that completes a step of a watch.

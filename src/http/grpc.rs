@@ -15,10 +15,13 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use super::error::{Error, Result};
+use super::{
+    budget,
+    error::{Error, Result},
+};
 use crate::{
     blocking::SerialQueue,
-    service::{Api, budget},
+    service::Api,
     wire::{ApiError, Reason, descriptor_pool, json::Json, text::truncate},
 };
 
@@ -101,7 +104,7 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
 /// Converts an encoded response to a line of JSON.
 pub(super) async fn to_json(descriptor: MessageDescriptor, encoded: Bytes) -> Result<Bytes> {
     let json = convert(encoded.len(), || to_json_line(&Json::from(decode(descriptor, encoded))));
-    Ok(budget::charge(json.await?)?)
+    Ok(json.await?.into())
 }
 
 pub(super) fn decode(descriptor: MessageDescriptor, encoded: Bytes) -> DynamicMessage {

@@ -12,12 +12,14 @@
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
 //! | `body` | request bodies, their limits and their compression |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
+//! | `budget` | the limit on the memory of messages that wait for their conversion |
 //! | `error` | errors and their HTTP statuses |
 //! | `browser` | protection against requests from foreign web pages |
 //! | `openapi`, `ui` | the OpenAPI document and the files of the web UI |
 
 mod body;
 mod browser;
+mod budget;
 mod call;
 mod connect;
 mod error;
@@ -36,6 +38,7 @@ mod writes;
 
 use std::{
     convert::Infallible,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -51,7 +54,12 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use self::error::{Error, Result};
-use crate::{allowed_hosts::AllowedHosts, mount::Mounts, quota::Quota, service::Api};
+use crate::{
+    allowed_hosts::AllowedHosts,
+    mount::Mounts,
+    quota::Quota,
+    service::{Api, Connection},
+};
 
 /// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
 const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
@@ -84,7 +92,18 @@ impl ClientPort {
         }
     }
 
-    async fn serve_http(self, request: Request<Body>) -> Response {
+    /// Returns the service for the requests of a connection.
+    #[must_use]
+    pub fn on_connection(&self, connection: Arc<Connection>) -> Self {
+        Self {
+            api: self.api.on_connection(connection),
+            ..self.clone()
+        }
+    }
+
+    async fn serve_http(mut self, request: Request<Body>) -> Response {
+        let authorization = request.headers().get(header::AUTHORIZATION);
+        self.api = self.api.with_authorization(authorization.cloned());
         let path = request.uri().path();
         if MONITORING_PATHS.contains(&path) {
             return self.monitoring.oneshot(request).await.into_response();

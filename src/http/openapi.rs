@@ -58,7 +58,12 @@ fn generate() -> Value {
             "description": "The HTTP API of the Roster service registry. Messages are in proto3 JSON.",
         },
         "paths": paths,
-        "components": { "schemas": schemas },
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
+        },
+        // Whether a token is required depends on the cluster.
+        "security": [{}, { "token": [] }],
     })
 }
 

@@ -8,11 +8,12 @@ use roster_client::host_port;
 use serde::Serialize;
 
 use super::{
+    budget,
     call::Call,
     error::{Error, Result},
     grpc, params,
 };
-use crate::{model::limits::PAGE_SIZE_MAX, service::budget, wire::v1};
+use crate::{model::limits::PAGE_SIZE_MAX, wire::v1};
 
 const DEFAULT_PORT_NAME: &str = "metrics";
 const LABEL_PREFIX: &str = "__meta_roster_";
@@ -65,7 +66,7 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
         if next_page_token.is_empty() {
             let json = [b"[", groups.join(&b',').as_slice(), b"]\n"].concat();
             drop((groups, reservations));
-            return Ok(grpc::json_response(budget::charge(json)?));
+            return Ok(grpc::json_response(json));
         }
         request.page_token = next_page_token;
     }

@@ -68,7 +68,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 24] = [
+pub(super) static ROUTES: [Route; 25] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
@@ -122,6 +122,8 @@ pub(super) static ROUTES: [Route; 24] = [
         action!("Cluster/GetClusterStatus", reads::status, [])),
     route(Method::GET, "/v1/node", "getNode", "Get the status of this node",
         action!("Cluster/GetNodeStatus", reads::status, [])),
+    route(Method::GET, "/v1/caller", "getCaller", "Get the permissions of the request's token",
+        action!("Auth/GetCaller", reads::status, [])),
     route(Method::GET, "/v1/settings", "getSettings", "Get the replicated settings",
         action!("Cluster/GetSettings", reads::settings, [READ])),
     route(Method::GET, PROMETHEUS_PATH, "listPrometheusTargets", "List targets for Prometheus",

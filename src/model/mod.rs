@@ -1,4 +1,4 @@
-//! The types that all modules share: ids, names, revisions, instances, keys, leases and selectors.
+//! The types that all modules share: ids, names, revisions, instances, keys, leases, selectors and tokens.
 //!
 //! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
 //! here depends on gRPC, clocks or I/O.
@@ -12,14 +12,16 @@ mod name;
 mod selector;
 mod stored_key;
 mod text;
+mod token;
 
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
 pub use instance::{Instance, InstanceSpec, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
 pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
 pub use member::{ADMIN_SOCKET_FILE, Member, Position};
-pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName};
+pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName, TokenName};
 pub use roster_api::limits;
 pub use selector::{Match, MatchField, MatchOp, Scope, Selector};
 pub use stored_key::{KeyRange, StoredKey};
 pub use text::{Metadata, Tags, Text};
+pub use token::{Grant, LeaseOwner, Pattern, Role, SecretHash, ServicePattern, Token};

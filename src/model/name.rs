@@ -114,6 +114,10 @@ name! {
     NodeName(Arc<str>), allow_colon: false
 }
 
+name! {
+    TokenName(Arc<str>), allow_colon: false
+}
+
 impl Default for Namespace {
     /// Returns the `default` namespace, which is used if a request doesn't specify one. Most keys contain it, so all
     /// copies share one allocation.

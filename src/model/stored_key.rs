@@ -48,6 +48,16 @@ impl KeyRange {
         Self { start, end }
     }
 
+    /// Returns the range of all keys that start with `prefix`.
+    pub fn with_prefix(prefix: &[u8]) -> Self {
+        let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+            Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+            None => Self::UNBOUNDED.into(),
+        };
+        // No key is empty, so a zero byte is the first one.
+        Self::new(if prefix.is_empty() { &[0] } else { prefix }, &end)
+    }
+
     pub fn is_single_key(&self) -> bool {
         self.end.is_empty()
     }

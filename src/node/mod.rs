@@ -21,6 +21,7 @@ mod pins;
 mod proposer;
 mod renewals;
 mod status;
+pub(crate) mod usage;
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,6 +40,7 @@ use self::{
     forward::QUORUM_WAIT_TIMEOUT,
     proposer::{Proposer, ProposerHandle},
     renewals::{ClientRenewals, RenewalMerger},
+    usage::Usage,
 };
 pub use self::{
     clock::{Clock, SystemClock},
@@ -88,6 +90,7 @@ struct Inner {
     renewals: Sender<ClientRenewals>,
     barrier: BarrierHandle,
     pins: Arc<Pins>,
+    usage: Usage,
     check_in_requested: Notify,
     started_at: Duration,
     stop: CancellationToken,
@@ -116,6 +119,7 @@ impl Node {
             renewals,
             barrier,
             pins: Arc::default(),
+            usage: Usage::default(),
             check_in_requested: Notify::new(),
             started_at: parts.clock.now(),
             stop: CancellationToken::new(),
@@ -225,6 +229,10 @@ impl Node {
 
     pub fn pins(&self) -> &Pins {
         &self.0.pins
+    }
+
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.0.usage
     }
 
     pub(crate) fn cluster_id(&self) -> ClusterId {

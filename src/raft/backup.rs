@@ -143,26 +143,26 @@ impl Backup {
         file.finish()
     }
 
-    /// Stores the state as the start of a new cluster of `members`. The snapshot takes the place of the first entry,
-    /// which [`Raft::initialize`] would write, and Raft sends it to the other members.
-    pub fn restore(self, members: &[Member], store: &SnapshotStore) -> io::Result<()> {
-        let node = |member: &Member| (member.node_id.0, codec::address_of(member));
-        let nodes: BTreeMap<_, _> = members.iter().map(node).collect();
-        let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes).map_err(io::Error::other)?;
-        let first = Some(log_id(0, 0));
-        let meta = SnapshotMeta {
-            last_log_id: first,
-            last_membership: StoredMembership::new(first, membership),
-        };
-        let wall_us = UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_micros()
-            .try_into()
-            .unwrap_or_default();
-        let state = self.state.for_new_cluster(wall_us).map_err(io::Error::other)?;
-        snapshot::write(store, &meta, &state).map(drop)
+    /// Returns the state with which a cluster starts when it is restored from this backup.
+    pub fn into_initial_state(self) -> io::Result<State> {
+        let wall_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        let state = self.state.for_new_cluster(wall_us.try_into().unwrap_or_default());
+        state.map_err(io::Error::other)
     }
+}
+
+/// Stores a state as the start of a new cluster of `members`. The snapshot takes the place of the first entry, which
+/// [`Raft::initialize`] would write, and Raft sends it to the other members. Blocks on I/O.
+pub fn store_initial_state(state: &State, members: &[Member], store: &SnapshotStore) -> io::Result<()> {
+    let node = |member: &Member| (member.node_id.0, codec::address_of(member));
+    let nodes: BTreeMap<_, _> = members.iter().map(node).collect();
+    let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes).map_err(io::Error::other)?;
+    let first = Some(log_id(0, 0));
+    let meta = SnapshotMeta {
+        last_log_id: first,
+        last_membership: StoredMembership::new(first, membership),
+    };
+    snapshot::write(store, &meta, state).map(drop)
 }
 
 fn check_format(state: &State) -> Result<(), CodecError> {

@@ -33,11 +33,12 @@ use super::{
 };
 use crate::registry::invariants::assert_invariants;
 use crate::{
-    model::{LeaseId, LeaseTime},
+    model::{Grant, LeaseId, LeaseTime, Role},
     registry::{Format, Registry, State},
     storage::{DataDir, SnapshotStore},
     wire::{
         FORMAT,
+        access::new_token,
         command::{Write, WriteRequest},
         internal,
         log::Proposal,
@@ -394,6 +395,35 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (9, vec![register_if_revision(0), deregister("d", Some(99), None)]),
         (80, vec![register("a", 6, permanent), batch(BatchHold::Permanent(true)), minimal_register()]),
         (80, vec![batch_deregister(["b", "nobody"])]),
+        (90, access_changes()),
+    ]
+}
+
+fn access_changes() -> Vec<WriteRequest> {
+    let token = |name: &str, grants: &[Grant]| {
+        let (_, request) = new_token(name.parse().unwrap(), grants.into(), [7; 32]);
+        WriteRequest::CreateToken(request)
+    };
+    vec![
+        token("ops", &[Grant::Admin]),
+        token("team", Grant::for_everything(Role::Write)),
+        token("team", &[]),
+        token("gone", &[]),
+        WriteRequest::RevokeToken(v1::RevokeTokenRequest {
+            name: "gone".into(),
+            ..Default::default()
+        }),
+        WriteRequest::SetAnonymousAccess(v1::SetAnonymousAccessRequest {
+            role: v1::grant::Role::Read.into(),
+            ..Default::default()
+        }),
+        WriteRequest::GrantOwnedLease(internal::GrantOwnedLease {
+            grant: Some(v1::GrantLeaseRequest {
+                ttl: Some(prost_types::Duration { seconds: 5, nanos: 0 }),
+                ..Default::default()
+            }),
+            owner: 7,
+        }),
     ]
 }
 

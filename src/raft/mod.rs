@@ -55,7 +55,7 @@ mod status;
 mod timings;
 mod types;
 
-pub use backup::{Backup, BackupError};
+pub use backup::{Backup, BackupError, store_initial_state};
 pub use configuration::{Configuration, MemberProgress};
 pub use disk_space::DiskSpace;
 pub use fatal::FatalErrorSlot;

@@ -108,7 +108,7 @@ pub(super) struct Applier<'a> {
     expiry_heap: &'a mut ExpiryHeap,
     pub(super) dedup_index: &'a mut DedupIndex,
     /// The leader's wall-clock time, in Unix milliseconds. Only used for the timestamps in records.
-    wall_ms: u64,
+    pub(super) wall_ms: u64,
     changes: Vec<Change>,
     pub(super) key_changes: Vec<KeyChange>,
     /// The number of keys that the ranges of the entry's transactions have visited.
@@ -161,6 +161,8 @@ impl Applier<'_> {
             Command::SetFormat(format) => self.set_format(format),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),
+            Command::ChangeAccess(change) => self.change_access(change),
+            Command::GrantOwnedLease { lease_id, ttl, owner } => self.grant_owned_lease(*lease_id, *ttl, *owner),
         };
         let revision = self.state.revision;
         let reply = CommandReply { revision, result };
@@ -373,7 +375,7 @@ impl Applier<'_> {
         }
     }
 
-    fn grant_lease(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {
+    pub(super) fn grant_lease(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {
         if lease_id.is_some_and(|id| !id.is_caller_chosen()) {
             return Err(Rejection::invalid_field(
                 "lease_id",
@@ -496,6 +498,7 @@ impl Applier<'_> {
             self.remove(&key, reason, None);
         }
         self.delete_keys_of_lease(id);
+        self.state.lease_owners.remove(&id);
         Some(instances.len())
     }
 }

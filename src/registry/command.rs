@@ -5,10 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use super::{Format, KeyChange, Rejection, Settings, SettingsChange, Txn};
+use super::{AccessChange, Format, KeyChange, Rejection, Settings, SettingsChange, Txn};
 use crate::model::{
-    Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, RequestId, Revision,
-    Status, Ttl,
+    Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseOwner, LeaseTime, RequestId,
+    Revision, Status, Ttl,
 };
 
 /// A log entry: a batch of renewals and requests, and the time at which the leader proposed it.
@@ -74,16 +74,29 @@ pub enum Command {
     ChangeSettings(SettingsChange),
     /// Compares and writes stored keys.
     Txn(Txn),
+    /// Changes the tokens, or the role of callers without one.
+    ChangeAccess(AccessChange),
+    /// Like [`Command::GrantLease`], but also records the token that has asked for the lease.
+    GrantOwnedLease {
+        lease_id: Option<LeaseId>,
+        ttl: Ttl,
+        owner: LeaseOwner,
+    },
 }
 
 impl Command {
     pub fn adds_data(&self) -> bool {
         match self {
-            Self::Register(_) | Self::BatchRegister(_) | Self::Update(_) | Self::GrantLease { .. } => true,
+            Self::Register(_)
+            | Self::BatchRegister(_)
+            | Self::Update(_)
+            | Self::GrantLease { .. }
+            | Self::GrantOwnedLease { .. } => true,
             Self::Txn(txn) => txn.has_put(),
             Self::Deregister(_)
             | Self::BatchDeregister(_)
             | Self::RevokeLease { .. }
+            | Self::ChangeAccess(_)
             | Self::SetFormat(_)
             | Self::ChangeSettings(_) => false,
         }
@@ -204,6 +217,9 @@ pub enum Outcome {
         succeeded: bool,
         /// The number of deleted keys, for each write of the branch that ran.
         deleted: Vec<u32>,
+    },
+    AccessChanged {
+        changed: bool,
     },
 }
 

@@ -18,6 +18,7 @@
 //! This module does no I/O, blocking or logging, and is independent of Raft, gRPC and the wire encoding. Callers must
 //! validate individual fields and fill in the default lease and instance id beforehand.
 
+mod access;
 mod apply;
 mod command;
 mod expiry_heap;
@@ -40,6 +41,7 @@ mod summary;
 mod tombstones;
 mod txn;
 
+pub use access::{AccessChange, AccessItem, AccessRules};
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;
 pub use keys::{KeyChange, Keys};

@@ -6,7 +6,7 @@
 use super::{EXAMINED_KEYS_MAX, requests::DEDUP_RETENTION};
 use crate::model::{
     Incarnation, InstanceKey, LeaseId, Revision, Ttl,
-    limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX},
+    limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX, TOKENS_MAX},
 };
 
 /// The reason why the state machine rejected a command. Rejections are deterministic, and a rejected command has no
@@ -92,6 +92,12 @@ pub enum InvalidFieldReason {
     TooManyKeysExamined,
     #[error("covers too many keys while the cluster is busy; try again")]
     EntryBusy,
+    #[error("already belongs to a token; revoke that token first, or choose another")]
+    TokenExists,
+    #[error("would be one token too many; at most {TOKENS_MAX} are allowed")]
+    TooManyTokens,
+    #[error("cannot be lowered while there is no admin token; create one with `roster auth token create NAME --admin`")]
+    NoAdminToken,
 }
 
 fn describe_scope(lease_id: Option<LeaseId>) -> String {

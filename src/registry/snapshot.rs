@@ -1,6 +1,6 @@
 //! Converts a state to a sequence of snapshot items and back.
 //!
-//! The order is canonical: the format (omitted for format 1), the counters and settings, leases by id, instances by
+//! The order is canonical: the format (omitted for format 1), the counters and settings, access rules, leases by id, instances by
 //! key, tombstones by key, stored keys in ascending order, deduplication entries oldest first. Equal states have equal
 //! sequences, so nodes can compare their states by hash. Everything that can be derived from the items is left out:
 //! summaries, the instances and keys of each lease, and the heap of deadlines.
@@ -11,7 +11,7 @@
 use std::{iter, sync::Arc};
 
 use super::{
-    CachedOutcome, DedupEntry, Format, KeyChange, Settings, State,
+    AccessItem, CachedOutcome, DedupEntry, Format, KeyChange, Settings, State,
     leases::{Lease, LeaseKeys, Leases},
     tombstones::{self, Tombstone},
 };
@@ -57,6 +57,7 @@ pub enum SnapshotItem {
         next_lease_id: LeaseId,
         settings: Settings,
     },
+    Access(AccessItem),
     Lease {
         lease_id: LeaseId,
         ttl: Ttl,
@@ -99,6 +100,7 @@ impl State {
             format
                 .into_iter()
                 .chain(iter::once(state))
+                .chain(self.access_items().map(SnapshotItem::Access))
                 .chain(self.leases.iter_after(None).map(lease))
                 .chain(self.instances.values().cloned().map(SnapshotItem::Instance))
                 .chain(self.tombstones.iter().map(tombstone))
@@ -179,7 +181,12 @@ impl State {
         for item in items {
             builder.add(item?)?;
         }
-        Ok(builder.finish()?)
+        let state = builder.finish()?;
+        for id in state.lease_owners.keys() {
+            let is_shared = state.shared_lease_ttl(*id).is_ok();
+            ensure!(is_shared, "lease {id} has an owner, but isn't a shared lease");
+        }
+        Ok(state)
     }
 }
 
@@ -217,6 +224,7 @@ impl StateBuilder {
         match item {
             SnapshotItem::Format(_) => bail!("the log format version must come before the snapshot header"),
             SnapshotItem::State { .. } => bail!("duplicate snapshot header"),
+            SnapshotItem::Access(item) => self.add_access_item(item),
             SnapshotItem::Lease {
                 lease_id,
                 ttl,
@@ -232,6 +240,16 @@ impl StateBuilder {
             SnapshotItem::Key(stored) => self.add_key(stored),
             SnapshotItem::Request(request) => self.add_request(request),
         }
+    }
+
+    fn add_access_item(&mut self, item: AccessItem) -> ValidationResult {
+        let in_order =
+            self.lease_ids.is_empty() && self.last_instance_key.is_none() && self.last_tombstone_key.is_none();
+        ensure!(
+            in_order && self.state.restore_access_item(item),
+            "the tokens or lease owners are out of order or contain duplicates"
+        );
+        Ok(())
     }
 
     fn add_lease(&mut self, lease_id: LeaseId, ttl: Ttl, own: bool, deadline: LeaseTime) -> ValidationResult {

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::{
-    Format, Keys, Settings, leases::Leases, requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones,
+    AccessRules, Format, Keys, Settings, leases::Leases, requests::DedupTable, summary::InstanceCounts,
+    tombstones::Tombstones,
 };
-use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
+use crate::model::{Instance, InstanceKey, LeaseId, LeaseOwner, LeaseTime, Revision};
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
@@ -22,6 +23,9 @@ pub struct State {
     pub(super) instances: OrdMap<InstanceKey, Arc<Instance>>,
     pub(super) keys: Keys,
     pub(super) leases: Leases,
+    pub(super) access: Arc<AccessRules>,
+    /// The owners of the shared leases that tokens with limited grants have asked for.
+    pub(super) lease_owners: OrdMap<LeaseId, LeaseOwner>,
     pub(super) tombstones: Tombstones,
     pub(super) requests: DedupTable,
     pub(super) summaries: InstanceCounts,

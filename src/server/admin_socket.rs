@@ -1,7 +1,7 @@
 //! Serves the API on a Unix socket in the data directory.
 //!
-//! Only the node's own user can open the socket, so it needs no TLS. Probes and `docker exec` can use it without
-//! certificates, and it still works when the client port has reached its limit.
+//! Only the node's own user can open the socket, so it needs neither TLS nor a token. Probes and `docker exec` can use
+//! it without credentials, and it still works when the client port has reached its limit.
 
 use std::{
     fs::{self, Permissions},
@@ -15,8 +15,8 @@ use roster_api::transport::short_socket_path;
 use tokio::net::UnixListener;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::listener::serve_connection;
-use crate::{http::ClientPort, model::ADMIN_SOCKET_FILE, quota::Quota, storage::DataDir};
+use super::listener::serve_api;
+use crate::{http::ClientPort, model::ADMIN_SOCKET_FILE, quota::Quota, service::Origin, storage::DataDir};
 
 const CONNECTIONS_MAX: usize = 32;
 /// The backoff after a failed accept, typically caused by running out of file descriptors.
@@ -37,9 +37,9 @@ pub(super) async fn serve(data_dir: DataDir, service: ClientPort, stop: Cancella
             tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let connection = serve_connection(stream, service.clone(), stop.child_token());
+        let (service, stop) = (service.clone(), stop.child_token());
         tasks.spawn(async move {
-            connection.await;
+            serve_api(stream, Origin::AdminSocket, &service, stop).await;
             drop(permit);
         });
     }

@@ -11,20 +11,22 @@ use std::{
 
 use futures_util::future::{join_all, try_join_all};
 use roster_api::transport::Connector;
-use roster_client::{Client, Options};
+use roster_client::{Client, Endpoint, Options, Token};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{RunningNode, ServerError, parse_log_filter, run_process};
 use crate::{
     agent::{self, Agent},
     config::{Config, ConfigError, PortConfig, Settings},
-    model::{Namespace, limits::VOTERS_MAX},
+    model::{ADMIN_SOCKET_FILE, Grant, Namespace, limits::VOTERS_MAX},
     storage::DataDir,
     transport::{Authority, CA_FILE, NODE_VALIDITY, TlsConfig},
+    wire::access::new_token,
 };
 
 const PEER_PORTS_FILE: &str = "peer-ports";
 const CERTIFICATES_DIR: &str = "certs";
+const TOKEN_FILE: &str = "admin.token";
 const AGENT_DIR: &str = "agent";
 const ETCD_ADDR: &str = "127.0.0.1:2379";
 
@@ -48,7 +50,7 @@ pub struct DevOptions {
     /// Client port of the first node; the others use consecutive ports; 0 = pick free ports
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     port: u16,
-    /// Use TLS, with a CA that is created in the data directory
+    /// Use TLS and tokens, with a CA and an admin token that are created in the data directory
     #[arg(long)]
     tls: bool,
     /// Also serve Consul, DNS, Redis, ZooKeeper and etcd on their usual ports, or with --port 0 on free ones
@@ -72,6 +74,8 @@ pub struct DevCluster {
     pub endpoints: Vec<String>,
     /// The certificate of the CA, if the cluster uses TLS.
     pub ca: Option<PathBuf>,
+    /// The file with an admin token, if the cluster uses TLS.
+    pub token_file: Option<PathBuf>,
     /// The names and addresses of the other protocols, with `--agent`.
     pub protocols: Vec<(&'static str, String)>,
 }
@@ -116,6 +120,11 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
         let mut cluster = DevCluster {
             endpoints: endpoints.collect(),
             ca,
+            token_file: if options.tls {
+                Some(create_token(root, &configs[0]).await?)
+            } else {
+                None
+            },
             protocols: Vec::new(),
         };
         let _agent = match agent {
@@ -182,6 +191,9 @@ async fn start_agent(
         let connector = fs::read(ca).and_then(|ca| Connector::with_ca(&ca));
         options.connector = connector.map_err(ServerError::system("cannot read the CA"))?;
     }
+    if let Some(path) = &cluster.token_file {
+        options.token = Some(Token::from_file(path).map_err(ServerError::system("cannot read the token"))?);
+    }
     let endpoints = cluster
         .endpoints
         .join(",")
@@ -201,6 +213,31 @@ async fn start_agent(
     let task = AbortOnDropHandle::new(tokio::spawn(agent.run()));
     ready.await;
     Ok(task)
+}
+
+/// Creates an admin token, unless an earlier run has, and returns the path of its file.
+async fn create_token(root: &Path, node: &Config) -> Result<PathBuf, ServerError> {
+    let path = root.join(TOKEN_FILE);
+    let create = async {
+        if path.try_exists()? {
+            return Ok(());
+        }
+        let admin_socket = Endpoint::unix(&node.data_dir.join(ADMIN_SOCKET_FILE));
+        let client = Client::new(admin_socket.into(), Options::default());
+        // A run that was interrupted here may have lost the secret.
+        client.revoke_token("dev").await.map_err(io::Error::other)?;
+        let name = "dev".parse().expect("the name is valid");
+        let (secret, request) = new_token(name, vec![Grant::Admin], rand::random());
+        client.create_token(request).await.map_err(io::Error::other)?;
+        let mut file = tempfile::NamedTempFile::new_in(root)?;
+        writeln!(file, "{secret}")?;
+        file.as_file().sync_all()?;
+        Ok::<_, io::Error>(drop(file.persist(&path)?))
+    };
+    create
+        .await
+        .map_err(ServerError::system("cannot create the admin token"))?;
+    Ok(path)
 }
 
 /// Runs a node until it is removed or `stop` is cancelled. If it fails, stops the other nodes too.

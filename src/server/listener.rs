@@ -2,8 +2,9 @@
 //!
 //! The server closes a connection that doesn't start a request in time, and detects dead clients with HTTP/2 pings.
 
-use std::{convert::Infallible, io, time::Duration};
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use http::{Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::{
@@ -23,7 +24,8 @@ use crate::{
     file_limit,
     http::ClientPort,
     listen::listen,
-    quota::Quota,
+    quota::{AddressQuota, Quota},
+    service::{self, Origin},
     throttle::Throttle,
     transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, Tls},
 };
@@ -51,14 +53,16 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(super) struct ClientQuotas {
     pub(super) connections: Quota,
+    pub(super) per_address: AddressQuota,
     pub(super) event_streams: Quota,
 }
 
 impl ClientQuotas {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(per_address: Option<usize>) -> Self {
         let connections = file_limit::max_clients(CLIENT_CONNECTIONS_MAX);
         Self {
             connections: Quota::new(connections),
+            per_address: AddressQuota::new(per_address.unwrap_or(connections.div_ceil(4))),
             // With HTTP/1, each stream occupies a connection. Leave the other half for renewals and probes.
             event_streams: Quota::new(connections / 2),
         }
@@ -92,7 +96,11 @@ impl Listener {
 /// Serves the client port until `stop` is cancelled. Returns when all connections have closed.
 pub(super) async fn serve(
     listener: TcpListener,
-    connections: Quota,
+    ClientQuotas {
+        connections,
+        per_address,
+        ..
+    }: ClientQuotas,
     tls: Option<Tls>,
     service: ClientPort,
     stop: CancellationToken,
@@ -105,13 +113,24 @@ pub(super) async fn serve(
     let tasks = TaskTracker::new();
     let rejection_log = Throttle::new(REJECTION_LOG_INTERVAL);
     while let Some(connection) = stop.run_until_cancelled(acceptor.accept()).await {
-        if let Some(connection) = connection {
+        let Some(connection) = connection else {
+            if rejection_log.allow() {
+                tracing::warn!(
+                    connections = connections.limit(),
+                    "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
+                );
+            }
+            continue;
+        };
+        if let Some(permit) = per_address.try_acquire(connection.address) {
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
-            tasks.spawn(serve_client(connection, service.clone(), stop.child_token()));
+            let serve = serve_client(connection, service.clone(), stop.child_token());
+            tasks.spawn(serve.map(move |()| drop(permit)));
         } else if rejection_log.allow() {
             tracing::warn!(
-                connections = connections.limit(),
-                "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
+                from = %connection.address,
+                connections = per_address.limit(),
+                "client limit reached for one address: if that is a proxy, raise --connections-per-address"
             );
         }
     }
@@ -122,7 +141,10 @@ pub(super) async fn serve(
 
 async fn serve_client(mut connection: Connection, service: ClientPort, stop: CancellationToken) {
     match stop.run_until_cancelled(connection.is_refused()).await {
-        Some(Ok(false)) => serve_connection(connection, service, stop).await,
+        Some(Ok(false)) => {
+            let origin = Origin::Client(connection.address);
+            serve_api(connection, origin, &service, stop).await;
+        }
         Some(Ok(true)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
             // The connection is of no use, so don't let the client keep it open.
@@ -143,8 +165,25 @@ fn refuse_plain_text(request: &Request<Incoming>) -> Response<Body> {
     response
 }
 
+/// Serves the API on a connection, until it closes, is evicted, or `stop` is cancelled.
+pub(super) async fn serve_api(stream: impl ByteStream, origin: Origin, service: &ClientPort, stop: CancellationToken) {
+    let connection = service::Connection::new(origin);
+    let (mut service, charged) = (service.on_connection(Arc::clone(&connection)), Arc::clone(&connection));
+    let service = service_fn(move |request| {
+        let (response, charged) = (
+            service.call(Arc::clone(&charged).charge_request(request)),
+            Arc::clone(&charged),
+        );
+        response.map_ok(|response| response.map(|body| charged.charge_frames(body)))
+    });
+    tokio::select! {
+        () = serve_connection(stream, service, stop) => {}
+        () = connection.evicted() => {}
+    }
+}
+
 /// Serves HTTP/1 or HTTP/2 on a connection, until it closes or `stop` is cancelled.
-pub(super) async fn serve_connection<S>(connection: impl ByteStream, service: S, stop: CancellationToken)
+async fn serve_connection<S>(connection: impl ByteStream, service: S, stop: CancellationToken)
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {

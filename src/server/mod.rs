@@ -27,6 +27,7 @@ use crate::{
     config::{Config, ConfigError, Settings},
     file_limit,
     raft::{Backup, BackupError},
+    service,
     storage::{DataDir, Identity},
     telemetry,
     transport::{Tls, TlsError},
@@ -195,6 +196,7 @@ fn run_process(
     let raft_threads = (cpus / CPUS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
     let api = runtime("api", (cpus - raft_threads).max(1))?;
     let raft = runtime("raft", raft_threads)?;
+    api.spawn(service::monitor_load());
     let result = api.block_on(async { main(raft.handle(), Signals::new()?).await });
     api.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
     raft.shutdown_timeout(RUNTIME_STOP_TIMEOUT);

@@ -1,7 +1,6 @@
 //! Starts one node from its configuration, and shuts it down.
 
 use std::{
-    net::SocketAddr,
     path::Path,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -24,10 +23,11 @@ use super::{
 use crate::{
     config::Config,
     http::ClientPort,
-    model::Member,
+    model::{Member, Role},
     node::{Departure, FORMAT_UPGRADE_DELAY, Node, NodeParts, SystemClock},
     peer::{self, Addresses, PeerHandlers, PeerService, Peers},
-    raft::{Backup, Raft, RaftOptions},
+    raft::{Backup, Raft, RaftOptions, store_initial_state},
+    registry::State,
     service::{Api, Readiness},
     storage::{DataDir, Identity},
     transport::Tls,
@@ -88,17 +88,17 @@ impl Ports {
             ports.api.clone(),
             monitoring,
             config.allowed_hosts.clone(),
-            quotas.event_streams,
+            quotas.event_streams.clone(),
             config.mounts.clone(),
         );
         let stop = ports.stop_client_port.clone();
         let admin_server = admin_socket::serve(storage.data_dir, service.clone(), stop.clone());
         ports.tasks.spawn(admin_server);
         for Listener { socket, .. } in clients {
-            let (connections, service) = (quotas.connections.clone(), service.clone());
+            let (quotas, service) = (quotas.clone(), service.clone());
             ports
                 .tasks
-                .spawn(listener::serve(socket, connections, tls.clone(), service, stop.clone()));
+                .spawn(listener::serve(socket, quotas, tls.clone(), service, stop.clone()));
         }
         let shutdown = ports.stop_peer_port.clone().cancelled_owned();
         let peer_server = peer::serve(peer.socket, tls, ports.peer_service.clone(), shutdown);
@@ -130,7 +130,7 @@ impl RunningNode {
         let bootstrap = bootstrap.with_ancestor(backup.as_ref().map(|backup| backup.cluster_id));
         let sources = metrics::Sources {
             storage: storage.clone(),
-            quotas: ClientQuotas::new(),
+            quotas: ClientQuotas::new(config.connections_per_address),
             tls: tls.clone(),
         };
         let ports = Ports::serve(config, listeners, sources, bootstrap.clone(), raft_runtime).await;
@@ -144,10 +144,9 @@ impl RunningNode {
 
         // Join the cluster.
         let (identity, mut initial_members) = obtain_identity(config, &bootstrap, &ports, &addresses, &peers).await?;
-        if let Some(backup) = backup
-            && let Some(members) = initial_members.take()
-        {
-            restore(backup, &members, &storage)?;
+        let requires_tls = config.tls.as_ref().is_some_and(|tls| !tls.is_optional);
+        if let Some(members) = initial_members.take_if(|_| backup.is_some() || (requires_tls && !has_log)) {
+            store_first_snapshot(backup, &members, &storage)?;
         }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         if has_log {
@@ -180,6 +179,12 @@ impl RunningNode {
             is_ready.clone(),
         ));
         tasks.spawn_on(watchdog::monitor(node.clone(), storage.fatal.clone()), raft_runtime);
+        if config.tls.is_some() {
+            tasks.spawn(
+                node.stopping()
+                    .run_until_cancelled_owned(warn_if_open(node.clone(), is_ready.subscribe())),
+            );
+        }
         tasks.spawn(disk::monitor(node.clone(), storage.clone()));
         tasks.close();
         let cluster_id = identity.cluster_id;
@@ -272,14 +277,6 @@ async fn bind(config: &Config) -> Result<((Vec<Listener>, Listener), Addresses),
         version = env!("CARGO_PKG_VERSION"),
         "starting"
     );
-    let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
-    if config.tls.is_some()
-        && clients
-            .iter()
-            .any(|client| client.socket.local_addr().is_ok_and(is_remote))
-    {
-        tracing::warn!("TLS doesn't authenticate clients: anyone who can reach the client port controls the cluster");
-    }
     let addresses = Addresses {
         peer: peer.address.clone(),
         client: client.address.clone(),
@@ -349,14 +346,30 @@ async fn obtain_identity(
     Ok((bootstrap.join_as_learner(&config.seeds(), own, peers).await?, None))
 }
 
-/// Stores a backup as the first snapshot of a new cluster. Blocks on disk I/O.
-fn restore(backup: Backup, members: &[Member], storage: &NodeStorage) -> Result<(), ServerError> {
+/// Stores the first snapshot of a new cluster: a backup, or else an empty state that requires tokens. Blocks on disk I/O.
+fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &NodeStorage) -> Result<(), ServerError> {
+    let store = |state| store_initial_state(&state, members, &storage.snapshots);
+    let Some(backup) = backup else {
+        store(State::requiring_tokens()).map_err(ServerError::system("cannot store the initial state"))?;
+        tracing::info!(
+            "this cluster requires tokens: create the first with `roster auth token create NAME --admin --data-dir DIR`"
+        );
+        return Ok(());
+    };
     let (from_cluster, revision) = (backup.cluster_id, backup.state.revision());
     let instances = backup.state.instance_count();
-    let result = backup.restore(members, &storage.snapshots);
+    let result = backup.into_initial_state().and_then(store);
     result.map_err(ServerError::system("cannot store the restored state"))?;
     tracing::info!(%from_cluster, %revision, instances, "backup restored");
     Ok(())
+}
+
+/// Warns once the node is ready, if TLS suggests a protection that the cluster doesn't have.
+async fn warn_if_open(node: Node, mut is_ready: watch::Receiver<bool>) {
+    let is_ready = is_ready.wait_for(|is_ready| *is_ready).await.is_ok();
+    if is_ready && node.state().access().anonymous() == Some(Role::Admin) {
+        tracing::warn!("callers without a token control the cluster: see `roster auth anonymous --help`");
+    }
 }
 
 /// Restores the state machine, then starts Raft and the node.

@@ -11,8 +11,8 @@ use std::{
 
 use axum::{BoxError, Router};
 use bytes::Bytes;
-use futures_util::future::{self, BoxFuture, TryFutureExt as _};
-use http::{Request, Response};
+use futures_util::future::{BoxFuture, TryFutureExt as _};
+use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
 use roster_api::{CLUSTER_ID_KEY, is_same_lineage};
 use tonic::{Code, Status, body::Body, server::NamedService as _, service::Routes};
 use tonic_health::{
@@ -24,15 +24,28 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use super::{
-    cluster::ClusterService, etcd, leases::LeasesService, read_timeout::with_read_timeout, registry::RegistryService,
-    status, xds::XdsService,
+    admission,
+    auth::AuthService,
+    call_kind::CallKind,
+    caller::Caller,
+    cluster::ClusterService,
+    connection::{Connection, Origin},
+    etcd,
+    leases::LeasesService,
+    read_timeout::with_read_timeout,
+    registry::RegistryService,
+    status, stream_body,
+    xds::XdsService,
 };
 use crate::{
     model::limits::MESSAGE_MAX_BYTES,
     node::Node,
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
-        server_stubs::{cluster_server::ClusterServer, leases_server::LeasesServer, registry_server::RegistryServer},
+        server_stubs::{
+            auth_server::AuthServer, cluster_server::ClusterServer, leases_server::LeasesServer,
+            registry_server::RegistryServer,
+        },
         xds::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer as XdsServer,
     },
 };
@@ -40,6 +53,7 @@ use crate::{
 const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
 const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
+const AUTH_SERVICE: &str = AuthServer::<AuthService>::NAME;
 const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
 
 /// The node's readiness, as reported by the health service.
@@ -52,21 +66,28 @@ pub enum Readiness {
     Stopping,
 }
 
-/// The gRPC services of the client port. Clones share their state.
+/// The gRPC services of the client port, as one connection sees them. Clones share their state.
 #[derive(Clone)]
-pub struct Api(Arc<Inner>);
+pub struct Api {
+    shared: Arc<Shared>,
+    connection: Arc<Connection>,
+    /// The metadata that is added to each call.
+    authorization: Option<HeaderValue>,
+}
 
-struct Inner {
+struct Shared {
     services: OnceLock<Services>,
     router: Router,
     health: HealthReporter,
 }
 
 struct Services {
+    node: Node,
     cluster_id: String,
     registry: RegistryServer<RegistryService>,
     leases: LeasesServer<LeasesService>,
     cluster: ClusterServer<ClusterService>,
+    auth: AuthServer<AuthService>,
     xds: XdsServer<XdsService>,
     etcd: Router,
 }
@@ -85,31 +106,53 @@ impl Default for Api {
             .add_service(reflection().build_v1().expect("generated descriptors are valid"))
             // Older versions of grpcurl use v1alpha.
             .add_service(reflection().build_v1alpha().expect("generated descriptors are valid"));
-        Self(Arc::new(Inner {
-            services: OnceLock::new(),
-            router: routes.into_axum_router(),
-            health,
-        }))
+        Self {
+            shared: Arc::new(Shared {
+                services: OnceLock::new(),
+                router: routes.into_axum_router(),
+                health,
+            }),
+            connection: Connection::new(Origin::UNKNOWN_CLIENT),
+            authorization: None,
+        }
     }
 }
 
 impl Api {
     /// Starts serving API calls with `node`, including calls on connections that are already open.
     pub fn start(&self, node: Node) {
-        self.0.services.get_or_init(|| Services {
+        self.shared.services.get_or_init(|| Services {
             cluster_id: node.cluster_id().to_string(),
-            registry: RegistryServer::new(RegistryService { node: node.clone() })
+            registry: RegistryServer::new(RegistryService)
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
-            leases: LeasesServer::new(LeasesService { node: node.clone() })
+            leases: LeasesServer::new(LeasesService)
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
-            xds: XdsServer::new(XdsService { node: node.clone() }).max_decoding_message_size(MESSAGE_MAX_BYTES),
-            etcd: etcd::router(node.clone()),
-            cluster: ClusterServer::new(ClusterService::new(node))
+            xds: XdsServer::new(XdsService).max_decoding_message_size(MESSAGE_MAX_BYTES),
+            etcd: etcd::router(),
+            auth: AuthServer::new(AuthService).max_decoding_message_size(MESSAGE_MAX_BYTES),
+            cluster: ClusterServer::new(ClusterService::new())
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
+            node,
         });
+    }
+
+    /// Returns the services for the calls of a connection.
+    #[must_use]
+    pub fn on_connection(&self, connection: Arc<Connection>) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            connection,
+            authorization: None,
+        }
+    }
+
+    /// Returns the services for the calls that an HTTP request with this `Authorization` header leads to.
+    #[must_use]
+    pub fn with_authorization(self, authorization: Option<HeaderValue>) -> Self {
+        Self { authorization, ..self }
     }
 
     /// Sets the statuses that `grpc.health.v1` reports.
@@ -126,7 +169,7 @@ impl Api {
             (REGISTRY_SERVICE, ready),
             (LEASES_SERVICE, ready),
         ] {
-            self.0.health.set_service_status(service, status).await;
+            self.shared.health.set_service_status(service, status).await;
         }
     }
 }
@@ -146,26 +189,82 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let span = tracing::debug_span!("call", path = request.uri().path());
         let request = with_read_timeout(request);
-        let response: Self::Future = match (service_name(request.uri().path()), self.0.services.get()) {
-            (_, Some(services)) if is_for_other_cluster(&request, &services.cluster_id) => {
-                Box::pin(future::ok(wrong_cluster(&services.cluster_id)))
-            }
-            (REGISTRY_SERVICE, Some(services)) => services.registry.clone().call(request),
-            (LEASES_SERVICE, Some(services)) => services.leases.clone().call(request),
-            (CLUSTER_SERVICE, Some(services)) => services.cluster.clone().call(request),
-            (XDS_SERVICE, Some(services)) => services.xds.clone().call(request),
-            (REGISTRY_SERVICE | LEASES_SERVICE | CLUSTER_SERVICE | XDS_SERVICE, None) => {
-                Box::pin(future::ok(not_ready()))
-            }
-            (name, services) if name.starts_with(etcd::PACKAGE) => match services {
-                // etcd's clients expect etcd's errors, without Roster's details.
-                Some(services) => return Box::pin(route(&services.etcd, request).instrument(span)),
-                None => Box::pin(future::ok(not_ready())),
-            },
-            _ => Box::pin(route(&self.0.router, request)),
-        };
-        Box::pin(response.map_ok(add_error_details).instrument(span))
+        let api = self.clone();
+        Box::pin(async move { Ok(api.serve(request).await.unwrap_or_else(Status::into_http)) }.instrument(span))
     }
+}
+
+impl Api {
+    /// Authenticates and admits a call, and passes it to its service.
+    async fn serve<B>(self, request: Request<B>) -> Result<Response<Body>, Status>
+    where
+        B: http_body::Body<Data = Bytes, Error = BoxError> + Send + 'static,
+    {
+        let (mut head, body) = request.into_parts();
+        let uri = head.uri.clone();
+        let (service, method) = split_path(uri.path());
+        let is_etcd = service.starts_with(etcd::PACKAGE);
+        let services = self.shared.services.get();
+        if let Some(services) = services.filter(|services| is_for_other_cluster(&head.headers, &services.cluster_id)) {
+            return Err(wrong_cluster(&services.cluster_id));
+        }
+        if !is_etcd
+            && ![
+                REGISTRY_SERVICE,
+                LEASES_SERVICE,
+                CLUSTER_SERVICE,
+                AUTH_SERVICE,
+                XDS_SERVICE,
+            ]
+            .contains(&service)
+        {
+            // Health checks and reflection need no token.
+            let Ok(response) = route(&self.shared.router, Request::from_parts(head, body)).await;
+            return Ok(add_error_details(response));
+        }
+        let (services, kind) = (services.ok_or_else(not_ready)?, CallKind::of(method));
+
+        head.headers
+            .extend(self.authorization.map(|value| (AUTHORIZATION, value)));
+        let caller = Caller::identify(&services.node, &self.connection, kind, &head).await;
+        let caller = caller.map_err(|error| status::with_outcome(error.into(), WriteOutcome::NotApplied))?;
+        if uri.path() != etcd::LOGIN_PATH {
+            caller.authenticate()?;
+        }
+        let admitted = admission::admit(kind, &self.connection).await;
+        admitted.map_err(|error| {
+            if is_etcd {
+                etcd::overloaded(*error)
+            } else {
+                error.into_status()
+            }
+        })?;
+
+        head.extensions.insert(caller.clone());
+        let request = Request::from_parts(head, body);
+        let Ok(mut response) = match service {
+            REGISTRY_SERVICE => services.registry.clone().call(request),
+            LEASES_SERVICE => services.leases.clone().call(request),
+            CLUSTER_SERVICE => services.cluster.clone().call(request),
+            AUTH_SERVICE => services.auth.clone().call(request),
+            XDS_SERVICE => services.xds.clone().call(request),
+            _ => Box::pin(route(&services.etcd, request)),
+        }
+        .await;
+        caller.audit(|| Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()));
+        if kind.is_read() {
+            caller.check_not_revoked()?;
+        }
+        stream_body::replace_body(&mut response);
+        // etcd's clients expect etcd's errors, without Roster's details.
+        Ok(if is_etcd { response } else { add_error_details(response) })
+    }
+}
+
+/// Returns the token in the value of an `Authorization` header, unless that has another scheme than Bearer.
+pub fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
+    let (scheme, token) = value.as_bytes().split_at_checked("Bearer ".len())?;
+    scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
 }
 
 fn route<B>(router: &Router, request: Request<B>) -> impl Future<Output = Result<Response<Body>, Infallible>> + use<B>
@@ -176,23 +275,22 @@ where
     response.map_ok(|response| response.map(Body::new))
 }
 
-fn is_for_other_cluster<B>(request: &Request<B>, cluster_id: &str) -> bool {
-    request
-        .headers()
+fn is_for_other_cluster(headers: &http::HeaderMap, cluster_id: &str) -> bool {
+    headers
         .get(CLUSTER_ID_KEY)
         .is_some_and(|expected| !is_same_lineage(expected.to_str().unwrap_or_default(), cluster_id))
 }
 
 /// Returns an error that makes clients try another node.
-fn wrong_cluster(cluster_id: &str) -> Response<Body> {
+fn wrong_cluster(cluster_id: &str) -> Status {
     let description = format!("this node belongs to another cluster: {cluster_id}");
-    status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied).into_http()
+    status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied)
 }
 
-fn not_ready() -> Response<Body> {
+fn not_ready() -> Status {
     let description = "this node is starting: replaying its log or waiting for peers";
     // The call may be a write, so report that it was not applied.
-    status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied).into_http()
+    status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied)
 }
 
 /// Adds error details when tonic rejects an oversized or malformed request. Errors from Roster's handlers already have
@@ -206,10 +304,10 @@ fn add_error_details(response: Response<Body>) -> Response<Body> {
     }
 }
 
-/// Returns the service in a path of the form `/service/method`, or `""` if the path has another form.
-fn service_name(path: &str) -> &str {
-    let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-    service.map_or("", |(service, _method)| service)
+/// Splits a path of the form `/service/method`. Both parts are empty if the path has another form.
+fn split_path(path: &str) -> (&str, &str) {
+    let parts = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+    parts.unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -218,11 +316,11 @@ mod tests {
 
     #[test]
     fn service_name_is_parsed_from_path() {
-        assert_eq!(service_name("/roster.v1.Registry/List"), REGISTRY_SERVICE);
-        assert_eq!(service_name("/roster.v1.Leases/KeepAlive"), LEASES_SERVICE);
-        assert_eq!(service_name("/roster.v1.Cluster/ListMembers"), CLUSTER_SERVICE);
+        assert_eq!(split_path("/roster.v1.Registry/List").0, REGISTRY_SERVICE);
+        assert_eq!(split_path("/roster.v1.Leases/KeepAlive").0, LEASES_SERVICE);
+        assert_eq!(split_path("/roster.v1.Cluster/ListMembers").0, CLUSTER_SERVICE);
         for path in ["", "/", "/livez", "roster.v1.Registry/List"] {
-            assert_eq!(service_name(path), "", "{path}");
+            assert_eq!(split_path(path).0, "", "{path}");
         }
     }
 

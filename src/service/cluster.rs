@@ -1,31 +1,38 @@
 //! The `roster.v1.Cluster` service. The calls for statuses, hashes and the list of members work without a quorum.
 
 use futures_util::future::join_all;
-use tonic::{Request, Response};
+use tonic::{Request, Response, Status};
 
 use super::{
     backup,
-    call::{ResponseStream, RpcResult, deadline, read, stale_header},
+    call::{RpcResult, deadline, read, stale_header},
+    caller::Caller,
     members,
     registry::{unexpected_outcome, write},
     status::read_error,
+    stream_body::{Streamed, respond},
 };
 use crate::{
-    model::Member,
+    model::{Member, Role},
     mount::Adapter,
     node::Node,
     peer::PeerError,
     quota::Quota,
     registry::Outcome,
     wire::{
-        FieldErrors, Path, command::WriteRequest, internal::cluster_request::Request as ClusterCall,
-        member::member_to_proto, request, server_stubs::cluster_server::Cluster, settings::settings_to_proto,
-        time::duration_to_proto, v1,
+        FieldErrors, Path,
+        command::WriteRequest,
+        internal::{ClusterResponse, cluster_request::Request as ClusterCall},
+        member::member_to_proto,
+        request,
+        server_stubs::cluster_server::Cluster,
+        settings::settings_to_proto,
+        time::duration_to_proto,
+        v1,
     },
 };
 
 pub(super) struct ClusterService {
-    node: Node,
     /// Allows one backup at a time, because each keeps an old state in memory.
     backups: Quota,
 }
@@ -48,81 +55,90 @@ pub(super) fn own_status(node: &Node) -> v1::GetNodeStatusResponse {
 }
 
 impl ClusterService {
-    pub(super) fn new(node: Node) -> Self {
-        Self {
-            node,
-            backups: Quota::new(1),
-        }
+    pub(super) fn new() -> Self {
+        Self { backups: Quota::new(1) }
     }
+}
 
-    async fn member_statuses(&self) -> Vec<v1::MemberStatus> {
-        let members = self.node.raft().members();
-        join_all(members.into_iter().map(|member| self.member_status(member))).await
-    }
+async fn member_statuses(node: &Node) -> Vec<v1::MemberStatus> {
+    let members = node.raft().members();
+    join_all(members.into_iter().map(|member| member_status(node, member))).await
+}
 
-    async fn member_status(&self, member: Member) -> v1::MemberStatus {
-        let result = if member.node_id == self.node.node_id() {
-            Ok(own_status(&self.node))
-        } else {
-            self.remote_status(&member).await
-        };
-        v1::MemberStatus {
-            member: Some(member_to_proto(&member)),
-            error: result.as_ref().err().cloned().unwrap_or_default(),
-            status: result.ok(),
-        }
+async fn member_status(node: &Node, member: Member) -> v1::MemberStatus {
+    let result = if member.node_id == node.node_id() {
+        Ok(own_status(node))
+    } else {
+        remote_status(node, &member).await
+    };
+    v1::MemberStatus {
+        member: Some(member_to_proto(&member)),
+        error: result.as_ref().err().cloned().unwrap_or_default(),
+        status: result.ok(),
     }
+}
 
-    /// Asks a member over the peer port, because its client address may only be reachable from outside the cluster.
-    async fn remote_status(&self, member: &Member) -> Result<v1::GetNodeStatusResponse, String> {
-        let call = ClusterCall::NodeStatus(v1::GetNodeStatusRequest {});
-        let (name, address) = (self.node.name(), &member.peer_address);
-        match members::query(&self.node, member.node_id, call).await {
-            Ok(response) => Ok(response.node_status.unwrap_or_default()),
-            Err(PeerError::Remote(status)) => Err(format!("{name} cannot query {address}: {}", status.message())),
-            Err(_) => Err(format!("{name} cannot reach {address}")),
-        }
+/// Asks a member over the peer port, because its client address may only be reachable from outside the cluster.
+async fn remote_status(node: &Node, member: &Member) -> Result<v1::GetNodeStatusResponse, String> {
+    let call = ClusterCall::NodeStatus(v1::GetNodeStatusRequest {});
+    let (name, address) = (node.name(), &member.peer_address);
+    match members::query(node, member.node_id, call).await {
+        Ok(response) => Ok(response.node_status.unwrap_or_default()),
+        Err(PeerError::Remote(status)) => Err(format!("{name} cannot query {address}: {}", status.message())),
+        Err(_) => Err(format!("{name} cannot reach {address}")),
     }
+}
 
-    /// Runs a membership change, and returns the members after it.
-    async fn change_members<T>(
-        &self,
-        request: Request<T>,
-        call: fn(T) -> ClusterCall,
-    ) -> RpcResult<v1::ListMembersResponse> {
-        let deadline = deadline(request.metadata());
-        let response = members::change(&self.node, call(request.into_inner()), deadline).await?;
-        Ok(Response::new(v1::ListMembersResponse {
-            header: Some(stale_header(&self.node)),
-            ..response.members.unwrap_or_default()
-        }))
-    }
+/// Runs a membership change, and returns the response header with the leader's response.
+async fn change_members(request: Request<ClusterCall>) -> Result<(Option<v1::Header>, ClusterResponse), Status> {
+    let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+    let node = caller.authorize_admin(format!("{:?}", request.get_ref()))?;
+    let response = members::change(node, request.into_inner(), deadline).await?;
+    Ok((Some(stale_header(node)), response))
+}
+
+fn members_after_change(
+    (header, response): (Option<v1::Header>, ClusterResponse),
+) -> Response<v1::ListMembersResponse> {
+    Response::new(v1::ListMembersResponse {
+        header,
+        ..response.members.unwrap_or_default()
+    })
 }
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    type SaveSnapshotStream = ResponseStream<v1::SaveSnapshotResponse>;
+    type SaveSnapshotStream = Streamed<v1::SaveSnapshotResponse>;
 
-    async fn get_node_status(&self, _: Request<v1::GetNodeStatusRequest>) -> RpcResult<v1::GetNodeStatusResponse> {
-        Ok(Response::new(own_status(&self.node)))
+    async fn get_node_status(
+        &self,
+        request: Request<v1::GetNodeStatusRequest>,
+    ) -> RpcResult<v1::GetNodeStatusResponse> {
+        Ok(Response::new(own_status(
+            Caller::of(&request).authorize_any(Role::Read)?,
+        )))
     }
 
     async fn get_cluster_status(
         &self,
-        _: Request<v1::GetClusterStatusRequest>,
+        request: Request<v1::GetClusterStatusRequest>,
     ) -> RpcResult<v1::GetClusterStatusResponse> {
-        let members = self.member_statuses().await;
+        let caller = Caller::of(&request);
+        let node = caller.authorize_any(Role::Read)?;
+        let members = member_statuses(node).await;
         Ok(Response::new(v1::GetClusterStatusResponse {
-            header: Some(stale_header(&self.node)),
+            header: Some(stale_header(node)),
             members,
         }))
     }
 
     async fn list_members(&self, request: Request<v1::ListMembersRequest>) -> RpcResult<v1::ListMembersResponse> {
+        let caller = Caller::of(&request);
+        let node = caller.authorize_any(Role::Read)?;
         let (mut response, statuses) = if request.get_ref().local {
-            (members::list_locally(&self.node), Vec::new())
+            (members::list_locally(node), Vec::new())
         } else {
-            tokio::join!(members::list_on_leader(&self.node), self.member_statuses())
+            tokio::join!(members::list_on_leader(node), member_statuses(node))
         };
         for v1::MemberStatus { member, status, .. } in statuses {
             let id = member.unwrap_or_default().member_id;
@@ -130,38 +146,44 @@ impl Cluster for ClusterService {
                 member.version = status.unwrap_or_default().version;
             }
         }
-        response.header = Some(stale_header(&self.node));
+        response.header = Some(stale_header(node));
         Ok(Response::new(response))
     }
 
     async fn promote_members(&self, request: Request<v1::PromoteMembersRequest>) -> RpcResult<v1::ListMembersResponse> {
-        self.change_members(request, ClusterCall::PromoteMembers).await
+        change_members(request.map(ClusterCall::PromoteMembers))
+            .await
+            .map(members_after_change)
     }
 
     async fn remove_member(&self, request: Request<v1::RemoveMemberRequest>) -> RpcResult<v1::ListMembersResponse> {
-        self.change_members(request, ClusterCall::RemoveMember).await
+        change_members(request.map(ClusterCall::RemoveMember))
+            .await
+            .map(members_after_change)
     }
 
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
     ) -> RpcResult<v1::TransferLeadershipResponse> {
-        let deadline = deadline(request.metadata());
-        let call = ClusterCall::TransferLeadership(request.into_inner());
-        let leader = members::change(&self.node, call, deadline).await?.leader;
-        let header = Some(stale_header(&self.node));
+        let (header, ClusterResponse { leader, .. }) =
+            change_members(request.map(ClusterCall::TransferLeadership)).await?;
         Ok(Response::new(v1::TransferLeadershipResponse { header, leader }))
     }
 
     async fn save_snapshot(&self, request: Request<v1::SaveSnapshotRequest>) -> RpcResult<Self::SaveSnapshotStream> {
-        let stream = backup::save(&self.node, &self.backups, deadline(request.metadata())).await?;
-        Ok(Response::new(stream))
+        let caller = Caller::of(&request);
+        let node = caller.authorize_admin("save a backup")?;
+        let stream = backup::save(node, &self.backups, deadline(request.metadata())).await?;
+        Ok(respond(caller, stream))
     }
 
     async fn get_settings(&self, request: Request<v1::GetSettingsRequest>) -> RpcResult<v1::GetSettingsResponse> {
-        let deadline = deadline(request.metadata());
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        // The settings name namespaces and services.
+        let node = caller.authorize_namespace(Role::Read, None)?;
         let options = request::get_settings(request.into_inner()).map_err(read_error)?;
-        let (header, state) = read(&self.node, options, deadline).await?;
+        let (header, state) = read(node, options, deadline).await?;
         Ok(Response::new(v1::GetSettingsResponse {
             header: Some(header),
             settings: Some(settings_to_proto(state.settings())),
@@ -173,7 +195,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangeSettingsRequest>,
     ) -> RpcResult<v1::ChangeSettingsResponse> {
-        let (header, outcome) = write(&self.node, request.map(WriteRequest::ChangeSettings)).await?;
+        let (header, outcome) = write(request.map(WriteRequest::ChangeSettings)).await?;
         let Outcome::SettingsChanged(settings) = outcome else {
             return Err(unexpected_outcome());
         };
@@ -184,10 +206,11 @@ impl Cluster for ClusterService {
     }
 
     async fn get_state_hash(&self, request: Request<v1::GetStateHashRequest>) -> RpcResult<v1::GetStateHashResponse> {
-        let deadline = deadline(request.metadata());
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let node = caller.authorize_any(Role::Admin)?;
         let at_index = request::get_state_hash(request.get_ref()).map_err(read_error)?;
-        let header = Some(stale_header(&self.node));
-        let result = self.node.state_hash(at_index, deadline).await;
+        let header = Some(stale_header(node));
+        let result = node.state_hash(at_index, deadline).await;
         match result.map_err(read_error)? {
             Ok((applied_index, hash)) => Ok(Response::new(v1::GetStateHashResponse {
                 header,

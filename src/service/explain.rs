@@ -5,21 +5,22 @@ use tonic::Status;
 
 use super::{
     call::{scan, stale_header},
+    caller::Caller,
     paging::{PAGE_MAX_BYTES, fill},
     status::read_error,
 };
 use crate::{
-    model::InstanceKey,
-    node::Node,
+    model::{InstanceKey, Role},
     registry::{Change, RemoveReason},
     wire::{instance::instance_to_proto, request, time::timestamp_to_proto, v1},
 };
 
 pub(super) async fn explain_instance(
-    node: &Node,
+    caller: &Caller,
     request: v1::ExplainInstanceRequest,
 ) -> Result<v1::ExplainInstanceResponse, Status> {
     let request::ExplainInstance { service, id, limit } = request::explain_instance(request).map_err(read_error)?;
+    let node = caller.authorize_service(Role::Read, &service.0, &service.1)?;
     let is_selected = move |key: &InstanceKey| {
         key.service == service.1 && key.namespace == service.0 && id.as_ref().is_none_or(|id| *id == key.id)
     };

@@ -28,9 +28,8 @@ impl ForwardHandler for Node {
     ) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
         let (node, ForwardPageRequest { method, request }) = (self.clone(), request);
         Box::pin(async move {
-            let (registry, leases) = (RegistryService { node: node.clone() }, LeasesService { node });
-            let result = match registry.serve_forwarded_page(&method, &request).await {
-                None => leases.serve_forwarded_page(&method, &request).await,
+            let result = match RegistryService.serve_forwarded_page(&node, &method, &request).await {
+                None => LeasesService.serve_forwarded_page(&node, &method, &request).await,
                 result => result,
             };
             // If this node doesn't know the method, it can't have issued the page token. Report the token as expired.

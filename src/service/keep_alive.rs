@@ -1,7 +1,7 @@
 //! Implements the Renew and KeepAlive calls. A failure to renew one lease doesn't affect other leases or close the
 //! stream.
 
-use std::{future::poll_fn, pin::pin, task::Poll};
+use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
@@ -10,10 +10,11 @@ use tonic::{Status, Streaming};
 
 use super::{
     call::{ResponseStream, encode, flatten_batches, header, reserve, spawn_stream},
+    caller::{Caller, Denied, Refusal},
     status::{invalid_write_error, map_stream_error, write_error},
 };
 use crate::{
-    model::{LeaseId, Revision, limits::RENEWAL_IDS_MAX},
+    model::{LeaseId, Revision, Role, limits::RENEWAL_IDS_MAX},
     node::{Freshness, Node, NodeError},
     registry::RenewalOutcome,
     wire::{
@@ -32,24 +33,48 @@ const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
 
+/// The time for which a renewal waits to learn of a lease that this node doesn't know. It is then unconfirmed.
+const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// One outcome for each valid lease id in a request, in request order. `None` if no renewal was confirmed.
 type RenewalOutcomes = Option<Vec<RenewalOutcome>>;
 
 /// Renews leases and returns a result for each of them. Renewals that aren't committed by the deadline are reported as
 /// `UNCONFIRMED`. On an error, no lease was renewed.
-pub(super) async fn renew(node: &Node, renew: Renew, deadline: Instant) -> Result<raw::RenewResponse, NodeError> {
-    let result = tokio::time::timeout_at(deadline, renew_valid_ids(node, &renew)).await;
-    let (revision, outcomes) = result.unwrap_or_else(|_| Ok((node.revision(), None)))?;
+pub(super) async fn renew(caller: &Caller, renew: Renew, deadline: Instant) -> Result<raw::RenewResponse, Status> {
+    let (node, mut renew) = (caller.authorize_any(Role::Write)?, renew);
+    let result = tokio::time::timeout_at(deadline, renew_valid_ids(caller, &mut renew.lease_ids)).await;
+    let result = result.unwrap_or_else(|_| Ok((node.revision(), None)));
+    let (revision, outcomes) = result.map_err(|refusal| refusal.into_status(write_error))?;
     Ok(response(node, &renew, revision, outcomes, &mut None))
 }
 
-/// Renews the request's leases, skipping invalid ids. [`Node::renew`] applies its own timeout.
-async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, RenewalOutcomes), NodeError> {
-    let ids: Vec<LeaseId> = renew.lease_ids.iter().flatten().copied().collect();
-    if ids.is_empty() {
+/// Renews leases, skipping invalid ids. Also marks an id as invalid if the authorization has shown that its lease
+/// doesn't exist. [`Node::renew`] applies its own timeout.
+pub(super) async fn renew_valid_ids(
+    caller: &Caller,
+    ids: &mut [Option<LeaseId>],
+) -> Result<(Revision, RenewalOutcomes), Refusal> {
+    let (node, deadline) = (
+        caller.authorize_any(Role::Write)?,
+        Instant::now() + AUTHORIZATION_TIMEOUT,
+    );
+    let missing = match caller
+        .authorize_leases(Role::Write, ids.iter().flatten(), deadline)
+        .await
+    {
+        Err(Refusal::Failed(_)) => return Ok((node.revision(), None)),
+        result => result?,
+    };
+    let valid = ids.iter_mut().filter_map(|id| {
+        id.take_if(|id| missing.contains(id));
+        *id
+    });
+    let valid: Vec<_> = valid.collect();
+    if valid.is_empty() {
         return Ok((node.revision(), None));
     }
-    node.renew(ids).await
+    Ok(node.renew(valid).await?)
 }
 
 /// Caches the last encoded header, because most responses in a batch have identical headers.
@@ -93,14 +118,20 @@ fn response(
 }
 
 /// Serves a KeepAlive stream until the client half-closes it or the node stops. Responses may be out of order.
-pub(super) fn stream(node: Node, requests: Streaming<v1::RenewRequest>) -> ResponseStream<raw::RenewResponse> {
-    flatten_batches(spawn_stream(MAX_BUFFERED_BATCHES, |responses| async move {
-        serve(&node, requests, responses).await
-    }))
+pub(super) fn stream(
+    caller: Caller,
+    requests: Streaming<v1::RenewRequest>,
+) -> Result<ResponseStream<raw::RenewResponse>, Denied> {
+    let node = caller.authorize_any(Role::Write)?.clone();
+    Ok(flatten_batches(spawn_stream(
+        MAX_BUFFERED_BATCHES,
+        |responses| async move { serve(&node, &caller, requests, responses).await },
+    )))
 }
 
 async fn serve(
     node: &Node,
+    caller: &Caller,
     mut requests: Streaming<v1::RenewRequest>,
     responses: mpsc::Sender<Vec<raw::RenewResponse>>,
 ) -> Result<(), Status> {
@@ -119,10 +150,10 @@ async fn serve(
                     match result {
                         Ok((revision, outcomes)) => batch.push(response(node, &renew, revision, outcomes, &mut header)),
                         // Overload doesn't close the stream: the renewals are reported as unconfirmed.
-                        Err(NodeError::Overloaded { .. }) => {
+                        Err(Refusal::Failed(NodeError::Overloaded { .. })) => {
                             batch.push(response(node, &renew, node.revision(), None, &mut header));
                         }
-                        Err(error) => failure = Some(write_error(error)),
+                        Err(refusal) => failure = Some(refusal.into_status(write_error)),
                     }
                 }
                 // Backpressure: if the client stops reading responses, the node stops reading requests, and the
@@ -138,11 +169,11 @@ async fn serve(
             request = requests.message(), if open && has_capacity => match request.map_err(map_stream_error)? {
                 None => open = false,
                 Some(request) => {
-                    let renew = request::renew(request).map_err(invalid_write_error)?;
+                    let mut renew = request::renew(request).map_err(invalid_write_error)?;
                     let count = renew.requested_ids.len();
                     ids_in_flight += count;
                     in_flight.push(async move {
-                        let result = renew_valid_ids(node, &renew).await;
+                        let result = renew_valid_ids(caller, &mut renew.lease_ids).await;
                         (count, (renew, result))
                     });
                 }

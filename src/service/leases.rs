@@ -3,13 +3,16 @@
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{ResponseStream, RpcResult, deadline, scan},
+    call::{RpcResult, deadline, scan},
+    caller::Caller,
     keep_alive,
     paging::{dispatch_page_request, serve_page},
     registry::{unexpected_outcome, write},
-    status::{invalid_write_error, not_found, read_error, write_error},
+    status::{invalid_write_error, not_found, read_error},
+    stream_body::{Streamed, respond},
 };
 use crate::{
+    model::Role,
     node::Node,
     registry::{Outcome, Rejection},
     wire::{
@@ -27,16 +30,19 @@ use crate::{
 const GET_LEASE_METHOD: &str = "GetLease";
 const LIST_LEASES_METHOD: &str = "ListLeases";
 
-pub(super) struct LeasesService {
-    pub(super) node: Node,
-}
+pub(super) struct LeasesService;
 
 impl LeasesService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
-    pub(super) async fn serve_forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
+    pub(super) async fn serve_forwarded_page(
+        &self,
+        node: &Node,
+        method: &str,
+        request: &[u8],
+    ) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            GET_LEASE_METHOD => dispatch_page_request(request, |request| self.get_lease(request)).await,
-            LIST_LEASES_METHOD => dispatch_page_request(request, |request| self.list_leases(request)).await,
+            GET_LEASE_METHOD => dispatch_page_request(node, request, |request| self.get_lease(request)).await,
+            LIST_LEASES_METHOD => dispatch_page_request(node, request, |request| self.list_leases(request)).await,
             _ => return None,
         })
     }
@@ -45,7 +51,8 @@ impl LeasesService {
 #[tonic::async_trait]
 impl Leases for LeasesService {
     async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> RpcResult<v1::GrantLeaseResponse> {
-        let (header, outcome) = write(&self.node, request.map(WriteRequest::GrantLease)).await?;
+        let caller = Caller::of(&request);
+        let (header, outcome) = write(request.map(|request| caller.grant_request(request))).await?;
         let Outcome::Granted(lease) = outcome else {
             return Err(unexpected_outcome());
         };
@@ -57,7 +64,7 @@ impl Leases for LeasesService {
     }
 
     async fn revoke_lease(&self, request: Request<v1::RevokeLeaseRequest>) -> RpcResult<v1::RevokeLeaseResponse> {
-        let (header, outcome) = write(&self.node, request.map(WriteRequest::RevokeLease)).await?;
+        let (header, outcome) = write(request.map(WriteRequest::RevokeLease)).await?;
         let Outcome::Revoked { existed, removed } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -70,33 +77,36 @@ impl Leases for LeasesService {
 
     async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> RpcResult<v1::GetLeaseResponse> {
         let (lease_id, page) = request::get_lease(request.get_ref()).map_err(read_error)?;
-        serve_page(
-            &self.node,
-            GET_LEASE_METHOD,
-            &request,
-            page,
-            |header, page| async move {
-                let Some(lease) = page.state.lease(lease_id) else {
-                    return Err(not_found(Rejection::LeaseNotFound(lease_id), page.state.revision()));
-                };
-                let keys = page.state.lease_instances(lease_id, page.after());
-                let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));
-                Ok(v1::GetLeaseResponse {
-                    header: Some(header),
-                    lease: Some(lease_to_proto(&lease)),
-                    instances,
-                    next_page_token,
-                })
-            },
-        )
+        let caller = Caller::of(&request);
+        let node = caller.authorize_any(Role::Read)?;
+        let missing = caller
+            .authorize_leases(Role::Read, [&lease_id], deadline(request.metadata()))
+            .await;
+        if !missing.map_err(|refusal| refusal.into_status(read_error))?.is_empty() {
+            return Err(not_found(Rejection::LeaseNotFound(lease_id), node.revision()));
+        }
+        serve_page(node, GET_LEASE_METHOD, &request, page, |header, page| async move {
+            let Some(lease) = page.state.lease(lease_id) else {
+                return Err(not_found(Rejection::LeaseNotFound(lease_id), page.state.revision()));
+            };
+            let keys = page.state.lease_instances(lease_id, page.after());
+            let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));
+            Ok(v1::GetLeaseResponse {
+                header: Some(header),
+                lease: Some(lease_to_proto(&lease)),
+                instances,
+                next_page_token,
+            })
+        })
         .await
     }
 
     async fn list_leases(&self, request: Request<v1::ListLeasesRequest>) -> RpcResult<v1::ListLeasesResponse> {
         let page = request::list_leases(request.get_ref()).map_err(read_error)?;
         let only_late = request.get_ref().late;
+        let caller = Caller::of(&request);
         serve_page(
-            &self.node,
+            caller.authorize_namespace(Role::Read, None)?,
             LIST_LEASES_METHOD,
             &request,
             page,
@@ -121,16 +131,16 @@ impl Leases for LeasesService {
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<raw::RenewResponse> {
-        let deadline = deadline(request.metadata());
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
         let renew = request::renew(request.into_inner()).map_err(invalid_write_error)?;
-        let result = keep_alive::renew(&self.node, renew, deadline).await;
-        result.map(Response::new).map_err(write_error)
+        keep_alive::renew(&caller, renew, deadline).await.map(Response::new)
     }
 
-    type KeepAliveStream = ResponseStream<raw::RenewResponse>;
+    type KeepAliveStream = Streamed<raw::RenewResponse>;
 
     async fn keep_alive(&self, request: Request<Streaming<v1::RenewRequest>>) -> RpcResult<Self::KeepAliveStream> {
-        let responses = keep_alive::stream(self.node.clone(), request.into_inner());
-        Ok(Response::new(responses))
+        let caller = Caller::of(&request);
+        let responses = keep_alive::stream(caller.clone(), request.into_inner())?;
+        Ok(respond(caller, responses))
     }
 }

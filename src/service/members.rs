@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
+    auth::own_auth_status,
     cluster::own_status,
     status::{invalid_write_error, with_outcome},
 };
@@ -48,7 +49,10 @@ impl MembershipRequest {
                 force: request.force,
             },
             ClusterCall::TransferLeadership(request) => Self::Transfer(request::transfer_leadership(request)?),
-            ClusterCall::NodeStatus(_) | ClusterCall::ListMembers(_) | ClusterCall::CheckIn(_) => {
+            ClusterCall::NodeStatus(_)
+            | ClusterCall::ListMembers(_)
+            | ClusterCall::CheckIn(_)
+            | ClusterCall::AuthStatus(_) => {
                 return Err(FieldErrors::single(&Path::Root.field("request"), "must be a change"));
             }
         })
@@ -181,6 +185,7 @@ pub(super) async fn serve_forwarded(node: &Node, request: ClusterRequest) -> Res
     match request.request.ok_or_else(missing)? {
         ClusterCall::NodeStatus(_) => response.node_status = Some(own_status(node)),
         ClusterCall::ListMembers(_) => response.members = Some(list_locally(node)),
+        ClusterCall::AuthStatus(_) => response.auth_status = Some(own_auth_status(node)),
         ClusterCall::CheckIn(_) => node.request_check_in(),
         call => {
             let change = MembershipRequest::validate(&call).map_err(invalid_write_error)?;

@@ -7,6 +7,7 @@
 //!
 //! - They validate all fields of a request before they act on it: writes with [`crate::wire::command`], and other
 //!   requests with [`crate::wire::request`].
+//! - They reach the node only through the `Caller`, which checks the permissions first.
 //! - Each response has a header and stays below the message size limit.
 //! - The `status` module maps every error to a gRPC status. For a failed write, the status says whether the write may
 //!   have been applied.
@@ -15,7 +16,10 @@
 //! | module | contents |
 //! |---|---|
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
-//! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
+//! | `caller` | authentication, authorization and the audit log |
+//! | `call_kind`, `admission` | the kinds of methods, and which of them wait when the node is overloaded |
+//! | `connection` | the limit on the memory of unread responses |
+//! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `explain` | the recent changes of an instance |
@@ -23,16 +27,19 @@
 //! | `etcd` | etcd's API, on the keys of mounts |
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
-//! | `call` | deadlines, response headers, response streams |
-//! | `budget` | the limit on the memory of unread responses, for HTTP and etcd |
+//! | `call`, `stream_body` | deadlines, response headers, response streams |
 //! | `forward_handler` | requests that other nodes forward to this one |
 //! | `read_timeout` | the timeout for receiving a request message |
 
+mod admission;
 mod api;
+mod auth;
 mod backup;
-pub(crate) mod budget;
 mod call;
+mod call_kind;
+mod caller;
 mod cluster;
+mod connection;
 mod etcd;
 mod explain;
 mod forward_handler;
@@ -43,10 +50,15 @@ mod paging;
 mod read_timeout;
 mod registry;
 mod status;
+mod stream_body;
 mod watch;
 mod watch_many;
 mod watch_services;
 mod xds;
 
-pub use self::api::{Api, Readiness};
 pub(crate) use self::read_timeout::READ_TIMEOUT;
+pub use self::{
+    admission::{is_overloaded, monitor_load, overload_rejections},
+    api::{Api, Readiness, bearer_token},
+    connection::{Connection, Origin, evicted_connections, unread_bytes},
+};

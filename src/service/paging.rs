@@ -13,7 +13,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
+    admission,
     call::{RpcResult, deadline, header, read},
+    caller::Caller,
     status::read_error,
 };
 use crate::{
@@ -40,6 +42,10 @@ pub(super) const PAGE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - ENVELOPE_MAX_BYTES;
 const FIELD_OVERHEAD_BYTES: usize = 6;
 /// If the registry has more instances than this, filtered scans run on a blocking thread instead of an async worker.
 const INLINE_SCAN_MAX_INSTANCES: usize = 20_000;
+
+/// A page with more instances or bytes than this waits for its turn, so that it doesn't delay renewals.
+const SMALL_PAGE_MAX_INSTANCES: usize = 256;
+const SMALL_PAGE_MAX_BYTES: usize = 64 << 10;
 
 /// A request extension that marks requests from other nodes, which must not be forwarded again.
 #[derive(Clone)]
@@ -99,11 +105,13 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
 
 /// Decodes a request that another node has forwarded, passes it to its handler, and encodes the response.
 pub(super) async fn dispatch_page_request<Q: Message + Default, R: Message, F: Future<Output = RpcResult<R>>>(
+    node: &Node,
     encoded: &[u8],
     handler: impl FnOnce(Request<Q>) -> F,
 ) -> Result<Vec<u8>, Status> {
     let mut request = Request::new(Q::decode(encoded).map_err(|_| page_expired())?);
     request.extensions_mut().insert(AlreadyForwarded);
+    request.extensions_mut().insert(Caller::forwarded(node.clone()));
     Ok(handler(request).await?.get_ref().encode_to_vec())
 }
 
@@ -200,16 +208,22 @@ pub(super) async fn collect_instance_page(
     count: usize,
     max_bytes: usize,
 ) -> Result<PageContents<Arc<Instance>>, NodeError> {
-    let scan = move |state: &State, selector: &Selector| {
+    let scan = move |state: &State, selector: &Selector, count, max_bytes| {
         let records = state.select(selector, after.as_ref()).cloned();
         fill(records, count, max_bytes, |record| encoded(record).len())
     };
     let has_filter = selector.serving || !selector.matches.is_empty();
     if !has_filter || state.instance_count() <= INLINE_SCAN_MAX_INSTANCES {
-        return Ok(scan(state, selector));
+        let (small_count, small_bytes) = (count.min(SMALL_PAGE_MAX_INSTANCES), max_bytes.min(SMALL_PAGE_MAX_BYTES));
+        let page = scan(state, selector, small_count, small_bytes);
+        if !page.has_more || page.elements.len() == count {
+            return Ok(page);
+        }
+        let _turn = admission::admit_large_page().await;
+        return Ok(scan(state, selector, count, max_bytes));
     }
     let (state, selector) = (state.clone(), selector.clone());
-    let page = blocking::run(move || scan(&state, &selector)).await;
+    let page = blocking::run(move || scan(&state, &selector, count, max_bytes)).await;
     page.map_err(|_| NodeError::ShuttingDown)
 }
 

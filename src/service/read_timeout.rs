@@ -32,9 +32,13 @@ const STREAMING_METHODS: &[&str] = &[
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
+pub(super) fn has_request_stream(path: &str) -> bool {
+    STREAMING_METHODS.contains(&path)
+}
+
 /// Adds the timeout to a request. If a unary call's message isn't complete in time, reading it returns an error.
 pub(super) fn with_read_timeout<B>(request: Request<B>) -> Request<TimeoutBody<B>> {
-    let is_stream = STREAMING_METHODS.contains(&request.uri().path());
+    let is_stream = has_request_stream(request.uri().path());
     request.map(|body| TimeoutBody {
         body,
         is_stream,

@@ -7,16 +7,18 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{ResponseStream, RpcResult, deadline, encode, header, read},
+    call::{RpcResult, deadline, encode, header, read},
+    caller::Caller,
     explain::explain_instance,
     paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page},
     status::{invalid_write_error, not_found, read_error, write_error},
+    stream_body::{Streamed, respond},
     watch::serve_watch,
     watch_many::serve_watch_many,
     watch_services::{serve_watch_services, summary_to_proto},
 };
 use crate::{
-    model::InstanceId,
+    model::{InstanceId, Role},
     node::{Freshness, Node, NodeError},
     registry::{BatchRegister, Command, Outcome, Rejection},
     wire::{
@@ -36,17 +38,22 @@ const LIST_METHOD: &str = "List";
 const LIST_SERVICES_METHOD: &str = "ListServices";
 const LIST_NAMESPACES_METHOD: &str = "ListNamespaces";
 
-pub(super) struct RegistryService {
-    pub(super) node: Node,
-}
+pub(super) struct RegistryService;
 
 impl RegistryService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
-    pub(super) async fn serve_forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
+    pub(super) async fn serve_forwarded_page(
+        &self,
+        node: &Node,
+        method: &str,
+        request: &[u8],
+    ) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            LIST_METHOD => dispatch_page_request(request, |request| self.list(request)).await,
-            LIST_SERVICES_METHOD => dispatch_page_request(request, |request| self.list_services(request)).await,
-            LIST_NAMESPACES_METHOD => dispatch_page_request(request, |request| self.list_namespaces(request)).await,
+            LIST_METHOD => dispatch_page_request(node, request, |request| self.list(request)).await,
+            LIST_SERVICES_METHOD => dispatch_page_request(node, request, |request| self.list_services(request)).await,
+            LIST_NAMESPACES_METHOD => {
+                dispatch_page_request(node, request, |request| self.list_namespaces(request)).await
+            }
             _ => return None,
         })
     }
@@ -55,7 +62,7 @@ impl RegistryService {
 #[tonic::async_trait]
 impl Registry for RegistryService {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> RpcResult<raw::RegisterResponse> {
-        let (header, outcome) = write(&self.node, request.map(WriteRequest::Register)).await?;
+        let (header, outcome) = write(request.map(WriteRequest::Register)).await?;
         let Outcome::Registered { instance, effect } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -68,13 +75,13 @@ impl Registry for RegistryService {
     }
 
     async fn batch_register(&self, request: Request<v1::BatchRegisterRequest>) -> RpcResult<v1::BatchRegisterResponse> {
-        let deadline = deadline(request.metadata());
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
         let batch = validate_write(WriteRequest::BatchRegister(request.into_inner()))?;
         let Command::BatchRegister(BatchRegister { instances, .. }) = &batch.request.command else {
             return Err(unexpected_outcome());
         };
         let ids = instances.iter().map(|spec| spec.key.id.as_str().to_owned()).collect();
-        let (header, outcome) = execute(&self.node, batch, deadline).await?;
+        let (header, outcome) = execute(&caller, batch, deadline).await?;
         let Outcome::BatchRegistered { changed } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -86,7 +93,7 @@ impl Registry for RegistryService {
     }
 
     async fn update(&self, request: Request<v1::UpdateRequest>) -> RpcResult<raw::UpdateResponse> {
-        let (header, outcome) = write(&self.node, request.map(WriteRequest::Update)).await?;
+        let (header, outcome) = write(request.map(WriteRequest::Update)).await?;
         let Outcome::Updated { instance, changed } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -99,7 +106,7 @@ impl Registry for RegistryService {
     }
 
     async fn deregister(&self, request: Request<v1::DeregisterRequest>) -> RpcResult<v1::DeregisterResponse> {
-        let (header, outcome) = write(&self.node, request.map(WriteRequest::Deregister)).await?;
+        let (header, outcome) = write(request.map(WriteRequest::Deregister)).await?;
         let Outcome::Deregistered { existed } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -110,9 +117,9 @@ impl Registry for RegistryService {
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<raw::GetResponse> {
-        let deadline = deadline(request.metadata());
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
         let (key, options) = request::get(request.into_inner()).map_err(read_error)?;
-        let (header, state) = read(&self.node, options, deadline).await?;
+        let (header, state) = read(caller.authorize_instance(Role::Read, &key)?, options, deadline).await?;
         let Some(instance) = state.instance(&key) else {
             return Err(not_found(Rejection::InstanceNotFound(key), state.revision()));
         };
@@ -124,7 +131,9 @@ impl Registry for RegistryService {
 
     async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<raw::ListResponse> {
         let (selector, page) = request::list(request.get_ref().clone()).map_err(read_error)?;
-        serve_page(&self.node, LIST_METHOD, &request, page, |header, page| async move {
+        let caller = Caller::of(&request);
+        let node = caller.authorize_selector(Role::Read, &selector)?;
+        serve_page(node, LIST_METHOD, &request, page, |header, page| async move {
             let (selector, after) = (Arc::new(selector), page.after().cloned());
             let records = collect_instance_page(&page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await;
             let records = records.map_err(read_error)?;
@@ -133,7 +142,7 @@ impl Registry for RegistryService {
                 header: encode(&header),
                 instances: records.elements.iter().map(|record| encoded(record)).collect(),
                 next_page_token: page.next_token(last.map(|record| record.key().clone())),
-                position: encode(&position_to_proto(self.node.position(page.state.revision()))),
+                position: encode(&position_to_proto(node.position(page.state.revision()))),
             })
         })
         .await
@@ -141,8 +150,9 @@ impl Registry for RegistryService {
 
     async fn list_services(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {
         let (namespace, page) = request::list_services(request.get_ref()).map_err(read_error)?;
+        let caller = Caller::of(&request);
         serve_page(
-            &self.node,
+            caller.authorize_namespace(Role::Read, namespace.as_ref())?,
             LIST_SERVICES_METHOD,
             &request,
             page,
@@ -167,8 +177,9 @@ impl Registry for RegistryService {
         request: Request<v1::ListNamespacesRequest>,
     ) -> RpcResult<v1::ListNamespacesResponse> {
         let page = request::list_namespaces(request.get_ref()).map_err(read_error)?;
+        let caller = Caller::of(&request);
         serve_page(
-            &self.node,
+            caller.authorize_namespace(Role::Read, None)?,
             LIST_NAMESPACES_METHOD,
             &request,
             page,
@@ -191,53 +202,56 @@ impl Registry for RegistryService {
         .await
     }
 
-    type WatchStream = ResponseStream<raw::SharedWatchResponse>;
+    type WatchStream = Streamed<raw::SharedWatchResponse>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
-        serve_watch(self.node.clone(), request).await.map(Response::new)
+        let caller = Caller::of(&request);
+        let responses = serve_watch(&caller, request).await?;
+        Ok(respond(caller, responses))
     }
 
-    type WatchManyStream = ResponseStream<raw::SharedWatchResponse>;
+    type WatchManyStream = Streamed<raw::SharedWatchResponse>;
 
     async fn watch_many(&self, request: Request<Streaming<v1::WatchManyRequest>>) -> RpcResult<Self::WatchManyStream> {
-        Ok(Response::new(serve_watch_many(self.node.clone(), request.into_inner())))
+        let caller = Caller::of(&request);
+        let responses = serve_watch_many(caller.clone(), request.into_inner())?;
+        Ok(respond(caller, responses))
     }
 
-    type WatchServicesStream = ResponseStream<v1::WatchServicesResponse>;
+    type WatchServicesStream = Streamed<v1::WatchServicesResponse>;
 
     async fn watch_services(&self, request: Request<v1::WatchServicesRequest>) -> RpcResult<Self::WatchServicesStream> {
-        serve_watch_services(self.node.clone(), request)
-            .await
-            .map(Response::new)
+        let caller = Caller::of(&request);
+        let responses = serve_watch_services(&caller, request).await?;
+        Ok(respond(caller, responses))
     }
 
     async fn explain_instance(
         &self,
         request: Request<v1::ExplainInstanceRequest>,
     ) -> RpcResult<v1::ExplainInstanceResponse> {
-        explain_instance(&self.node, request.into_inner())
+        explain_instance(&Caller::of(&request), request.into_inner())
             .await
             .map(Response::new)
     }
 }
 
-/// Validates a write and passes it to [`Node::write`]. Returns the response header and the outcome.
-pub(super) fn write(
-    node: &Node,
-    request: Request<WriteRequest>,
-) -> impl Future<Output = Result<(v1::Header, Outcome), Status>> {
-    let deadline = deadline(request.metadata());
+/// Validates a write and passes it to [`Caller::write`]. Returns the response header and the outcome.
+pub(super) fn write(request: Request<WriteRequest>) -> impl Future<Output = Result<(v1::Header, Outcome), Status>> {
+    let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
     // Validate outside the async block, so that the future doesn't capture the request.
     let write = validate_write(request.into_inner());
-    async move { execute(node, write?, deadline).await }
+    async move { execute(&caller, write?, deadline).await }
 }
 
 pub(super) fn validate_write(request: WriteRequest) -> Result<Write, Status> {
     Write::new(request, random_id).map_err(invalid_write_error)
 }
 
-async fn execute(node: &Node, write: Write, deadline: Instant) -> Result<(v1::Header, Outcome), Status> {
-    let (revision, outcome) = node.write(write, deadline).await.map_err(write_error)?;
+async fn execute(caller: &Caller, write: Write, deadline: Instant) -> Result<(v1::Header, Outcome), Status> {
+    let result = caller.write(write, deadline).await;
+    let (revision, outcome) = result.map_err(|refusal| refusal.into_status(write_error))?;
+    let node = caller.authorize_any(Role::Write)?;
     Ok((header(node, revision, Freshness::Linearizable), outcome))
 }
 

@@ -21,11 +21,12 @@ use tracing::Instrument as _;
 
 use super::{
     call::{ResponseStream, deadline, encode, header, reserve, spawn_stream},
+    caller::Caller,
     paging::{collect_instance_page, fill},
     status::read_error,
 };
 use crate::{
-    model::{Position, Revision},
+    model::{Position, Revision, Role},
     node::{Freshness, Node, NodeError},
     registry::State,
     watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Watch, WatchChange},
@@ -66,11 +67,12 @@ pub(super) type Sender = mpsc::Sender<SharedWatchResponse>;
 
 /// Serves one watch on its own stream. If the watch can't start, the call fails.
 pub(super) async fn serve_watch(
-    node: Node,
+    caller: &Caller,
     request: Request<v1::WatchRequest>,
 ) -> Result<ResponseStream<SharedWatchResponse>, Status> {
     let deadline = deadline(request.metadata());
     let request = request::watch(request.into_inner(), &Path::Root).map_err(read_error)?;
+    let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let stop = node.stopping();
     let watch = RunningWatch::open(node, 0, request, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;

@@ -13,11 +13,12 @@ use tonic::{Status, Streaming};
 
 use super::{
     call::{ResponseStream, encode, spawn_stream, stale_header},
+    caller::{Caller, Denied},
     status::{map_stream_error, read_error, with_quota},
     watch::{RunningWatch, STREAM_BUFFER_LEN, Sender, api_error},
 };
 use crate::{
-    model::limits::WATCHES_PER_STREAM_MAX,
+    model::{Role, limits::WATCHES_PER_STREAM_MAX},
     node::{CALL_TIMEOUT, Node, NodeError},
     wire::{
         ApiError, FieldErrors, Path, Reason,
@@ -31,13 +32,15 @@ use crate::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn serve_watch_many(
-    node: Node,
+    caller: Caller,
     requests: Streaming<v1::WatchManyRequest>,
-) -> ResponseStream<SharedWatchResponse> {
-    spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
+) -> Result<ResponseStream<SharedWatchResponse>, Denied> {
+    let node = caller.authorize_any(Role::Read)?.clone();
+    Ok(spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
         let stop = node.stopping();
         let mut stream = WatchManyStream {
             node,
+            caller,
             tx,
             watches: BTreeMap::new(),
             tasks: JoinSet::new(),
@@ -50,11 +53,12 @@ pub(super) fn serve_watch_many(
             result = stream.serve(requests) => result,
             () = timeout => Err(read_error(NodeError::ShuttingDown)),
         }
-    })
+    }))
 }
 
 struct WatchManyStream {
     node: Node,
+    caller: Caller,
     tx: Sender,
     /// The open watches by id.
     watches: BTreeMap<i64, AbortHandle>,
@@ -107,6 +111,8 @@ impl WatchManyStream {
 
     fn create(&mut self, watch_id: i64, request: Result<request::Watch, FieldErrors>) -> Result<(), Box<ApiError>> {
         let request = request.map_err(ApiError::from)?;
+        let allowed = self.caller.authorize_selector(Role::Read, &request.selector);
+        let node = allowed.map_err(Denied::into_api_error)?.clone();
         if self.watches.contains_key(&watch_id) {
             let path = Path::Root.field("create");
             let errors = FieldErrors::single(&path.field("watch_id"), "is already used by an open watch");
@@ -117,7 +123,7 @@ impl WatchManyStream {
             let error = ApiError::new(Reason::TooManyWatches, message);
             return Err(with_quota(error, "stream", format!("{WATCHES_PER_STREAM_MAX} watches")).into());
         }
-        let (node, tx) = (self.node.clone(), self.tx.clone());
+        let tx = self.tx.clone();
         let (abort_handle, registration) = AbortHandle::new_pair();
         self.watches.insert(watch_id, abort_handle);
         self.tasks.spawn(async move {

@@ -13,10 +13,12 @@ use tonic::{Request, Status};
 
 use super::{
     call::{ResponseStream, deadline, header, reserve, spawn_stream},
+    caller::Caller,
     status::read_error,
     watch::{age_check_delay, api_error, check_age, ensure_recent},
 };
 use crate::{
+    model::Role,
     node::{Freshness, Node, NodeError},
     registry::{ServiceSummary, State},
     watch::Watch,
@@ -36,11 +38,12 @@ const SERVICES_PER_MESSAGE_MAX: usize = 1_000;
 type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
 
 pub(super) async fn serve_watch_services(
-    node: Node,
+    caller: &Caller,
     request: Request<v1::WatchServicesRequest>,
 ) -> Result<ResponseStream<v1::WatchServicesResponse>, Status> {
     let deadline = deadline(request.metadata());
     let request = request::watch_services(request.get_ref()).map_err(read_error)?;
+    let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let recent = ensure_recent(&node, request.max_age, deadline).await;
     recent.map_err(|error| error.into_status())?;
     let watch = node.watch_from_now(request.selector.clone()).map_err(read_error)?;

@@ -7,6 +7,7 @@
 use std::{
     collections::VecDeque,
     io,
+    net::IpAddr,
     pin::Pin,
     sync::{Arc, Weak},
     task::{Context, Poll, ready},
@@ -89,9 +90,9 @@ impl Acceptor {
 
     /// Accepts the next connection. If it exceeds the limit, closes it and returns `None`.
     pub(crate) async fn accept(&mut self) -> Option<Connection> {
-        let stream = loop {
+        let (stream, address) = loop {
             match self.listener.accept().await {
-                Ok((stream, _)) => break stream,
+                Ok(accepted) => break accepted,
                 // The runtime is shutting down and will drop this task.
                 Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => future::pending().await,
                 Err(error) => {
@@ -114,6 +115,7 @@ impl Acceptor {
         let evicted = async move { close_signal.notified().await };
         let timeout = tokio::time::timeout(self.port.preface_timeout(), evicted);
         Some(Connection {
+            address: address.ip().to_canonical(),
             stream: future::maybe_done(handshake::accept(stream, self.port, self.tls.clone()).boxed()),
             preface_timeout: Some(future::maybe_done(timeout.map(drop).boxed())),
             preface_bytes: 0,
@@ -137,6 +139,7 @@ impl Acceptor {
 /// An accepted connection. It counts towards the limit until it is dropped. The first read or write performs the
 /// handshake, so that a slow client can't delay the accept loop.
 pub(crate) struct Connection {
+    pub(crate) address: IpAddr,
     stream: MaybeDone<BoxFuture<'static, io::Result<Accepted>>>,
     /// Completes when the pending connection times out or is evicted. `None` once the preface has arrived.
     preface_timeout: Option<MaybeDone<BoxFuture<'static, ()>>>,

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     model::{InstanceKey, LogIndex, Revision, Selector, limits},
-    registry::{Change, KeyChange, State},
+    registry::{AccessRules, Change, KeyChange, State},
 };
 
 /// The limits on a node's history and watches. Sizes refer to encoded records.
@@ -94,6 +94,8 @@ pub struct Hub {
     key_history: ArcSwap<KeyHistory>,
     /// Signals changes of `key_history`, once `view` has them too.
     keys_changed_tx: tokio::sync::watch::Sender<()>,
+    /// Signals changes of the access rules, before any watch is woken.
+    access_changed_tx: tokio::sync::watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -170,6 +172,9 @@ impl Hub {
         debug_assert!(previous.state.revision() <= revision, "the revision must not decrease");
         let segments = inner.history.compact(&self.limits);
         drop(inner);
+        if !Arc::ptr_eq(previous.state.access(), self.view.load().state.access()) {
+            self.access_changed_tx.send_replace(());
+        }
         self.applied_tx.send_replace(applied);
         for notify in to_wake {
             notify.notify_waiters();
@@ -187,6 +192,13 @@ impl Hub {
     pub async fn wait_applied(&self, index: LogIndex) {
         let mut rx = self.applied_tx.subscribe();
         let result = rx.wait_for(|applied| *applied >= index).await;
+        drop(result.expect("the channel should stay open while `self` holds its sender"));
+    }
+
+    /// Waits until the published access rules meet a condition.
+    pub async fn wait_for_access(&self, condition: impl Fn(&AccessRules) -> bool) {
+        let mut rx = self.access_changed_tx.subscribe();
+        let result = rx.wait_for(|()| condition(self.view.load().state.access())).await;
         drop(result.expect("the channel should stay open while `self` holds its sender"));
     }
 

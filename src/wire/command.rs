@@ -26,13 +26,13 @@ use super::{
 };
 use crate::{
     model::{
-        Incarnation, Instance, InstanceId, LeaseId, LeaseInfo, LeaseMode, LeaseTime, LogIndex, RequestId, Revision,
-        Ttl,
+        Incarnation, Instance, InstanceId, LeaseId, LeaseInfo, LeaseMode, LeaseOwner, LeaseTime, LogIndex, RequestId,
+        Revision, Ttl,
         limits::{BATCH_SIZE_MAX, LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, REQUEST_ID_MAX_BYTES},
     },
     registry::{
-        BatchRegister, CachedOutcome, Command, CommandReply, DedupEntry, Deregister, Format, Outcome, Register,
-        RegisterEffect, Request, Settings, Update,
+        AccessChange, BatchRegister, CachedOutcome, Command, CommandReply, DedupEntry, Deregister, Format, Outcome,
+        Register, RegisterEffect, Request, Settings, Update,
     },
 };
 
@@ -125,6 +125,10 @@ impl WriteRequest {
             Self::GrantLease(request) => &mut request.request_id,
             Self::RevokeLease(request) => &mut request.request_id,
             Self::ChangeSettings(request) => &mut request.request_id,
+            Self::CreateToken(request) => &mut request.request_id,
+            Self::RevokeToken(request) => &mut request.request_id,
+            Self::SetAnonymousAccess(request) => &mut request.request_id,
+            Self::GrantOwnedLease(request) => &mut request.grant.get_or_insert_default().request_id,
             Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Txn(_) => return String::new(),
         })
     }
@@ -150,7 +154,24 @@ impl Validator {
                 let commands = self.list(&Path::Root.field("instances"), instances, BATCH_SIZE_MAX, deregister);
                 commands.map(Command::BatchDeregister)
             }
-            WriteRequest::GrantLease(request) => self.grant_lease(&request),
+            WriteRequest::GrantLease(request) => {
+                let (lease_id, ttl) = self.grant_lease(&request)?;
+                Some(Command::GrantLease { lease_id, ttl })
+            }
+            WriteRequest::GrantOwnedLease(internal::GrantOwnedLease { grant, owner }) => {
+                let ((lease_id, ttl), owner) = (self.grant_lease(&grant.unwrap_or_default())?, LeaseOwner(owner));
+                Some(Command::GrantOwnedLease { lease_id, ttl, owner })
+            }
+            WriteRequest::CreateToken(request) => {
+                Some(Command::ChangeAccess(AccessChange::CreateToken(self.token(request)?)))
+            }
+            WriteRequest::RevokeToken(v1::RevokeTokenRequest { name, request_id: _ }) => Some(Command::ChangeAccess(
+                AccessChange::RevokeToken(self.token_name(&name)?),
+            )),
+            WriteRequest::SetAnonymousAccess(v1::SetAnonymousAccessRequest { role, request_id: _ }) => {
+                let role = self.role(&Path::Root.field("role"), role)?;
+                Some(Command::ChangeAccess(AccessChange::SetAnonymous(role)))
+            }
             WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
                 lease_id,
                 request_id: _,
@@ -302,7 +323,7 @@ impl Validator {
         })
     }
 
-    fn grant_lease(&mut self, request: &v1::GrantLeaseRequest) -> Option<Command> {
+    fn grant_lease(&mut self, request: &v1::GrantLeaseRequest) -> Option<(Option<LeaseId>, Ttl)> {
         let v1::GrantLeaseRequest {
             lease_id,
             ttl,
@@ -317,7 +338,7 @@ impl Validator {
         }
         let path = Path::Root.field("ttl");
         let ttl = self.required(&path, ttl).and_then(|ttl| self.ttl(&path, ttl))?;
-        Some(Command::GrantLease { lease_id, ttl })
+        Some((lease_id, ttl))
     }
 
     /// Decodes the hash of a request id, which is either empty or 16 bytes long.
@@ -394,6 +415,7 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
             succeeded: *succeeded,
             deleted: deleted.clone(),
         }),
+        Ok(Outcome::AccessChanged { changed }) => Proto::AccessChanged(*changed),
         Err(rejection) => Proto::Rejection(rejection_to_proto(rejection)),
     };
     internal::CommandReply {
@@ -444,6 +466,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             Ok(Outcome::SettingsChanged(settings.applied_to(&Settings::default())))
         }
         Proto::Txn(internal::TxnResult { succeeded, deleted }) => Ok(Outcome::Txn { succeeded, deleted }),
+        Proto::AccessChanged(changed) => Ok(Outcome::AccessChanged { changed }),
         Proto::Rejection(rejection) => Err(rejection_from_proto(rejection)?),
     };
     let revision = Revision(revision);

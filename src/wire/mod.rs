@@ -14,12 +14,13 @@
 //! | [`command`], `rejection` | validation and encoding of writes; encoding of their outcomes |
 //! | [`txn`] | validation of transactions; stored keys |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
-//! | [`settings`] | replicated settings |
+//! | [`settings`], [`access`] | replicated settings; tokens |
 //! | [`json`], [`text`] | JSON, and the values of options and URL parameters |
 //!
 //! [`v1`] (API messages), [`error`] (error details) and [`raw`] (pre-encoded responses) are re-exported from
 //! `roster_api`.
 
+pub mod access;
 pub mod codec;
 pub mod command;
 mod decode;

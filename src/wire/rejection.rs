@@ -79,6 +79,9 @@ pub(super) fn rejection_from_proto(rejection: internal::Rejection) -> Result<Rej
 
 fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
     match reason {
+        InvalidFieldReason::TokenExists => (Problem::TokenExists, 0),
+        InvalidFieldReason::TooManyTokens => (Problem::TooManyTokens, 0),
+        InvalidFieldReason::NoAdminToken => (Problem::NoAdminToken, 0),
         InvalidFieldReason::RequestIdReused => (Problem::RequestIdReused, 0),
         InvalidFieldReason::LeaseIdReserved => (Problem::LeaseIdReserved, 0),
         InvalidFieldReason::LeaseNotShared(lease_id) => (Problem::LeaseNotShared, lease_id.0),
@@ -99,6 +102,9 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
 
 fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReason, DecodeError> {
     Ok(match Problem::try_from(problem) {
+        Ok(Problem::TokenExists) => InvalidFieldReason::TokenExists,
+        Ok(Problem::TooManyTokens) => InvalidFieldReason::TooManyTokens,
+        Ok(Problem::NoAdminToken) => InvalidFieldReason::NoAdminToken,
         Ok(Problem::RequestIdReused) => InvalidFieldReason::RequestIdReused,
         Ok(Problem::LeaseIdReserved) => InvalidFieldReason::LeaseIdReserved,
         Ok(Problem::LeaseNotShared) => InvalidFieldReason::LeaseNotShared(LeaseId(value)),

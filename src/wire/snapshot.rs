@@ -17,7 +17,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    DecodeError,
+    DecodeError, access,
     command::{dedup_entry_from_proto, dedup_entry_to_proto},
     decode::{decode_key, decode_strict, decode_ttl, missing_field},
     instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
@@ -26,8 +26,8 @@ use super::{
     txn::{stored_key_from_proto, stored_key_to_proto},
 };
 use crate::{
-    model::{Incarnation, LeaseId, LeaseTime, Revision, limits::TOTAL_KEY_BYTES_MAX_DEFAULT},
-    registry::{Settings, SnapshotItem, State},
+    model::{Incarnation, LeaseId, LeaseOwner, LeaseTime, Revision, limits::TOTAL_KEY_BYTES_MAX_DEFAULT},
+    registry::{AccessItem, Settings, SnapshotItem, State},
 };
 
 /// The maximum length of an item. It leaves headroom for later releases to raise the record size limit.
@@ -51,6 +51,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
     use internal::snapshot_item::Item;
     let item = match item {
         SnapshotItem::Format(format) => Item::Format(format_to_proto(format)),
+        SnapshotItem::Access(item) => access::item_to_proto(item),
         SnapshotItem::State {
             revision,
             clock,
@@ -111,6 +112,11 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
     let item = match item.item {
         None => return Err(missing_field("item")),
         Some(Item::Format(format)) => SnapshotItem::Format(format_from_proto(format)),
+        Some(Item::AnonymousAccess(role)) => SnapshotItem::Access(access::anonymous_item_from_proto(role)?),
+        Some(Item::Token(item)) => SnapshotItem::Access(access::token_item_from_proto(item)?),
+        Some(Item::LeaseOwner(internal::LeaseOwnerItem { lease_id, owner })) => {
+            SnapshotItem::Access(AccessItem::LeaseOwner(LeaseId(lease_id), LeaseOwner(owner)))
+        }
         Some(Item::State(internal::StateItem {
             revision,
             clock_ns,

@@ -301,6 +301,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         ),
         (any::<bool>(), any::<u32>()).prop_map(|(existed, removed)| Outcome::Revoked { existed, removed }),
         any::<u32>().prop_map(|format| Outcome::FormatSet { format }),
+        any::<bool>().prop_map(|changed| Outcome::AccessChanged { changed }),
         settings().prop_map(Outcome::SettingsChanged),
         any::<(bool, Vec<u32>)>().prop_map(|(succeeded, deleted)| Outcome::Txn { succeeded, deleted }),
     ]

@@ -168,11 +168,12 @@ async fn oversized_responses_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_are_limited() {
-    let cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::start(1).await;
+    cluster.check_logs = false;
     let lease = connect(&cluster, 0).await.lease_grant(600, None).await.unwrap().id();
     register_many(&cluster, 500, 20_000, lease).await;
     let endpoint = Endpoint::from_shared(cluster.nodes[0].url()).unwrap();
-    let mut grpc = Grpc::new(endpoint.connect().await.unwrap());
+    let mut grpc = Grpc::new(endpoint.connect().await.unwrap()).max_decoding_message_size(usize::MAX);
     let request = RangeRequest {
         key: PREFIX.into(),
         range_end: vec![0],
@@ -180,17 +181,15 @@ async fn unread_responses_are_limited() {
     };
     // A streaming call returns before it has read the response.
     let mut unread = Vec::new();
-    let status = loop {
-        assert!(unread.len() < 20, "the node holds 200 MB of responses");
+    while !cluster.logs().contains("closing connections with unread responses") {
+        assert!(unread.len() < 60, "the node holds 600 MB of responses");
         grpc.ready().await.unwrap();
         let path = "/etcdserverpb.KV/Range".parse().unwrap();
         let codec = ProstCodec::<RangeRequest, RangeResponse>::default();
-        match grpc.server_streaming(Request::new(request.clone()), path, codec).await {
-            Ok(response) => unread.push(response),
-            Err(status) => break status,
-        }
-    };
-    assert_eq!(status.code(), Code::Unavailable, "{status}");
+        unread.push(grpc.server_streaming(Request::new(request.clone()), path, codec).await);
+    }
+    let first = unread[0].as_mut().unwrap().get_mut();
+    assert!(first.message().await.is_err(), "the connection is closed");
     assert_eq!(connect(&cluster, 0).await.get(key(1), None).await.unwrap().count(), 1);
 }
 

@@ -21,6 +21,7 @@ mod smoke;
 mod subprocess;
 mod support;
 mod tls;
+mod tokens;
 mod unavailability;
 mod watch_many;
 mod watching;

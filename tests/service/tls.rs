@@ -127,6 +127,9 @@ async fn start(count: usize, ca: &Ca) -> Cluster {
         cluster.nodes[index].flags.push(flag);
         cluster.nodes[index].start();
     }
+    cluster.nodes[0].wait_for_log(": ready").await;
+    let data_dir = format!("--data-dir={}", cluster.nodes[0].data_dir.display());
+    run_roster("n1", &["auth", "anonymous", "write", &data_dir]).assert_success();
     let client = ca.client(&cluster);
     eventually("a quorum", async || client.list(list_all_request()).await.ok()).await;
     cluster
@@ -425,6 +428,7 @@ async fn node_with_expired_certificate_returns_after_renewal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_socket_needs_no_certificate() {
     let mut cluster = Cluster::stopped(1);
+    cluster.check_logs = false;
     let certificates = cluster.directory.path().join("certs").display().to_string();
     let host = format!("n1={}", cluster.nodes[0].addresses.client.ip());
     run_roster("n1", &["cert", &certificates, &host]).assert_success();
@@ -441,7 +445,13 @@ async fn admin_socket_needs_no_certificate() {
     let output = run_roster("127.0.0.1:1", &["cluster", "status", &data_dir]).assert_success();
     assert!(output.out.contains("leader"), "{output:?}");
     let ca = format!("--ca={certificates}/ca.crt");
-    run_roster(&cluster.endpoints(), &["get", "web/a", &ca]).assert_success();
+    let output = run_roster(&cluster.endpoints(), &["get", "web/a", &ca]);
+    assert!(output.err.contains("this cluster requires a token"), "{output:?}");
+    let token = run_roster("n1", &["auth", "token", "create", "reader", "--read=web", &data_dir]).assert_success();
+    let file = cluster.directory.path().join("token");
+    fs::write(&file, token.out).unwrap();
+    let token_file = format!("--token-file={}", file.display());
+    run_roster(&cluster.endpoints(), &["get", "web/a", &ca, &token_file]).assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread")]

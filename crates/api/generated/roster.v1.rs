@@ -126,6 +126,381 @@ impl ::prost::Name for Position {
         "/roster.v1.Position".into()
     }
 }
+/// A permission of a token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Grant {
+    /// The level of access: READ, WRITE or ADMIN.
+    #[prost(enumeration = "grant::Role", tag = "1")]
+    pub role: i32,
+    /// The subject of the grant. Required for READ and WRITE, and not allowed for ADMIN.
+    #[prost(oneof = "grant::Target", tags = "2, 3")]
+    pub target: ::core::option::Option<grant::Target>,
+}
+/// Nested message and enum types in `Grant`.
+pub mod grant {
+    /// A level of access. Each of READ, WRITE and ADMIN includes the ones before it.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Role {
+        /// Never valid.
+        Unspecified = 0,
+        /// Lists, gets and watches.
+        Read = 1,
+        /// Also registers, changes and removes, and renews and revokes the leases involved.
+        Write = 2,
+        /// Everything, including members, settings, backups and tokens.
+        Admin = 3,
+        /// Nothing. Only valid for callers without a token.
+        None = 4,
+    }
+    impl Role {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ROLE_UNSPECIFIED",
+                Self::Read => "READ",
+                Self::Write => "WRITE",
+                Self::Admin => "ADMIN",
+                Self::None => "NONE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ROLE_UNSPECIFIED" => Some(Self::Unspecified),
+                "READ" => Some(Self::Read),
+                "WRITE" => Some(Self::Write),
+                "ADMIN" => Some(Self::Admin),
+                "NONE" => Some(Self::None),
+                _ => None,
+            }
+        }
+    }
+    /// The subject of the grant. Required for READ and WRITE, and not allowed for ADMIN.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Target {
+        /// A pattern of services: "prod/web", "prod/web-*", "prod/*" or "\*". Without a slash, the namespace is "default".
+        #[prost(string, tag = "2")]
+        Services(::prost::alloc::string::String),
+        /// A stored key, or a prefix that is followed by "\*". The keys of mounts count as services.
+        #[prost(string, tag = "3")]
+        Keys(::prost::alloc::string::String),
+    }
+}
+impl ::prost::Name for Grant {
+    const NAME: &'static str = "Grant";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Grant".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Grant".into()
+    }
+}
+/// A token, without its secret.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Token {
+    /// The name of the token, which appears in the audit log.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The permissions of the token. They never change.
+    #[prost(message, repeated, tag = "2")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
+    /// The creation time, according to the leader's wall clock.
+    #[prost(message, optional, tag = "3")]
+    pub created_at: ::core::option::Option<::prost_types::Timestamp>,
+}
+impl ::prost::Name for Token {
+    const NAME: &'static str = "Token";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Token".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Token".into()
+    }
+}
+/// A request to create a token.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateTokenRequest {
+    /// The name of the token. The rules for names apply.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The permissions of the token: at most 64.
+    #[prost(message, repeated, tag = "2")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
+    /// The SHA-256 hash of a secret that the caller has generated. It should have 256 random bits, and start with
+    /// "roster\_". If this is empty, the node generates the secret.
+    #[prost(bytes = "vec", tag = "3")]
+    pub secret_hash: ::prost::alloc::vec::Vec<u8>,
+    /// The idempotency key. See `request_id` in RegisterRequest. Requires `secret_hash`.
+    #[prost(string, tag = "4")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for CreateTokenRequest {
+    const NAME: &'static str = "CreateTokenRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.CreateTokenRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.CreateTokenRequest".into()
+    }
+}
+/// The response to a CreateTokenRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateTokenResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The secret, if the node has generated it. The cluster only stores its hash.
+    #[prost(string, tag = "2")]
+    pub secret: ::prost::alloc::string::String,
+}
+impl ::prost::Name for CreateTokenResponse {
+    const NAME: &'static str = "CreateTokenResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.CreateTokenResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.CreateTokenResponse".into()
+    }
+}
+/// A request for all tokens.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListTokensRequest {
+    /// The name after which to continue, for a response with `more`.
+    #[prost(string, tag = "1")]
+    pub after: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListTokensRequest {
+    const NAME: &'static str = "ListTokensRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListTokensRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListTokensRequest".into()
+    }
+}
+/// The response to a ListTokensRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListTokensResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The tokens, ordered by name.
+    #[prost(message, repeated, tag = "2")]
+    pub tokens: ::prost::alloc::vec::Vec<Token>,
+    /// True if there are more tokens than fit into the response.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
+impl ::prost::Name for ListTokensResponse {
+    const NAME: &'static str = "ListTokensResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListTokensResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListTokensResponse".into()
+    }
+}
+/// A request to revoke a token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeTokenRequest {
+    /// The name of the token.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "2")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RevokeTokenRequest {
+    const NAME: &'static str = "RevokeTokenRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RevokeTokenRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RevokeTokenRequest".into()
+    }
+}
+/// The response to a RevokeTokenRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeTokenResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if there was no such token.
+    #[prost(bool, tag = "2")]
+    pub existed: bool,
+}
+impl ::prost::Name for RevokeTokenResponse {
+    const NAME: &'static str = "RevokeTokenResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RevokeTokenResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RevokeTokenResponse".into()
+    }
+}
+/// A request to change what callers without a token may do.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAnonymousAccessRequest {
+    /// The role of these callers, for all services and keys.
+    #[prost(enumeration = "grant::Role", tag = "1")]
+    pub role: i32,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "2")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SetAnonymousAccessRequest {
+    const NAME: &'static str = "SetAnonymousAccessRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.SetAnonymousAccessRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.SetAnonymousAccessRequest".into()
+    }
+}
+/// The response to a SetAnonymousAccessRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAnonymousAccessResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+}
+impl ::prost::Name for SetAnonymousAccessResponse {
+    const NAME: &'static str = "SetAnonymousAccessResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.SetAnonymousAccessResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.SetAnonymousAccessResponse".into()
+    }
+}
+/// A request for the use of tokens, and for the callers without one.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetAuthStatusRequest {}
+impl ::prost::Name for GetAuthStatusRequest {
+    const NAME: &'static str = "GetAuthStatusRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetAuthStatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetAuthStatusRequest".into()
+    }
+}
+/// The recent calls of a token or an address. Each node counts them in memory, since its start.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Usage {
+    /// The name of the token, or the IP address of a caller without a token.
+    #[prost(string, tag = "1")]
+    pub caller: ::prost::alloc::string::String,
+    /// The time since the last call. Unset if there has been none.
+    #[prost(message, optional, tag = "2")]
+    pub since_last_call: ::core::option::Option<::prost_types::Duration>,
+    /// The rate of calls, averaged over about ten seconds. It includes rejected calls.
+    #[prost(int64, tag = "3")]
+    pub calls_per_minute: i64,
+    /// The number of open watches and renewal streams.
+    #[prost(int64, tag = "4")]
+    pub open_streams: i64,
+}
+impl ::prost::Name for Usage {
+    const NAME: &'static str = "Usage";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Usage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Usage".into()
+    }
+}
+/// The response to a GetAuthStatusRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetAuthStatusResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The role of callers without a token.
+    #[prost(enumeration = "grant::Role", tag = "2")]
+    pub anonymous: i32,
+    /// The 1,000 most recent callers without a token.
+    #[prost(message, repeated, tag = "3")]
+    pub anonymous_callers: ::prost::alloc::vec::Vec<Usage>,
+    /// The use of each token, ordered by name.
+    #[prost(message, repeated, tag = "4")]
+    pub tokens: ::prost::alloc::vec::Vec<Usage>,
+    /// The names of the members that didn't respond. Their calls are missing from the lists.
+    #[prost(string, repeated, tag = "5")]
+    pub unreachable_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for GetAuthStatusResponse {
+    const NAME: &'static str = "GetAuthStatusResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetAuthStatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetAuthStatusResponse".into()
+    }
+}
+/// A request for the caller's own permissions.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCallerRequest {}
+impl ::prost::Name for GetCallerRequest {
+    const NAME: &'static str = "GetCallerRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetCallerRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetCallerRequest".into()
+    }
+}
+/// The response to a GetCallerRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetCallerResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The name of the caller's token. Empty if it has none.
+    #[prost(string, tag = "2")]
+    pub token: ::prost::alloc::string::String,
+    /// The permissions of the caller.
+    #[prost(message, repeated, tag = "3")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
+}
+impl ::prost::Name for GetCallerResponse {
+    const NAME: &'static str = "GetCallerResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetCallerResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetCallerResponse".into()
+    }
+}
 /// A node in the configuration of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
@@ -3406,6 +3781,250 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Cluster", "GetStateHash"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated client implementations.
+pub mod auth_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Manages tokens. All calls except GetCaller need the role ADMIN.
+    #[derive(Debug, Clone)]
+    pub struct AuthClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl AuthClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> AuthClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AuthClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AuthClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Creates a token. Succeeds if an identical token exists.
+        ///
+        /// Fails with INVALID_FIELD if the name or the secret is in use, or if the cluster has 5,000 tokens.
+        pub async fn create_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateTokenResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/CreateToken",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Auth", "CreateToken"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the tokens, without their secrets.
+        pub async fn list_tokens(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListTokensRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListTokensResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/ListTokens",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "ListTokens"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Revokes a token, and ends its streams. What it has registered stays until the leases expire.
+        pub async fn revoke_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokeTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeTokenResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/RevokeToken",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Auth", "RevokeToken"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the role of callers without a token.
+        ///
+        /// Fails with INVALID_FIELD if that lowers the role while no token has the role ADMIN.
+        pub async fn set_anonymous_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetAnonymousAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetAnonymousAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/SetAnonymousAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Auth", "SetAnonymousAccess"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the callers without a token and the last use of each token, as counted by all nodes.
+        pub async fn get_auth_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetAuthStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetAuthStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/GetAuthStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Auth", "GetAuthStatus"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the caller's own permissions.
+        pub async fn get_caller(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetCallerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetCallerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/roster.v1.Auth/GetCaller");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "GetCaller"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -107,3 +107,8 @@ pub const TXN_OPERATIONS_MAX: usize = 128;
 pub const TOTAL_KEY_BYTES_MAX_DEFAULT: u64 = 256 << 20;
 /// The valid range of `max_total_key_bytes`.
 pub const TOTAL_KEY_BYTES_MAX_RANGE: RangeInclusive<i64> = (1 << 20)..=(4 << 30);
+
+/// The maximum number of tokens. It is part of the log's format.
+pub const TOKENS_MAX: usize = 5_000;
+/// The maximum number of grants of a token.
+pub const GRANTS_MAX: usize = 64;

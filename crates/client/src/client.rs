@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
-    Clock, ClockInstant, Endpoint, Endpoints, Error,
+    Clock, ClockInstant, Endpoint, Endpoints, Error, Token,
     nodes::{Node, Nodes},
     retry::{Backoff, CallKind, RetryState, WRITE_RETRY_TIMEOUT},
 };
@@ -35,6 +35,8 @@ pub struct Options {
     pub discover_members: bool,
     /// The connector used to dial nodes.
     pub connector: Connector,
+    /// The token that is sent with each call. Without TLS, anybody on the network can read it.
+    pub token: Option<Token>,
     /// The clock for lease deadlines.
     pub clock: Clock,
     /// The seed for the backoff jitter; random if `None`. For tests that must be reproducible.
@@ -51,6 +53,7 @@ impl Default for Options {
             random_start: true,
             discover_members: true,
             connector: Connector::default(),
+            token: None,
             clock: Clock::default(),
             jitter_seed: None,
         }
@@ -86,7 +89,7 @@ impl Client {
     /// Creates a client, which connects on the first call.
     #[must_use]
     pub fn new(endpoints: Endpoints, options: Options) -> Self {
-        let nodes = Arc::new(Nodes::new(endpoints, options.random_start));
+        let nodes = Arc::new(Nodes::new(endpoints, &options));
         Self { nodes, options }
     }
 

@@ -45,7 +45,7 @@ impl Client {
         };
         self.nodes.retain(&cluster_id, &endpoints);
         for endpoint in endpoints.into_iter().filter(|endpoint| !self.nodes.contains(endpoint)) {
-            let node = Node::new(endpoint, Some(cluster_id.clone()));
+            let node = Node::new(endpoint, Some(cluster_id.clone()), &self.options);
             match self.local_members(&node).await {
                 Ok(_) => self.nodes.add(node),
                 Err(error) => tracing::debug!(%error, "ignoring a member: the cluster doesn't respond at its address"),

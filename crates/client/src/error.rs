@@ -8,6 +8,8 @@ use roster_api::{
 };
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 
+use crate::token::Replacement;
+
 /// A failed call.
 #[derive(Clone, Debug)]
 pub struct Error {
@@ -18,6 +20,7 @@ pub struct Error {
     /// Indicates whether a failed write may have been applied. Unused for `ErrorKind::Api`, which stores the outcome in
     /// its `ApiError`.
     outcome: Option<WriteOutcome>,
+    pub(crate) token_replacement: Replacement,
 }
 
 /// The cause of a failed call.
@@ -86,6 +89,7 @@ impl Error {
             endpoint: endpoint.to_string(),
             kind,
             outcome: None,
+            token_replacement: Replacement::Impossible,
         }
     }
 
@@ -143,6 +147,7 @@ impl Error {
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded)
             || matches!(self.reason(), Some(Reason::Overloaded | Reason::TooManyWatches))
+            || self.token_replacement == Replacement::Available
     }
 
     /// Returns true if retrying the request can never succeed. Registrations and watches stop on such errors.
@@ -152,8 +157,14 @@ impl Error {
             // `FORMAT_NOT_ACTIVE` is transient: it clears once all nodes are upgraded.
             Code::FailedPrecondition => self.reason() != Some(Reason::FormatNotActive),
             Code::InvalidArgument | Code::OutOfRange => true,
+            _ if self.may_get_new_token() => false,
             _ => self.is_method_denied() || matches!(self.kind, ErrorKind::Incomplete(_)),
         }
+    }
+
+    /// Returns true if the token was rejected, but comes from a file that can be replaced.
+    pub(crate) fn may_get_new_token(&self) -> bool {
+        self.token_replacement != Replacement::Impossible
     }
 
     /// Returns true if the server doesn't implement the method, or doesn't allow this client to call it.

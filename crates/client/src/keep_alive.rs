@@ -229,7 +229,7 @@ impl LeaseRenewer {
 /// Returns true if the error should stop renewals instead of causing a failover. Unlike [`Error::is_permanent`], this
 /// treats most errors without a Roster reason as transient, because a proxy can reset a stream with any status code.
 fn is_fatal_renewal_error(error: &Error) -> bool {
-    error.is_method_denied() || (error.reason().is_some() && !error.is_retryable())
+    !error.may_get_new_token() && (error.is_method_denied() || (error.reason().is_some() && !error.is_retryable()))
 }
 
 /// An event reported by [`KeepAlive`].

@@ -9,7 +9,7 @@
 //! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances.
 //!
 //! Endpoints that start with `https://` use TLS. To trust your own CA, set [`Options::connector`] to the result of
-//! `Connector::with_ca`.
+//! `Connector::with_ca`. If the cluster requires a [`Token`], set [`Options::token`].
 //!
 //! A view never contains part of a snapshot, and a lease is considered renewed only after a node has acknowledged the
 //! renewal. The library uses the API's own messages ([`roster_api::v1`]) as its types.
@@ -28,6 +28,7 @@ mod random;
 mod registration;
 mod retry;
 mod rpc;
+mod token;
 mod view;
 mod watcher;
 
@@ -41,5 +42,6 @@ pub use random::request_id;
 pub use registration::{DEFAULT_TTL, Registration, RegistrationState, new_incarnation};
 pub use roster_api as api;
 pub use roster_api::error::code_name;
+pub use token::Token;
 pub use view::View;
 pub use watcher::{Step, WatchEvent, Watcher};

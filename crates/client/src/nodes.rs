@@ -5,11 +5,11 @@ use std::{
     time::Duration,
 };
 
-use roster_api::CLUSTER_ID_KEY;
+use roster_api::{CLUSTER_ID_KEY, error::Reason};
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
-use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, random::random_u64};
+use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::random_u64};
 
 /// The interval at which a client looks for new members.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
@@ -22,14 +22,16 @@ pub(crate) struct Node {
     pub(crate) endpoint: Endpoint,
     /// For a discovered node, the id of the cluster that it was discovered in.
     cluster_id: Option<AsciiMetadataValue>,
+    token: Option<Token>,
     channel: OnceLock<Channel>,
 }
 
 impl Node {
-    pub(crate) fn new(endpoint: Endpoint, cluster_id: Option<AsciiMetadataValue>) -> Arc<Self> {
+    pub(crate) fn new(endpoint: Endpoint, cluster_id: Option<AsciiMetadataValue>, options: &Options) -> Arc<Self> {
         Arc::new(Self {
             endpoint,
             cluster_id,
+            token: options.token.clone(),
             channel: OnceLock::new(),
         })
     }
@@ -51,11 +53,22 @@ impl Node {
         if let Some(cluster_id) = &self.cluster_id {
             request.metadata_mut().insert(CLUSTER_ID_KEY, cluster_id.clone());
         }
+        if let Some(token) = &self.token {
+            token.add_to(request.metadata_mut());
+        }
         request
     }
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
-        Error::new(&self.endpoint, kind)
+        let mut error = Error::new(&self.endpoint, kind);
+        if let Some(token) = self
+            .token
+            .as_ref()
+            .filter(|_| error.reason() == Some(Reason::TokenInvalid))
+        {
+            error.token_replacement = token.on_rejection();
+        }
+        error
     }
 
     /// Awaits a call to this node, with a timeout.
@@ -99,10 +112,10 @@ struct State {
 
 impl Nodes {
     /// Creates the node list. The initial node is the first endpoint, or a random one if `random_start` is true.
-    pub(crate) fn new(endpoints: Endpoints, random_start: bool) -> Self {
-        let node = |endpoint: &Endpoint| Node::new(endpoint.clone(), None);
+    pub(crate) fn new(endpoints: Endpoints, options: &Options) -> Self {
+        let node = |endpoint: &Endpoint| Node::new(endpoint.clone(), None, options);
         let nodes: Vec<_> = endpoints.as_slice().iter().map(node).collect();
-        let first = if random_start {
+        let first = if options.random_start {
             random_u64() % nodes.len() as u64
         } else {
             0

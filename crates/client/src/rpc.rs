@@ -5,8 +5,8 @@ use std::time::Duration;
 use roster_api::{
     error::Reason,
     v1::{
-        self, cluster_client::ClusterClient, leases_client::LeasesClient, registry_client::RegistryClient,
-        renew_result::Outcome,
+        self, auth_client::AuthClient, cluster_client::ClusterClient, leases_client::LeasesClient,
+        registry_client::RegistryClient, renew_result::Outcome,
     },
 };
 use tokio::time::Instant;
@@ -86,6 +86,10 @@ unary_methods! {
     fn lease(GetLeaseRequest) -> GetLeaseResponse = read_rpc(LeasesClient::get_lease);
     /// Grants a lease.
     fn grant_lease(GrantLeaseRequest) -> GrantLeaseResponse = write_rpc(LeasesClient::grant_lease);
+    /// Creates a token. The request must have a `secret_hash`, so that it can be retried.
+    fn create_token(CreateTokenRequest) -> CreateTokenResponse = write_rpc(AuthClient::create_token);
+    /// Reads one page of tokens.
+    fn list_tokens(ListTokensRequest) -> ListTokensResponse = read_rpc(AuthClient::list_tokens);
 }
 
 /// Defines methods that read all pages of a list by calling `$read_page`, and concatenate their `$items` fields.
@@ -211,6 +215,36 @@ impl Client {
         let request = v1::TransferLeadershipRequest { to_member_id };
         let call = self.call(CallKind::Write, request, stub!(ClusterClient::transfer_leadership));
         Ok(call.await?.response)
+    }
+
+    /// Revokes a token. Succeeds even if it doesn't exist.
+    pub async fn revoke_token(&self, name: &str) -> Result<v1::RevokeTokenResponse, Error> {
+        let request = v1::RevokeTokenRequest {
+            name: name.into(),
+            ..Default::default()
+        };
+        write_rpc!(self, AuthClient::revoke_token, request)
+    }
+
+    /// Sets the role of callers without a token.
+    pub async fn set_anonymous_access(&self, role: v1::grant::Role) -> Result<v1::SetAnonymousAccessResponse, Error> {
+        let request = v1::SetAnonymousAccessRequest {
+            role: role.into(),
+            ..Default::default()
+        };
+        write_rpc!(self, AuthClient::set_anonymous_access, request)
+    }
+
+    /// Returns the callers without a token, and the last use of each token.
+    pub async fn auth_status(&self) -> Result<v1::GetAuthStatusResponse, Error> {
+        let request = v1::GetAuthStatusRequest {};
+        read_rpc!(self, AuthClient::get_auth_status, request)
+    }
+
+    /// Returns this client's own permissions.
+    pub async fn caller(&self) -> Result<v1::GetCallerResponse, Error> {
+        let request = v1::GetCallerRequest {};
+        read_rpc!(self, AuthClient::get_caller, request)
     }
 
     /// Returns the cluster-wide settings.

@@ -18,6 +18,8 @@ use crate::{
     },
 };
 
+pub(super) const NO_NAMESPACE: &str =
+    "keys and locks have no namespace: remove --namespace, and use a prefix such as prod/";
 /// The size limit for a response. It is above the largest one that a node sends.
 const DECODE_MAX_BYTES: usize = 64 << 20;
 /// The start of the messages of etcd's own errors. Only their texts tell them apart.
@@ -47,16 +49,6 @@ const ADVICE: [(&str, &str); 3] = [
 
 pub(super) fn one_key(key: &[u8]) -> KeyRange {
     KeyRange::new(key, &[])
-}
-
-/// Returns the range of all keys that start with `prefix`.
-pub(super) fn with_prefix(prefix: &[u8]) -> KeyRange {
-    let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
-        None => KeyRange::UNBOUNDED.into(),
-    };
-    // No key is empty, so a zero byte is the first one.
-    KeyRange::new(if prefix.is_empty() { &[0] } else { prefix }, &end)
 }
 
 /// Returns a linearizable read of keys and their values.
@@ -175,7 +167,7 @@ mod tests {
             (b"\xff", b"\xff", b"\0"),
             (b"", b"\0", b"\0"),
         ] {
-            assert_eq!(with_prefix(prefix), KeyRange::new(key, range_end));
+            assert_eq!(KeyRange::with_prefix(prefix), KeyRange::new(key, range_end));
         }
     }
 }

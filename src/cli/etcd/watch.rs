@@ -2,13 +2,18 @@
 
 use std::time::Duration;
 
+use roster_api::error::Reason;
 use roster_client::{Client, Endpoint, Error, ErrorKind};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue, transport::Channel};
+use tonic::{
+    Extensions, Request, Response, Status, Streaming,
+    metadata::{MetadataMap, MetadataValue},
+    transport::Channel,
+};
 
 use super::{DECODE_MAX_BYTES, kv_stub, read_key, revision_of, with_reason};
 use crate::{
@@ -87,7 +92,7 @@ impl KeyWatch {
             Err(status) => {
                 let error = Error::new(endpoint, ErrorKind::from_status(&status, Duration::ZERO));
                 self.stream = None;
-                interrupted(error)
+                interrupted(error, true)
             }
         }
     }
@@ -102,7 +107,7 @@ impl KeyWatch {
             Ok((_, endpoint)) => Err(Failure::Other(format!(
                 "cannot resume the watch: {endpoint} belongs to another cluster; read the keys again"
             ))),
-            Err(error) => interrupted(error),
+            Err(error) => interrupted(error, false),
         }
     }
 
@@ -125,8 +130,9 @@ impl KeyWatch {
     }
 }
 
-fn interrupted(error: Error) -> Result<Update, Failure> {
-    if error.is_permanent() {
+fn interrupted(error: Error, is_stream_error: bool) -> Result<Update, Failure> {
+    // Opening the next stream shows whether the token has been replaced.
+    if error.is_permanent() && !(is_stream_error && error.reason() == Some(Reason::TokenInvalid)) {
         return Err(error.into());
     }
     Ok(Update::Interrupted(error))
@@ -145,8 +151,10 @@ impl Stream {
         let attempt = |channel: Channel, probe: Request<RangeRequest>| {
             with_reason(async move {
                 // The read fails on a node without a quorum, which would accept the watch and then send nothing.
+                let mut metadata = probe.metadata().clone();
+                metadata.remove("grpc-timeout");
                 let read = kv_stub(channel.clone()).range(probe).await?.into_inner();
-                Self::open_after(channel, &read, create.clone())
+                Self::open_after(channel, metadata, &read, create.clone())
                     .await
                     .map(Response::new)
             })
@@ -156,6 +164,7 @@ impl Stream {
 
     async fn open_after(
         channel: Channel,
+        mut metadata: MetadataMap,
         read: &RangeResponse,
         mut create: WatchCreateRequest,
     ) -> Result<Self, Status> {
@@ -167,10 +176,9 @@ impl Stream {
         for request in [RequestUnion::CreateRequest(create), progress_request()] {
             requests.try_send(wrap(request)).expect("the queue has room for both");
         }
-        let mut request = Request::new(ReceiverStream::new(queue));
         // This makes the node end the stream when it loses the quorum.
-        let metadata = request.metadata_mut();
         metadata.insert("hasleader", MetadataValue::from_static("true"));
+        let request = Request::from_parts(metadata, Extensions::new(), ReceiverStream::new(queue));
         let mut stub = WatchClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES);
         Ok(Self {
             responses: stub.watch(request).await?.into_inner(),

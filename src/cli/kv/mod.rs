@@ -25,7 +25,7 @@ pub(super) enum KvCommand {
 
 impl KvCommand {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        session.reject_namespace_flag()?;
+        session.reject_namespace_flag(etcd::NO_NAMESPACE)?;
         match self {
             Self::Get(args) => args.run(session).await,
             Self::Put(args) => args.run(session).await,
@@ -49,7 +49,7 @@ struct KeysArgs {
 impl KeysArgs {
     fn keys(&self) -> Result<KeyRange, Failure> {
         if self.prefix {
-            return Ok(etcd::with_prefix(self.key.as_bytes()));
+            return Ok(KeyRange::with_prefix(self.key.as_bytes()));
         }
         nonempty_key(&self.key).map(etcd::one_key)
     }

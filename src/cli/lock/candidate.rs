@@ -65,7 +65,7 @@ impl Candidate {
         let monitor = tokio::spawn(monitor(client.clone(), renewals, key.clone(), token, sender));
         Ok(Self {
             client: client.clone(),
-            line: etcd::with_prefix(format!("{name}/").as_bytes()),
+            line: KeyRange::with_prefix(format!("{name}/").as_bytes()),
             ttl,
             key,
             token,

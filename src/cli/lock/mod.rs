@@ -160,7 +160,7 @@ impl HolderArgs {
         noun: &str,
         wait: Option<Duration>,
     ) -> Result<ExitCode, Failure> {
-        session.reject_namespace_flag()?;
+        session.reject_namespace_flag(super::etcd::NO_NAMESPACE)?;
         // A longer time would have the command stopped between two successful renewals.
         if self.grace() > self.ttl() / 3 {
             return Err(Failure::Usage(

@@ -10,6 +10,7 @@ use crate::{
         error::{Error, Result},
         grpc, params,
     },
+    model::KeyRange,
     mount::{Adapter, Mount},
     service::Api,
     wire::{
@@ -72,8 +73,7 @@ impl Cursor {
 
 /// Returns the first key after all keys with `prefix`, if there is one.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
-    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+    Some(KeyRange::with_prefix(prefix).end).filter(|end| end != KeyRange::UNBOUNDED)
 }
 
 impl Reader {

@@ -86,6 +86,7 @@ fn state_round_trips_through_snapshot_items() {
         .iter()
         .map(|item| match item {
             SnapshotItem::Format(_) => "format",
+            SnapshotItem::Access(_) => "access",
             SnapshotItem::State { .. } => "state",
             SnapshotItem::Lease { .. } => "lease",
             SnapshotItem::Instance(_) => "instance",

@@ -47,7 +47,7 @@ pub(super) fn from_rejection(rejection: &Rejection) -> Status {
     }
 }
 
-fn too_many_requests() -> Status {
+pub(super) fn too_many_requests() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
 

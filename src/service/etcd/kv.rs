@@ -6,11 +6,11 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    EtcdService, error,
+    EtcdApi, EtcdService, error,
     nested::{flatten, nest},
 };
 use crate::{
-    model::{KeyRange, Revision, limits::TXN_OPERATIONS_MAX},
+    model::{KeyRange, Revision, Role, limits::TXN_OPERATIONS_MAX},
     service::{
         call::{RpcResult, deadline, scan},
         registry::unexpected_outcome,
@@ -29,8 +29,10 @@ use crate::{
 const WIDE_RANGES_MAX: usize = 8;
 
 #[tonic::async_trait]
-impl Kv for EtcdService {
+impl Kv for EtcdApi {
     async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
+        let range = KeyRange::new(&request.get_ref().key, &request.get_ref().range_end);
+        let service = self.authorize(&request, |caller| caller.authorize_range(Role::Read, &range))?;
         let (deadline, request) = (deadline(request.metadata()), request.into_inner());
         let options = ReadOptions {
             consistency: if request.serializable {
@@ -40,8 +42,8 @@ impl Kv for EtcdService {
             },
             min_revision: Some(Revision::from_i64(request.revision)),
         };
-        let (state, _) = self.node.read(options, deadline).await.map_err(error::from_node)?;
-        self.read_range(state, request).await.map(Response::new)
+        let (state, _) = service.node.read(options, deadline).await.map_err(error::from_node)?;
+        service.read_range(state, request).await.map(Response::new)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
@@ -59,15 +61,18 @@ impl Kv for EtcdService {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
+        let service = self.authorize_any(&request, Role::Read)?;
         let (deadline, mut request) = (deadline(request.metadata()), request.into_inner());
         let (success, failure) = (flatten(&mut request.success)?, flatten(&mut request.failure)?);
-        let mut response = if self
-            .uses_mounts(validate(&request)?, has_delete(&request), deadline)
-            .await?
-        {
-            self.run_mounted_txn(&request, deadline).await?
+        let ranges = validate(&request)?;
+        for (role, range) in &ranges {
+            service.caller.authorize_range(*role, range)?;
+        }
+        let ranges = ranges.into_iter().map(|(_, range)| range).collect();
+        let mut response = if service.uses_mounts(ranges, has_delete(&request), deadline).await? {
+            service.run_mounted_txn(&request, deadline).await?
         } else {
-            self.run_stored_txn(request, deadline).await?
+            service.run_stored_txn(request, deadline).await?
         };
         let shapes = if response.succeeded { success } else { failure };
         response.responses = nest(&shapes, &mut response.responses.into_iter(), response.header);
@@ -76,7 +81,9 @@ impl Kv for EtcdService {
 
     /// Hides older revisions from the clients of this node. It frees nothing, because the histories limit themselves.
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
-        let current = self.read(deadline(request.metadata())).await?.revision();
+        let all_keys = KeyRange::with_prefix(b"");
+        let service = self.authorize(&request, |caller| caller.authorize_range(Role::Write, &all_keys))?;
+        let current = service.read(deadline(request.metadata())).await?.revision();
         let requested = Revision::from_i64(request.get_ref().revision);
         if requested > current {
             return Err(error::future_revision());
@@ -84,19 +91,22 @@ impl Kv for EtcdService {
         if self.compact_revision.fetch_max(requested.0, Ordering::Relaxed) >= requested.0.max(1) {
             return Err(error::compacted());
         }
-        let header = self.header(current);
+        let header = service.header(current);
         Ok(Response::new(CompactionResponse { header }))
     }
 }
 
-/// Makes the checks that etcd has errors for, and returns the ranges of all comparisons and operations.
-fn validate(request: &TxnRequest) -> Result<Vec<KeyRange>, Status> {
+/// Makes the checks that etcd has errors for. Returns the ranges of all comparisons and operations, each with the role
+/// that it needs.
+fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
     if lengths.iter().any(|length| *length > TXN_OPERATIONS_MAX) {
         return Err(error::too_many_operations());
     }
     let compares = request.compare.iter();
-    let mut ranges: Vec<_> = compares.map(|it| KeyRange::new(&it.key, &it.range_end)).collect();
+    let mut ranges: Vec<_> = compares
+        .map(|it| (Role::Read, KeyRange::new(&it.key, &it.range_end)))
+        .collect();
     for operation in request.success.iter().chain(&request.failure) {
         ranges.push(match &operation.request {
             Some(Operation::RequestPut(put)) if put.ignore_value && !put.value.is_empty() => {
@@ -105,15 +115,15 @@ fn validate(request: &TxnRequest) -> Result<Vec<KeyRange>, Status> {
             Some(Operation::RequestPut(put)) if put.ignore_lease && put.lease != 0 => {
                 return Err(error::invalid("lease is provided"));
             }
-            Some(Operation::RequestPut(put)) => KeyRange::new(&put.key, &[]),
-            Some(Operation::RequestRange(read)) => KeyRange::new(&read.key, &read.range_end),
-            Some(Operation::RequestDeleteRange(delete)) => KeyRange::new(&delete.key, &delete.range_end),
+            Some(Operation::RequestPut(put)) => (Role::Write, KeyRange::new(&put.key, &[])),
+            Some(Operation::RequestRange(read)) => (Role::Read, KeyRange::new(&read.key, &read.range_end)),
+            Some(Operation::RequestDeleteRange(delete)) => (Role::Write, KeyRange::new(&delete.key, &delete.range_end)),
             Some(Operation::RequestTxn(_)) | None => {
                 return Err(Status::invalid_argument("an operation has no request"));
             }
         });
     }
-    if ranges.iter().any(|range| range.start.is_empty()) {
+    if ranges.iter().any(|(_, range)| range.start.is_empty()) {
         return Err(error::invalid("key is not provided"));
     }
     Ok(ranges)
@@ -124,7 +134,7 @@ fn has_delete(request: &TxnRequest) -> bool {
     operations.any(|operation| matches!(operation.request, Some(Operation::RequestDeleteRange(_))))
 }
 
-impl EtcdService {
+impl EtcdApi {
     async fn run_as_txn(&self, request: Request<Operation>) -> Result<Option<OpResponse>, Status> {
         let request = request.map(|operation| TxnRequest {
             success: vec![RequestOp {
@@ -135,7 +145,9 @@ impl EtcdService {
         let mut response = self.txn(request).await?.into_inner();
         Ok(response.responses.pop().and_then(|response| response.response))
     }
+}
 
+impl EtcdService {
     /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that
     /// could have both kinds counts as those that it has now.
     async fn uses_mounts(&self, ranges: Vec<KeyRange>, has_delete: bool, deadline: Instant) -> Result<bool, Status> {

@@ -6,9 +6,12 @@ use futures_util::StreamExt as _;
 use roster_api::time::duration_to_proto;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{EtcdService, error, range::RESPONSE_MAX_BYTES};
+use super::{EtcdApi, EtcdService, error, range::RESPONSE_MAX_BYTES};
 use crate::{
-    model::limits::{TTL_MAX_MS, TTL_MIN_MS},
+    model::{
+        Role,
+        limits::{TTL_MAX_MS, TTL_MIN_MS},
+    },
     mount::{
         Adapter,
         etcd::{lease_from_etcd, lease_to_etcd},
@@ -16,8 +19,10 @@ use crate::{
     node::NodeError,
     registry::{Outcome, RenewalOutcome},
     service::{
-        call::{ResponseStream, RpcResult, deadline, reserve, scan, spawn_stream},
+        call::{RpcResult, deadline, reserve, scan, spawn_stream},
+        keep_alive::renew_valid_ids,
         registry::unexpected_outcome,
+        stream_body::{Streamed, respond},
     },
     wire::{
         command::WriteRequest,
@@ -38,14 +43,15 @@ fn to_seconds(duration: Duration) -> i64 {
 }
 
 #[tonic::async_trait]
-impl Lease for EtcdService {
+impl Lease for EtcdApi {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
+        let service = self.authorize_any(&request, Role::Write)?;
         let (deadline, LeaseGrantRequest { ttl, id }) = (deadline(request.metadata()), request.into_inner());
         let chosen = lease_from_etcd(id).filter(|id| id.is_caller_chosen());
         match chosen {
             None if id != 0 => return Err(Status::invalid_argument("invalid lease id: expected 1 to 2^62 - 1")),
             // Roster would renew the lease, but etcd's clients expect an error.
-            Some(id) if self.read(deadline).await?.lease(id).is_some() => return Err(error::lease_exists()),
+            Some(id) if service.read(deadline).await?.lease(id).is_some() => return Err(error::lease_exists()),
             _ => {}
         }
         let ttl_ms = u64::try_from(ttl)
@@ -57,18 +63,19 @@ impl Lease for EtcdService {
             ttl: Some(duration_to_proto(Duration::from_millis(ttl_ms))),
             request_id: roster_client::request_id(),
         };
-        let result = self.write(WriteRequest::GrantLease(request), deadline).await?;
+        let result = service.write(service.caller.grant_request(request), deadline).await?;
         let (revision, Outcome::Granted(lease)) = result.map_err(error::from_node)? else {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(LeaseGrantResponse {
-            header: self.header(revision),
+            header: service.header(revision),
             id: lease_to_etcd(lease.lease_id),
             ttl: to_seconds(lease.ttl.as_duration()),
         }))
     }
 
     async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> RpcResult<LeaseRevokeResponse> {
+        let service = self.authorize_any(&request, Role::Write)?;
         let deadline = deadline(request.metadata());
         let request = v1::RevokeLeaseRequest {
             lease_id: lease_from_etcd(request.get_ref().id)
@@ -76,50 +83,59 @@ impl Lease for EtcdService {
                 .as_i64(),
             request_id: roster_client::request_id(),
         };
-        match self
+        match service
             .write(WriteRequest::RevokeLease(request), deadline)
             .await?
             .map_err(error::from_node)?
         {
             (revision, Outcome::Revoked { existed: true, .. }) => {
-                let header = self.header(revision);
+                let header = service.header(revision);
                 Ok(Response::new(LeaseRevokeResponse { header }))
             }
             _ => Err(error::lease_not_found()),
         }
     }
 
-    type LeaseKeepAliveStream = ResponseStream<LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = Streamed<LeaseKeepAliveResponse>;
 
     async fn lease_keep_alive(
         &self,
         requests: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
-        let (service, stop) = (self.clone(), self.node.stopping());
-        Ok(Response::new(spawn_stream(RENEWALS_IN_FLIGHT_MAX, |tx| async move {
-            let renewals = requests
-                .into_inner()
-                .map(|request| async { service.renew(request?.id).await });
-            let mut responses = renewals.buffered(RENEWALS_IN_FLIGHT_MAX);
-            let serve = async {
-                while let Some(response) = responses.next().await {
-                    reserve(&tx, "keep-alive stream")
-                        .await
-                        .map_err(|error| error.into_status())?
-                        .send(response?);
-                }
-                Ok(())
-            };
-            let result = stop.run_until_cancelled(serve).await;
-            result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
-        })))
+        let service = self.authorize_any(&requests, Role::Write)?;
+        let stop = service.node.stopping();
+        Ok(respond(
+            service.caller.clone(),
+            spawn_stream(RENEWALS_IN_FLIGHT_MAX, |tx| async move {
+                let renewals = requests
+                    .into_inner()
+                    .map(|request| async { service.renew(request?.id).await });
+                let mut responses = renewals.buffered(RENEWALS_IN_FLIGHT_MAX);
+                let serve = async {
+                    while let Some(response) = responses.next().await {
+                        reserve(&tx, "keep-alive stream")
+                            .await
+                            .map_err(|error| error.into_status())?
+                            .send(response?);
+                    }
+                    Ok(())
+                };
+                let result = stop.run_until_cancelled(serve).await;
+                result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
+            }),
+        ))
     }
 
     async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> RpcResult<LeaseTimeToLiveResponse> {
-        let state = self.read(deadline(request.metadata())).await?;
+        let service = self.authorize_any(&request, Role::Read)?;
+        let deadline = deadline(request.metadata());
         let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
-        let lease = lease_from_etcd(id).and_then(|id| state.lease(id));
-        let (header, mounts) = (self.header(state.revision()), self.node.mounts().clone());
+        let lease_id = lease_from_etcd(id);
+        let missing = service.caller.authorize_leases(Role::Read, &lease_id, deadline).await;
+        let missing = missing.map_err(|refusal| refusal.into_status(error::from_node))?;
+        let state = service.read(deadline).await?;
+        let lease = lease_id.filter(|_| missing.is_empty()).and_then(|id| state.lease(id));
+        let (header, mounts) = (service.header(state.revision()), service.node.mounts().clone());
         let keys = match lease.filter(|_| with_keys) {
             Some(lease) => {
                 scan(move || {
@@ -153,8 +169,9 @@ impl Lease for EtcdService {
     }
 
     async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> RpcResult<LeaseLeasesResponse> {
-        let state = self.read(deadline(request.metadata())).await?;
-        let header = self.header(state.revision());
+        let service = self.authorize(&request, |caller| caller.authorize_namespace(Role::Read, None))?;
+        let state = service.read(deadline(request.metadata())).await?;
+        let header = service.header(state.revision());
         let list = move || {
             state
                 .leases(None)
@@ -173,10 +190,10 @@ impl Lease for EtcdService {
 impl EtcdService {
     /// Renews a lease. The TTL of an unknown lease is 0. An error ends the stream, so that the client asks another node.
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        let (revision, outcomes) = match lease_from_etcd(id) {
-            Some(lease_id) => self.node.renew(vec![lease_id]).await.map_err(|_| error::timed_out())?,
-            None => (self.node.revision(), Some(Vec::new())),
-        };
+        let mut ids = [lease_from_etcd(id)];
+        let result = renew_valid_ids(&self.caller, &mut ids).await;
+        let (revision, outcomes) = result.map_err(|refusal| refusal.into_status(|_| error::timed_out()))?;
+        let outcomes = if ids == [None] { Some(Vec::new()) } else { outcomes };
         let ttl = match outcomes.ok_or_else(error::timed_out)?.first() {
             Some(RenewalOutcome::Renewed { ttl, .. }) => to_seconds(ttl.as_duration()),
             Some(RenewalOutcome::NotFound) | None => 0,

@@ -13,26 +13,23 @@ mod range;
 mod stored_txn;
 mod watch;
 
-use std::{
-    future,
-    sync::{Arc, atomic::AtomicU64},
-};
+use std::sync::{Arc, atomic::AtomicU64};
 
-use axum::{Router, body::Body, middleware::map_response};
-use http_body_util::{BodyExt as _, Full};
+use axum::Router;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, service::Routes};
 
 use super::{
-    budget,
     call::{RpcResult, scan},
+    caller::{Caller, Denied, Refusal},
     registry::validate_write,
 };
 use crate::{
-    model::{Instance, Revision, Selector, limits::MESSAGE_MAX_BYTES},
+    model::{Instance, Revision, Role, Selector, limits::MESSAGE_MAX_BYTES},
     node::{Node, NodeError},
     registry::{Outcome, State},
     wire::{
+        ApiError,
         command::WriteRequest,
         etcd::{
             AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse, HashRequest, HashResponse, Member,
@@ -51,6 +48,8 @@ use crate::{
 
 /// The start of the names of all services.
 pub(super) const PACKAGE: &str = "etcdserverpb.";
+/// The only method that callers without a token may always call.
+pub(super) const LOGIN_PATH: &str = "/etcdserverpb.Auth/Authenticate";
 /// The version that nodes report. Some clients refuse to work with an old one.
 const VERSION: &str = "3.5.0";
 /// Work on more instances than this runs outside the async threads.
@@ -59,49 +58,59 @@ const INLINE_RECORD_MAX_BYTES: usize = 1 << 10;
 /// Work on more stored keys or changes than this runs outside the async threads.
 const INLINE_KEYS_MAX: usize = 256;
 
+/// The services. Each call continues in an [`EtcdService`], once it has been authorized.
+#[derive(Clone, Default)]
+struct EtcdApi {
+    compact_revision: Arc<AtomicU64>,
+}
+
 #[derive(Clone)]
 struct EtcdService {
     node: Node,
+    caller: Caller,
     /// The revision of the last `Compact` on this node. Reads and new watches before it fail.
     compact_revision: Arc<AtomicU64>,
 }
 
 /// Returns the router for all calls in [`PACKAGE`].
-pub(super) fn router(node: Node) -> Router {
-    let service = EtcdService {
-        node,
-        compact_revision: Arc::default(),
-    };
-    let kv = Routes::new(KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES));
-    let charged = Routes::from(kv.into_axum_router().route_layer(map_response(charge)))
-        .add_service(WatchServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES));
-    let routes = Routes::from(
-        charged
-            .into_axum_router()
-            .route_layer(map_response(watch::charge_frames)),
-    )
-    .add_service(LeaseServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-    .add_service(ClusterServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-    .add_service(MaintenanceServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-    .add_service(AuthServer::new(service).max_decoding_message_size(MESSAGE_MAX_BYTES));
+pub(super) fn router() -> Router {
+    let api = EtcdApi::default();
+    let routes = Routes::new(KvServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+        .add_service(WatchServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+        .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+        .add_service(ClusterServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+        .add_service(MaintenanceServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+        .add_service(AuthServer::new(api).max_decoding_message_size(MESSAGE_MAX_BYTES));
     routes.prepare().into_axum_router()
 }
 
-/// Counts a unary response towards the node's budget until the client has read it.
-async fn charge(response: http::Response<Body>) -> http::Response<Body> {
-    if response.headers().contains_key(Status::GRPC_STATUS) {
-        return response;
+/// Returns the error for a call that wasn't admitted.
+pub(super) fn overloaded(error: ApiError) -> Status {
+    let message = error::too_many_requests().message().into();
+    ApiError { message, ..error }.into_status()
+}
+
+impl EtcdApi {
+    fn authorize<T>(
+        &self,
+        request: &Request<T>,
+        check: impl for<'a> FnOnce(&'a Caller) -> Result<&'a Node, Denied>,
+    ) -> Result<EtcdService, Denied> {
+        let caller = Caller::of(request);
+        Ok(self.service(check(&caller)?.clone(), caller))
     }
-    let (head, body) = response.into_parts();
-    let charged = body.collect().await.ok().and_then(|body| {
-        let trailers = body.trailers().cloned().map(Ok);
-        let message = budget::charge(body.to_bytes().into()).ok()?;
-        Some(Body::new(Full::new(message).with_trailers(future::ready(trailers))))
-    });
-    match charged {
-        Some(body) => http::Response::from_parts(head, body),
-        // A write may have been applied, so the error must not be a definite one.
-        None => Status::unavailable("too many large responses are pending: try again, or set a limit").into_http(),
+
+    /// Authorizes a call that needs a role for anything at all, or whose parts are checked later.
+    fn authorize_any<T>(&self, request: &Request<T>, role: Role) -> Result<EtcdService, Denied> {
+        self.authorize(request, |caller| caller.authorize_any(role))
+    }
+
+    fn service(&self, node: Node, caller: Caller) -> EtcdService {
+        EtcdService {
+            node,
+            caller,
+            compact_revision: Arc::clone(&self.compact_revision),
+        }
     }
 }
 
@@ -120,13 +129,17 @@ impl EtcdService {
         result.map(|(state, _)| state).map_err(error::from_node)
     }
 
-    /// Validates and runs a write. The inner error is the node's, so that the caller can handle rejections.
+    /// Validates, authorizes and runs a write. The inner error is the node's, so that the caller can handle rejections.
     async fn write(
         &self,
         request: WriteRequest,
         deadline: Instant,
     ) -> Result<Result<(Revision, Outcome), NodeError>, Status> {
-        Ok(self.node.write(validate_write(request)?, deadline).await)
+        match self.caller.write(validate_write(request)?, deadline).await {
+            Ok(result) => Ok(Ok(result)),
+            Err(Refusal::Failed(error)) => Ok(Err(error)),
+            Err(Refusal::Denied(denied)) => Err(denied.into()),
+        }
     }
 }
 
@@ -154,10 +167,15 @@ fn count_to_i64(count: usize) -> i64 {
 }
 
 #[tonic::async_trait]
-impl Cluster for EtcdService {
-    async fn member_list(&self, _: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
-        let scheme = if self.node.peers().uses_tls() { "https" } else { "http" };
-        let members = self.node.raft().members().into_iter().map(|member| Member {
+impl Cluster for EtcdApi {
+    async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
+        let service = self.authorize_any(&request, Role::Read)?;
+        let scheme = if service.node.peers().uses_tls() {
+            "https"
+        } else {
+            "http"
+        };
+        let members = service.node.raft().members().into_iter().map(|member| Member {
             id: member.node_id.0,
             name: member.name.to_string(),
             peer_urls: vec![format!("{scheme}://{}", member.peer_address)],
@@ -165,56 +183,65 @@ impl Cluster for EtcdService {
             is_learner: !member.voter,
         });
         Ok(Response::new(MemberListResponse {
-            header: self.header(self.node.revision()),
+            header: service.header(service.node.revision()),
             members: members.collect(),
         }))
     }
 }
 
 #[tonic::async_trait]
-impl Maintenance for EtcdService {
+impl Maintenance for EtcdApi {
     /// Lists no alarms, because Roster has none of etcd's. `etcdctl endpoint health` asks for them.
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
+        let service = self.authorize_any(&request, Role::Read)?;
         if request.get_ref().action != 0 {
             return Err(Status::unimplemented("alarms can only be listed"));
         }
-        let header = self.header(self.node.revision());
+        let header = service.header(service.node.revision());
         Ok(Response::new(AlarmResponse { header }))
     }
 
     /// Returns the start of the hash of this node's state. Equal states have equal hashes.
-    async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
-        let state = self.node.state();
-        let header = self.header(state.revision());
+    async fn hash(&self, request: Request<HashRequest>) -> RpcResult<HashResponse> {
+        let service = self.authorize_any(&request, Role::Admin)?;
+        let state = service.node.state();
+        let header = service.header(state.revision());
         let [a, b, c, d, ..] = scan(move || state_hash(&state)).await?;
         let hash = u32::from_be_bytes([a, b, c, d]);
         Ok(Response::new(HashResponse { header, hash }))
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
-        let (status, members) = (self.node.status(), self.node.raft().members());
+    async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusResponse> {
+        let service = self.authorize_any(&request, Role::Read)?;
+        let (status, members) = (service.node.status(), service.node.raft().members());
         let leader = status.leader.map(|leader| leader.node_id.0);
         Ok(Response::new(StatusResponse {
-            header: self.header(self.node.revision()),
+            header: service.header(service.node.revision()),
             version: VERSION.into(),
             leader: leader.unwrap_or(0),
             raft_index: status.log_index.0,
-            raft_term: self.node.term().0,
+            raft_term: service.node.term().0,
             raft_applied_index: status.applied_index.0,
             errors: Vec::from_iter(leader.is_none().then(|| error::no_leader().message().into())),
             is_learner: members
                 .iter()
-                .any(|member| member.node_id == self.node.node_id() && !member.voter),
+                .any(|member| member.node_id == service.node.node_id() && !member.voter),
         }))
     }
 }
 
 #[tonic::async_trait]
-impl Auth for EtcdService {
-    /// Returns the password as the token, which clients send with each call. Roster has no tokens yet, and ignores it.
+impl Auth for EtcdApi {
+    /// Returns the password as the token, which clients send with each call. The user name doesn't matter.
     async fn authenticate(&self, request: Request<AuthenticateRequest>) -> RpcResult<AuthenticateResponse> {
+        let caller = Caller::of(&request);
+        let node = caller
+            .log_in(&request.get_ref().password)
+            .await
+            .map_err(error::from_node)??;
+        let service = self.service(node.clone(), caller);
         Ok(Response::new(AuthenticateResponse {
-            header: self.header(self.node.revision()),
+            header: service.header(service.node.revision()),
             token: request.into_inner().password,
         }))
     }

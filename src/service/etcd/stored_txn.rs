@@ -56,7 +56,12 @@ impl EtcdService {
             Command::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty() => {
                 self.evaluate(txn.clone(), deadline).await?
             }
-            _ => match self.node.write(write, deadline).await.map_err(error::from_node)? {
+            _ => match self
+                .caller
+                .write(write, deadline)
+                .await
+                .map_err(|it| it.into_status(error::from_node))?
+            {
                 (revision, Outcome::Txn { succeeded, deleted }) => TxnOutcome {
                     revision,
                     succeeded,

@@ -3,30 +3,28 @@
 //! A watch is a position in the node's histories. The hub only signals that there are new revisions. If a history no
 //! longer has them, the watch is canceled as compacted, and the client reads the keys again.
 
-use std::{collections::BTreeMap, future, mem, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 
-use axum::body::Body;
 use futures_util::{StreamExt as _, TryStreamExt as _, future::select_all};
-use http_body_util::BodyExt as _;
-use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::{
     sync::mpsc::Sender,
     task::{consume_budget, yield_now},
     time::{Instant, interval_at, sleep},
 };
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
-use super::{EtcdService, error, events::EventFilter};
+use super::{EtcdApi, EtcdService, error, events::EventFilter};
 use crate::{
     model::{
-        KeyRange, Revision,
-        limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES, WATCHES_PER_STREAM_MAX},
+        KeyRange, Revision, Role,
+        limits::{KEY_MAX_BYTES, WATCHES_PER_STREAM_MAX},
     },
     node::NodeError,
     service::{
-        budget::{self, Reservation},
-        call::{ResponseStream, RpcResult, reserve, spawn_stream},
+        call::{RpcResult, reserve, spawn_stream},
+        connection::Charge,
+        stream_body::{Streamed, respond},
         watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent},
     },
     watch::{self, Delivery},
@@ -42,27 +40,22 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// A stream that requires a leader ends once the node has had no contact with a quorum for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Responses up to this size never wait for the node's budget, so that streams that aren't read can't delay the events
-/// of single puts.
-const UNRESERVED_MAX_BYTES: usize = 3 * VALUE_MAX_BYTES;
-/// A larger response is built again after this delay if the budget is used up. After the last attempt, the stream ends.
-const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
-const BUDGET_ATTEMPTS: u32 = 4;
 /// A stream lets other tasks run after it has built a response of this size.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
 
 #[tonic::async_trait]
-impl Watch for EtcdService {
-    type WatchStream = ResponseStream<WatchResponse>;
+impl Watch for EtcdApi {
+    type WatchStream = Streamed<WatchResponse>;
 
     async fn watch(&self, requests: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
         let requires_leader = requests
             .metadata()
             .get("hasleader")
             .is_some_and(|value| value == "true");
-        let (service, stop) = (self.clone(), self.node.stopping());
+        let service = self.authorize_any(&requests, Role::Read)?;
+        let (caller, stop) = (service.caller.clone(), service.node.stopping());
         let responses = spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
             let stream = WatchStream {
                 service,
@@ -75,29 +68,11 @@ impl Watch for EtcdService {
                 .await;
             result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
         });
-        let reservations = EncodedReservations::default();
-        let encoded = reservations.clone();
-        let responses = responses.map_ok(move |(response, reservation)| {
-            encoded.0.lock().extend(reservation);
-            response
-        });
-        let mut response = Response::new(responses.boxed());
-        response.extensions_mut().insert(reservations);
-        Ok(response)
+        Ok(respond(
+            caller,
+            responses.map_ok(|(response, _charge)| response).boxed(),
+        ))
     }
-}
-
-/// The reservations of the responses that have been encoded since the stream's last frame.
-#[derive(Clone, Default)]
-struct EncodedReservations(Arc<Mutex<Vec<Reservation>>>);
-
-/// Makes the frames of a watch stream count towards the node's budget until the client has read them.
-pub(super) async fn charge_frames(mut response: http::Response<Body>) -> http::Response<Body> {
-    let Some(EncodedReservations(reservations)) = response.extensions_mut().remove() else {
-        return response;
-    };
-    let charge = move |data| budget::attach(data, mem::take(&mut *reservations.lock()));
-    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&charge))))
 }
 
 struct KeyWatch {
@@ -148,7 +123,8 @@ impl KeyWatch {
 
 struct WatchStream {
     service: EtcdService,
-    tx: Sender<(WatchResponse, Option<Reservation>)>,
+    /// The responses aren't shared with other watches, so the connection is charged for them while they are queued.
+    tx: Sender<(WatchResponse, Charge)>,
     watches: BTreeMap<i64, KeyWatch>,
     next_id: i64,
 }
@@ -275,7 +251,8 @@ impl WatchStream {
         if range.start.len().max(range.end.len()) > KEY_MAX_BYTES + 1 {
             return Err(format!("key too long: at most {KEY_MAX_BYTES} bytes"));
         }
-        let node = &self.service.node;
+        let allowed = self.service.caller.authorize_range(Role::Read, range);
+        let node = allowed.map_err(|denied| Status::from(denied).message().to_owned())?;
         let selector = range.selector(node.mounts());
         let wakeups = node.watch_from_now(selector).map_err(|error| error.to_string())?;
         if chosen_id > 0 {
@@ -299,7 +276,6 @@ impl WatchStream {
 
     /// Sends the events of a watch up to a published revision, and possibly beyond it.
     async fn catch_up(&mut self, id: i64, end: Revision) -> Result<(), Status> {
-        let mut attempts = 0;
         while let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.position < end) {
             watch.drain_wakeups(end);
             let step = watch
@@ -314,27 +290,13 @@ impl WatchStream {
                 consume_budget().await;
                 continue;
             }
-            let bytes = events.iter().map(Event::encoded_len).sum();
-            let Ok(reservation) = (bytes > UNRESERVED_MAX_BYTES)
-                .then(|| budget::reserve(bytes))
-                .transpose()
-            else {
-                attempts += 1;
-                if attempts == BUDGET_ATTEMPTS {
-                    return Err(Status::unavailable(
-                        "too many large responses are pending: resume the watch on another node",
-                    ));
-                }
-                drop(events);
-                sleep(BUDGET_RETRY_DELAY).await;
-                continue;
-            };
-            (watch.position, attempts) = (reached, 0);
+            let bytes: usize = events.iter().map(Event::encoded_len).sum();
+            watch.position = reached;
             let response = WatchResponse {
                 events,
                 ..Default::default()
             };
-            self.send_reserved(reached, id, response, reservation).await?;
+            self.send(reached, id, response).await?;
             // A stream may have many watches, and the thread also serves renewals.
             if bytes > YIELD_AFTER_BYTES {
                 yield_now().await;
@@ -355,16 +317,7 @@ impl WatchStream {
     }
 
     async fn send(&self, revision: Revision, watch_id: i64, response: WatchResponse) -> Result<(), Status> {
-        self.send_reserved(revision, watch_id, response, None).await
-    }
-
-    async fn send_reserved(
-        &self,
-        revision: Revision,
-        watch_id: i64,
-        response: WatchResponse,
-        reservation: Option<Reservation>,
-    ) -> Result<(), Status> {
+        let charge = self.service.caller.connection().charge(response.encoded_len());
         let permit = reserve(&self.tx, "watch").await.map_err(|error| error.into_status())?;
         let header = self.service.header(revision);
         permit.send((
@@ -373,7 +326,7 @@ impl WatchStream {
                 watch_id,
                 ..response
             },
-            reservation,
+            charge,
         ));
         Ok(())
     }

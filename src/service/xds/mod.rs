@@ -17,16 +17,18 @@ use std::{collections::BTreeSet, future, iter, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{sync::mpsc::Sender, time::Instant};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use self::session::{Changed, Session};
 use super::{
-    call::{ResponseStream, RpcResult, reserve, spawn_stream},
+    call::{RpcResult, reserve, spawn_stream},
+    caller::{Caller, Denied},
     status::{map_stream_error, read_error},
+    stream_body::{Streamed, respond},
 };
 use crate::{
     blocking::SerialQueue,
-    model::InstanceKey,
+    model::{InstanceKey, Role},
     node::{Node, NodeError},
     watch::{ChangeKind, Delivery, Watch},
     wire::{
@@ -46,29 +48,33 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 /// The queue in which all streams build their resources.
 static BUILDS: SerialQueue = SerialQueue::new();
 
-pub(super) struct XdsService {
-    pub(super) node: Node,
-}
+pub(super) struct XdsService;
 
 #[tonic::async_trait]
 impl AggregatedDiscoveryService for XdsService {
-    type StreamAggregatedResourcesStream = ResponseStream<DiscoveryResponse>;
+    type StreamAggregatedResourcesStream = Streamed<DiscoveryResponse>;
 
     async fn stream_aggregated_resources(
         &self,
         requests: Request<Streaming<DiscoveryRequest>>,
     ) -> RpcResult<Self::StreamAggregatedResourcesStream> {
-        let node = self.node.clone();
-        Ok(Response::new(spawn_stream(1, |tx| async move {
-            let stop = node.stopping();
-            let result = stop.run_until_cancelled(serve(&node, requests.into_inner(), &tx)).await;
-            result.unwrap_or_else(|| Err(read_error(NodeError::ShuttingDown)))
-        })))
+        let caller = Caller::of(&requests);
+        let node = caller.authorize_any(Role::Read)?.clone();
+        Ok(respond(
+            caller.clone(),
+            spawn_stream(1, |tx| async move {
+                let stop = node.stopping();
+                let result = stop
+                    .run_until_cancelled(serve(&node, &caller, requests.into_inner(), &tx))
+                    .await;
+                result.unwrap_or_else(|| Err(read_error(NodeError::ShuttingDown)))
+            }),
+        ))
     }
 
-    type DeltaAggregatedResourcesStream = ResponseStream<()>;
+    type DeltaAggregatedResourcesStream = Streamed<()>;
 
-    async fn delta_aggregated_resources(&self, _: Request<Streaming<()>>) -> RpcResult<ResponseStream<()>> {
+    async fn delta_aggregated_resources(&self, _: Request<Streaming<()>>) -> RpcResult<Streamed<()>> {
         Err(Status::unimplemented(
             "incremental xDS is not supported: use api_type GRPC instead of DELTA_GRPC",
         ))
@@ -77,6 +83,7 @@ impl AggregatedDiscoveryService for XdsService {
 
 async fn serve(
     node: &Node,
+    caller: &Caller,
     mut requests: Streaming<DiscoveryRequest>,
     tx: &Sender<DiscoveryResponse>,
 ) -> Result<(), Status> {
@@ -97,6 +104,7 @@ async fn serve(
                 if !handle_request(&mut session, request)? {
                     continue;
                 }
+                authorize(caller, &session)?;
                 // Open the new watch before draining the old one, so that no change is missed.
                 let opened = session.selector().map(|selector| node.watch_from_now(selector));
                 let mut old = std::mem::replace(&mut watch, opened.transpose().map_err(read_error)?);
@@ -114,6 +122,17 @@ async fn serve(
         }
         tokio::time::sleep(UPDATE_PAUSE).await;
     }
+}
+
+/// Checks that the caller may read all that the session has subscribed to.
+fn authorize(caller: &Caller, session: &Session) -> Result<(), Denied> {
+    if session.wants_all_services() {
+        caller.authorize_namespace(Role::Read, None)?;
+    }
+    for (namespace, service) in session.named_services() {
+        caller.authorize_service(Role::Read, namespace, service)?;
+    }
+    Ok(())
 }
 
 /// Passes a request to the session, and logs its problems. Returns true if it changed a subscription.

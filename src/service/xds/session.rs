@@ -96,19 +96,22 @@ impl Session {
 
     /// Returns a selector that covers all subscriptions, or `None` if they name no service.
     pub(super) fn selector(&self) -> Option<Selector> {
-        if self
-            .subscriptions
-            .get(&ResourceType::Cluster)
-            .is_some_and(|clusters| clusters.is_wildcard)
-        {
+        if self.wants_all_services() {
             return Some(Selector::new(None, Scope::All));
         }
-        let targets = self
-            .subscriptions
-            .values()
-            .flat_map(|subscription| subscription.names.values().flatten());
-        let services: BTreeSet<_> = targets.map(|target| target.service.1.clone()).collect();
+        let services: BTreeSet<_> = self.named_services().map(|(_, service)| service.clone()).collect();
         (!services.is_empty()).then(|| Selector::new(None, Scope::Services(services)))
+    }
+
+    pub(super) fn wants_all_services(&self) -> bool {
+        let clusters = self.subscriptions.get(&ResourceType::Cluster);
+        clusters.is_some_and(|clusters| clusters.is_wildcard)
+    }
+
+    pub(super) fn named_services(&self) -> impl Iterator<Item = &ServiceKey> {
+        let subscriptions = self.subscriptions.values();
+        let targets = subscriptions.flat_map(|subscription| subscription.names.values().flatten());
+        targets.map(|target| &target.service)
     }
 
     pub(super) fn client_id(&self) -> &str {

@@ -39,6 +39,8 @@ pub fn command_digest(command: &Command) -> u64 {
         Command::Deregister(_)
         | Command::GrantLease { .. }
         | Command::RevokeLease { .. }
+        | Command::GrantOwnedLease { .. }
+        | Command::ChangeAccess(_)
         | Command::SetFormat(_)
         | Command::BatchDeregister(_)
         | Command::Txn(_)

@@ -358,7 +358,12 @@ impl Replayer<'_> {
                     self.end_lease(progress, lease.unsigned_abs(), revision);
                 }
             }
-            Ok(Outcome::FormatSet { .. } | Outcome::SettingsChanged(_) | Outcome::Txn { .. }) => {}
+            Ok(
+                Outcome::AccessChanged { .. }
+                | Outcome::FormatSet { .. }
+                | Outcome::SettingsChanged(_)
+                | Outcome::Txn { .. },
+            ) => {}
         }
         let expected = progress.revision + i64::from(creates_revision);
         if revision != expected {

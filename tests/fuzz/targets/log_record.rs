@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use prost::Message as _;
 use roster::{
-    model::{LeaseId, LeaseMode, LeaseTime},
+    model::{Grant, LeaseId, LeaseMode, LeaseTime, Role},
     registry::{Command, Entry, Format},
     wire::{
+        access::grant_to_proto,
         command::{Write, WriteRequest},
         decode_strict,
         internal::{self, log_record::Payload},
@@ -108,6 +109,12 @@ pub(crate) fn entry() -> internal::Entry {
             }],
         }),
         WriteRequest::Txn(txn(lease)),
+        WriteRequest::CreateToken(v1::CreateTokenRequest {
+            name: "ops".into(),
+            grants: Grant::for_everything(Role::Write).iter().map(grant_to_proto).collect(),
+            secret_hash: vec![7; 32],
+            ..Default::default()
+        }),
         WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
             lease_id,
             ..Default::default()

@@ -293,6 +293,7 @@ impl NaiveModel {
                     removed: removed.unwrap_or(0),
                 })
             }
+            Command::ChangeAccess(_) | Command::GrantOwnedLease { .. } => unreachable!("the model has no tokens"),
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),

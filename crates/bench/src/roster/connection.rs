@@ -9,9 +9,13 @@ use roster_api::{
     time::duration_to_proto,
     v1::{self, read_options::Consistency, register_request::Hold, renew_result::Outcome},
 };
+use roster_client::Token;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
+use tonic::{
+    service::{Interceptor, interceptor::InterceptedService},
+    transport::Channel,
+};
 
 use super::stubs::{leases_client::LeasesClient, registry_client::RegistryClient};
 use crate::{
@@ -20,17 +24,32 @@ use crate::{
     measure::{CallError, WriteTag},
 };
 
+pub(super) type Transport = InterceptedService<Channel, AddToken>;
+
+#[derive(Clone)]
+pub(super) struct AddToken(Option<Token>);
+
+impl Interceptor for AddToken {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+        if let Some(token) = &self.0 {
+            token.add_to(request.metadata_mut());
+        }
+        Ok(request)
+    }
+}
+
 /// A connection to a Roster node.
 #[derive(Clone)]
 pub struct RosterConnection {
-    registry: RegistryClient<Channel>,
-    leases: LeasesClient<Channel>,
+    registry: RegistryClient<Transport>,
+    leases: LeasesClient<Transport>,
     namespace: String,
     timeout: Duration,
 }
 
 impl RosterConnection {
-    pub(super) fn new(channel: Channel, namespace: String, timeout: Duration) -> Self {
+    pub(super) fn new(channel: Channel, token: Option<Token>, namespace: String, timeout: Duration) -> Self {
+        let channel = InterceptedService::new(channel, AddToken(token));
         Self {
             registry: RegistryClient::new(channel.clone()),
             leases: LeasesClient::new(channel),

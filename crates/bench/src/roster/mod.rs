@@ -68,7 +68,8 @@ impl Backend for Roster {
     }
 
     async fn connection(&self, channel: Channel, timeout: Duration) -> Result<Self::Connection, Failure> {
-        Ok(Self::Connection::new(channel, self.namespace.clone(), timeout))
+        let token = self.client.options().token.clone();
+        Ok(Self::Connection::new(channel, token, self.namespace.clone(), timeout))
     }
 
     async fn grant(&self, ttl: Duration) -> Result<i64, Failure> {

@@ -1,5 +1,6 @@
 //! Opens Roster's watch streams and decodes their messages.
 
+use super::connection::Transport;
 use futures_util::StreamExt as _;
 use prost::{
     Message as _,
@@ -14,7 +15,6 @@ use roster_api::{
 use roster_client::code_name;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 
 use super::stubs::registry_client::RegistryClient;
 use crate::{
@@ -30,7 +30,7 @@ const VERSION_FIELD: u32 = 7;
 
 /// Opens `count` watches on an empty service, and waits until each has started.
 pub(super) async fn open(
-    client: &mut RegistryClient<Channel>,
+    client: &mut RegistryClient<Transport>,
     selector: v1::Selector,
     count: usize,
 ) -> Result<ResponseStream<WatchMessage<Vec<Bytes>>>, CallError> {
@@ -80,7 +80,7 @@ pub(super) async fn open(
 
 /// Opens a watch from the current revision, and waits for its first message.
 pub(super) async fn open_expiry_watch(
-    client: &mut RegistryClient<Channel>,
+    client: &mut RegistryClient<Transport>,
     selector: v1::Selector,
 ) -> Result<ResponseStream<ExpiryMessage>, Failure> {
     let request = v1::WatchRequest {

@@ -680,6 +680,7 @@ fn answer_for_write(applied: &ApplyResult) -> Answer {
             ttl_ms: lease.ttl.as_ms(),
         },
         Outcome::Updated { instance: None, .. }
+        | Outcome::AccessChanged { .. }
         | Outcome::FormatSet { .. }
         | Outcome::SettingsChanged(_)
         | Outcome::Txn { .. } => {

@@ -1,6 +1,5 @@
-//! Limits the memory of large messages that wait for their conversion, or for their client to read them.
+//! Limits the memory of large messages that wait for their conversion.
 
-use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 
@@ -14,12 +13,12 @@ const EXEMPT_MAX_BYTES: usize = 320 << 10;
 static BUDGET: Semaphore = Semaphore::const_new(BUDGET_BYTES);
 
 /// A part of the budget, which is returned when this is dropped.
-pub(crate) struct Reservation {
+pub(super) struct Reservation {
     _permit: SemaphorePermit<'static>,
 }
 
 /// Reserves memory for `bytes` of a message. Fails with `OVERLOADED` if the budget is used up.
-pub(crate) fn reserve(bytes: usize) -> Result<Reservation, Status> {
+pub(super) fn reserve(bytes: usize) -> Result<Reservation, Status> {
     let counted = if bytes > EXEMPT_MAX_BYTES { bytes } else { 0 };
     let permit = BUDGET
         .try_acquire_many(u32::try_from(counted).unwrap_or(u32::MAX))
@@ -30,39 +29,16 @@ pub(crate) fn reserve(bytes: usize) -> Result<Reservation, Status> {
     Ok(Reservation { _permit: permit })
 }
 
-/// Returns `body` as bytes that count towards the budget until they have been sent.
-pub(crate) fn charge(body: Vec<u8>) -> Result<Bytes, Status> {
-    let reservation = reserve(body.len())?;
-    Ok(attach(body.into(), reservation))
-}
-
-/// Returns `body` as bytes that keep `reservations` until they are dropped.
-pub(crate) fn attach(body: Bytes, reservations: impl Send + 'static) -> Bytes {
-    struct Charged<R> {
-        body: Bytes,
-        _reservations: R,
-    }
-    impl<R> AsRef<[u8]> for Charged<R> {
-        fn as_ref(&self) -> &[u8] {
-            &self.body
-        }
-    }
-    Bytes::from_owner(Charged {
-        body,
-        _reservations: reservations,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_large_responses_fail_when_the_budget_is_used_up() {
-        let unsent = charge(vec![0; BUDGET_BYTES]).unwrap();
-        assert!(charge(vec![0; EXEMPT_MAX_BYTES]).is_ok());
-        assert!(charge(vec![0; EXEMPT_MAX_BYTES + 1]).is_err());
-        drop(unsent);
-        assert!(charge(vec![0; EXEMPT_MAX_BYTES + 1]).is_ok());
+        let pending = reserve(BUDGET_BYTES).unwrap();
+        assert!(reserve(EXEMPT_MAX_BYTES).is_ok());
+        assert!(reserve(EXEMPT_MAX_BYTES + 1).is_err());
+        drop(pending);
+        assert!(reserve(EXEMPT_MAX_BYTES + 1).is_ok());
     }
 }

@@ -1,0 +1,117 @@
+//! The token that a client sends with each call.
+
+use std::{
+    fmt, fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+
+/// The time after which a token's file is read again, so that a replacement is in use before the old one is revoked.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after a replacement during which a rejection may still concern the old token.
+const REPLACEMENT_PERIOD: Duration = Duration::from_secs(1);
+
+/// A token, or a file that holds one. Clones share their state. `Debug` doesn't show the secret.
+#[derive(Clone)]
+pub struct Token(Arc<Mutex<State>>);
+
+struct State {
+    authorization: AsciiMetadataValue,
+    file: Option<PathBuf>,
+    read_at: Instant,
+    replaced_at: Option<Instant>,
+}
+
+impl Token {
+    /// Creates a token from its secret.
+    pub fn new(secret: &str) -> io::Result<Self> {
+        Ok(Self::with_source(authorization(secret)?, None))
+    }
+
+    /// Reads a token from a file. The client follows changes of the file. If the cluster rejects the token, watches and
+    /// registrations keep trying until the file has a valid one.
+    pub fn from_file(path: &Path) -> io::Result<Self> {
+        Ok(Self::with_source(read(path)?, Some(path.into())))
+    }
+
+    fn with_source(authorization: AsciiMetadataValue, file: Option<PathBuf>) -> Self {
+        Self(Arc::new(Mutex::new(State {
+            authorization,
+            file,
+            read_at: Instant::now(),
+            replaced_at: None,
+        })))
+    }
+
+    /// Adds the token to the metadata of a call.
+    pub fn add_to(&self, metadata: &mut MetadataMap) {
+        let mut state = self.state();
+        if state.file.is_some() && state.read_at.elapsed() >= RELOAD_INTERVAL {
+            state.reload();
+        }
+        metadata.insert("authorization", state.authorization.clone());
+    }
+
+    /// Reads the file again, because a node has rejected the token.
+    pub(crate) fn on_rejection(&self) -> Replacement {
+        let mut state = self.state();
+        state.reload();
+        match state.replaced_at {
+            Some(time) if time.elapsed() < REPLACEMENT_PERIOD => Replacement::Available,
+            _ if state.file.is_some() => Replacement::Possible,
+            _ => Replacement::Impossible,
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Indicates whether there is another token than the one that was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Replacement {
+    Impossible,
+    Possible,
+    Available,
+}
+
+impl State {
+    fn reload(&mut self) {
+        let Some(path) = &self.file else { return };
+        self.read_at = Instant::now();
+        match read(path) {
+            Ok(authorization) if authorization == self.authorization => {}
+            Ok(authorization) => (self.authorization, self.replaced_at) = (authorization, Some(self.read_at)),
+            // The file may be in the middle of being replaced.
+            Err(error) => tracing::debug!(%error, "cannot read the token file; keeping the previous token"),
+        }
+    }
+}
+
+fn read(path: &Path) -> io::Result<AsciiMetadataValue> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
+    }
+    authorization(&fs::read_to_string(path)?)
+}
+
+fn authorization(secret: &str) -> io::Result<AsciiMetadataValue> {
+    let secret = secret.trim();
+    if !(1..=1_024).contains(&secret.len()) || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let message = "expected one word, as printed by `roster auth token create`";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    let mut value: AsciiMetadataValue = format!("Bearer {secret}").parse().map_err(io::Error::other)?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Token(..)")
+    }
+}

@@ -1,0 +1,225 @@
+//! `roster auth`: manages tokens, and what callers without one may do.
+
+use std::time::SystemTime;
+
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use roster_api::v1::{self, grant::Target};
+use serde_json::json;
+
+use super::{
+    failure::Failure,
+    session::Session,
+    table::{Table, age_or_dash, duration_or_dash},
+};
+use crate::{
+    model::{Grant, Pattern, Role, ServicePattern, TokenName},
+    wire::access::new_token,
+};
+
+#[derive(Subcommand, Debug)]
+pub(super) enum AuthCommand {
+    /// Creates, lists and revokes tokens
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Sets what callers without a token may do
+    ///
+    /// Before you lower this, create an admin token, and check with `roster auth status` that no caller depends on it.
+    /// A service that loses its access can't renew its lease. The admin socket never needs a token.
+    #[command(after_help = "\
+Examples:
+  roster auth anonymous read    # only registering needs a token
+  roster auth anonymous none")]
+    Anonymous {
+        /// Role for all services and keys
+        role: AnonymousRole,
+    },
+    /// Shows the callers without a token, and the last use of each token
+    ///
+    /// Each node counts the calls since its start.
+    Status,
+    /// Shows the name and the grants of the token in use
+    Whoami,
+}
+
+#[derive(Subcommand, Debug)]
+pub(super) enum TokenCommand {
+    Create(CreateArgs),
+    /// Lists the tokens and their grants
+    List,
+    /// Revokes a token, and ends its watches and renewals
+    Revoke {
+        /// Name of the token
+        name: TokenName,
+    },
+}
+
+/// Creates a token and prints it
+///
+/// The cluster only stores a hash, so the token can't be shown again. A pattern may end in *. The permission to write
+/// includes reading.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("grants").required(true).multiple(true), after_help = "\
+Examples:
+  roster auth token create ops --admin --data-dir /var/lib/roster    # the first one, on a node
+  roster auth token create payments --write 'prod/payments-*' --read 'prod/*' > payments.token
+  roster auth token create backup --write-keys 'locks/backup/*'")]
+pub(super) struct CreateArgs {
+    /// Name of the token, for the audit log
+    name: TokenName,
+    /// Allow everything, including members, settings, backups and tokens
+    #[arg(long, group = "grants")]
+    admin: bool,
+    /// Services to list and watch: NAMESPACE/SERVICE, SERVICE in the namespace default, or * for all
+    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = ServicePattern::parse)]
+    read: Vec<ServicePattern>,
+    /// Services to register, change and remove
+    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = ServicePattern::parse)]
+    write: Vec<ServicePattern>,
+    /// Stored keys to read and watch
+    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = Pattern::parse)]
+    read_keys: Vec<Pattern>,
+    /// Stored keys to write; the lock NAME needs NAME/*
+    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = Pattern::parse)]
+    write_keys: Vec<Pattern>,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+pub(super) enum AnonymousRole {
+    Admin,
+    Write,
+    Read,
+    None,
+}
+
+impl AuthCommand {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        session
+            .reject_namespace_flag("tokens have no namespace: remove --namespace, and use a pattern such as prod/*")?;
+        match self {
+            Self::Token(TokenCommand::Create(args)) => args.run(session).await,
+            Self::Token(TokenCommand::List) => list(session).await,
+            Self::Token(TokenCommand::Revoke { name }) => {
+                let response = session.client.revoke_token(name.as_str()).await?;
+                if !response.existed {
+                    let message = format!("token {name} not found; `roster auth token list` shows the tokens");
+                    return Err(Failure::Other(message));
+                }
+                session.output.print_response(&response, || [format!("revoked {name}")])
+            }
+            Self::Anonymous { role } => {
+                let role = match role {
+                    AnonymousRole::Admin => v1::grant::Role::Admin,
+                    AnonymousRole::Write => v1::grant::Role::Write,
+                    AnonymousRole::Read => v1::grant::Role::Read,
+                    AnonymousRole::None => v1::grant::Role::None,
+                };
+                let response = session.client.set_anonymous_access(role).await?;
+                session.output.print_response(&response, || [describe_anonymous(role)])
+            }
+            Self::Status => {
+                let response = session.client.auth_status().await?;
+                session.output.print_response(&response, || status_lines(&response))
+            }
+            Self::Whoami => {
+                let response = session.client.caller().await?;
+                let name = Some(response.token.as_str()).filter(|name| !name.is_empty());
+                let line = format!("{}: {}", name.unwrap_or("no token"), describe_grants(&response.grants));
+                session.output.print_response(&response, || [line])
+            }
+        }
+    }
+}
+
+impl CreateArgs {
+    async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let mut grants = Vec::from_iter(self.admin.then_some(Grant::Admin));
+        for (role, services, keys) in [
+            (Role::Write, self.write, self.write_keys),
+            (Role::Read, self.read, self.read_keys),
+        ] {
+            grants.extend(services.into_iter().map(|pattern| Grant::Services(role, pattern)));
+            grants.extend(keys.into_iter().map(|pattern| Grant::Keys(role, pattern)));
+        }
+        // The secret is generated here, so that it never leaves this host, and so that the call can be retried.
+        let (secret, request) = new_token(self.name.clone(), grants, rand::random());
+        let summary = describe_grants(&request.grants);
+        session.client.create_token(request).await?;
+        if session.output.is_json() {
+            let object = json!({ "name": self.name.as_str(), "secret": secret });
+            return session.output.print_line(&object.to_string());
+        }
+        let note = format!(
+            "created {} ({summary}); store the token now, as it can't be shown again",
+            self.name
+        );
+        session.output.print_note(&note);
+        session.output.print_line(&secret)
+    }
+}
+
+async fn list(session: &mut Session) -> Result<(), Failure> {
+    let mut response = session.client.list_tokens(v1::ListTokensRequest::default()).await?;
+    while let Some(last) = response.tokens.last().filter(|_| response.more) {
+        let after = last.name.clone();
+        let page = session.client.list_tokens(v1::ListTokensRequest { after }).await?;
+        response.more = page.more && !page.tokens.is_empty();
+        response.tokens.extend(page.tokens);
+    }
+    let now = SystemTime::now();
+    session.output.print_response(&response, || {
+        Table::new(&response.tokens)
+            .column("NAME", |token| &token.name)
+            .column("AGE", |token| age_or_dash(token.created_at, now))
+            .column("GRANTS", |token| describe_grants(&token.grants))
+            .lines()
+    })
+}
+
+fn status_lines(status: &v1::GetAuthStatusResponse) -> Vec<String> {
+    let mut lines = vec![describe_anonymous(status.anonymous())];
+    if status.anonymous_callers.is_empty() {
+        lines.push("no caller without a token has been seen".into());
+    }
+    if !status.unreachable_members.is_empty() {
+        let names = status.unreachable_members.join(", ");
+        lines.push(format!("the calls to {names} are missing: no response"));
+    }
+    for (heading, users) in [
+        ("WITHOUT A TOKEN", &status.anonymous_callers),
+        ("TOKEN", &status.tokens),
+    ] {
+        if users.is_empty() {
+            continue;
+        }
+        let table = Table::new(users)
+            .column(heading, |user| &user.caller)
+            .column("LAST CALL", |user| duration_or_dash(user.since_last_call))
+            .column("CALLS/MIN", |user| user.calls_per_minute)
+            .column("OPEN STREAMS", |user| user.open_streams);
+        lines.push(String::new());
+        lines.extend(table.lines());
+    }
+    lines
+}
+
+fn describe_anonymous(role: v1::grant::Role) -> String {
+    let permission = match role {
+        v1::grant::Role::Admin => "do everything",
+        v1::grant::Role::Write => "read and write all services and keys",
+        v1::grant::Role::Read => "read all services and keys",
+        v1::grant::Role::None | v1::grant::Role::Unspecified => "do nothing",
+    };
+    format!("callers without a token may {permission}")
+}
+
+fn describe_grants(grants: &[v1::Grant]) -> String {
+    let describe = |grant: &v1::Grant| {
+        let role = grant.role().as_str_name().to_ascii_lowercase();
+        match &grant.target {
+            Some(Target::Services(pattern)) => format!("{role} {pattern}"),
+            Some(Target::Keys(pattern)) => format!("{role} keys {pattern}"),
+            None => role,
+        }
+    };
+    grants.iter().map(describe).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,202 @@
+//! Finds the token of a call in the replicated state, and notices when it is revoked.
+//!
+//! A node's state may be outdated. So that this neither locks out a new token nor admits a revoked one, the node catches
+//! up before it rejects a token, and before it passes on a write if it is far behind. Reads are checked again when they
+//! complete, and streams whenever the rules change.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{HeaderMap, header::AUTHORIZATION, request::Parts};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{Caller, Denied, Identity, Inner};
+use crate::{
+    model::{Role, SecretHash, Token},
+    node::{CALL_TIMEOUT, Node, NodeError, usage::User},
+    registry::AccessRules,
+    service::{
+        call_kind::CallKind,
+        connection::{Connection, Origin},
+    },
+    wire::{Reason, request::ReadOptions},
+};
+
+/// The metadata key in which etcd's clients send their token.
+const ETCD_TOKEN_KEY: &str = "token";
+/// The maximum age of the access rules that may authorize a write.
+const RULES_MAX_AGE: Duration = Duration::from_secs(5);
+
+/// The secret that a call has presented.
+#[derive(Clone, Copy)]
+struct Credential {
+    hash: SecretHash,
+    is_from_etcd_client: bool,
+}
+
+impl Credential {
+    /// Reads the secret from the metadata. Other schemes than Bearer belong to proxies, and other passwords of etcd's
+    /// clients to the etcd that they used before, so both count as no secret.
+    fn find(headers: &HeaderMap, rules: &AccessRules) -> Option<Self> {
+        if let Some(secret) = headers.get(AUTHORIZATION).and_then(crate::service::bearer_token) {
+            return Some(Self {
+                hash: SecretHash::of(secret),
+                is_from_etcd_client: false,
+            });
+        }
+        let secret = headers.get(ETCD_TOKEN_KEY)?.as_bytes();
+        let hash = SecretHash::of(secret);
+        let is_token = secret.starts_with(Token::SECRET_PREFIX.as_bytes()) || rules.token(&hash).is_some();
+        is_token.then_some(Self {
+            hash,
+            is_from_etcd_client: true,
+        })
+    }
+}
+
+impl Caller {
+    /// Identifies the caller of a request. Fails if the node's access rules are too old for that, and can't be updated.
+    pub(in crate::service) async fn identify(
+        node: &Node,
+        connection: &Arc<Connection>,
+        kind: CallKind,
+        head: &Parts,
+    ) -> Result<Self, NodeError> {
+        let identify = || {
+            let view = node.hub().view();
+            let rules = view.state.access();
+            let credential = Credential::find(&head.headers, rules);
+            let identity = match (connection.origin, credential) {
+                (Origin::AdminSocket | Origin::Node, _) => return (Identity::Trusted, false, false),
+                (Origin::Client(_), None) => Identity::Anonymous(rules.anonymous()),
+                (Origin::Client(_), Some(Credential { hash, .. })) => {
+                    let token = rules.token(&hash).cloned();
+                    token.map_or(Identity::UnknownToken, Identity::Token)
+                }
+            };
+            // A node that has just joined or restarted may not know yet that tokens are required.
+            let may_have_rules = !rules.is_unused() || node.peers().uses_tls();
+            let is_too_old = || node.age().is_none_or(|age| age > RULES_MAX_AGE);
+            let must_catch_up =
+                matches!(identity, Identity::UnknownToken) || (kind.is_write() && may_have_rules && is_too_old());
+            (
+                identity,
+                credential.is_some_and(|it| it.is_from_etcd_client),
+                must_catch_up,
+            )
+        };
+        let (mut identity, mut is_etcd_client, must_catch_up) = identify();
+        if must_catch_up {
+            Box::pin(node.read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT)).await?;
+            (identity, is_etcd_client, _) = identify();
+        }
+        let caller = Self(Arc::new(Inner {
+            node: node.clone(),
+            connection: Arc::clone(connection),
+            identity,
+            method: head.uri.clone(),
+            is_etcd_client,
+            record: Mutex::default(),
+        }));
+        if let Some(user) = caller.user() {
+            node.usage().record_call(user);
+        }
+        Ok(caller)
+    }
+
+    /// Rejects a caller that may do nothing at all.
+    pub(in crate::service) fn authenticate(&self) -> Result<(), Denied> {
+        let message = match self.0.identity {
+            Identity::Anonymous(None) => "this cluster requires a token",
+            Identity::UnknownToken => "the token is unknown, or has been revoked",
+            Identity::Trusted | Identity::Anonymous(_) | Identity::Token(_) => {
+                return self.authorize_any(Role::Read).map(drop);
+            }
+        };
+        Err(self.deny(Reason::TokenInvalid, message.into()))
+    }
+
+    /// Checks the password of an etcd client, which then sends it as its token.
+    pub(in crate::service) async fn log_in(&self, password: &str) -> Result<Result<&Node, Status>, NodeError> {
+        let (node, hash) = (&self.0.node, SecretHash::of(password.as_bytes()));
+        let is_accepted = |rules: &AccessRules| {
+            rules.token(&hash).is_some() || (rules.anonymous().is_some() && !password.starts_with(Token::SECRET_PREFIX))
+        };
+        if !is_accepted(node.state().access()) {
+            let (state, _) = node.read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT).await?;
+            if !is_accepted(state.access()) {
+                self.deny(Reason::TokenInvalid, "the password is not a token".into());
+                let message = "etcdserver: authentication failed, invalid user ID or password";
+                return Ok(Err(Status::invalid_argument(message)));
+            }
+        }
+        Ok(Ok(node))
+    }
+
+    fn is_valid_under(&self, rules: &AccessRules) -> bool {
+        match &self.0.identity {
+            Identity::Trusted => true,
+            Identity::Anonymous(_) => rules.anonymous() >= self.0.record.lock().highest_role,
+            Identity::Token(token) => rules
+                .token(&token.secret_hash)
+                .is_some_and(|it| it.grants == token.grants),
+            Identity::UnknownToken => false,
+        }
+    }
+
+    /// Fails if the caller has lost its permissions since the call arrived.
+    pub(in crate::service) fn check_not_revoked(&self) -> Result<(), Denied> {
+        if self.is_valid_under(self.0.node.hub().view().state.access()) {
+            return Ok(());
+        }
+        Err(self.deny_as_revoked())
+    }
+
+    /// Waits until the caller of a stream loses its permissions. The stream counts as open until this is dropped.
+    pub(in crate::service) async fn revoked(self) -> Denied {
+        let _open = OpenStream::new(&self);
+        let hub = self.0.node.hub();
+        hub.wait_for_access(|rules| !self.is_valid_under(rules)).await;
+        self.deny_as_revoked()
+    }
+
+    fn deny_as_revoked(&self) -> Denied {
+        let message = match self.token() {
+            Some(token) => format!("token {} has been revoked", token.name),
+            None => "this cluster now requires a token for this call".into(),
+        };
+        self.deny(Reason::TokenInvalid, message)
+    }
+
+    fn user(&self) -> Option<User> {
+        match (&self.0.identity, self.0.connection.origin) {
+            (Identity::Token(token), _) => Some(User::Token(token.name.clone())),
+            (Identity::Anonymous(_), Origin::Client(address)) => Some(User::Anonymous(address)),
+            _ => None,
+        }
+    }
+}
+
+/// Counts a stream in the node's usage until it is dropped.
+struct OpenStream<'a>(&'a Caller);
+
+impl<'a> OpenStream<'a> {
+    fn new(caller: &'a Caller) -> Self {
+        let stream = Self(caller);
+        stream.record(1);
+        stream
+    }
+
+    fn record(&self, change: i32) {
+        if let Some(user) = self.0.user() {
+            self.0.0.node.usage().record_stream(&user, change);
+        }
+    }
+}
+
+impl Drop for OpenStream<'_> {
+    fn drop(&mut self) {
+        self.record(-1);
+    }
+}

@@ -1,0 +1,318 @@
+//! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole, and never filtered.
+//!
+//! A lease may be used by the token that has granted it, and by any caller whose grants cover all that it holds.
+
+use std::{collections::BTreeSet, fmt::Display};
+
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{Caller, Denied};
+use crate::{
+    model::{
+        Grant, InstanceKey, KeyRange, LeaseId, LeaseMode, Namespace, Pattern, Revision, Role, Scope, Selector,
+        ServiceName, ServicePattern,
+    },
+    node::{Node, NodeError},
+    registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, Txn},
+    wire::{
+        Reason,
+        command::{Write, WriteRequest},
+        internal::GrantOwnedLease,
+        request::ReadOptions,
+        text::truncate,
+        v1,
+    },
+};
+
+/// The reason why a call on leases didn't succeed.
+pub(in crate::service) enum Refusal {
+    Denied(Denied),
+    Failed(NodeError),
+}
+
+impl Refusal {
+    pub(in crate::service) fn into_status(self, convert: impl FnOnce(NodeError) -> Status) -> Status {
+        match self {
+            Self::Denied(denied) => denied.into(),
+            Self::Failed(error) => convert(error),
+        }
+    }
+}
+
+impl From<Denied> for Refusal {
+    fn from(denied: Denied) -> Self {
+        Self::Denied(denied)
+    }
+}
+
+impl From<NodeError> for Refusal {
+    fn from(error: NodeError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+// Tests of the grants.
+impl Caller {
+    fn has_grant(&self, role: Role, covers: impl Fn(&Grant) -> bool) -> bool {
+        let mut grants = self.grants().iter().filter(|grant| grant.role() >= role);
+        grants.any(|grant| *grant == Grant::Admin || covers(grant))
+    }
+
+    fn has_services(&self, role: Role, covers: impl Fn(&ServicePattern) -> bool) -> bool {
+        self.has_grant(
+            role,
+            |grant| matches!(grant, Grant::Services(_, pattern) if covers(pattern)),
+        )
+    }
+
+    fn has_keys(&self, role: Role, covers: impl Fn(&Pattern) -> bool) -> bool {
+        self.has_grant(
+            role,
+            |grant| matches!(grant, Grant::Keys(_, pattern) if covers(pattern)),
+        )
+    }
+
+    fn has_service(&self, role: Role, namespace: Option<&Namespace>, service: &ServiceName) -> bool {
+        self.has_services(role, |pattern| pattern.covers_service(namespace, service))
+    }
+
+    fn has_everything(&self, role: Role) -> bool {
+        self.has_services(role, |it| *it == ServicePattern::All) && self.has_keys(role, |it| *it == Pattern::ALL)
+    }
+
+    fn has_lease(&self, role: Role, state: &State, id: LeaseId) -> bool {
+        let owner = state.lease_owner(id);
+        if self.token().is_some_and(|token| owner == Some(token.as_lease_owner())) {
+            return true;
+        }
+        let instances = state.lease_instances(id, None);
+        let instances = instances.map(|key| self.has_service(role, Some(&key.namespace), &key.service));
+        let keys = state.keys().of_lease(id);
+        let keys = keys.map(|stored| self.has_keys(role, |pattern| pattern.matches(&stored.key)));
+        let mut results = instances.chain(keys).peekable();
+        results.peek().is_some() && results.all(|is_covered| is_covered)
+    }
+}
+
+impl Caller {
+    /// Returns the node if `is_allowed`, and otherwise an error that lists the caller's grants.
+    fn decide<S: Display>(&self, is_allowed: bool, role: Role, subject: impl FnOnce() -> S) -> Result<&Node, Denied> {
+        if is_allowed {
+            let mut record = self.0.record.lock();
+            record.highest_role = record.highest_role.max(Some(role));
+            return Ok(&self.0.node);
+        }
+        let who = self.token().map(|token| format!("token {}", token.name));
+        let who = who.unwrap_or_else(|| "a caller without a token".into());
+        let grants: Vec<_> = self.grants().iter().map(Grant::to_string).collect();
+        let allowed = if grants.is_empty() {
+            "none".into()
+        } else {
+            grants.join(", ")
+        };
+        let message = format!("{who} may not {role} {}; its grants are: {allowed}", subject());
+        Err(self.deny(Reason::NotAllowed, message))
+    }
+
+    /// Authorizes a call that needs a role for anything at all, or whose parts are checked later.
+    pub(in crate::service) fn authorize_any(&self, role: Role) -> Result<&Node, Denied> {
+        self.decide(self.has_grant(role, |_| true), role, || "anything")
+    }
+
+    /// Authorizes an administrative call. Its description and its result go to the audit log.
+    pub(in crate::service) fn authorize_admin(&self, action: impl Display) -> Result<&Node, Denied> {
+        let node = self.decide(self.has_grant(Role::Admin, |_| true), Role::Admin, || "the cluster")?;
+        self.0.record.lock().admin_action = Some(action.to_string());
+        Ok(node)
+    }
+
+    pub(in crate::service) fn authorize_service(
+        &self,
+        role: Role,
+        namespace: &Namespace,
+        service: &ServiceName,
+    ) -> Result<&Node, Denied> {
+        let is_allowed = self.has_service(role, Some(namespace), service);
+        self.decide(is_allowed, role, || format!("{namespace}/{service}"))
+    }
+
+    pub(in crate::service) fn authorize_instance(&self, role: Role, key: &InstanceKey) -> Result<&Node, Denied> {
+        self.authorize_service(role, &key.namespace, &key.service)
+    }
+
+    /// Authorizes a call on all services of a namespace, or of all namespaces.
+    pub(in crate::service) fn authorize_namespace(
+        &self,
+        role: Role,
+        namespace: Option<&Namespace>,
+    ) -> Result<&Node, Denied> {
+        self.authorize_prefix(role, namespace, "")
+    }
+
+    fn authorize_prefix(&self, role: Role, namespace: Option<&Namespace>, prefix: &str) -> Result<&Node, Denied> {
+        let is_allowed = self.has_services(role, |pattern| pattern.covers_prefix(namespace, prefix));
+        self.decide(is_allowed, role, || match namespace {
+            Some(namespace) => format!("{namespace}/{prefix}*"),
+            None => "services of all namespaces".into(),
+        })
+    }
+
+    pub(in crate::service) fn authorize_selector(&self, role: Role, selector: &Selector) -> Result<&Node, Denied> {
+        let namespace = selector.namespace.as_ref();
+        match &selector.scope {
+            Scope::All => self.authorize_prefix(role, namespace, ""),
+            Scope::Prefix(prefix) => self.authorize_prefix(role, namespace, prefix),
+            Scope::Services(names) => {
+                let forbidden = names.iter().find(|name| !self.has_service(role, namespace, name));
+                self.decide(forbidden.is_none(), role, || {
+                    let service = forbidden.map_or("", ServiceName::as_str);
+                    format!("{}/{service}", namespace.map_or("*", Namespace::as_str))
+                })
+            }
+        }
+    }
+
+    /// Authorizes a call on a range of etcd's keys: on its stored keys, and on the services that mounts show in it.
+    pub(in crate::service) fn authorize_range(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
+        let mounts = self.0.node.mounts();
+        if self.has_everything(role) {
+            return self.authorize_any(role);
+        }
+        if !range.is_inside_mount(mounts) {
+            self.authorize_stored_keys(role, range)?;
+        }
+        if range.overlaps_mount(mounts) {
+            self.authorize_selector(role, &range.selector(mounts))?;
+        }
+        self.authorize_any(role)
+    }
+
+    fn authorize_stored_keys(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
+        self.decide(self.has_keys(role, |pattern| pattern.covers_range(range)), role, || {
+            let [start, end] = [&range.start, &range.end].map(|key| truncate(&String::from_utf8_lossy(key)).to_owned());
+            if range.is_single_key() {
+                format!("the key {start:?}")
+            } else {
+                format!("the keys from {start:?} to {end:?}")
+            }
+        })
+    }
+
+    /// Authorizes a call on leases, and returns those that don't exist.
+    ///
+    /// The handler must answer for these itself. If it passed them on, they could meanwhile be granted to somebody else.
+    pub(in crate::service) async fn authorize_leases(
+        &self,
+        role: Role,
+        ids: impl IntoIterator<Item = &LeaseId>,
+        deadline: Instant,
+    ) -> Result<BTreeSet<LeaseId>, Refusal> {
+        let node = self.authorize_any(role)?;
+        if self.has_everything(role) {
+            return Ok(BTreeSet::new());
+        }
+        let (mut ids, state) = (ids.into_iter().copied().collect::<BTreeSet<_>>(), node.state());
+        ids.retain(|id| !self.has_lease(role, &state, *id));
+        if ids.is_empty() {
+            return Ok(ids);
+        }
+        // The lease may have been granted or filled through another node a moment ago.
+        let (state, _) = Box::pin(node.read(ReadOptions::default(), deadline)).await?;
+        ids.retain(|id| !self.has_lease(role, &state, *id));
+        if let Some(id) = ids.iter().find(|id| state.lease(**id).is_some()) {
+            self.decide(false, role, || format!("lease {id}"))?;
+        }
+        Ok(ids)
+    }
+
+    /// Returns the write that grants a lease to this caller.
+    pub(in crate::service) fn grant_request(&self, request: v1::GrantLeaseRequest) -> WriteRequest {
+        match self.token().filter(|_| !self.has_everything(Role::Write)) {
+            Some(token) => WriteRequest::GrantOwnedLease(GrantOwnedLease {
+                grant: Some(request),
+                owner: token.as_lease_owner().0,
+            }),
+            None => WriteRequest::GrantLease(request),
+        }
+    }
+
+    /// Authorizes each part of a write, and passes it to [`Node::write`].
+    pub(in crate::service) async fn write(
+        &self,
+        write: Write,
+        deadline: Instant,
+    ) -> Result<(Revision, Outcome), Refusal> {
+        let (node, command) = (&self.0.node, &write.request.command);
+        let leases = self.authorize_command(command)?;
+        let missing = self.authorize_leases(Role::Write, &leases, deadline).await?;
+        match (missing.first(), command) {
+            (None, _) | (_, Command::GrantLease { .. } | Command::GrantOwnedLease { .. }) => {
+                Ok(node.write(write, deadline).await?)
+            }
+            (Some(_), Command::RevokeLease { .. }) => {
+                let (existed, removed) = (false, 0);
+                Ok((node.revision(), Outcome::Revoked { existed, removed }))
+            }
+            (Some(id), _) => Err(Refusal::Failed(NodeError::Rejected {
+                rejection: Rejection::LeaseNotFound(*id),
+                revision: node.revision(),
+            })),
+        }
+    }
+
+    /// Authorizes a command apart from its leases, and returns these.
+    fn authorize_command(&self, command: &Command) -> Result<Vec<LeaseId>, Denied> {
+        let write = |key| self.authorize_instance(Role::Write, key).map(drop);
+        let shared = |mode: &LeaseMode| match *mode {
+            LeaseMode::Shared { lease_id } => Some(lease_id),
+            LeaseMode::Dedicated { .. } | LeaseMode::Permanent => None,
+        };
+        let admin = |action: String| self.authorize_admin(action).map(|_| None);
+        let lease = match command {
+            Command::Register(register) => write(&register.instance.key).map(|()| shared(&register.lease_mode)),
+            Command::BatchRegister(batch) => {
+                let result = batch.instances.iter().try_for_each(|spec| write(&spec.key));
+                result.map(|()| shared(&batch.lease_mode))
+            }
+            Command::Update(update) => write(&update.key).map(|()| None),
+            Command::Deregister(deregister) => write(&deregister.key).map(|()| None),
+            Command::BatchDeregister(batch) => batch.iter().try_for_each(|it| write(&it.key)).map(|()| None),
+            Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => Ok(*lease_id),
+            Command::RevokeLease { lease_id } => Ok(Some(*lease_id)),
+            Command::Txn(txn) => return self.authorize_txn(txn),
+            Command::SetFormat(format) => admin(format!("set format {}", format.number)),
+            Command::ChangeSettings(change) => admin(format!("{change:?}")),
+            Command::ChangeAccess(AccessChange::CreateToken(token)) => {
+                let grants: Vec<_> = token.grants.iter().map(Grant::to_string).collect();
+                admin(format!("create token {}: {}", token.name, grants.join(", ")))
+            }
+            Command::ChangeAccess(AccessChange::RevokeToken(name)) => admin(format!("revoke token {name}")),
+            Command::ChangeAccess(AccessChange::SetAnonymous(role)) => {
+                let role = role.map_or_else(|| "do nothing".into(), |role| role.to_string());
+                admin(format!("let callers without a token {role}"))
+            }
+        };
+        Ok(Vec::from_iter(lease?))
+    }
+
+    fn authorize_txn(&self, txn: &Txn) -> Result<Vec<LeaseId>, Denied> {
+        let mut leases = Vec::new();
+        if self.has_everything(Role::Write) {
+            return Ok(leases);
+        }
+        for compare in &txn.compares {
+            self.authorize_stored_keys(Role::Read, &compare.range)?;
+        }
+        for write in txn.success.iter().chain(&txn.failure) {
+            match write {
+                KeyWrite::Put(put) => {
+                    self.authorize_stored_keys(Role::Write, &KeyRange::new(&put.key, &[]))?;
+                    leases.extend(put.lease_id.flatten());
+                }
+                KeyWrite::Delete(range) => drop(self.authorize_stored_keys(Role::Write, range)?),
+            }
+        }
+        Ok(leases)
+    }
+}

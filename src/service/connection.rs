@@ -1,0 +1,184 @@
+//! The connections of clients, and the limit on the memory that their unread responses take.
+//!
+//! Each connection is charged for the responses that its client hasn't read yet, and for the requests that it hasn't
+//! finished sending. If the total stays too high, the connections with the most are closed. Rejecting new calls instead
+//! would let one client deny them to all others.
+
+use std::{
+    cmp::Reverse,
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use http::Request;
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+
+use super::read_timeout::has_request_stream;
+
+/// The limit on the unread responses of all connections. Bursts may briefly reach twice as much.
+pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
+/// Smaller frames aren't charged. Flow control and the limit on streams bound them.
+const CHARGED_FRAME_MIN_BYTES: usize = 4 << 10;
+
+static UNREAD_BYTES: AtomicUsize = AtomicUsize::new(0);
+static EVICTIONS: AtomicU64 = AtomicU64::new(0);
+static CONNECTIONS: Mutex<Vec<Weak<Connection>>> = Mutex::new(Vec::new());
+
+/// The source of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    Client(IpAddr),
+    AdminSocket,
+    /// This node itself, or another one that has already authorized the call.
+    Node,
+}
+
+impl Origin {
+    pub(super) const UNKNOWN_CLIENT: Self = Self::Client(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Client(address) => address.fmt(f),
+            Self::AdminSocket => f.write_str("admin.sock"),
+            Self::Node => f.write_str("node"),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Connection {
+    pub(super) origin: Origin,
+    /// Held by the one call of this connection that may wait for admission.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    unread_bytes: AtomicUsize,
+    eviction: CancellationToken,
+}
+
+impl Connection {
+    pub fn new(origin: Origin) -> Arc<Self> {
+        let connection = Arc::new(Self {
+            origin,
+            turn: tokio::sync::Mutex::default(),
+            unread_bytes: AtomicUsize::new(0),
+            eviction: CancellationToken::new(),
+        });
+        if let Origin::Client(_) = origin {
+            let mut connections = CONNECTIONS.lock();
+            if connections.len() == connections.capacity() {
+                connections.retain(|connection| connection.strong_count() > 0);
+                let live = connections.len();
+                connections.reserve(live);
+            }
+            connections.push(Arc::downgrade(&connection));
+        }
+        connection
+    }
+
+    /// Waits until the connection must be closed, because its client has left too much unread.
+    pub async fn evicted(&self) {
+        self.eviction.cancelled().await;
+    }
+
+    /// Charges the connection for memory, until the result is dropped.
+    pub(super) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        self.unread_bytes.fetch_add(bytes, Relaxed);
+        UNREAD_BYTES.fetch_add(bytes, Relaxed);
+        let connection = Arc::clone(self);
+        Charge { connection, bytes }
+    }
+
+    /// Charges the connection for a request until its handler has received all of it. Streams of requests are exempt.
+    pub fn charge_request<B>(
+        self: Arc<Self>,
+        request: Request<B>,
+    ) -> Request<impl http_body::Body<Data = Bytes, Error = B::Error> + Send + Unpin + 'static>
+    where
+        B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
+    {
+        let (is_exempt, mut bytes, mut charge) = (has_request_stream(request.uri().path()), 0, None);
+        request.map(|body| {
+            body.map_frame(move |frame| {
+                bytes += frame.data_ref().filter(|_| !is_exempt).map_or(0, Bytes::len);
+                if bytes >= CHARGED_FRAME_MIN_BYTES {
+                    charge.replace(self.charge(bytes));
+                }
+                frame
+            })
+        })
+    }
+
+    /// Charges the connection for each frame of a response until that frame has been sent.
+    pub fn charge_frames(self: Arc<Self>, body: Body) -> Body {
+        let charge = move |data: Bytes| {
+            if data.len() < CHARGED_FRAME_MIN_BYTES {
+                return data;
+            }
+            let _charge = self.charge(data.len());
+            Bytes::from_owner(ChargedBytes { data, _charge })
+        };
+        Body::new(body.map_frame(move |frame| frame.map_data(&charge)))
+    }
+}
+
+pub(super) struct Charge {
+    connection: Arc<Connection>,
+    bytes: usize,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.connection.unread_bytes.fetch_sub(self.bytes, Relaxed);
+        UNREAD_BYTES.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+struct ChargedBytes {
+    data: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Returns the size of the unread responses of this process.
+pub fn unread_bytes() -> usize {
+    UNREAD_BYTES.load(Relaxed)
+}
+
+/// Returns the number of connections that this process has closed because of unread responses.
+pub fn evicted_connections() -> u64 {
+    EVICTIONS.load(Relaxed)
+}
+
+/// Closes the connections with the most unread bytes, until the others have three quarters of the limit.
+pub(super) fn evict_largest() {
+    let connections: Vec<_> = CONNECTIONS.lock().iter().filter_map(Weak::upgrade).collect();
+    let open = connections.iter().filter(|it| !it.eviction.is_cancelled());
+    let mut sizes: Vec<_> = open.map(|it| (it.unread_bytes.load(Relaxed), it)).collect();
+    sizes.sort_by_key(|(bytes, _)| Reverse(*bytes));
+    let mut total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+    for (rank, (bytes, connection)) in sizes.into_iter().enumerate() {
+        if total <= UNREAD_MAX_BYTES / 4 * 3 {
+            break;
+        }
+        if rank == 0 {
+            tracing::warn!(from = %connection.origin, bytes, total, "closing connections with unread responses");
+        }
+        connection.eviction.cancel();
+        EVICTIONS.fetch_add(1, Relaxed);
+        total -= bytes;
+    }
+}

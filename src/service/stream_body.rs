@@ -1,0 +1,121 @@
+//! Encodes the responses of streams, and ends a stream when its caller's token is revoked.
+//!
+//! tonic's encoder keeps its buffer for as long as a stream is open, so an idle watch would hold as much memory as its
+//! largest message. Handlers therefore give tonic an empty stream, and [`Api`](super::Api) replaces the body.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::{BufMut as _, Bytes};
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    future::BoxFuture,
+    stream::{self, Empty},
+};
+use http::HeaderMap;
+use http_body::Frame;
+use parking_lot::Mutex;
+use prost::Message;
+use tonic::{Status, body::Body};
+
+use super::{
+    call::ResponseStream,
+    caller::{Caller, Denied},
+};
+
+/// The size of gRPC's message header: a flag for compression, and the length.
+const HEADER_BYTES: usize = 5;
+/// Messages that are ready at the same time share a frame, until it has this size.
+const FRAME_TARGET_BYTES: usize = 32 << 10;
+
+/// The stream that tonic sees.
+pub(super) type Streamed<T> = Empty<Result<T, Status>>;
+
+/// Returns the response of a streaming call.
+pub(super) fn respond<T: Message + 'static>(
+    caller: Caller,
+    messages: ResponseStream<T>,
+) -> tonic::Response<Streamed<T>> {
+    let body = Body::new(StreamBody {
+        messages: Some(messages),
+        revoked: caller.revoked().boxed(),
+        status: None,
+    });
+    let mut response = tonic::Response::new(stream::empty());
+    response
+        .extensions_mut()
+        .insert(Replacement(Arc::new(Mutex::new(body))));
+    response
+}
+
+/// Gives a response that came from [`respond`] its real body.
+pub(super) fn replace_body(response: &mut http::Response<Body>) {
+    if let Some(Replacement(body)) = response.extensions_mut().remove() {
+        std::mem::swap(response.body_mut(), &mut body.lock());
+    }
+}
+
+#[derive(Clone)]
+struct Replacement(Arc<Mutex<Body>>);
+
+struct StreamBody<T> {
+    /// `None` once the stream has ended.
+    messages: Option<ResponseStream<T>>,
+    revoked: BoxFuture<'static, Denied>,
+    /// The final status, until it has been sent.
+    status: Option<Status>,
+}
+
+impl<T: Message> StreamBody<T> {
+    /// Appends the messages that are ready to `frame`. Returns the final status if the stream has ended.
+    fn fill(&mut self, frame: &mut Vec<u8>, cx: &mut Context<'_>) -> Option<Status> {
+        let messages = self.messages.as_mut()?;
+        if let Poll::Ready(denied) = self.revoked.poll_unpin(cx) {
+            return Some(denied.into());
+        }
+        while frame.len() < FRAME_TARGET_BYTES
+            && let Poll::Ready(next) = messages.poll_next_unpin(cx)
+        {
+            let message = match next {
+                Some(Ok(message)) => message,
+                Some(Err(status)) => return Some(status),
+                None => return Some(Status::ok("")),
+            };
+            let length = message.encoded_len();
+            frame.reserve(HEADER_BYTES + length);
+            frame.put_u8(0);
+            frame.put_u32(length.try_into().expect("handlers limit their messages to a few MiB"));
+            message.encode_raw(frame);
+        }
+        None
+    }
+}
+
+impl<T: Message> http_body::Body for StreamBody<T> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut frame = Vec::new();
+        if let Some(status) = self.fill(&mut frame, cx) {
+            (self.messages, self.status) = (None, Some(status));
+        }
+        if !frame.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(frame.into()))));
+        }
+        if self.messages.is_some() {
+            return Poll::Pending;
+        }
+        Poll::Ready(self.status.take().map(|status| {
+            let mut trailers = HeaderMap::new();
+            status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.messages.is_none() && self.status.is_none()
+    }
+}

@@ -1,0 +1,149 @@
+//! Validates changes of the access rules, and converts tokens and grants to and from protobuf.
+
+use std::sync::Arc;
+
+use super::{
+    DecodeError,
+    field::{Path, Validator},
+    internal::{LeaseOwnerItem, TokenItem, snapshot_item::Item},
+    time::timestamp_to_proto,
+    v1::{self, grant::Target},
+};
+use crate::{
+    model::{
+        Grant, Pattern, Role, SecretHash, ServicePattern, Token, TokenName,
+        limits::{GRANTS_MAX, KEY_MAX_BYTES},
+    },
+    registry::AccessItem,
+};
+
+pub fn role_to_proto(role: Option<Role>) -> v1::grant::Role {
+    match role {
+        None => v1::grant::Role::None,
+        Some(Role::Read) => v1::grant::Role::Read,
+        Some(Role::Write) => v1::grant::Role::Write,
+        Some(Role::Admin) => v1::grant::Role::Admin,
+    }
+}
+
+pub fn grant_to_proto(grant: &Grant) -> v1::Grant {
+    v1::Grant {
+        role: role_to_proto(Some(grant.role())).into(),
+        target: match grant {
+            Grant::Services(_, pattern) => Some(Target::Services(pattern.to_string())),
+            Grant::Keys(_, pattern) => Some(Target::Keys(pattern.to_string())),
+            Grant::Admin => None,
+        },
+    }
+}
+
+pub fn token_to_proto(token: &Token) -> v1::Token {
+    v1::Token {
+        name: token.name.to_string(),
+        grants: token.grants.iter().map(grant_to_proto).collect(),
+        created_at: Some(timestamp_to_proto(token.created_at_ms)),
+    }
+}
+
+/// Returns the secret of a new token, and the request that creates it.
+pub fn new_token(name: TokenName, grants: Vec<Grant>, random: [u8; 32]) -> (String, v1::CreateTokenRequest) {
+    let secret = Token::format_secret(&name, random);
+    let token = Token {
+        name,
+        secret_hash: SecretHash::of(secret.as_bytes()),
+        grants,
+        created_at_ms: 0,
+    };
+    (secret, create_token_request(&token))
+}
+
+fn create_token_request(token: &Token) -> v1::CreateTokenRequest {
+    v1::CreateTokenRequest {
+        name: token.name.to_string(),
+        grants: token.grants.iter().map(grant_to_proto).collect(),
+        secret_hash: token.secret_hash.0.into(),
+        request_id: String::new(),
+    }
+}
+
+pub(super) fn item_to_proto(item: &AccessItem) -> Item {
+    match item {
+        AccessItem::Anonymous(role) => Item::AnonymousAccess(role_to_proto(*role).into()),
+        AccessItem::Token(token) => Item::Token(TokenItem {
+            token: Some(create_token_request(token)),
+            created_at_ms: token.created_at_ms,
+        }),
+        AccessItem::LeaseOwner(id, owner) => Item::LeaseOwner(LeaseOwnerItem {
+            lease_id: id.0,
+            owner: owner.0,
+        }),
+    }
+}
+
+pub(super) fn anonymous_item_from_proto(role: i32) -> Result<AccessItem, DecodeError> {
+    let role = Validator::run(|validator| validator.role(&Path::Root.field("anonymous_access"), role))?;
+    Ok(AccessItem::Anonymous(role))
+}
+
+pub(super) fn token_item_from_proto(TokenItem { token, created_at_ms }: TokenItem) -> Result<AccessItem, DecodeError> {
+    let token = Validator::run_without_api_limits(|validator| {
+        let request = validator.required(&Path::Root.field("token"), token)?;
+        validator.token(request)
+    })?;
+    Ok(AccessItem::Token(Arc::new(Token { created_at_ms, ..token })))
+}
+
+impl Validator {
+    /// Validates a CreateToken request. The token's time is 0.
+    pub(super) fn token(&mut self, request: v1::CreateTokenRequest) -> Option<Token> {
+        let v1::CreateTokenRequest {
+            name,
+            grants,
+            secret_hash,
+            request_id: _,
+        } = request;
+        let name = self.token_name(&name);
+        let grants = self.list(&Path::Root.field("grants"), grants, GRANTS_MAX, Self::grant);
+        let secret_hash = secret_hash.try_into().map_err(|_| "must have 32 bytes");
+        let secret_hash = self.ok_or_reject(&Path::Root.field("secret_hash"), secret_hash);
+        Some(Token {
+            name: name?,
+            secret_hash: SecretHash(secret_hash?),
+            grants: grants?,
+            created_at_ms: 0,
+        })
+    }
+
+    pub(super) fn token_name(&mut self, name: &str) -> Option<TokenName> {
+        self.ok_or_reject(&Path::Root.field("name"), TokenName::parse(name))
+    }
+
+    /// Validates a role. The inner option is `None` for NONE.
+    pub(super) fn role(&mut self, path: &Path<'_>, role: i32) -> Option<Option<Role>> {
+        match self.enum_value(path, role)? {
+            v1::grant::Role::Unspecified => self.reject(path, "must be set"),
+            v1::grant::Role::None => Some(None),
+            v1::grant::Role::Read => Some(Some(Role::Read)),
+            v1::grant::Role::Write => Some(Some(Role::Write)),
+            v1::grant::Role::Admin => Some(Some(Role::Admin)),
+        }
+    }
+
+    fn grant(&mut self, path: &Path<'_>, v1::Grant { role, target }: v1::Grant) -> Option<Grant> {
+        match (self.role(&path.field("role"), role)?, target) {
+            (None, _) => self.reject(&path.field("role"), "must be READ, WRITE or ADMIN"),
+            (Some(Role::Admin), None) => Some(Grant::Admin),
+            (Some(Role::Admin), Some(_)) => self.reject(&path.field("target"), "must be unset for ADMIN"),
+            (Some(_), None) => self.reject(&path.field("target"), "must be services or keys"),
+            (Some(role), Some(Target::Services(text))) => {
+                let pattern = self.ok_or_reject(&path.field("services"), ServicePattern::parse(&text))?;
+                Some(Grant::Services(role, pattern))
+            }
+            (Some(role), Some(Target::Keys(text))) => {
+                let path = path.field("keys");
+                let text = self.text(&path, text, KEY_MAX_BYTES)?;
+                Some(Grant::Keys(role, self.ok_or_reject(&path, Pattern::parse(&text))?))
+            }
+        }
+    }
+}

@@ -1,0 +1,556 @@
+//! Tests of tokens on real nodes. `tests/clients/tokens` has those for HTTP, xDS, etcd's clients and the agent.
+
+use std::{collections::BTreeSet, fs, time::Duration};
+
+use futures_util::{StreamExt as _, stream};
+use prost::Message;
+use prost_reflect::DynamicMessage;
+use roster::wire::{
+    Reason, descriptor_pool,
+    v1::{self, batch_register_request::Hold, grant::Role, renew_result::Outcome},
+};
+use roster_client::{Client, Options, Registration, Token, WatchEvent, Watcher};
+use tokio::time::timeout;
+use tonic::{Code, Request, Status, Streaming, client::Grpc};
+use tonic_prost::ProstCodec;
+
+use crate::{
+    TIMEOUT,
+    harness::{in_process::eventually, processes::Cluster},
+    subprocess::run_roster,
+    support::{
+        create_watch_request, error_detail, key, new_instance, proto_duration, register_request, watch_service_request,
+    },
+};
+
+/// A cluster that requires tokens.
+struct Secured {
+    cluster: Cluster,
+    admin: Client,
+    admin_secret: String,
+}
+
+impl Secured {
+    async fn start(nodes: usize) -> Self {
+        let mut cluster = Cluster::start(nodes).await;
+        // Rejections are logged as warnings.
+        cluster.check_logs = false;
+        let admin_secret = create_token(&cluster, "ops", &["--admin"]);
+        let admin = client(&cluster, Token::new(&admin_secret).ok());
+        admin
+            .set_anonymous_access(Role::None)
+            .await
+            .expect("there is an admin token");
+        Self {
+            cluster,
+            admin,
+            admin_secret,
+        }
+    }
+
+    fn token(&self, name: &str, grants: &[&str]) -> String {
+        create_token(&self.cluster, name, grants)
+    }
+
+    fn client(&self, secret: &str) -> Client {
+        client(&self.cluster, Token::new(secret).ok())
+    }
+
+    /// Opens a call of any kind with one message, and leaves the request stream open if `keep_open` is set.
+    async fn open<R: Message + Default + 'static>(
+        &self,
+        node: usize,
+        secret: &str,
+        path: &str,
+        message: impl Message + 'static,
+        keep_open: bool,
+    ) -> Result<Streaming<R>, Status> {
+        let mut grpc = Grpc::new(self.cluster.nodes[node].channel().await);
+        grpc.ready().await.expect("the node is reachable");
+        let rest = stream::pending().take(keep_open.into());
+        let mut request = Request::new(stream::iter([message]).chain(rest));
+        if !secret.is_empty() {
+            Token::new(secret)
+                .expect("a valid secret")
+                .add_to(request.metadata_mut());
+        }
+        let call = grpc.streaming(request, path.parse().expect("a valid path"), ProstCodec::default());
+        call.await.map(tonic::Response::into_inner)
+    }
+
+    /// Calls a method of Roster's API, such as `Registry/List`, and returns the code with which its response begins.
+    async fn code(&self, node: usize, secret: &str, method: &str, json: &str) -> Code {
+        let (service, name) = method.split_once('/').expect("a service and a method");
+        let service = descriptor_pool().get_service_by_name(&format!("roster.v1.{service}"));
+        let descriptor = service.and_then(|service| service.methods().find(|method| method.name() == name));
+        let input = descriptor.expect("the method exists").input();
+        let message = DynamicMessage::deserialize(input, &mut serde_json::Deserializer::from_str(json));
+        let (path, message) = (format!("/roster.v1.{method}"), message.expect("the JSON is valid"));
+        let result = async {
+            self.open::<()>(node, secret, &path, message, false)
+                .await?
+                .message()
+                .await
+        };
+        result.await.map_or_else(|status| status.code(), |_| Code::Ok)
+    }
+}
+
+/// Creates a token through the admin socket, and returns its secret.
+fn create_token(cluster: &Cluster, name: &str, grants: &[&str]) -> String {
+    let data_dir = format!("--data-dir={}", cluster.nodes[0].data_dir.display());
+    let output = run_roster("n1", &[&["auth", "token", "create", name, &data_dir], grants].concat());
+    output.assert_success().out.trim().to_owned()
+}
+
+fn client(cluster: &Cluster, token: Option<Token>) -> Client {
+    let options = Options {
+        token,
+        ..Options::default()
+    };
+    Client::new(cluster.endpoints().parse().expect("valid endpoints"), options)
+}
+
+async fn grant(client: &Client) -> i64 {
+    let request = v1::GrantLeaseRequest {
+        ttl: Some(proto_duration(Duration::from_secs(600))),
+        ..Default::default()
+    };
+    let response = client.grant_lease(request).await.expect("the token may write");
+    response.lease.unwrap_or_default().lease_id
+}
+
+fn batch(services: &[&str], lease_id: i64) -> v1::BatchRegisterRequest {
+    v1::BatchRegisterRequest {
+        instances: services.iter().map(|service| new_instance(service, "a", 0)).collect(),
+        hold: Some(Hold::LeaseId(lease_id)),
+        request_id: String::new(),
+    }
+}
+
+#[track_caller]
+fn assert_not_allowed<T: std::fmt::Debug>(result: Result<T, roster_client::Error>) {
+    assert_eq!(
+        result.expect_err("the call is rejected").reason(),
+        Some(Reason::NotAllowed)
+    );
+}
+
+/// The permission that a request needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    AnyGrant,
+    AnyWrite,
+    ReadService,
+    WriteService,
+    ReadAll,
+    Admin,
+}
+
+/// A request for each method. It concerns the service `web`, and `LEASE` holds an instance of that.
+#[rustfmt::skip] // a table is easier to read with one row per line
+const REQUESTS: &[(&str, Need, &str)] = &[
+    ("Registry/Register", Need::WriteService, r#"{"instance": {"key": KEY, "address": "a"}}"#),
+    ("Registry/BatchRegister", Need::WriteService, r#"{"instances": [{"key": KEY, "address": "a"}], "permanent": true}"#),
+    ("Registry/Update", Need::WriteService, r#"{"key": KEY, "weight": 1}"#),
+    ("Registry/Deregister", Need::WriteService, r#"{"key": KEY}"#),
+    ("Registry/Get", Need::ReadService, r#"{"key": KEY}"#),
+    ("Registry/List", Need::ReadService, r#"{"selector": {"services": {"names": ["web"]}}}"#),
+    ("Registry/Watch", Need::ReadService, r#"{"selector": {"services": {"names": ["web"]}}}"#),
+    ("Registry/ExplainInstance", Need::ReadService, r#"{"key": KEY}"#),
+    ("Registry/ListServices", Need::ReadAll, "{}"),
+    ("Registry/ListNamespaces", Need::ReadAll, "{}"),
+    ("Registry/WatchServices", Need::ReadAll, "{}"),
+    ("Registry/WatchMany", Need::AnyGrant, r#"{"cancel": {"watchId": 1}}"#),
+    ("Leases/GrantLease", Need::AnyWrite, r#"{"ttl": "5s"}"#),
+    ("Leases/RevokeLease", Need::WriteService, r#"{"leaseId": LEASE}"#),
+    ("Leases/GetLease", Need::ReadService, r#"{"leaseId": LEASE}"#),
+    ("Leases/ListLeases", Need::ReadAll, "{}"),
+    ("Leases/Renew", Need::WriteService, r#"{"leaseIds": [LEASE]}"#),
+    ("Leases/KeepAlive", Need::WriteService, r#"{"leaseIds": [LEASE]}"#),
+    ("Cluster/GetNodeStatus", Need::AnyGrant, "{}"),
+    ("Cluster/GetClusterStatus", Need::AnyGrant, "{}"),
+    ("Cluster/ListMembers", Need::AnyGrant, "{}"),
+    ("Cluster/PromoteMembers", Need::Admin, r#"{"memberIds": [1]}"#),
+    ("Cluster/RemoveMember", Need::Admin, r#"{"memberId": 77}"#),
+    ("Cluster/TransferLeadership", Need::Admin, r#"{"toMemberId": 1}"#),
+    ("Cluster/SaveSnapshot", Need::Admin, "{}"),
+    ("Cluster/GetSettings", Need::ReadAll, "{}"),
+    ("Cluster/ChangeSettings", Need::Admin, r#"{"settings": {}}"#),
+    ("Cluster/GetStateHash", Need::Admin, "{}"),
+    ("Auth/CreateToken", Need::Admin, r#"{"name": "new"}"#),
+    ("Auth/ListTokens", Need::Admin, "{}"),
+    ("Auth/RevokeToken", Need::Admin, r#"{"name": "new"}"#),
+    ("Auth/SetAnonymousAccess", Need::Admin, r#"{"role": "NONE"}"#),
+    ("Auth/GetAuthStatus", Need::Admin, "{}"),
+    ("Auth/GetCaller", Need::AnyGrant, "{}"),
+];
+
+fn all_methods() -> BTreeSet<String> {
+    let services = descriptor_pool().services();
+    let names = |service: prost_reflect::ServiceDescriptor| {
+        Vec::from_iter(
+            service
+                .methods()
+                .map(|method| format!("{}/{}", service.name(), method.name())),
+        )
+    };
+    services.flat_map(names).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_method_needs_a_grant() {
+    let secured = Secured::start(1).await;
+    let request = v1::CreateTokenRequest {
+        name: "nothing".into(),
+        ..Default::default()
+    };
+    let created = secured.open(0, &secured.admin_secret, "/roster.v1.Auth/CreateToken", request, false);
+    let created: v1::CreateTokenResponse = created.await.unwrap().message().await.unwrap().unwrap();
+    let others = [
+        "envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources",
+        "etcdserverpb.KV/Range",
+        "etcdserverpb.Watch/Watch",
+        "etcdserverpb.Maintenance/Status",
+    ];
+    let methods = all_methods().into_iter().map(|method| format!("roster.v1.{method}"));
+    for method in methods.chain(others.map(String::from)) {
+        for (secret, reason) in [
+            (created.secret.as_str(), Reason::NotAllowed),
+            ("roster_ops_guessed", Reason::TokenInvalid),
+            ("", Reason::TokenInvalid),
+        ] {
+            let result = secured.open::<()>(0, secret, &format!("/{method}"), (), false).await;
+            assert_eq!(error_detail(&result.unwrap_err()).reason, reason, "{method}");
+        }
+    }
+    client(&secured.cluster, None).health("").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grants_allow_exactly_their_services() {
+    use Need::*;
+    assert_eq!(
+        BTreeSet::from_iter(REQUESTS.iter().map(|row| row.0.to_owned())),
+        all_methods()
+    );
+    let secured = Secured::start(1).await;
+    let tokens: [(&[&str], &[Need]); 8] = [
+        (&["--read=other"], &[AnyGrant]),
+        (
+            &["--write=prod/web", "--write=web2", "--write=we", "--write-keys=*"],
+            &[AnyGrant, AnyWrite],
+        ),
+        (&["--read=web", "--write=other"], &[AnyGrant, AnyWrite, ReadService]),
+        (&["--read=w*"], &[AnyGrant, ReadService]),
+        (
+            &["--write=default/web"],
+            &[AnyGrant, AnyWrite, ReadService, WriteService],
+        ),
+        (&["--read=*"], &[AnyGrant, ReadService, ReadAll]),
+        (
+            &["--write=*", "--write-keys=*"],
+            &[AnyGrant, AnyWrite, ReadService, WriteService, ReadAll],
+        ),
+        (
+            &["--admin"],
+            &[AnyGrant, AnyWrite, ReadService, WriteService, ReadAll, Admin],
+        ),
+    ];
+    for (number, (grants, allowed)) in tokens.into_iter().enumerate() {
+        let secret = secured.token(&format!("t{number}"), grants);
+        for (method, need, json) in REQUESTS {
+            let lease_id = grant(&secured.admin).await;
+            secured.admin.batch_register(batch(&["web"], lease_id)).await.unwrap();
+            let json = json.replace("KEY", r#"{"service": "web", "id": "a"}"#);
+            let json = json.replace("LEASE", &lease_id.to_string());
+            let expected = if allowed.contains(need) {
+                Code::Ok
+            } else {
+                Code::PermissionDenied
+            };
+            assert_eq!(
+                secured.code(0, &secret, method, &json).await,
+                expected,
+                "{method} with {grants:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn call_with_one_forbidden_part_is_rejected_whole() {
+    let secured = Secured::start(1).await;
+    let secret = secured.token("team", &["--write=pay-*"]);
+    let team = secured.client(&secret);
+    assert_not_allowed(team.batch_register(batch(&["pay-a", "web"], grant(&team).await)).await);
+    assert_eq!(
+        secured.admin.list_services(Default::default()).await.unwrap().services,
+        []
+    );
+    for (selector, expected) in [
+        (r#"{"servicePrefix": "pay-a"}"#, Code::Ok),
+        (r#"{"servicePrefix": "pay"}"#, Code::PermissionDenied),
+        (
+            r#"{"servicePrefix": "pay-a", "allNamespaces": true}"#,
+            Code::PermissionDenied,
+        ),
+        (r#"{"services": {"names": ["pay-a", "web"]}}"#, Code::PermissionDenied),
+        (r#"{"allServices": true}"#, Code::PermissionDenied),
+    ] {
+        for method in ["Registry/List", "Registry/Watch"] {
+            let json = format!(r#"{{"selector": {selector}}}"#);
+            assert_eq!(
+                secured.code(0, &secret, method, &json).await,
+                expected,
+                "{method} {selector}"
+            );
+        }
+    }
+    let create = create_watch_request(1, watch_service_request("web"));
+    let stream = secured.open(0, &secret, "/roster.v1.Registry/WatchMany", create, false);
+    let canceled: v1::WatchResponse = stream.await.unwrap().message().await.unwrap().unwrap();
+    let status = canceled.status.unwrap();
+    assert_eq!(status.code, Code::PermissionDenied as i32);
+    assert!(status.message.contains("write default/pay-*"), "{status:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_of_others_are_not_allowed() {
+    let secured = Secured::start(3).await;
+    let [owner, successor, stranger] = [("owner", "web"), ("successor", "web"), ("stranger", "other")]
+        .map(|(name, service)| secured.client(&secured.token(name, &["--write", service])));
+    let lease_id = grant(&owner).await;
+    for is_empty in [true, false] {
+        assert_not_allowed(stranger.renew(vec![grant(&stranger).await, lease_id]).await);
+        assert_not_allowed(stranger.revoke_lease(lease_id).await);
+        assert_not_allowed(stranger.batch_register(batch(&["other"], lease_id)).await);
+        assert_eq!(successor.renew(vec![lease_id]).await.is_err(), is_empty);
+        owner.batch_register(batch(&["web"], lease_id)).await.unwrap();
+    }
+    let missing = lease_id + 1_000;
+    let results = successor.renew(vec![missing, lease_id]).await.unwrap().results;
+    let outcomes: Vec<_> = results.iter().map(v1::RenewResult::outcome).collect();
+    assert_eq!(outcomes, [Outcome::NotFound, Outcome::Renewed]);
+    assert!(!stranger.revoke_lease(missing).await.unwrap().existed);
+    let error = stranger.batch_register(batch(&["other"], missing)).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::LeaseNotFound));
+    assert_eq!(successor.revoke_lease(lease_id).await.unwrap().removed, 1);
+}
+
+/// Reads a stream to its end, and returns the reason of its error.
+async fn final_reason(mut stream: Streaming<()>) -> Reason {
+    let read = async {
+        loop {
+            match stream.message().await {
+                Ok(message) => assert!(message.is_some(), "the stream has ended without an error"),
+                Err(status) => break error_detail(&status).reason,
+            }
+        }
+    };
+    timeout(TIMEOUT, read).await.expect("the stream ends")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revocation_ends_open_streams() {
+    let secured = Secured::start(3).await;
+    let open_both = async |secret: &str| {
+        let watch = secured.open::<()>(
+            1,
+            secret,
+            "/roster.v1.Registry/Watch",
+            watch_service_request("web"),
+            false,
+        );
+        let renewals = secured.open(
+            2,
+            secret,
+            "/roster.v1.Leases/KeepAlive",
+            v1::RenewRequest::default(),
+            true,
+        );
+        Ok::<_, Status>((watch.await?, renewals.await?))
+    };
+    let (watch, renewals) = open_both(&secured.token("team", &["--write=web"])).await.unwrap();
+    secured.admin.set_anonymous_access(Role::Write).await.unwrap();
+    let (anonymous_watch, anonymous_renewals) = eventually("anonymous access", async || open_both("").await.ok()).await;
+    let open_streams = async || {
+        let status = secured.admin.auth_status().await.unwrap();
+        [status.tokens, status.anonymous_callers].map(|users| users.iter().map(|user| user.open_streams).sum::<i64>())
+    };
+    eventually("all streams are counted", async || {
+        (open_streams().await == [2, 2]).then_some(())
+    })
+    .await;
+
+    secured.admin.revoke_token("team").await.unwrap();
+    secured.admin.set_anonymous_access(Role::Read).await.unwrap();
+    for stream in [watch, renewals, anonymous_renewals] {
+        assert_eq!(final_reason(stream).await, Reason::TokenInvalid);
+    }
+    eventually("only the watch is open", async || {
+        (open_streams().await == [0, 1]).then_some(())
+    })
+    .await;
+    secured.admin.set_anonymous_access(Role::None).await.unwrap();
+    assert_eq!(final_reason(anonymous_watch).await, Reason::TokenInvalid);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watcher_survives_replacing_its_token() {
+    let secured = Secured::start(3).await;
+    let file = secured.cluster.directory.path().join("token");
+    fs::write(&file, secured.token("old", &["--write=web"])).unwrap();
+    let team = client(&secured.cluster, Some(Token::from_file(&file).unwrap()));
+    let ttl = Some(Duration::from_secs(5));
+    let mut registration = Registration::spawn(team.clone(), new_instance("web", "own", 0), ttl);
+    while !registration.is_registered() {
+        timeout(TIMEOUT, registration.changed()).await.unwrap();
+    }
+    let mut watcher = Watcher::new(team, watch_service_request("web"));
+    assert!(matches!(watcher.next().await.unwrap(), WatchEvent::Step(_)));
+    let mut next = async || timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap();
+
+    secured.admin.revoke_token("old").await.unwrap();
+    while !matches!(next().await, WatchEvent::Interrupted(_)) {}
+    secured
+        .admin
+        .register(register_request("web", "meanwhile"))
+        .await
+        .unwrap();
+    assert!(
+        matches!(next().await, WatchEvent::Interrupted(_)),
+        "the old token stays invalid"
+    );
+    fs::write(&file, secured.token("new", &["--write=web"])).unwrap();
+    let step = loop {
+        if let WatchEvent::Step(step) = next().await {
+            break step;
+        }
+    };
+    assert!(!step.snapshot && step.changes().count() == 1, "{step:?}");
+
+    let renews = async || secured.admin.auth_status().await.unwrap().tokens[0].open_streams == 2;
+    eventually("the lease is renewed with the new token", async || {
+        renews().await.then_some(())
+    })
+    .await;
+    assert!(registration.close().await.unwrap().existed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_agree_on_tokens_after_crashes() {
+    let mut secured = Secured::start(3).await;
+    let mut previous = secured.token("t0", &["--write=web"]);
+    for round in 1..=3 {
+        let (node, old) = (round % 3, secured.client(&previous));
+        let secret = secured.token(&format!("t{round}"), &["--write=web"]);
+        old.batch_register(batch(&["web"], grant(&old).await)).await.unwrap();
+        secured.cluster.nodes[node].kill();
+        secured.admin.revoke_token(&format!("t{}", round - 1)).await.unwrap();
+        secured.cluster.nodes[node].start();
+        // The node was down during the revocation, and may not have caught up yet.
+        let json = r#"{"key": {"service": "web", "id": "a"}}"#;
+        let connect = async || {
+            tokio::net::TcpStream::connect(secured.cluster.nodes[node].addresses.client)
+                .await
+                .ok()
+        };
+        eventually("the node listens", connect).await;
+        let answer = async || Some(secured.code(node, &previous, "Registry/Deregister", json).await);
+        let code = eventually("an answer", async || {
+            answer().await.filter(|code| *code != Code::Unavailable)
+        })
+        .await;
+        assert_eq!(code, Code::Unauthenticated);
+        assert_eq!(secured.code(node, &secret, "Registry/Get", json).await, Code::Ok);
+        previous = secret;
+    }
+    secured.admin.set_anonymous_access(Role::Admin).await.unwrap();
+    secured.cluster.assert_equal_states().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn secrets_appear_nowhere_else() {
+    let mut secured = Secured::start(1).await;
+    let node = &mut secured.cluster.nodes[0];
+    node.kill();
+    node.flags.push("--log=trace".into());
+    node.start();
+    eventually("the node is ready", async || secured.admin.settings().await.ok()).await;
+    let secret = secured.token("team", &["--write=web"]);
+    let [first, thief] = [(); 2].map(|()| secured.client(&secret));
+    let mut seen = format!("{first:?}");
+    seen += &format!("{:?}", first.register(register_request("web", "a")).await.unwrap());
+    seen += &format!("{:?}", thief.register(register_request("web", "a")).await.unwrap());
+    seen += &format!(
+        "{:?}",
+        thief.register(register_request("other", "a")).await.unwrap_err()
+    );
+    seen += &format!("{:?}", secured.admin.list_tokens(Default::default()).await.unwrap());
+    seen += &format!("{:?}", secured.admin.auth_status().await.unwrap());
+    secured.admin.revoke_token("team").await.unwrap();
+    let request = v1::GetRequest {
+        key: Some(key("web", "a")),
+        read: None,
+    };
+    let error = thief.get(request).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::TokenInvalid));
+    seen += &format!("{error:?}");
+    let node = &secured.cluster.nodes[0];
+    node.wait_for_log("the token is unknown").await;
+    seen += &node.log();
+    let metrics = std::process::Command::new("curl")
+        .args(["-sf", &format!("{}/metrics", node.url())])
+        .output();
+    seen += &String::from_utf8(metrics.unwrap().stdout).unwrap();
+    assert!(seen.contains("roster_is_leader"));
+    let backup = secured.cluster.directory.path().join("backup");
+    let data_dir = format!("--data-dir={}", node.data_dir.display());
+    run_roster("n1", &["snapshot", "save", backup.to_str().unwrap(), &data_dir]).assert_success();
+    seen += &String::from_utf8_lossy(&fs::read(backup).unwrap());
+    for secret in [&secret, &secured.admin_secret] {
+        assert!(!seen.contains(&secret[secret.len() - 32..]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_log_has_one_escaped_line_per_call() {
+    const FORGED: &str = "x\n2026-01-01T00:00:00Z INFO audit: forged \x1b[31m";
+    let secured = Secured::start(1).await;
+    let secret = secured.token("team", &["--write=web"]);
+    let node = &secured.cluster.nodes[0];
+    node.wait_for_log("create token team").await;
+    let start = node.log_bytes();
+    let range = roster::wire::etcd::RangeRequest {
+        key: FORGED.into(),
+        ..Default::default()
+    };
+    let denied = secured
+        .open::<()>(0, &secret, "/etcdserverpb.KV/Range", range, false)
+        .await;
+    assert_eq!(denied.unwrap_err().code(), Code::PermissionDenied);
+    let team = secured.client(&secret);
+    team.register(register_request("web", "a")).await.unwrap();
+    assert_not_allowed(team.revoke_token("ops").await);
+    secured.admin.remove_member(1, false).await.unwrap_err();
+    secured.admin.revoke_token("team").await.unwrap();
+    node.wait_for_log("revoke token team").await;
+
+    let log = node.log_since(start);
+    assert!(!log.contains('\x1b'), "{log}");
+    let lines: Vec<_> = log.lines().filter(|line| line.contains("audit")).collect();
+    let expected = [
+        ["token=\"team\"", "KV/Range", "NOT_ALLOWED"],
+        ["token=\"team\"", "Auth/RevokeToken", "NOT_ALLOWED"],
+        ["token=\"ops\"", "member_id: 1", "FAILED_PRECONDITION"],
+        ["token=\"ops\"", "revoke token team", "OK"],
+    ];
+    assert_eq!(lines.len(), expected.len(), "{log}");
+    for (line, parts) in lines.iter().zip(expected) {
+        assert!(
+            line.contains("from=127.") && parts.iter().all(|part| line.contains(part)),
+            "{line}"
+        );
+    }
+}
