@@ -155,8 +155,8 @@ Examples:
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    if lock::watchdog::is_this_process() {
-        return lock::watchdog::main();
+    if let Some(code) = lock::run_helper_process() {
+        return code;
     }
     let Arguments { mut global, command } = Arguments::parse();
     let output = if command.is_daemon() {

@@ -8,7 +8,7 @@
 //! then expires within one TTL.
 
 use std::{
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     io,
     os::unix::process::ExitStatusExt as _,
     process::{ExitCode, ExitStatus},
@@ -33,23 +33,16 @@ pub(super) const FORWARDED_SIGNALS: &[Signal] = &[
 
 /// Spawns the child process. `argv[0]` is the program, and the rest are its arguments.
 pub(super) fn spawn(argv: &[OsString]) -> Result<Child, Failure> {
-    spawn_with(argv, |command| command)
+    let (program, arguments) = argv.split_first().expect("clap requires a command");
+    let result = Command::new(program).args(arguments).spawn();
+    result.map_err(|error| start_failure(program, &error))
 }
 
-/// Like [`spawn`], but lets `configure` change the environment and other attributes of the process.
-pub(super) fn spawn_with(
-    argv: &[OsString],
-    configure: impl FnOnce(&mut Command) -> &mut Command,
-) -> Result<Child, Failure> {
-    let (program, arguments) = argv.split_first().expect("clap requires a command");
-    configure(Command::new(program).args(arguments))
-        .spawn()
-        .map_err(|error| {
-            // Shells use these exit codes for "command not found" and "cannot execute".
-            let is_missing = error.kind() == io::ErrorKind::NotFound;
-            let code = if is_missing { 127 } else { 126 };
-            Failure::CannotStart(format!("cannot start {}: {error}", program.to_string_lossy()), code)
-        })
+pub(super) fn start_failure(program: &OsStr, error: &io::Error) -> Failure {
+    // Shells use these exit codes for "command not found" and "cannot execute".
+    let is_missing = error.kind() == io::ErrorKind::NotFound;
+    let code = if is_missing { 127 } else { 126 };
+    Failure::CannotStart(format!("cannot start {}: {error}", program.to_string_lossy()), code)
 }
 
 /// Waits until the child exits, forwarding signals to it in the meantime.

@@ -125,6 +125,16 @@ impl KeyHistory {
 
     /// Returns the keys of a range as they were at a position, in ascending order.
     pub fn range_at(&self, cursor: KeyCursor, range: &KeyRange) -> Result<Vec<Arc<StoredKey>>, Revision> {
+        self.leading_keys_at(cursor, range, usize::MAX)
+    }
+
+    /// Returns the first `limit` keys of [`Self::range_at`], without visiting the others.
+    pub fn leading_keys_at(
+        &self,
+        cursor: KeyCursor,
+        range: &KeyRange,
+        limit: usize,
+    ) -> Result<Vec<Arc<StoredKey>>, Revision> {
         let mut originals = BTreeMap::new();
         for change in self
             .changes_near(cursor, range)?
@@ -137,11 +147,13 @@ impl KeyHistory {
             .range(range)
             .filter(|stored| !originals.contains_key(&stored.key));
         let mut found: Vec<_> = unchanged
+            .take(limit)
             .chain(originals.values().copied().flatten())
             .cloned()
             .collect();
         // This merges two sorted runs, which the stable sort does in linear time.
         found.sort_by(|a, b| a.key.cmp(&b.key));
+        found.truncate(limit);
         Ok(found)
     }
 

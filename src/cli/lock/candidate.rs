@@ -16,7 +16,7 @@ use crate::{
     },
     model::KeyRange,
     wire::etcd::{
-        KeyValue, PutRequest, RangeRequest, TxnRequest,
+        DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest,
         event::EventType,
         range_request::{SortOrder, SortTarget},
         request_op::Request,
@@ -139,6 +139,18 @@ async fn create(client: &Client, put: PutRequest) -> Result<i64, Failure> {
         _ => response.header.map(|header| header.revision),
     };
     revision.ok_or_else(|| Failure::Other("incomplete response: the revision of the key is missing".into()))
+}
+
+/// Deletes a candidate's key. No other candidate has the same key, so retries are safe.
+pub(super) async fn delete(client: &Client, key: String) -> Result<(), roster_client::Error> {
+    let request = DeleteRangeRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let delete = etcd::idempotent(client, request, |mut kv, request| async move {
+        kv.delete_range(request).await
+    });
+    delete.await.map(drop)
 }
 
 /// Publishes each renewal, and finally the loss of the lease or the key.

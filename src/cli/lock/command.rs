@@ -11,6 +11,7 @@ use tokio::{process::Child, time::sleep};
 use super::{
     KEY_VARIABLE, TOKEN_VARIABLE,
     candidate::Candidate,
+    starter,
     watchdog::{CLOCK_POLL_INTERVAL, Watchdog},
 };
 use crate::cli::{failure::Failure, process, signals::Signals};
@@ -27,13 +28,17 @@ pub(super) async fn run(
     let mut watchdog = Watchdog::start(holder.valid_until()?).await?;
     let result = async {
         let deadline = extend(&mut holder, &mut watchdog, grace)?;
-        let child = process::spawn_with(argv, |command| {
-            command
-                .process_group(watchdog.group().as_raw_pid())
-                .env(KEY_VARIABLE, &holder.key)
-                .env(TOKEN_VARIABLE, holder.token.to_string())
-        })?;
-        watchdog.set_command(process::pid(&child).expect("the process hasn't been waited for"))?;
+        let cannot_start = |error| Failure::Other(format!("cannot start the command: {error}"));
+        let child = starter::command(argv)
+            .process_group(watchdog.group().as_raw_pid())
+            .env(KEY_VARIABLE, &holder.key)
+            .env(TOKEN_VARIABLE, holder.token.to_string())
+            .spawn()
+            .map_err(cannot_start)?;
+        let pid = process::pid(&child).expect("the process hasn't been waited for");
+        starter::wait_until_stopped(pid).await.map_err(cannot_start)?;
+        watchdog.set_command(pid)?;
+        process::forward_signal(&child, Signal::CONT);
         let mut command = RunningCommand {
             child,
             watchdog: &mut watchdog,
@@ -42,7 +47,7 @@ pub(super) async fn run(
         };
         let result = command.supervise(&mut holder, signals).await;
         if result.is_err() {
-            command.stop().await?;
+            command.stop().await;
         }
         result
     };
@@ -93,8 +98,7 @@ impl RunningCommand<'_> {
 
     fn forward(&self, signal: Signal) {
         if [Signal::INT, Signal::QUIT].contains(&signal) {
-            // A terminal would send these to all processes of the command.
-            self.watchdog.signal_group(signal);
+            self.watchdog.signal_like_terminal(signal);
         } else {
             process::forward_signal(&self.child, signal);
         }
@@ -103,25 +107,19 @@ impl RunningCommand<'_> {
     }
 
     /// Sends SIGTERM to the command's process group, and SIGKILL when the grace period or the lease ends.
-    async fn stop(&mut self) -> Result<(), Failure> {
+    ///
+    /// The command isn't waited for, so that the id of its own group can't be reused before that group is killed.
+    async fn stop(&self) {
         self.watchdog.signal_group(Signal::TERM);
         self.watchdog.signal_group(Signal::CONT);
-        // A shell exits at once, but its children may need the grace period.
-        let all_exited = async {
-            process::wait(&mut self.child).await?;
-            while self.watchdog.has_processes() {
-                sleep(CLOCK_POLL_INTERVAL).await;
-            }
-            Ok(())
-        };
         tokio::select! {
-            result = all_exited => return result,
+            // A shell exits at once, but its children may need the grace period.
+            () = self.watchdog.wait_for_processes() => {}
             () = sleep(self.grace) => {}
             () = sleep_until_left(self.deadline, Duration::ZERO) => {}
         }
         // The command may have left the group.
         process::forward_signal(&self.child, Signal::KILL);
-        Ok(())
     }
 }
 

@@ -5,7 +5,8 @@
 
 mod candidate;
 mod command;
-pub(super) mod watchdog;
+mod starter;
+mod watchdog;
 
 use std::{ffi::OsString, fs, process::ExitCode, time::Duration};
 
@@ -31,6 +32,7 @@ pub(super) const KEY_VARIABLE: &str = "ROSTER_LOCK_KEY";
 pub(super) const TOKEN_VARIABLE: &str = "ROSTER_FENCING_TOKEN";
 /// The timeout for revoking the lease. It is short because a supervisor can't restart the command until then.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const INTERRUPTED_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a command while holding a lock
@@ -103,6 +105,12 @@ impl ElectArgs {
     }
 }
 
+/// Runs the watchdog or the starter, if this process is one of them.
+pub(super) fn run_helper_process() -> Option<ExitCode> {
+    let code = watchdog::is_this_process().then(watchdog::main);
+    code.or_else(|| starter::is_this_process().then(starter::main))
+}
+
 /// Listens for the signals that are forwarded. Under `nohup`, SIGHUP stays ignored, also for the command.
 fn listen_for_signals() -> Result<Signals, Failure> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -172,17 +180,24 @@ impl HolderArgs {
             result = grant_lease(&session.client, self.ttl()) => result?,
             signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
         };
+        let mut held_key = None;
         let result = tokio::select! {
-            result = self.acquire(session, lease_id, &subject, wait) => match result {
-                Ok(candidate) => command::run(&self.command, candidate, self.grace(), signals).await,
-                Err(failure) => Err(failure),
-            },
-            signal = signals.next_termination_signal() => Ok(process::signal_exit_code(signal)),
+                   result = self.acquire(session, lease_id, &subject, wait) => match result {
+                       Ok(candidate) => {
+        held_key = Some(candidate.key.clone());
+        command::run(&self.command, candidate, self.grace(), signals).await }
+                       Err(failure) => Err(failure),
+                   },
+                   signal = signals.next_termination_signal() => Ok(process::signal_exit_code(signal)),
+               };
+        // After another signal, exit soon and let the lease expire. It may also be the one that has ended the command.
+        let interrupted = async {
+            signals.next_termination_signal().await;
+            tokio::time::sleep(INTERRUPTED_RELEASE_TIMEOUT).await;
         };
         tokio::select! {
-            () = self.release(session, lease_id, &subject) => {}
-            // If a signal arrives while releasing, exit immediately and let the lease expire.
-            _ = signals.next_termination_signal() => {}
+            () = self.release(session, lease_id, held_key, &subject) => {}
+            () = interrupted => {}
         }
         result.map_err(|failure| match failure {
             Failure::LockLost(reason) => Failure::LockLost(format!("lost {subject}: {reason}")),
@@ -224,9 +239,17 @@ impl HolderArgs {
         Ok(candidate)
     }
 
-    async fn release(&self, session: &mut Session, lease_id: i64, subject: &str) {
-        let error = match timeout(RELEASE_TIMEOUT, session.client.revoke_lease(lease_id)).await {
-            Ok(Ok(_)) => return,
+    async fn release(&self, session: &mut Session, lease_id: i64, held_key: Option<String>, subject: &str) {
+        let release = async {
+            session.client.revoke_lease(lease_id).await?;
+            // The key has outlived the lease if the command has written it without one.
+            match held_key {
+                Some(key) => candidate::delete(&session.client, key).await,
+                None => Ok(()),
+            }
+        };
+        let error = match timeout(RELEASE_TIMEOUT, release).await {
+            Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {}", format_duration(RELEASE_TIMEOUT)),
         };

@@ -16,6 +16,7 @@ use std::{
         unix::net::UnixStream,
     },
     process::{ExitCode, Stdio},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -28,7 +29,7 @@ use rustix::{
 use tokio::{
     io::AsyncReadExt as _,
     process::{Child, Command},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::cli::{
@@ -44,6 +45,9 @@ const NAME: &str = "lock-watchdog";
 pub(super) const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time that the watchdog needs at most to act on a deadline that has passed.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The longest wait for killed processes. They run no more code, but may be stuck in the kernel.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Marks a message that has the process id of the command instead of a deadline.
 const COMMAND_FLAG: u64 = 1 << 63;
 
@@ -132,42 +136,70 @@ impl Watchdog {
         }
     }
 
-    /// Returns true if a process of the command is left.
-    pub(super) fn has_processes(&self) -> bool {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let mut pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-        let is_ours = |group| group == self.group || Some(group) == self.command;
-        pids.any(|pid| pid != self.group && getpgid(Some(pid)).is_ok_and(is_ours))
+    /// Sends SIGINT or SIGQUIT to all processes of the command. The watchdog passes it on to the command's own group.
+    pub(super) fn signal_like_terminal(&self, signal: Signal) {
+        if let Err(error) = kill_process_group(self.group, signal) {
+            tracing::debug!(%error, ?signal, "cannot signal a process group");
+        }
     }
 
-    /// Kills all processes of the group.
+    /// Waits until no process of the command is left, apart from zombies.
+    pub(super) async fn wait_for_processes(&self) {
+        let is_ours = |pid: Pid| {
+            let is_in_group = getpgid(Some(pid)).is_ok_and(|group| group == self.group || Some(group) == self.command);
+            pid != self.group && (is_in_group || Some(pid) == self.command) && is_running(pid)
+        };
+        loop {
+            let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+            let mut pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+            if !pids.any(is_ours) {
+                return;
+            }
+            sleep(PROCESS_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Kills all processes of the group, and waits until they have released their files and ports.
     pub(super) async fn kill_group(mut self) {
         let has_terminal = tcgetpgrp(io::stdout()) == Ok(self.group);
         if has_terminal && self.send(0).is_ok() {
             self.exits_soon().await;
         }
         self.signal_group(Signal::KILL);
+        if timeout(KILL_TIMEOUT, self.wait_for_processes()).await.is_err() {
+            tracing::debug!("a killed process has not exited yet");
+        }
         if let Err(error) = self.process.wait().await {
             tracing::debug!(%error, "cannot wait for the watchdog");
         }
     }
 }
 
-pub(in crate::cli) fn is_this_process() -> bool {
+fn is_running(pid: Pid) -> bool {
+    // The state follows the name, which is in parentheses and may contain any character.
+    let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
+    let state = stat
+        .iter()
+        .rposition(|byte| *byte == b')')
+        .and_then(|end| stat.get(end + 2));
+    state.is_some_and(|state| !b"ZX".contains(state))
+}
+
+pub(super) fn is_this_process() -> bool {
     env::args_os().next().is_some_and(|name| name == NAME) && getpgrp() == getpid()
 }
 
 /// Runs the watchdog. It only returns if it fails before the command can have started.
-pub(in crate::cli) fn main() -> ExitCode {
+pub(super) fn main() -> ExitCode {
     let result = block_on(async {
         let terminal_signals = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
         let signals = Signals::listen(&[FORWARDED_SIGNALS, &terminal_signals].concat())?;
-        tokio::spawn(undo_suspensions(signals));
+        let command = Arc::new(OnceLock::new());
+        tokio::spawn(handle_signals(signals, Arc::clone(&command)));
         let holder_group = getpgid(getppid());
         // A broken socket means the same as a closed one: no further deadline will arrive.
-        let mut command = None;
-        wait_for_deadline(&mut command).ok();
-        if let Some(group) = command {
+        wait_for_deadline(&command).ok();
+        if let Some(&group) = command.get() {
             // Most commands have no group of their own.
             kill_process_group(group, Signal::KILL).ok();
         }
@@ -182,17 +214,20 @@ pub(in crate::cli) fn main() -> ExitCode {
     result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-/// Continues the group after Ctrl-Z. The shell only knows `roster`, so it wouldn't take the terminal back.
-async fn undo_suspensions(mut signals: Signals) {
+async fn handle_signals(mut signals: Signals, command: Arc<OnceLock<Pid>>) {
     loop {
-        if signals.next().await == Signal::TSTP {
-            kill_current_process_group(Signal::CONT).ok();
+        match (signals.next().await, command.get()) {
+            // The shell only knows `roster`, so it wouldn't take the terminal back after Ctrl-Z.
+            (Signal::TSTP, _) => _ = kill_current_process_group(Signal::CONT),
+            // The terminal only knows this group. Most commands have no group of their own, so this usually fails.
+            (signal @ (Signal::INT | Signal::QUIT), Some(group)) => _ = kill_process_group(*group, signal),
+            _ => {}
         }
     }
 }
 
 /// Reports that the watchdog is ready, and blocks until the latest deadline has passed or the socket is closed.
-fn wait_for_deadline(command: &mut Option<Pid>) -> io::Result<()> {
+fn wait_for_deadline(command: &OnceLock<Pid>) -> io::Result<()> {
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.write_all(&[0])?;
     let (mut deadline, mut message) = (Duration::MAX, [0; 8]);
@@ -201,7 +236,10 @@ fn wait_for_deadline(command: &mut Option<Pid>) -> io::Result<()> {
         match socket.read(&mut message) {
             Ok(length) if length == message.len() => match u64::from_le_bytes(message) {
                 millis @ ..COMMAND_FLAG => deadline = Duration::from_millis(millis),
-                flagged => *command = i32::try_from(flagged - COMMAND_FLAG).ok().and_then(Pid::from_raw),
+                flagged => {
+                    let pid = i32::try_from(flagged - COMMAND_FLAG).ok().and_then(Pid::from_raw);
+                    command.get_or_init(|| pid.expect("`roster` sends a valid id"));
+                }
             },
             Ok(_) => break,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}

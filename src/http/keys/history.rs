@@ -41,7 +41,7 @@ pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
         Some(token) => parse_digits(token).ok_or_else(invalid_page_token)?,
     };
     let newest = newest.min(call.query.integer(params::REVISION)?.unwrap_or(i64::MAX));
-    let reader = Reader::open(&call).await?;
+    let reader = Reader::open(&call, &key).await?;
     let current = reader.get(&key).await?;
     let mut page = Page {
         size,

@@ -28,7 +28,7 @@ const PREVIEWED_MAX_BYTES: usize = 16 << 20;
 
 pub(in crate::http) async fn key(call: Call) -> Result<Response> {
     let key = required_key(&call)?;
-    let reader = Reader::open(&call).await?;
+    let reader = Reader::open(&call, &key).await?;
     let lookup = KeyLookup {
         revision: reader.revision,
         current: reader.get(&key).await?.map(|kv| with_value(&kv, usize::MAX)),
@@ -45,7 +45,7 @@ pub(in crate::http) async fn keys(call: Call) -> Result<Response> {
         folders_from: call.query.flag(params::FOLDERS)?.then_some(prefix.len().max(1)),
         ..Page::default()
     };
-    let reader = Reader::open(&call).await?;
+    let reader = Reader::open(&call, &prefix).await?;
     let next_start = page.fill(&reader, cursor).await?;
     let folders = page.folders.iter().map(|(prefix, count)| KeyFolder {
         prefix: format_key(prefix),

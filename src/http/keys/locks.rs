@@ -3,7 +3,7 @@
 //! - Contenders put `NAME/LEASE` under that lease, with its id in hex. The one with the oldest key is the holder.
 //! - Any other key under a lease has one holder and no visible waiters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use axum::response::Response;
 
@@ -40,7 +40,7 @@ const PAGE_MAX_CONTENDERS: usize = 1_000;
 pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     let prefix = key_param(&call, params::KEY_PREFIX)?;
     let (start, size) = (page_start(&call, &prefix)?, page_size(&call)?);
-    let reader = Reader::open(&call).await?;
+    let reader = Reader::open(&call, &prefix).await?;
     if reader.count(Cursor::new(&prefix, &prefix)).await? > EXAMINED_MAX_KEYS {
         let description = format!("selects more than {EXAMINED_MAX_KEYS} keys; use a longer one");
         return Err(Error::invalid("prefix", description));
@@ -53,14 +53,19 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
             |kv: &KeyValue| kv.lease != 0 && !call.mounts.is_mounted_key(&kv.key) && lock_name(kv) >= start.as_slice();
         chunk.into_iter().filter(is_contender).for_each(|kv| page.add(kv));
     }
-    let (mut locks, mut previews) = (Vec::new(), Previews::new(&reader));
+    let (mut locks, mut previews, mut leases) = (Vec::new(), Previews::new(&reader), BTreeMap::new());
     for (name, queue) in &page.queues {
         let keys = previews.add_to(&queue.oldest).await?;
+        let blocker = match queue.oldest.first().filter(|first| first.key != *name) {
+            Some(first) => reader.key_older_than(name, first.create_revision).await?,
+            None => None,
+        };
         locks.push(Lock {
             name: format_key(name),
             kind: kind(name, &keys).into(),
-            contenders: with_leases(&call, keys).await?,
-            waiters: to_i32(queue.len - 1),
+            contenders: with_leases(&call, keys, &mut leases).await?,
+            waiters: to_i32(queue.len - usize::from(blocker.is_none())),
+            blocked_by: blocker.map(|key| format_key(&key)).unwrap_or_default(),
         });
     }
     let list = LockList {
@@ -90,10 +95,17 @@ fn kind(name: &[u8], keys: &[StoredKey]) -> Kind {
     }
 }
 
-async fn with_leases(call: &Call, keys: Vec<StoredKey>) -> Result<Vec<Contender>> {
+async fn with_leases(
+    call: &Call,
+    keys: Vec<StoredKey>,
+    known: &mut BTreeMap<i64, Option<v1::Lease>>,
+) -> Result<Vec<Contender>> {
     let mut contenders = Vec::new();
     for key in keys {
-        let lease = lease(call, key.lease_id).await?;
+        let lease = match known.entry(key.lease_id) {
+            Entry::Occupied(entry) => *entry.get(),
+            Entry::Vacant(entry) => *entry.insert(lease(call, key.lease_id).await?),
+        };
         contenders.push(Contender { key: Some(key), lease });
     }
     Ok(contenders)

@@ -15,7 +15,10 @@ use crate::{
     service::Api,
     wire::{
         ApiError, Reason,
-        etcd::{KeyValue, RangeRequest, RangeResponse},
+        etcd::{
+            KeyValue, RangeRequest, RangeResponse,
+            range_request::{SortOrder, SortTarget},
+        },
     },
 };
 
@@ -78,9 +81,10 @@ fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 
 impl Reader {
     /// Chooses the revision: the cluster's, or the node's own if the request has the parameter `stale`.
-    pub(super) async fn open(call: &Call) -> Result<Self> {
+    /// `prefix` starts all keys that will be read, so that a token for only these is enough.
+    pub(super) async fn open(call: &Call, prefix: &[u8]) -> Result<Self> {
         let request = RangeRequest {
-            key: vec![0],
+            key: KeyRange::with_prefix(prefix).start,
             count_only: true,
             serializable: call.query.flag(params::STALE)?,
             ..Default::default()
@@ -102,6 +106,22 @@ impl Reader {
         Ok(self.range(request).await?.kvs.pop())
     }
 
+    /// Returns the oldest key with `prefix`, if it was created before `revision`.
+    pub(super) async fn key_older_than(&self, prefix: &[u8], revision: i64) -> Result<Option<Vec<u8>>> {
+        let KeyRange { start, end } = KeyRange::with_prefix(prefix);
+        let request = RangeRequest {
+            key: start,
+            range_end: end,
+            sort_target: SortTarget::Create.into(),
+            sort_order: SortOrder::Ascend.into(),
+            limit: 1,
+            keys_only: true,
+            ..Default::default()
+        };
+        let oldest = self.range(request).await?.kvs.pop();
+        Ok(oldest.filter(|kv| kv.create_revision < revision).map(|kv| kv.key))
+    }
+
     /// Returns the number of stored keys that a cursor has yet to read.
     pub(super) async fn count(&self, mut cursor: Cursor) -> Result<i64> {
         let mut count = 0;
@@ -117,7 +137,7 @@ impl Reader {
         let Some(mut request) = cursor.next_range(&self.mounts) else {
             return Ok(None);
         };
-        request.keys_only = true;
+        (request.keys_only, request.skip_count) = (true, true);
         request.limit = super::to_i32(max_keys.min(CHUNK_MAX_KEYS)).into();
         let response = self.range(request).await?;
         if let Some(last) = response.kvs.last().filter(|_| response.more) {

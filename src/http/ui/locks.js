@@ -17,7 +17,7 @@ const COLUMNS = [
   { label: "Kind", cell: ({ kind }) => h("span.tag", KINDS[kind]) },
   { label: "Holder", cell: holderCell },
   { label: "Expires in", cell: ({ contenders }) => expiryCell(contenders[0]) },
-  { label: "Fencing token", cell: ({ contenders }) => tokenOf(contenders[0]), numeric: true },
+  { label: "Fencing token", cell: (lock) => lock.blockedBy ? "–" : tokenOf(lock.contenders[0]), numeric: true },
   { label: "Waiters", cell: waitersCell, numeric: true },
 ];
 
@@ -58,7 +58,8 @@ function clientName(key) {
   return key.value?.text || `Lease ${key.leaseId}`;
 }
 
-function holderCell({ contenders: [{ key }] }) {
+function holderCell({ blockedBy, contenders: [{ key }] }) {
+  if (blockedBy) return h("span.muted", "None: blocked by ", h("a", { href: keyHref(blockedBy) }, blockedBy));
   const name = clientName(key);
   return key.value?.text ? h("span", { title: name }, name) : h("a", { href: leaseHref(key.leaseId) }, name);
 }
@@ -102,14 +103,17 @@ function lockView(name, lock) {
     const free = emptyState("lock", "Nobody holds this lock", "The next client that asks for it will get it.");
     return [heading({ ...title, badge: status("unknown", "Free") }), h("div.card", free)];
   }
-  const { kind, contenders, waiters } = lock;
-  const stateOf = (index) => index === 0 ? status("up", "Holder") : status("starting", `Waiter ${index}`);
-  const items = contenders.map((contender, index) => ({ ...contender, state: stateOf(index) }));
+  const { kind, contenders, waiters, blockedBy } = lock;
+  const holders = blockedBy ? 0 : 1;
+  const stateOf = (place) => place === 0 ? status("up", "Holder") : status("starting", `Waiter ${place}`);
+  const items = contenders.map((contender, index) => ({ ...contender, state: stateOf(index + 1 - holders) }));
+  const shown = items.length - holders;
   return [
     heading({ ...title, badge: h("span.tag", KINDS[kind]) }),
-    overview(lock),
+    !blockedBy && overview(lock),
     h("div.card.list",
-      waiters >= items.length && notice(`Showing the first ${items.length - 1} of ${count(waiters, "waiter")}.`),
+      blockedBy && notice(`Nobody holds this lock: all clients wait until the older key ${blockedBy} is deleted.`),
+      waiters > shown && notice(`Showing the first ${shown} of ${count(waiters, "waiter")}.`),
       table({ name: "contenders", columns: QUEUE_COLUMNS, items, keyOf: ({ key }) => key.key })),
   ];
 }

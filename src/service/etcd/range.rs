@@ -70,21 +70,24 @@ impl EtcdService {
                 }
             };
             let mut omitted = 0;
+            let needed = if has_mounted {
+                usize::MAX
+            } else {
+                leading_rows_needed(&request)
+            };
             let stored = match past {
                 _ if !has_stored => Vec::new(),
                 None => {
-                    let needed = if has_mounted {
-                        usize::MAX
-                    } else {
-                        leading_rows_needed(&request)
-                    };
                     let mut keys = state.keys().range(&range);
                     let leading = keys.by_ref().take(needed).cloned().collect();
-                    omitted = keys.count();
+                    omitted = if request.skip_count { 0 } else { keys.count() };
                     leading
                 }
                 Some(revision) => {
-                    let found = hub.key_history().range_at(KeyCursor::after(revision), &range);
+                    let limit = if request.skip_count { needed } else { usize::MAX };
+                    let found = hub
+                        .key_history()
+                        .leading_keys_at(KeyCursor::after(revision), &range, limit);
                     found.map_err(|_| error::compacted())?
                 }
             };

@@ -155,6 +155,12 @@ def locks_have_holders_and_waiters(harness):
     for page_size in (1, 2, 500):
         locks = collect(server, "/v1/locks", "locks", prefix="k/", page_size=page_size)
         assert_equal([summary(lock) for lock in locks], expected, f"locks on pages of {page_size}")
+    assert_equal({lock["blockedBy"] for lock in locks}, {""}, "keys that block a lock")
+    keys.put("blocked/version")
+    keys.put(waiter_key := locks[0]["contenders"][1]["key"]["key"].replace("k/e/", "blocked/"), "", first)
+    (blocked,) = get(server, "/v1/locks", prefix="blocked/")["locks"]
+    assert_equal((blocked["blockedBy"], blocked["waiters"]), ("blocked/version", 1), "a lock below an older key")
+    keys.delete(waiter_key)
     holder = locks[0]["contenders"][0]
     assert_equal((holder["key"]["value"]["text"], holder["lease"]["ttl"]), ("two", "60s"), "name and TTL of the holder")
     waiter = locks[0]["contenders"][1]["key"]["key"]

@@ -8,6 +8,7 @@ import pty
 import select
 import signal
 import subprocess
+import sys
 import termios
 from contextlib import closing
 
@@ -247,6 +248,22 @@ def command_with_its_own_group_is_stopped(harness):
         else:
             holder.signal(signal.SIGKILL)
         poll("the worker is gone", lambda pid=pid: not is_running(pid), TIMEOUT_S)
+
+
+@check("lock-leftovers")
+def next_holder_finds_nothing_left(harness):
+    cluster = harness.healthy_cluster()
+    lock, file = ["roster", "lock", "left", "--no-wait", "--ttl", "5m", "--"], harness.new_dir("left") / "file"
+    # A process with much memory takes a while to exit, and keeps its file lock until then.
+    large = "import os, time; data = b'x' * (300 << 20); os.fork() and os._exit(0); time.sleep(300)"
+    run(cluster, *lock, "flock", file, sys.executable, "-c", large)
+    run(cluster, *lock, "flock", "--nonblock", file, "true")
+    # This takes the key away from its lease.
+    run(cluster, *lock, "sh", "-c", 'roster kv put "$ROSTER_LOCK_KEY" ready --fenced')
+    # systemd sends SIGTERM to all processes of a unit.
+    for _ in range(5):
+        run(cluster, *lock, "sh", "-c", "kill -TERM $PPID $$", code=128 + signal.SIGTERM)
+    run(cluster, *lock, "true")
 
 
 @check("lock-nohup")
