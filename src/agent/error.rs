@@ -44,11 +44,16 @@ impl Error {
         }
     }
 
+    /// Returns true if the agent's token doesn't permit the request.
+    pub(super) fn is_not_allowed(&self) -> bool {
+        self.reason() == Some(Reason::NotAllowed)
+    }
+
     /// Returns true if the request may succeed later without a change.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
             Self::Invalid(_) | Self::NotFound(_) => false,
-            Self::Call(error) => error.code() != Code::InvalidArgument,
+            Self::Call(error) => error.code() != Code::InvalidArgument && !self.is_not_allowed(),
             _ => true,
         }
     }

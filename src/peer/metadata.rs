@@ -7,13 +7,18 @@
 //! roster-to           node id, decimal
 //! ```
 
+use std::time::Duration;
+
 use roster_api::CLUSTER_ID_KEY;
 use tonic::{
     Status,
     metadata::{Ascii, MetadataMap, MetadataValue},
 };
 
-use crate::model::{ClusterId, NodeId};
+use crate::{
+    model::{ClusterId, NodeId},
+    throttle::Throttle,
+};
 
 const SENDER_ID_KEY: &str = "roster-from";
 const RECIPIENT_ID_KEY: &str = "roster-to";
@@ -33,6 +38,16 @@ pub(super) fn cluster_id(metadata: &MetadataMap) -> Option<ClusterId> {
 /// Checks that a call is addressed to this cluster and node, and returns its sender. Must run before the message is
 /// read.
 pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
+    static REJECTIONS: Throttle = Throttle::new(Duration::from_secs(5));
+    find_sender(metadata, cluster_id, node_id).inspect_err(|status| {
+        // This is no warning, because it also happens while members are being replaced or moved.
+        if REJECTIONS.allow() {
+            tracing::info!(target: "audit", reason = status.message(), "peer call rejected");
+        }
+    })
+}
+
+fn find_sender(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
     let text = |key: &'static str| {
         let value = metadata.get(key).and_then(|value| value.to_str().ok());
         value.ok_or_else(|| Status::failed_precondition(format!("missing metadata {key}")))

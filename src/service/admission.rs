@@ -38,6 +38,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MS: Range<u64> = 250..1_000;
 /// The time for which the unread responses may exceed their limit. Clients that read at all need much less.
 const UNREAD_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// There is no grace period for this long after an eviction, because large pages wait during each one.
+const STRICT_PERIOD: Duration = Duration::from_secs(30);
 
 static READS_WAIT: AtomicBool = AtomicBool::new(false);
 static REGISTRATIONS_WAIT: AtomicBool = AtomicBool::new(false);
@@ -114,7 +116,7 @@ pub fn is_overloaded() -> bool {
 /// Monitors the runtime that it runs on, and the unread responses. Without this task, all calls are admitted.
 pub async fn monitor_load() -> Infallible {
     let mut overloaded_until = [Instant::now(); 2];
-    let mut within_limit_at = Instant::now();
+    let (mut evict_at, mut strict_until) = (Instant::now(), Instant::now());
     loop {
         let is_busy = HAS_CALLS.swap(false, Relaxed) || connection::unread_bytes() > 0;
         let interval = if is_busy { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
@@ -135,8 +137,13 @@ pub async fn monitor_load() -> Infallible {
 
         let unread = connection::unread_bytes();
         if unread <= UNREAD_MAX_BYTES {
-            within_limit_at = now;
-        } else if unread > 2 * UNREAD_MAX_BYTES || now - within_limit_at > UNREAD_GRACE_PERIOD {
+            evict_at = if now < strict_until {
+                now
+            } else {
+                now + UNREAD_GRACE_PERIOD
+            };
+        } else if unread > 2 * UNREAD_MAX_BYTES || now >= evict_at {
+            strict_until = now + STRICT_PERIOD;
             connection::evict_largest();
         }
     }

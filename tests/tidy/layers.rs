@@ -51,7 +51,11 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "storage", imports: &["model"], banned: &["tonic", "openraft", "tokio::net"] },
     Layer { name: "watch", imports: &["model", "registry"], banned: &["tonic", "openraft", "rocksdb", "tokio::net"] },
     Layer { name: "transport", imports: &["blocking", "model", "quota", "throttle"], banned: &["openraft", "rocksdb"] },
-    Layer { name: "peer", imports: &["model", "quota", "transport", "wire"], banned: &["openraft", "rocksdb"] },
+    Layer {
+        name: "peer",
+        imports: &["model", "quota", "throttle", "transport", "wire"],
+        banned: &["openraft", "rocksdb"],
+    },
     Layer {
         name: "raft",
         imports: &["blocking", "model", "registry", "wire", "storage", "watch", "peer"],

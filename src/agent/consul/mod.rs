@@ -127,6 +127,7 @@ impl Caller {
             Ok(reply) => json_response(reply),
             Err(error @ Error::NotFound(_)) => text_response(StatusCode::NOT_FOUND, error.to_string()),
             Err(error) if error.is_temporary() => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+            Err(error) if error.is_not_allowed() => text_response(StatusCode::FORBIDDEN, error.to_string()),
             Err(error) => text_response(StatusCode::BAD_REQUEST, error.to_string()),
         }
     }

@@ -87,6 +87,7 @@ impl ConnectionState {
         {
             Ok(reply) => reply,
             Err(error) if error.is_temporary() => Reply::Error(format!("TRYAGAIN {error}")),
+            Err(error) if error.is_not_allowed() => Reply::Error(format!("NOPERM {error}")),
             Err(error) => Reply::Error(format!("ERR {error}")),
         }
     }

@@ -119,7 +119,10 @@ impl Handler<'_> {
                 }
                 result => result,
             };
-            let result = result.unwrap_or(Err(ErrorCode::BadArguments));
+            let result = result.unwrap_or_else(|error| match error.is_not_allowed() {
+                true => Err(ErrorCode::NoAuth),
+                false => Err(ErrorCode::BadArguments),
+            });
             let response = encode_response(xid, self.cursor.snapshot.revision.as_i64(), result);
             connection.write(&[self.take_events(), response].concat()).await?;
             if is_close {

@@ -260,6 +260,7 @@ pub(super) enum ErrorCode {
     Unimplemented = -6,
     BadArguments = -8,
     NoNode = -101,
+    NoAuth = -102,
     BadVersion = -103,
     NodeExists = -110,
     NotEmpty = -111,
