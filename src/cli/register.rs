@@ -246,7 +246,7 @@ impl RegistrationReporter {
                 output.print_recoverable_error(consequence, error);
             }
             RegistrationState::Failed(error) => {
-                output.print_recoverable_error("the instance is no longer registered", error);
+                output.print_recoverable_error("the instance is not registered", error);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The entry point for gRPC calls, which routes each call to a service by its path.
 //!
 //! API calls bypass axum's router, because the router boxes requests and responses once for each of its layers. For a
-//! short call, the boxing costs as much as the call itself. Routers serve only health, reflection and etcd's API.
+//! short call, the boxing costs as much as the call itself. Routers serve only health, reflection and etcd's rarer calls.
 
 use std::{
     convert::Infallible,
@@ -30,7 +30,7 @@ use super::{
     caller::Caller,
     cluster::ClusterService,
     connection::{Connection, Origin},
-    etcd,
+    etcd::{self, EtcdApi},
     leases::LeasesService,
     read_timeout::with_read_timeout,
     registry::RegistryService,
@@ -42,6 +42,7 @@ use crate::{
     node::Node,
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
+        etcd::kv_server::KvServer,
         server_stubs::{
             auth_server::AuthServer, cluster_server::ClusterServer, leases_server::LeasesServer,
             registry_server::RegistryServer,
@@ -54,6 +55,7 @@ const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
 const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
 const AUTH_SERVICE: &str = AuthServer::<AuthService>::NAME;
+const ETCD_KV_SERVICE: &str = KvServer::<EtcdApi>::NAME;
 const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
 
 /// The node's readiness, as reported by the health service.
@@ -89,7 +91,8 @@ struct Services {
     cluster: ClusterServer<ClusterService>,
     auth: AuthServer<AuthService>,
     xds: XdsServer<XdsService>,
-    etcd: Router,
+    etcd_kv: KvServer<EtcdApi>,
+    etcd_others: Router,
 }
 
 impl Default for Api {
@@ -121,6 +124,7 @@ impl Default for Api {
 impl Api {
     /// Starts serving API calls with `node`, including calls on connections that are already open.
     pub fn start(&self, node: Node) {
+        let (etcd_kv, etcd_others) = etcd::services();
         self.shared.services.get_or_init(|| Services {
             cluster_id: node.cluster_id().to_string(),
             registry: RegistryServer::new(RegistryService)
@@ -130,7 +134,8 @@ impl Api {
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
             xds: XdsServer::new(XdsService).max_decoding_message_size(MESSAGE_MAX_BYTES),
-            etcd: etcd::router(),
+            etcd_kv,
+            etcd_others,
             auth: AuthServer::new(AuthService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             cluster: ClusterServer::new(ClusterService::new())
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
@@ -248,7 +253,8 @@ impl Api {
             CLUSTER_SERVICE => services.cluster.clone().call(request),
             AUTH_SERVICE => services.auth.clone().call(request),
             XDS_SERVICE => services.xds.clone().call(request),
-            _ => Box::pin(route(&services.etcd, request)),
+            ETCD_KV_SERVICE => services.etcd_kv.clone().call(request),
+            _ => Box::pin(route(&services.etcd_others, request)),
         }
         .await;
         caller.audit(|| Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()));

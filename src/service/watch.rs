@@ -344,7 +344,7 @@ pub(super) fn age_check_delay(remaining: Duration) -> Duration {
 
 /// Returns true if the rate of changes is high enough for the longer batching window. `changes` is the number of
 /// changes that arrived within `elapsed`.
-fn is_busy(changes: usize, elapsed: Duration) -> bool {
+pub(super) fn is_busy(changes: usize, elapsed: Duration) -> bool {
     let changes = u32::try_from(changes).unwrap_or(u32::MAX);
     changes >= BUSY_WATCH_MIN_CHANGES && elapsed <= BUSY_WATCH_MAX_INTERVAL.saturating_mul(changes)
 }

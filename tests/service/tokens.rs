@@ -259,9 +259,17 @@ async fn grants_allow_exactly_their_services() {
     ];
     for (number, (grants, allowed)) in tokens.into_iter().enumerate() {
         let secret = secured.token(&format!("t{number}"), grants);
+        let mut intact_lease = None;
         for (method, need, json) in REQUESTS {
-            let lease_id = grant(&secured.admin).await;
-            secured.admin.batch_register(batch(&["web"], lease_id)).await.unwrap();
+            let lease_id = match intact_lease {
+                Some(lease_id) => lease_id,
+                None => {
+                    let lease_id = grant(&secured.admin).await;
+                    secured.admin.batch_register(batch(&["web"], lease_id)).await.unwrap();
+                    lease_id
+                }
+            };
+            intact_lease = Some(lease_id).filter(|_| *need != WriteService || !allowed.contains(need));
             let json = json.replace("KEY", r#"{"service": "web", "id": "a"}"#);
             let json = json.replace("LEASE", &lease_id.to_string());
             let expected = if allowed.contains(need) {

@@ -309,6 +309,9 @@ fn log_rejection(result: &RequestResult<Writer>) {
         Err(Error::NotFound(reason)) => {
             tracing::warn!(reason, "rejecting a ZooKeeper write: path is outside all mounts");
         }
+        Err(error) if error.is_not_allowed() => {
+            tracing::warn!(reason = %error, "rejecting a ZooKeeper write: not allowed");
+        }
         Err(error) => tracing::warn!(reason = %error, "rejecting a ZooKeeper write: invalid instance"),
     }
 }

@@ -60,7 +60,7 @@ const INLINE_KEYS_MAX: usize = 256;
 
 /// The services. Each call continues in an [`EtcdService`], once it has been authorized.
 #[derive(Clone, Default)]
-struct EtcdApi {
+pub(super) struct EtcdApi {
     compact_revision: Arc<AtomicU64>,
 }
 
@@ -72,16 +72,16 @@ struct EtcdService {
     compact_revision: Arc<AtomicU64>,
 }
 
-/// Returns the router for all calls in [`PACKAGE`].
-pub(super) fn router() -> Router {
+/// Returns the KV service, and a router for all other calls in [`PACKAGE`].
+pub(super) fn services() -> (KvServer<EtcdApi>, Router) {
     let api = EtcdApi::default();
-    let routes = Routes::new(KvServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-        .add_service(WatchServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+    let kv = KvServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES);
+    let routes = Routes::new(WatchServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(ClusterServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(MaintenanceServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(AuthServer::new(api).max_decoding_message_size(MESSAGE_MAX_BYTES));
-    routes.prepare().into_axum_router()
+    (kv, routes.prepare().into_axum_router())
 }
 
 /// Returns the error for a call that wasn't admitted.

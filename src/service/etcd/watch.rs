@@ -22,10 +22,11 @@ use crate::{
     },
     node::NodeError,
     service::{
+        admission,
         call::{RpcResult, reserve, spawn_stream},
         connection::Charge,
         stream_body::{Streamed, respond},
-        watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent},
+        watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
     },
     watch::{self, Delivery},
     wire::etcd::{
@@ -42,6 +43,8 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream lets other tasks run after it has built a response of this size.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
+/// A response of this size waits for its turn, because encoding it takes a while.
+const LARGE_RESPONSE_MIN_BYTES: usize = 1 << 20;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
 
@@ -62,6 +65,8 @@ impl Watch for EtcdApi {
                 tx,
                 watches: BTreeMap::new(),
                 next_id: 0,
+                delivered_at: Instant::now(),
+                most_events: 0,
             };
             let result = stop
                 .run_until_cancelled(stream.serve(requests.into_inner(), requires_leader))
@@ -127,6 +132,9 @@ struct WatchStream {
     tx: Sender<(WatchResponse, Charge)>,
     watches: BTreeMap<i64, KeyWatch>,
     next_id: i64,
+    delivered_at: Instant,
+    /// The greatest number of events in one response of the current delivery.
+    most_events: usize,
 }
 
 impl WatchStream {
@@ -166,8 +174,11 @@ impl WatchStream {
 
     /// Sends all new events. On a node with many watches, it then waits, so that later events are sent in batches.
     async fn deliver(&mut self) -> Result<(), Status> {
+        self.most_events = 0;
         self.catch_up_all().await?;
-        let window = batching_window(self.service.node.hub().watch_count(), false);
+        let busy = is_busy(self.most_events, self.delivered_at.elapsed());
+        self.delivered_at = Instant::now();
+        let window = batching_window(self.service.node.hub().watch_count(), busy);
         if window >= MIN_BATCH_WINDOW {
             sleep(window).await;
         }
@@ -292,6 +303,10 @@ impl WatchStream {
             }
             let bytes: usize = events.iter().map(Event::encoded_len).sum();
             watch.position = reached;
+            self.most_events = self.most_events.max(events.len());
+            if bytes > LARGE_RESPONSE_MIN_BYTES {
+                drop(admission::admit_large_page().await);
+            }
             let response = WatchResponse {
                 events,
                 ..Default::default()
