@@ -46,7 +46,7 @@ def matches(expected, actual):
     """Returns True if the output of a command is the expected one."""
 
     def normalize(text):
-        text = re.sub(r"(?m) [0-9.]+m?s *$", " AGE", text)
+        text = re.sub(r"(?m) [0-9.]+m?s *(?=$| drained)", " AGE", text)
         return re.sub(" +", " ", re.sub(r"revision [0-9]+", "revision N", text)).strip()
 
     pattern = ".*".join(re.escape(part) for part in normalize(expected).split("…"))

@@ -15,7 +15,7 @@ use super::{
 
 /// The arguments that identify the target instance of a command.
 #[derive(Args, Clone, Debug)]
-struct TargetArgs {
+pub(super) struct TargetArgs {
     /// Service of the instance, or SERVICE/ID
     #[arg(value_name = "SERVICE[/ID]")]
     service: String,
@@ -25,7 +25,7 @@ struct TargetArgs {
 
 impl TargetArgs {
     /// Returns the instance key, or a usage error if the id is missing. `command` names the subcommand in that error.
-    fn key(&self, namespace: Option<&str>, command: &str) -> Result<v1::InstanceKey, Failure> {
+    pub(super) fn key(&self, namespace: Option<&str>, command: &str) -> Result<v1::InstanceKey, Failure> {
         let service = &self.service;
         let key = parse_instance_key(namespace, service, self.id.as_deref())?;
         if key.id.is_empty() {
@@ -83,10 +83,12 @@ impl DeregisterArgs {
 }
 
 /// Updates selected fields of an instance
+///
+/// The changes last until the owner registers the instance again. To take it out of service, use `roster drain`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  roster update web/1 --status draining
+  roster update web/1 --status down
   roster update web 1 --weight 0 --tag +canary --tag -stable
   roster update web/1 --meta build=42 --meta old-")]
 pub(super) struct UpdateArgs {
@@ -122,6 +124,11 @@ impl UpdateArgs {
         let response = session.client.update(request).await?;
         let revision = response.instance.as_ref().map_or(0, |record| record.mod_revision);
         let key = instance::format_key(&key);
+        if response.instance.as_ref().is_some_and(|record| record.drain.is_some()) {
+            session
+                .output
+                .print_note(&format!("{key} stays DRAINING until `roster undrain {key}`"));
+        }
         let line = if response.changed {
             format!("updated {key} (revision {revision})")
         } else {

@@ -102,6 +102,8 @@ impl InstanceArgs {
             mod_revision: 0,
             registered_at: None,
             updated_at: None,
+            drain: None,
+            kept: false,
         })
     }
 
@@ -178,6 +180,13 @@ pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
     }
 }
 
+/// Explains a drain and the mark of the expiry guard. Returns an empty string if the instance has neither.
+fn note(instance: &v1::Instance) -> String {
+    let drain = (instance.drain).map(|drain| format!("drained (owner: {})", drain.owner_status().as_str_name()));
+    let kept = instance.kept.then(|| "kept (lease ran out)".to_owned());
+    Vec::from_iter(drain.into_iter().chain(kept)).join(", ")
+}
+
 fn ttl_or_permanent(instance: &v1::Instance) -> String {
     if instance.lease_id == 0 {
         "permanent".into()
@@ -238,6 +247,7 @@ pub(super) fn table(
         .column_if(wide, "INCARNATION", |record| record.incarnation)
         .column_if(wide, "REVISION", |record| record.mod_revision)
         .column_if(wide, "UPDATED", |record| age_or_dash(record.updated_at, now))
+        .column_if(instances.iter().any(|record| !note(record).is_empty()), "NOTE", note)
 }
 
 #[cfg(test)]

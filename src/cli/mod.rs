@@ -12,6 +12,7 @@ mod bench;
 mod cert;
 mod check;
 mod cluster;
+mod drain;
 mod edit;
 mod etcd;
 mod failure;
@@ -48,6 +49,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use self::{
     cluster::ClusterCommand,
+    drain::{DrainArgs, DrainsArgs, UndrainArgs},
     edit::{DeregisterArgs, GetArgs, UpdateArgs},
     failure::Failure,
     health::HealthArgs,
@@ -104,6 +106,9 @@ enum Command {
     Run(Box<RunArgs>),
     Deregister(DeregisterArgs),
     Update(UpdateArgs),
+    Drain(DrainArgs),
+    Undrain(UndrainArgs),
+    Drains(DrainsArgs),
     Get(GetArgs),
     List(ListArgs),
     Watch(WatchArgs),
@@ -229,6 +234,9 @@ impl Command {
             Self::Register(args) => block_on(args.run(session)),
             Self::Deregister(args) => block_on(args.run(session)),
             Self::Update(args) => block_on(args.run(session)),
+            Self::Drain(args) => block_on(args.run(session)),
+            Self::Undrain(args) => block_on(args.run(session)),
+            Self::Drains(args) => block_on(args.run(session)),
             Self::Get(args) => block_on(args.run(session)),
             Self::List(args) => block_on(args.run(session)),
             Self::Watch(args) => block_on(args.run(session)),

@@ -21,7 +21,7 @@ use roster_api::{
     time::format_duration,
     v1::{self, instance::Status},
 };
-use roster_client::{Client, DEFAULT_TTL, Registration};
+use roster_client::{DEFAULT_TTL, Registration};
 use tokio::{
     net::{TcpSocket, TcpStream},
     time::timeout,
@@ -232,8 +232,7 @@ impl Registrar<'_> {
             tokio::select! {
                 Some(()) = OptionFuture::from(self.pending_port.as_ref().map(wait_until_open)) => {
                     self.pending_port = None;
-                    let status = status_set_by_operator(&self.session.client, registration).await;
-                    let status = status.or(self.args.instance.status).unwrap_or(Status::Up);
+                    let status = self.args.instance.status.unwrap_or(Status::Up);
                     registration.update(|instance| instance.set_status(status));
                 }
                 state = registration.changed() => reporter.report_with_status(&mut self.session.output, &key, &state),
@@ -253,17 +252,6 @@ impl Registrar<'_> {
         let note = format!("cannot deregister {key}: {error}; its lease expires within {ttl}");
         self.session.output.print_note(&note);
     }
-}
-
-/// Returns the status of a starting instance if another client has changed it, such as by draining it.
-async fn status_set_by_operator(client: &Client, registration: &Registration) -> Option<Status> {
-    let request = v1::GetRequest {
-        key: Some(registration.is_registered().then(|| registration.key().clone())?),
-        read: None,
-    };
-    let record = client.with_timeout(CONNECT_TIMEOUT).get(request).await.ok()?.instance?;
-    let is_own = record.incarnation == registration.incarnation();
-    (is_own && record.status() != Status::Starting).then(|| record.status())
 }
 
 /// Returns the host and number of the first port that isn't UDP.

@@ -3,12 +3,19 @@
 use std::ops::RangeInclusive;
 
 use clap::Args;
-use roster_api::{limits, v1};
+use roster_api::{limits, time::duration_to_proto, v1};
 
-use super::{failure::Failure, session::Session, table::ColumnAligner};
+use super::{
+    failure::Failure,
+    session::Session,
+    table::{ColumnAligner, duration_or_dash},
+    values::parse_duration,
+};
 
 /// The name of the setting that limits which Raft log and snapshot format the cluster may use.
 const FORMAT_MAX_SETTING: &str = "format-max";
+const QUOTA_SETTING: &str = "instances";
+const GUARD_SETTING: &str = "expiry-guard";
 
 /// Shows or changes the cluster-wide settings
 ///
@@ -27,9 +34,18 @@ Settings:
   total-key-bytes       maximum total size of the stored keys and their values ({})
   format-max            highest log format version to use; auto = the highest that all nodes support
 
+Settings of a namespace or a service, which are removed with the value off:
+  NAMESPACE:instances=N
+                        maximum number of instances in the namespace
+  NAMESPACE[/SERVICE]:expiry-guard=PERCENT%[,DURATION]
+                        if more than this share of a service's instances would expire together,
+                        keep them for up to DURATION (1s to 24h, by default 15m)
+
 Examples:
   roster cluster settings
   roster cluster settings instances=500000 leases=200000
+  roster cluster settings prod:instances=50000
+  roster cluster settings prod:expiry-guard=30% prod/web:expiry-guard=50%,5m
   roster cluster settings format-max=1       # before an upgrade, so that you can roll back
   roster cluster settings format-max=auto    # after the upgrade",
     format_range(&limits::INSTANCES_MAX_RANGE),
@@ -49,7 +65,7 @@ impl SettingsArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         if self.changes.is_empty() {
             let response = session.client.settings().await?;
-            let mut rows = rows(response.settings.unwrap_or_default());
+            let mut rows = rows(response.settings.clone().unwrap_or_default());
             rows.push(["active log format".to_owned(), response.format.to_string()]);
             return session
                 .output
@@ -60,7 +76,7 @@ impl SettingsArgs {
             apply_change(&mut settings, change).map_err(Failure::Usage)?;
         }
         let response = session.client.change_settings(settings).await?;
-        let rows = rows(response.settings.unwrap_or_default());
+        let rows = rows(response.settings.clone().unwrap_or_default());
         session
             .output
             .print_response(&response, || ColumnAligner::default().lines(&rows))
@@ -80,6 +96,8 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         format_max: _,
         max_remembered_requests,
         max_total_key_bytes,
+        namespace_quotas: _,
+        expiry_guards: _,
     } = settings;
     [
         ("instances", max_instances),
@@ -101,6 +119,19 @@ fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
         format => format.to_string(),
     };
     rows.push([FORMAT_MAX_SETTING.to_owned(), format_max]);
+    for quota in settings.namespace_quotas {
+        rows.push([
+            format!("{}:{QUOTA_SETTING}", quota.namespace),
+            quota.max_instances.to_string(),
+        ]);
+    }
+    for guard in settings.expiry_guards {
+        let slash = if guard.service.is_empty() { "" } else { "/" };
+        rows.push([
+            format!("{}{slash}{}:{GUARD_SETTING}", guard.namespace, guard.service),
+            format!("{}%,{}", guard.max_percent, duration_or_dash(guard.keep_for)),
+        ]);
+    }
     rows
 }
 
@@ -112,6 +143,9 @@ fn validate_change(text: &str) -> Result<String, String> {
 fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
     let invalid = || "expected NAME=VALUE, such as instances=500000".to_owned();
     let (name, value) = text.split_once('=').ok_or_else(invalid)?;
+    if let Some((scope, name)) = name.split_once(':') {
+        return apply_scoped_change(settings, scope, name, value);
+    }
     if name == FORMAT_MAX_SETTING {
         let format = match value {
             "auto" => Some(0),
@@ -130,8 +164,55 @@ fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
         }
         names.push(limit_name);
     }
-    names.push(FORMAT_MAX_SETTING);
+    names.extend([
+        FORMAT_MAX_SETTING,
+        "NAMESPACE:instances",
+        "NAMESPACE[/SERVICE]:expiry-guard",
+    ]);
     Err(format!("unknown setting {name:?}: expected {}", names.join(", ")))
+}
+
+/// Applies a `NAMESPACE[/SERVICE]:NAME=VALUE` argument. The server validates the names, and rejects duplicates.
+fn apply_scoped_change(settings: &mut v1::Settings, scope: &str, name: &str, value: &str) -> Result<(), String> {
+    // An empty name would select the default namespace, or all services.
+    if scope.split('/').any(str::is_empty) {
+        return Err(format!(
+            "invalid scope {scope:?}: expected NAMESPACE or NAMESPACE/SERVICE"
+        ));
+    }
+    let (namespace, service) = scope.split_once('/').unwrap_or((scope, ""));
+    let (namespace, service) = (namespace.to_owned(), service.to_owned());
+    match name {
+        QUOTA_SETTING if service.is_empty() => {
+            let number = value.parse().ok().filter(|&number| number > 0);
+            let max_instances = (number.or((value == "off").then_some(0)))
+                .ok_or_else(|| format!("invalid quota {value:?}: expected a number above 0, or off"))?;
+            settings.namespace_quotas.push(v1::NamespaceQuota {
+                namespace,
+                max_instances,
+            });
+        }
+        GUARD_SETTING => {
+            let (share, keep_for) = value.split_once(',').map_or((value, None), |(a, b)| (a, Some(b)));
+            let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
+            let max_percent = (percent.filter(|percent| (1..=100).contains(percent)))
+                .or((value == "off").then_some(0))
+                .ok_or_else(|| format!("invalid guard {value:?}: expected 1% to 100%, as in 30% or 30%,5m, or off"))?;
+            let keep_for = keep_for.map(parse_duration).transpose()?.map(duration_to_proto);
+            settings.expiry_guards.push(v1::ExpiryGuard {
+                namespace,
+                service,
+                max_percent,
+                keep_for,
+            });
+        }
+        _ => {
+            return Err(format!(
+                "unknown setting \"{scope}:{name}\": expected NAMESPACE:instances or NAMESPACE[/SERVICE]:expiry-guard"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn set_once<T>(field: &mut Option<T>, value: T, name: &str) -> Result<(), String> {
@@ -170,6 +251,11 @@ mod tests {
             (&["instances=many"], "expected a number above 0"),
             (&["leases=0"], "expected a number above 0"),
             (&["format-max=0"], "expected auto"),
+            (&["prod:instances=0"], "a number above 0, or off"),
+            (&["prod/web:instances=5"], "expected NAMESPACE:instances"),
+            (&["prod/:expiry-guard=30%"], "expected NAMESPACE or NAMESPACE/SERVICE"),
+            (&["prod:expiry-guard=30"], "expected 1% to 100%"),
+            (&["prod:expiry-guard=30%,soon"], "invalid duration"),
             (&["format=2"], "expected instances, leases, "),
             (
                 &["tombstones=1", "tombstones=2"],

@@ -96,6 +96,10 @@ impl Publisher {
             read: None,
         };
         let mut current = self.client.get(request).await?.instance.unwrap_or_default();
+        // The check maintains the owner's status behind a drain, so that it is correct when the drain ends.
+        if let Some(drain) = current.drain.take() {
+            current.status = drain.owner_status;
+        }
         self.unsettled_revision
             .take_if(|revision| *revision != current.mod_revision);
         self.is_down_without_reason &= current.status() == Status::Down || self.unsettled_revision.is_some();

@@ -22,6 +22,7 @@ mod browser;
 mod budget;
 mod call;
 mod connect;
+mod drains;
 mod error;
 mod events;
 mod grpc;

@@ -71,6 +71,7 @@ params! {
     KEY = "key", Text, "The key. Required. Write control characters and bytes that aren't UTF-8 as \\xHH.";
     KEY_PREFIX = "prefix", Text, "Only keys that start with this. Write unprintable bytes as \\xHH.";
     REVISION = "revision", Integer, "Only versions up to this revision.";
+    SEEN_REVISION = "revision", Integer, "The revision that the watchers should have seen. The default is the node's.";
     FOLDERS = "folders", Flag, "Group the keys that have a slash after the prefix into folders.";
     PORT = "port", Text, "The name of the port to scrape. The default is `metrics`, or else the first port.";
 }

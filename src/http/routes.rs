@@ -9,6 +9,7 @@ use super::{
     body::read_body,
     browser,
     call::Call,
+    drains,
     error::{Error, Result},
     events, keys,
     params::{self, *},
@@ -68,7 +69,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 25] = [
+pub(super) static ROUTES: [Route; 29] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
@@ -89,6 +90,15 @@ pub(super) static ROUTES: [Route; 25] = [
         .with_body("UpdateRequest"),
     route(Method::DELETE, "/v1/services/{service}/{id}", "deregister", "Remove an instance",
         action!("Registry/Deregister", writes::deregister, [&[NAMESPACE, EXPECT, INCARNATION, LEASE]])),
+    route(Method::PUT, "/v1/services/{service}/{id}/drain", "drain", "Keep an instance DRAINING, whatever it registers",
+        action!("Registry/Drain", drains::drain, [&[NAMESPACE]])),
+    route(Method::DELETE, "/v1/services/{service}/{id}/drain", "undrain", "End a drain",
+        action!("Registry/Undrain", drains::undrain, [&[NAMESPACE]])),
+    route(Method::GET, "/v1/services/{service}/{id}/watchers", "countWatchers",
+        "Count the watchers that have seen a revision",
+        action!("Registry/CountWatchers", drains::count_watchers, [&[NAMESPACE, SEEN_REVISION]])),
+    route(Method::GET, "/v1/drains", "listDrains", "List the drains, including those of removed instances",
+        action!("Registry/ListDrains", drains::list, [NAMESPACES, READ, PAGE])),
     route(Method::GET, "/v1/instances", "listInstances", "List the instances of several or all services",
         action!("Registry/List", reads::list_instances, [SERVICES, NAMESPACES, FILTERS, READ, PAGE]))
         .with_stream(action!("Registry/Watch", events::watch_instances,
@@ -234,7 +244,7 @@ fn find(head: &Parts) -> Result<(&'static Route, Vec<String>)> {
 
 /// Returns the response to `GET /` for clients other than browsers.
 pub(super) fn index() -> String {
-    let line = |method: &str, path: &str, summary: &str| format!("{method:<7}{path:<29}{summary}\n");
+    let line = |method: &str, path: &str, summary: &str| format!("{method:<7}{path:<38}{summary}\n");
     let mut text = format!("Roster {}\n\n", env!("CARGO_PKG_VERSION"));
     text += &line("GET", "/ui/", "The web UI");
     text.extend(

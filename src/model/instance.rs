@@ -7,7 +7,7 @@ use prost::encoding::encoded_len_varint;
 
 use super::{Incarnation, InstanceKey, KeyParts, LeaseId, Metadata, Revision, Tags, Text, Ttl};
 
-/// The self-reported status of an instance.
+/// The status of an instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Status {
     Starting,
@@ -69,8 +69,18 @@ pub struct InstanceSpec {
     /// Short labels by which instances can be selected.
     pub tags: Tags,
     pub metadata: Metadata,
+    /// The status that the owner has reported. Readers need [`Instance::status`] instead.
     pub status: Status,
     pub incarnation: Incarnation,
+}
+
+/// The parts of a record that its owner can't write (ADR 27).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Marks {
+    /// True if an operator has drained the instance, which overrides its status.
+    pub drained: bool,
+    /// True if the expiry guard keeps the instance, although its lease has run out.
+    pub kept: bool,
 }
 
 /// A stored instance record. Records are immutable: each change creates a new one.
@@ -79,6 +89,7 @@ pub struct Instance {
     pub spec: InstanceSpec,
     /// The id and TTL of the instance's lease, or `None` if the instance is permanent.
     pub lease: Option<(LeaseId, Ttl)>,
+    pub marks: Marks,
     pub create_revision: Revision,
     pub mod_revision: Revision,
     /// The leader's wall-clock time when the record was created, in Unix milliseconds. For information only.
@@ -150,9 +161,18 @@ impl InstanceSpec {
 }
 
 impl Instance {
+    /// Returns the status that readers see.
+    pub fn status(&self) -> Status {
+        if self.marks.drained {
+            Status::Draining
+        } else {
+            self.spec.status
+        }
+    }
+
     /// Returns true if the instance is up and has a weight above 0, so that a load balancer should use it.
     pub fn is_serving(&self) -> bool {
-        self.spec.status == Status::Up && self.spec.weight > 0
+        self.status() == Status::Up && self.spec.weight > 0
     }
 
     pub fn key(&self) -> &InstanceKey {
@@ -169,6 +189,7 @@ impl PartialEq for Instance {
         let Self {
             spec,
             lease,
+            marks,
             create_revision,
             mod_revision,
             registered_at_ms,
@@ -177,6 +198,7 @@ impl PartialEq for Instance {
         } = self;
         *spec == other.spec
             && *lease == other.lease
+            && *marks == other.marks
             && *create_revision == other.create_revision
             && *mod_revision == other.mod_revision
             && *registered_at_ms == other.registered_at_ms

@@ -15,7 +15,7 @@ mod text;
 mod token;
 
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
-pub use instance::{Instance, InstanceSpec, Port, Status};
+pub use instance::{Instance, InstanceSpec, Marks, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
 pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
 pub use member::{ADMIN_SOCKET_FILE, Member, Position};

@@ -88,6 +88,12 @@ impl Selector {
             && (!self.serving || instance.is_serving())
             && self.matches.iter().all(|m| m.matches(instance))
     }
+
+    /// Like [`Self::selects`], but ignores `serving` and the conditions on the status.
+    pub fn selects_with_any_status(&self, instance: &Instance) -> bool {
+        let holds = |condition: &Match| condition.field == MatchField::Status || condition.matches(instance);
+        self.covers(instance.key()) && self.matches.iter().all(holds)
+    }
 }
 
 impl Match {
@@ -105,7 +111,7 @@ impl Match {
             MatchField::Zone => predicate(&spec.zone),
             MatchField::Region => predicate(&spec.region),
             MatchField::Version => predicate(&spec.version),
-            MatchField::Status => predicate(spec.status.name()),
+            MatchField::Status => predicate(instance.status().name()),
             MatchField::Tag => spec.tags.iter().any(|tag| predicate(tag)),
             MatchField::Port => spec.ports.iter().any(|port| predicate(&port.name)),
             MatchField::Metadata(key) => spec.metadata.get(key).is_some_and(|value| predicate(value)),
@@ -150,6 +156,7 @@ mod tests {
             mod_revision: Revision(1),
             registered_at_ms: 0,
             updated_at_ms: 0,
+            marks: Default::default(),
             encoded: OnceLock::new(),
         }
     }

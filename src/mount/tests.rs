@@ -25,6 +25,7 @@ fn record(spec: InstanceSpec, revision: u64) -> Arc<Instance> {
         mod_revision: Revision(revision),
         registered_at_ms: 0,
         updated_at_ms: 7_900,
+        marks: Default::default(),
         encoded: OnceLock::new(),
     })
 }

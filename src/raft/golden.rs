@@ -356,6 +356,28 @@ fn change_settings() -> WriteRequest {
         format_max: Some(Format::FIRST),
         max_remembered_requests: Some(60),
         max_total_key_bytes: Some(1 << 20),
+        ..Default::default()
+    });
+    WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
+        settings,
+        ..Default::default()
+    })
+}
+
+fn set_quota_and_guard() -> WriteRequest {
+    let settings = Some(v1::Settings {
+        max_instances: Some(50),
+        namespace_quotas: vec![v1::NamespaceQuota {
+            namespace: "prod".into(),
+            max_instances: 5,
+        }],
+        expiry_guards: vec![v1::ExpiryGuard {
+            namespace: "prod".into(),
+            service: "web".into(),
+            max_percent: 10,
+            keep_for: ttl(20_000),
+        }],
+        ..Default::default()
     });
     WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
         settings,
@@ -378,6 +400,8 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         expected_mod_revision: Some(revision),
         ..Default::default()
     });
+    let drain = |id| WriteRequest::Drain(v1::DrainRequest { key: key(id), ..Default::default() });
+    let undrain = |id| WriteRequest::Undrain(v1::UndrainRequest { key: key(id), ..Default::default() });
     vec![
         (1, vec![grant(None, 60_000), grant(Some(chosen_id), 30_000), grant(Some(chosen_id), 30_000)]),
         (1, vec![register("gone", 8, lease), register("a", 5, lease), register("a", 5, lease)]),
@@ -395,7 +419,13 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (9, vec![register_if_revision(0), deregister("d", Some(99), None)]),
         (80, vec![register("a", 6, permanent), batch(BatchHold::Permanent(true)), minimal_register()]),
         (80, vec![batch_deregister(["b", "nobody"])]),
-        (90, access_changes()),
+        (81, vec![set_quota_and_guard(), drain("a"), drain("c"), register("a", 7, lease), register("h", 0, lease)]),
+        (81, vec![register("i", 0, lease), register("j", 0, permanent), register("k", 0, permanent)]),
+        // The guard keeps the dedicated leases, until one is renewed and the others reach the limit.
+        (85, vec![deregister("c", None, None), undrain("a")]),
+        (86, vec![register("h", 0, lease)]),
+        (110, vec![]),
+        (120, access_changes()),
     ]
 }
 

@@ -1,8 +1,8 @@
 //! Applies log entries. Each entry advances the replicated clock, renews leases, expires overdue leases and then runs
 //! its commands, in that order.
 //!
-//! This file implements the commands that change instances and leases. See `txn.rs` for stored keys, and `settings.rs`
-//! for the commands that change the settings or the format version.
+//! This file implements the commands that change instances and leases. See `txn.rs` for stored keys, `drains.rs` for
+//! drains, and `settings.rs` for the commands that change the settings or the format version.
 
 use std::{
     collections::BTreeMap,
@@ -11,11 +11,12 @@ use std::{
 
 use super::{
     ApplyResult, BatchRegister, Change, Command, CommandReply, Deregister, Entry, InvalidFieldReason, KeyChange,
-    Outcome, Register, RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_heap::ExpiryHeap,
-    leases::LeaseKeys, requests::DedupIndex,
+    Outcome, Register, RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_guard::Verdicts,
+    expiry_heap::ExpiryHeap, leases::LeaseKeys, requests::DedupIndex,
 };
 use crate::model::{
-    Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Revision, Text, Ttl,
+    Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Marks, Revision, Text,
+    Ttl,
     limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
@@ -53,13 +54,14 @@ impl Registry {
     /// 1. The replicated clock advances to the entry's timestamp, and leases are renewed. The clock never goes
     ///    backwards, so a renewal gets its full TTL even if a new leader's timestamp is behind.
     /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is deferred
-    ///    is still listed and can be renewed.
+    ///    is still listed and can be renewed. So is a lease that the expiry guard keeps instead.
     /// 3. The commands run in order. Retries of already applied requests are deduplicated.
     pub fn apply(&mut self, entry: &Entry) -> ApplyResult {
         let state = &mut self.state;
         state.clock = state.clock.max(entry.stamp);
         let renewals = state.leases.renew(&entry.renewals, state.clock);
         state.tombstones.drop_expired(state.clock);
+        state.drains.drop_expired(state.clock);
         let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
         state.requests.evict(&mut self.dedup_index, clock, limit);
         let mut applier = Applier {
@@ -70,7 +72,10 @@ impl Registry {
             changes: Vec::with_capacity(entry.requests.len()),
             key_changes: Vec::new(),
             examined_keys: 0,
+            verdicts: Verdicts::default(),
         };
+        applier.stop_keeping(&entry.renewals);
+        applier.restore_instances();
         applier.expire_leases();
         let replies = entry
             .requests
@@ -92,10 +97,15 @@ impl Registry {
         &self.state
     }
 
-    /// Returns the deadline of the lease that expires next.
+    /// Returns the time after which an empty entry has work to do, such as expiring a lease.
     pub fn next_deadline(&mut self) -> Option<LeaseTime> {
-        let (deadline, _) = self.expiry_heap.earliest(&self.state.leases)?;
-        Some(deadline)
+        let state = &self.state;
+        let lease = self.expiry_heap.earliest(&state.leases).map(|(deadline, _)| deadline);
+        let restoration = (!state.to_restore.is_empty()).then_some(state.clock);
+        [lease, restoration, state.drains.next_expiry()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -105,7 +115,7 @@ impl Registry {
 #[derive(Debug)]
 pub(super) struct Applier<'a> {
     pub(super) state: &'a mut State,
-    expiry_heap: &'a mut ExpiryHeap,
+    pub(super) expiry_heap: &'a mut ExpiryHeap,
     pub(super) dedup_index: &'a mut DedupIndex,
     /// The leader's wall-clock time, in Unix milliseconds. Only used for the timestamps in records.
     pub(super) wall_ms: u64,
@@ -113,6 +123,7 @@ pub(super) struct Applier<'a> {
     pub(super) key_changes: Vec<KeyChange>,
     /// The number of keys that the ranges of the entry's transactions have visited.
     pub(super) examined_keys: usize,
+    pub(super) verdicts: Verdicts,
 }
 
 /// The validated form of a [`LeaseMode`]: the lease to attach an instance to, if any.
@@ -137,10 +148,12 @@ impl Applier<'_> {
             }
             let removals = self.state.lease_size(id).max(1);
             let is_first = budget == REMOVALS_PER_ENTRY;
-            if removals > budget && !is_first {
+            if (removals > budget || self.verdicts.is_over_budget()) && !is_first {
                 return;
             }
-            self.remove_lease(id, RemoveReason::Expired);
+            if !self.keep_lease(id) {
+                self.remove_lease(id, RemoveReason::Expired);
+            }
             budget = budget.saturating_sub(removals);
         }
     }
@@ -163,6 +176,8 @@ impl Applier<'_> {
             Command::Txn(txn) => self.txn(txn),
             Command::ChangeAccess(change) => self.change_access(change),
             Command::GrantOwnedLease { lease_id, ttl, owner } => self.grant_owned_lease(*lease_id, *ttl, *owner),
+            Command::Drain(key) => self.drain(key),
+            Command::Undrain(key) => self.undrain(key),
         };
         let revision = self.state.revision;
         let reply = CommandReply { revision, result };
@@ -187,6 +202,7 @@ impl Applier<'_> {
             LeaseMode::Permanent => TargetLease::Permanent,
         };
         self.state.check_capacity(&[before.as_deref()], target)?;
+        self.state.check_namespace_quotas(std::slice::from_ref(&key))?;
         let revision = self.next_revision();
         let (instance, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
         if effect != RegisterEffect::Unchanged {
@@ -221,6 +237,7 @@ impl Applier<'_> {
         }
         let records: Vec<_> = before.iter().map(Option::as_deref).collect();
         self.state.check_capacity(&records, target)?;
+        self.state.check_namespace_quotas(&keys)?;
         if let TargetLease::Shared { lease_id, ttl } = target {
             // Renew explicitly, so that even an empty batch renews the lease.
             self.renew_with_ttl(lease_id, ttl);
@@ -252,13 +269,17 @@ impl Applier<'_> {
         let effect = match before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|(id, _)| id) => RegisterEffect::TookOver,
-            Some(before) if before.spec == *spec && before.lease == lease => {
+            Some(before) if before.spec == *spec && before.lease == lease && !before.marks.kept => {
                 return (Arc::clone(before), RegisterEffect::Unchanged);
             }
             Some(_) => RegisterEffect::Changed,
         };
+        let marks = Marks {
+            drained: self.state.drains.contains(&key),
+            kept: false,
+        };
         let spec = InstanceSpec { key, ..spec.clone() };
-        (self.put(revision, spec, lease, before), effect)
+        (self.put(revision, spec, lease, marks, before), effect)
     }
 
     /// Moves an instance from its old lease, if any, to the target lease, which is created or renewed. Returns the
@@ -306,7 +327,7 @@ impl Applier<'_> {
         let instance = if changed {
             check_record_limits(&spec, command)?;
             self.state.revision = self.next_revision();
-            Some(self.put(self.state.revision, spec, before.lease, Some(&before)))
+            Some(self.put(self.state.revision, spec, before.lease, before.marks, Some(&before)))
         } else {
             Some(before)
         };
@@ -425,11 +446,27 @@ impl Applier<'_> {
         if let Some(earlier_deadline) = self.state.leases.renew_with_ttl(id, ttl, self.state.clock) {
             self.expiry_heap.push(earlier_deadline, id);
         }
+        self.stop_keeping(&[id]);
     }
 
     /// Returns the revision that the current command will create if it changes the state.
     pub(super) fn next_revision(&self) -> Revision {
         self.state.revision.next()
+    }
+
+    /// Changes the marks of an existing record at the current revision.
+    pub(super) fn mark(&mut self, key: &InstanceKey, change: impl FnOnce(&mut Marks)) {
+        if let Some(before) = self.state.instance(key).cloned() {
+            let mut marks = before.marks;
+            change(&mut marks);
+            self.put(
+                self.state.revision,
+                before.spec.clone(),
+                before.lease,
+                marks,
+                Some(&before),
+            );
+        }
     }
 
     /// Writes a record at `revision`, replacing `before`. Removes the key's tombstone, because writes are now checked
@@ -439,11 +476,13 @@ impl Applier<'_> {
         revision: Revision,
         spec: InstanceSpec,
         lease: Option<(LeaseId, Ttl)>,
+        marks: Marks,
         before: Option<&Arc<Instance>>,
     ) -> Arc<Instance> {
         let instance = Arc::new(Instance {
             spec,
             lease,
+            marks,
             create_revision: before.map_or(revision, |before| before.create_revision),
             mod_revision: revision,
             registered_at_ms: before.map_or(self.wall_ms, |before| before.registered_at_ms),

@@ -82,6 +82,10 @@ pub enum Command {
         ttl: Ttl,
         owner: LeaseOwner,
     },
+    /// Makes an instance DRAINING, whatever its owner writes.
+    Drain(InstanceKey),
+    /// Ends a drain.
+    Undrain(InstanceKey),
 }
 
 impl Command {
@@ -97,6 +101,8 @@ impl Command {
             | Self::BatchDeregister(_)
             | Self::RevokeLease { .. }
             | Self::ChangeAccess(_)
+            | Self::Drain(_)
+            | Self::Undrain(_)
             | Self::SetFormat(_)
             | Self::ChangeSettings(_) => false,
         }
@@ -210,8 +216,12 @@ pub enum Outcome {
         /// The format version that is active after the command.
         format: u32,
     },
-    /// The complete settings after the change.
-    SettingsChanged(Settings),
+    /// The complete settings after the change. Boxed, because they are much larger than other outcomes.
+    SettingsChanged(Box<Settings>),
+    /// The outcome of a Drain or an Undrain.
+    DrainSet {
+        changed: bool,
+    },
     Txn {
         /// True if all comparisons held.
         succeeded: bool,

@@ -2,7 +2,8 @@
 //!
 //! Every lease has a heap entry whose time is at or before the lease's deadline. A renewal only extends the deadline,
 //! so renewals don't touch the heap. A heap entry is corrected when it reaches the top: the entry moves to the current
-//! deadline if the lease was renewed, and is dropped if the lease no longer exists.
+//! deadline if the lease was renewed, and is dropped if the lease no longer exists. For a lease that the expiry guard
+//! keeps, the end of that time counts as its deadline.
 //!
 //! The next lease to expire depends only on the lease table, never on stale heap entries. The heap is therefore not
 //! part of the replicated state, and is rebuilt after a restart.
@@ -28,7 +29,7 @@ pub(super) struct ExpiryHeap {
 impl ExpiryHeap {
     pub(super) fn from_leases(leases: &Leases) -> Self {
         let heap = leases
-            .deadlines()
+            .expiries()
             .map(|(id, deadline)| Reverse((deadline, id)))
             .collect();
         Self { heap }
@@ -44,7 +45,7 @@ impl ExpiryHeap {
         loop {
             let mut top = self.heap.peek_mut()?;
             let Reverse((deadline, id)) = *top;
-            match leases.get(id).map(|lease| lease.deadline) {
+            match leases.expiry(id) {
                 Some(actual) if actual == deadline => return Some((deadline, id)),
                 Some(actual) => *top = Reverse((actual, id)),
                 None => {

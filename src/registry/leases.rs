@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use imbl::OrdSet;
+use imbl::{OrdMap, OrdSet};
 
 use super::{RenewalOutcome, lease_map::LeaseMap};
 use crate::model::{InstanceKey, LeaseId, LeaseTime, Ttl};
@@ -67,6 +67,8 @@ pub(super) struct Leases {
     next_id: LeaseId,
     keys: LeaseMap<LeaseKeys, 15>,
     deadlines: LeaseMap<Lease, 63>,
+    /// The leases that the expiry guard keeps beyond their deadlines, each with the time at which it expires anyway.
+    pub(super) kept: OrdMap<LeaseId, LeaseTime>,
 }
 
 impl Default for Leases {
@@ -81,6 +83,7 @@ impl Leases {
             next_id,
             keys: LeaseMap::new(),
             deadlines: LeaseMap::new(),
+            kept: OrdMap::new(),
         }
     }
 
@@ -93,6 +96,7 @@ impl Leases {
             next_id,
             deadlines: LeaseMap::from_ascending(deadlines),
             keys: LeaseMap::from_ascending(leases.into_iter().map(|(id, keys, ..)| (id, keys))),
+            kept: OrdMap::new(),
         }
     }
 
@@ -118,9 +122,19 @@ impl Leases {
         leases.map(|((id, keys), (_, lease))| (id, keys, lease))
     }
 
-    /// Returns the deadlines of all leases, ordered by id.
-    pub(super) fn deadlines(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
-        self.deadlines.iter_after(None).map(|(id, lease)| (id, lease.deadline))
+    /// Returns the time after which a lease expires. That is its deadline, unless the lease is kept.
+    pub(super) fn expiry(&self, id: LeaseId) -> Option<LeaseTime> {
+        self.kept_until(id).or_else(|| Some(self.get(id)?.deadline))
+    }
+
+    /// Returns the [expiry](Self::expiry) of all leases, ordered by id.
+    pub(super) fn expiries(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
+        let leases = self.deadlines.iter_after(None);
+        leases.map(|(id, lease)| (id, self.kept_until(id).unwrap_or(lease.deadline)))
+    }
+
+    pub(super) fn kept_until(&self, id: LeaseId) -> Option<LeaseTime> {
+        self.kept.get(&id).copied()
     }
 
     pub(super) fn allocate_id(&mut self) -> LeaseId {
@@ -138,6 +152,7 @@ impl Leases {
 
     /// Removes a lease, and returns the keys of its instances.
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<LeaseKeys> {
+        self.kept.remove(&id);
         self.deadlines.remove(id);
         self.keys.remove(id)
     }

@@ -5,8 +5,8 @@
 
 use super::{EXAMINED_KEYS_MAX, requests::DEDUP_RETENTION};
 use crate::model::{
-    Incarnation, InstanceKey, LeaseId, Revision, Ttl,
-    limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX, TOKENS_MAX},
+    Incarnation, InstanceKey, LeaseId, Namespace, Revision, Ttl,
+    limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, SETTING_SCOPES_MAX, TAGS_MAX, TOKENS_MAX},
 };
 
 /// The reason why the state machine rejected a command. Rejections are deterministic, and a rejected command has no
@@ -38,6 +38,8 @@ pub enum Rejection {
         lease_id: Option<LeaseId>,
         limit: u64,
     },
+    #[error("too many instances in namespace {namespace}: its quota is {limit}")]
+    NamespaceFull { namespace: Namespace, limit: u64 },
     #[error("too many leases in the cluster: the limit is {limit}")]
     TooManyLeases { limit: u64 },
     /// A field has a value that is invalid in the current state.
@@ -98,6 +100,8 @@ pub enum InvalidFieldReason {
     TooManyTokens,
     #[error("cannot be lowered while there is no admin token; create one with `roster auth token create NAME --admin`")]
     NoAdminToken,
+    #[error("would result in {0} elements; at most {SETTING_SCOPES_MAX} are allowed")]
+    TooManyScopes(u64),
 }
 
 fn describe_scope(lease_id: Option<LeaseId>) -> String {

@@ -11,7 +11,7 @@ use imbl::Vector;
 use super::{
     Command, CommandReply, InvalidFieldReason, Outcome, RegisterEffect, Rejection, Request, State, apply::Applier,
 };
-use crate::model::{Instance, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Ttl};
+use crate::model::{Instance, LeaseId, LeaseMode, LeaseTime, Marks, RequestId, Revision, Ttl};
 
 /// The time for which a request's outcome is cached, measured on the replicated clock that expires leases. The API
 /// guarantees deduplication for 60 s. The extra 5 s cover a retry that arrives at the end of the 60 s and then waits
@@ -43,6 +43,7 @@ pub enum CachedOutcome {
     Registered {
         effect: RegisterEffect,
         lease: Option<(LeaseId, Ttl)>,
+        drained: bool,
         create_revision: Revision,
         mod_revision: Revision,
         registered_at_ms: u64,
@@ -156,6 +157,7 @@ impl DedupEntry {
             Ok(Outcome::Registered { instance, effect }) => CachedOutcome::Registered {
                 effect: *effect,
                 lease: instance.lease,
+                drained: instance.marks.drained,
                 create_revision: instance.create_revision,
                 mod_revision: instance.mod_revision,
                 registered_at_ms: instance.registered_at_ms,
@@ -187,6 +189,7 @@ impl DedupEntry {
                 CachedOutcome::Registered {
                     effect,
                     lease,
+                    drained,
                     create_revision,
                     mod_revision,
                     registered_at_ms,
@@ -198,6 +201,10 @@ impl DedupEntry {
                 instance: Arc::new(Instance {
                     spec: register.instance.clone(),
                     lease: *lease,
+                    marks: Marks {
+                        drained: *drained,
+                        kept: false,
+                    },
                     create_revision: *create_revision,
                     mod_revision: *mod_revision,
                     registered_at_ms: *registered_at_ms,
@@ -267,6 +274,7 @@ impl Applier<'_> {
             _ => None,
         };
         self.state.leases.renew(lease_id.as_slice(), self.state.clock);
+        self.stop_keeping(lease_id.as_slice());
     }
 }
 

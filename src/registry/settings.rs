@@ -2,8 +2,12 @@
 //!
 //! Both are part of the state, so that all nodes apply an entry by the same rules.
 
-use super::{InvalidFieldReason, Outcome, Rejection, apply::Applier};
-use crate::model::limits;
+use std::collections::BTreeMap;
+
+use imbl::OrdMap;
+
+use super::{ExpiryGuard, GuardScope, InvalidFieldReason, Outcome, Rejection, State, apply::Applier};
+use crate::model::{InstanceKey, Namespace, limits};
 
 /// The settings that affect how entries are applied. They are replicated, because nodes with different settings would
 /// diverge.
@@ -20,6 +24,9 @@ pub struct Settings {
     pub max_remembered_requests: u64,
     /// The maximum total size of the stored keys.
     pub max_total_key_bytes: u64,
+    /// The maximum number of instances in each namespace that has a quota.
+    pub namespace_quotas: OrdMap<Namespace, u64>,
+    pub expiry_guards: OrdMap<GuardScope, ExpiryGuard>,
 }
 
 impl Default for Settings {
@@ -32,6 +39,8 @@ impl Default for Settings {
             format_max: 0,
             max_remembered_requests: limits::REMEMBERED_REQUESTS_MAX_DEFAULT,
             max_total_key_bytes: limits::TOTAL_KEY_BYTES_MAX_DEFAULT,
+            namespace_quotas: OrdMap::new(),
+            expiry_guards: OrdMap::new(),
         }
     }
 }
@@ -46,6 +55,10 @@ pub struct SettingsChange {
     pub format_max: Option<u32>,
     pub max_remembered_requests: Option<u64>,
     pub max_total_key_bytes: Option<u64>,
+    /// The quotas to set, or with `None`, to remove.
+    pub namespace_quotas: BTreeMap<Namespace, Option<u64>>,
+    /// The guards to set, or with `None`, to remove.
+    pub expiry_guards: BTreeMap<GuardScope, Option<ExpiryGuard>>,
 }
 
 impl SettingsChange {
@@ -59,6 +72,8 @@ impl SettingsChange {
             format_max,
             max_remembered_requests,
             max_total_key_bytes,
+            ref namespace_quotas,
+            ref expiry_guards,
         } = *self;
         Settings {
             max_instances: max_instances.unwrap_or(before.max_instances),
@@ -68,8 +83,21 @@ impl SettingsChange {
             format_max: format_max.unwrap_or(before.format_max),
             max_remembered_requests: max_remembered_requests.unwrap_or(before.max_remembered_requests),
             max_total_key_bytes: max_total_key_bytes.unwrap_or(before.max_total_key_bytes),
+            namespace_quotas: merge(&before.namespace_quotas, namespace_quotas),
+            expiry_guards: merge(&before.expiry_guards, expiry_guards),
         }
     }
+}
+
+fn merge<K: Clone + Ord, V: Copy>(before: &OrdMap<K, V>, changes: &BTreeMap<K, Option<V>>) -> OrdMap<K, V> {
+    let mut merged = before.clone();
+    for (key, change) in changes {
+        match change {
+            Some(value) => merged.insert(key.clone(), *value),
+            None => merged.remove(key),
+        };
+    }
+    merged
 }
 
 /// A format version, which defines how the log and snapshots are encoded and how entries are applied.
@@ -129,24 +157,61 @@ impl Applier<'_> {
             format_max,
             max_remembered_requests: _,
             max_total_key_bytes,
+            ref namespace_quotas,
+            expiry_guards: _,
         } = *change;
         check_limit("max_instances", max_instances, || state.instance_count() as u64)?;
         check_limit("max_leases", max_leases, || state.lease_count() as u64)?;
         check_limit("max_instances_per_lease", max_instances_per_lease, largest_lease)?;
         check_limit("max_tombstones", max_tombstones, || state.tombstones.len() as u64)?;
         check_limit("max_total_key_bytes", max_total_key_bytes, || state.keys.size_bytes())?;
+        for (namespace, quota) in namespace_quotas {
+            let field = format!("namespace_quotas[{:?}]", namespace.as_str());
+            check_limit(&field, *quota, || state.summaries.instances_of_namespace(namespace))?;
+        }
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
             let reason = InvalidFieldReason::BelowFormatInUse(format.into());
             return Err(Rejection::invalid_field("settings.format_max", reason));
         }
         let settings = change.applied_to(&state.settings);
+        check_scope_count("namespace_quotas", settings.namespace_quotas.len())?;
+        check_scope_count("expiry_guards", settings.expiry_guards.len())?;
         if settings != state.settings {
             self.state.revision = self.next_revision();
-            self.state.settings = settings.clone();
+            let before = std::mem::replace(&mut self.state.settings, settings.clone());
+            if before.expiry_guards != settings.expiry_guards {
+                self.apply_changed_guards();
+            }
         }
-        Ok(Outcome::SettingsChanged(settings))
+        Ok(Outcome::SettingsChanged(Box::new(settings)))
     }
+}
+
+impl State {
+    /// Checks that the namespaces have room for those of the sorted `keys` that aren't registered yet.
+    pub(super) fn check_namespace_quotas(&self, keys: &[InstanceKey]) -> Result<(), Rejection> {
+        for keys in keys.chunk_by(|a, b| a.namespace == b.namespace) {
+            let namespace = &keys[0].namespace;
+            let Some(&limit) = self.settings.namespace_quotas.get(namespace) else {
+                continue;
+            };
+            let added = keys.iter().filter(|key| self.instance(key).is_none()).count() as u64;
+            if added > 0 && self.summaries.instances_of_namespace(namespace) + added > limit {
+                let namespace = namespace.clone();
+                return Err(Rejection::NamespaceFull { namespace, limit });
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_scope_count(field: &str, count: usize) -> Result<(), Rejection> {
+    if count > limits::SETTING_SCOPES_MAX {
+        let reason = InvalidFieldReason::TooManyScopes(count as u64);
+        return Err(Rejection::invalid_field(format!("settings.{field}"), reason));
+    }
+    Ok(())
 }
 
 /// Rejects a limit below the current usage.
@@ -200,7 +265,7 @@ mod tests {
         };
         for _ in 0..2 {
             let outcome = change(&mut harness, lower_limit.clone());
-            assert_eq!(outcome, Ok(Outcome::SettingsChanged(expected.clone())));
+            assert_eq!(outcome, Ok(Outcome::SettingsChanged(expected.clone().into())));
             assert_eq!(harness.revision(), Revision(1), "repeating the change is a no-op");
         }
         harness.register(spec("api/a"), own_lease(5)).unwrap();
@@ -259,6 +324,42 @@ mod tests {
             ..unset()
         };
         change(&mut harness, exact).unwrap();
+    }
+
+    fn quotas(quotas: impl IntoIterator<Item = (String, Option<u64>)>) -> SettingsChange {
+        let quotas = quotas.into_iter().map(|(name, quota)| (name.parse().unwrap(), quota));
+        SettingsChange {
+            namespace_quotas: quotas.collect(),
+            ..SettingsChange::default()
+        }
+    }
+
+    #[test]
+    fn quota_limits_new_instances_of_its_namespace() {
+        let mut harness = RegistryHarness::default();
+        let prod = |quota| quotas([("prod".into(), quota)]);
+        change(&mut harness, prod(Some(2))).unwrap();
+        for name in ["prod/api/a", "prod/web/a", "prod/api/a", "test/api/a"] {
+            harness.register(spec(name), own_lease(5)).unwrap();
+        }
+        let rejection = harness.register(spec("prod/api/b"), own_lease(5)).unwrap_err();
+        assert_eq!(
+            rejection.to_string(),
+            "too many instances in namespace prod: its quota is 2"
+        );
+        let field = rejected_field(change(&mut harness, prod(Some(1))));
+        assert_eq!(field, r#"settings.namespace_quotas["prod"]"#);
+        change(&mut harness, prod(None)).unwrap();
+        harness.register(spec("prod/api/b"), own_lease(5)).unwrap();
+    }
+
+    #[test]
+    fn number_of_quotas_is_limited() {
+        let mut harness = RegistryHarness::default();
+        let many = (0..limits::SETTING_SCOPES_MAX).map(|number| (format!("n{number}"), Some(1)));
+        change(&mut harness, quotas(many)).unwrap();
+        let one_more = change(&mut harness, quotas([("extra".into(), Some(1))]));
+        assert_eq!(rejected_field(one_more), "settings.namespace_quotas");
     }
 
     #[test]

@@ -1,21 +1,24 @@
 //! Converts a state to a sequence of snapshot items and back.
 //!
-//! The order is canonical: the format (omitted for format 1), the counters and settings, access rules, leases by id, instances by
-//! key, tombstones by key, stored keys in ascending order, deduplication entries oldest first. Equal states have equal
-//! sequences, so nodes can compare their states by hash. Everything that can be derived from the items is left out:
-//! summaries, the instances and keys of each lease, and the heap of deadlines.
+//! The order is canonical: the format (omitted for format 1), the counters and settings, access rules, leases by id,
+//! instances by key, tombstones by key, remembered drains by key, stored keys in ascending order, deduplication entries
+//! oldest first. Equal states have equal sequences, so nodes can compare their states by hash. Everything that can be
+//! derived from the items is left out: summaries, the instances and keys of each lease, and the heap of deadlines.
 //!
 //! Snapshots are read from disk or received from other nodes, so they may be corrupt. Restoring validates the items and
 //! rejects any that violate the state machine's invariants.
 
-use std::{iter, sync::Arc};
+use std::{iter, mem, sync::Arc, time::Duration};
 
 use super::{
     AccessItem, CachedOutcome, DedupEntry, Format, KeyChange, Settings, State,
+    drains::{DRAIN_RETENTION, REMEMBERED_DRAINS_MAX},
     leases::{Lease, LeaseKeys, Leases},
     tombstones::{self, Tombstone},
 };
-use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, StoredKey, Ttl};
+use crate::model::{
+    Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, StoredKey, Ttl, limits::TTL_MAX_MS,
+};
 
 /// A snapshot whose items contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,11 +67,18 @@ pub enum SnapshotItem {
         /// True if the lease belongs to a single instance and is removed with it.
         own: bool,
         deadline: LeaseTime,
+        /// The time until which the expiry guard keeps the lease, if it does.
+        kept_until: Option<LeaseTime>,
     },
     Instance(Arc<Instance>),
     Tombstone {
         key: InstanceKey,
         incarnation: Incarnation,
+        expires_at: LeaseTime,
+    },
+    /// The drain of a removed instance.
+    Drain {
+        key: InstanceKey,
         expires_at: LeaseTime,
     },
     Key(Arc<StoredKey>),
@@ -90,6 +100,11 @@ impl State {
             ttl: lease.ttl,
             own: keys.is_dedicated(),
             deadline: lease.deadline,
+            kept_until: self.leases.kept_until(lease_id),
+        };
+        let drain = |(key, expires_at): (&InstanceKey, LeaseTime)| SnapshotItem::Drain {
+            key: key.clone(),
+            expires_at,
         };
         let tombstone = |(key, tombstone): (&InstanceKey, &Tombstone)| SnapshotItem::Tombstone {
             key: key.clone(),
@@ -104,6 +119,7 @@ impl State {
                 .chain(self.leases.iter_after(None).map(lease))
                 .chain(self.instances.values().cloned().map(SnapshotItem::Instance))
                 .chain(self.tombstones.iter().map(tombstone))
+                .chain(self.drains.remembered().map(drain))
                 .chain(self.keys.iter().cloned().map(SnapshotItem::Key))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
         )
@@ -127,7 +143,12 @@ impl State {
                     revision.0 += RESTORE_GAP;
                     next_lease_id.0 = (next_lease_id.0 + RESTORE_GAP).max(wall_us);
                 }
-                SnapshotItem::Lease { ttl, deadline, .. } => *deadline = self.clock.after(ttl.as_duration()),
+                SnapshotItem::Lease {
+                    ttl,
+                    deadline,
+                    kept_until,
+                    ..
+                } => (*deadline, *kept_until) = (self.clock.after(ttl.as_duration()), None),
                 _ => {}
             }
             Ok(item)
@@ -208,6 +229,7 @@ struct StateBuilder {
     leases: Vec<PendingLease>,
     last_instance_key: Option<InstanceKey>,
     last_tombstone_key: Option<InstanceKey>,
+    last_drain_key: Option<InstanceKey>,
     last_stored_key: Option<Arc<[u8]>>,
     request_ids: Vec<u128>,
 }
@@ -221,6 +243,12 @@ impl StateBuilder {
             in_order,
             "contents are out of order: only request ids may follow stored keys"
         );
+        let precedes_drains = matches!(
+            item,
+            SnapshotItem::Lease { .. } | SnapshotItem::Instance(_) | SnapshotItem::Tombstone { .. }
+        );
+        let in_order = self.last_drain_key.is_none() || !precedes_drains;
+        ensure!(in_order, "contents are out of order: drains must follow tombstones");
         match item {
             SnapshotItem::Format(_) => bail!("the log format version must come before the snapshot header"),
             SnapshotItem::State { .. } => bail!("duplicate snapshot header"),
@@ -230,13 +258,18 @@ impl StateBuilder {
                 ttl,
                 own,
                 deadline,
-            } => self.add_lease(lease_id, ttl, own, deadline),
+                kept_until,
+            } => {
+                self.add_lease(lease_id, ttl, own, deadline)?;
+                kept_until.map_or(Ok(()), |until| self.keep_lease(lease_id, deadline, until))
+            }
             SnapshotItem::Instance(instance) => self.add_instance(instance),
             SnapshotItem::Tombstone {
                 key,
                 incarnation,
                 expires_at,
             } => self.add_tombstone(key, incarnation, expires_at),
+            SnapshotItem::Drain { key, expires_at } => self.add_drain(key, expires_at),
             SnapshotItem::Key(stored) => self.add_key(stored),
             SnapshotItem::Request(request) => self.add_request(request),
         }
@@ -265,6 +298,17 @@ impl StateBuilder {
         self.lease_ids.push(lease_id);
         let keys = (!own).then(|| LeaseKeys::Shared(Arc::default()));
         self.leases.push(PendingLease { ttl, deadline, keys });
+        Ok(())
+    }
+
+    fn keep_lease(&mut self, lease_id: LeaseId, deadline: LeaseTime, until: LeaseTime) -> ValidationResult {
+        let in_range =
+            deadline < self.state.clock.min(until) && until.since(deadline) <= Duration::from_millis(TTL_MAX_MS);
+        ensure!(
+            in_range,
+            "lease {lease_id} is kept before its deadline, or for too long"
+        );
+        self.state.leases.kept.insert(lease_id, until);
         Ok(())
     }
 
@@ -297,6 +341,16 @@ impl StateBuilder {
                 Some(LeaseKeys::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
                 Some(LeaseKeys::Dedicated(_)) => bail!("dedicated lease {lease_id} has multiple instances"),
             }
+        }
+        let has_kept_lease = instance
+            .lease_id()
+            .and_then(|id| self.state.leases.kept_until(id))
+            .is_some();
+        match (instance.marks.kept, has_kept_lease) {
+            (true, false) if instance.lease.is_none() => bail!("permanent instance {key} is marked as kept"),
+            (true, false) => drop(self.state.to_restore.insert(key.clone())),
+            (false, true) => bail!("instance {key} has a kept lease, but isn't marked as kept"),
+            (true, true) | (false, false) => {}
         }
         self.last_instance_key = Some(key.clone());
         // Switch to the interned key to save memory. This requires sole ownership of the record, which is the case for
@@ -339,6 +393,20 @@ impl StateBuilder {
         Ok(())
     }
 
+    fn add_drain(&mut self, key: InstanceKey, expires_at: LeaseTime) -> ValidationResult {
+        let in_order = self.last_drain_key.as_ref().is_none_or(|last| *last < key);
+        ensure!(in_order, "drain of {key} is out of order");
+        let is_removed = self.state.instance(&key).is_none();
+        ensure!(is_removed, "{key} has both a record and a remembered drain");
+        let in_range = expires_at <= self.state.clock.after(DRAIN_RETENTION);
+        ensure!(in_range, "drain of {key} expires too far in the future");
+        self.state.drains.insert(&key, Some(expires_at));
+        let fits = self.state.drains.remembered_count() <= REMEMBERED_DRAINS_MAX;
+        ensure!(fits, "more than {REMEMBERED_DRAINS_MAX} remembered drains");
+        self.last_drain_key = Some(key);
+        Ok(())
+    }
+
     fn add_key(&mut self, stored: Arc<StoredKey>) -> ValidationResult {
         let key = stored.key.escape_ascii();
         let in_order = self.last_stored_key.as_ref().is_none_or(|last| *last < stored.key);
@@ -354,6 +422,8 @@ impl StateBuilder {
                 is_shared,
                 "stored key {key} refers to lease {id}, which isn't a shared lease"
             );
+            let is_kept = self.state.leases.kept_until(id).is_some();
+            ensure!(!is_kept, "stored key {key} refers to lease {id}, which is kept");
         }
         self.last_stored_key = Some(Arc::clone(&stored.key));
         self.state.keys.apply(&KeyChange {
@@ -396,7 +466,9 @@ impl StateBuilder {
             Ok((lease_id, lease.keys.ok_or_else(empty)?, lease.ttl, lease.deadline))
         });
         let leases = leases.collect::<Result<_, InvalidSnapshot>>()?;
+        let kept = mem::take(&mut self.state.leases.kept);
         self.state.leases = Leases::from_ascending(self.state.leases.next_id(), leases);
+        self.state.leases.kept = kept;
         self.request_ids.sort_unstable();
         let are_unique = self.request_ids.is_sorted_by(|a, b| a < b);
         ensure!(are_unique, "duplicate request id");

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 use super::{
-    AccessRules, Format, Keys, Settings, leases::Leases, requests::DedupTable, summary::InstanceCounts,
+    AccessRules, Format, Keys, Settings, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
     tombstones::Tombstones,
 };
 use crate::model::{Instance, InstanceKey, LeaseId, LeaseOwner, LeaseTime, Revision};
@@ -27,6 +27,11 @@ pub struct State {
     /// The owners of the shared leases that tokens with limited grants have asked for.
     pub(super) lease_owners: OrdMap<LeaseId, LeaseOwner>,
     pub(super) tombstones: Tombstones,
+    pub(super) drains: Drains,
+    /// The instances that are still marked as kept, although their leases have been renewed.
+    pub(super) to_restore: OrdSet<InstanceKey>,
+    /// The number of instances that are marked as kept.
+    pub(super) kept_instances: usize,
     pub(super) requests: DedupTable,
     pub(super) summaries: InstanceCounts,
     /// The estimated memory usage of all records.
@@ -61,6 +66,11 @@ impl State {
         self.instances.len()
     }
 
+    /// Returns the number of instances that the expiry guard keeps.
+    pub fn kept_instance_count(&self) -> usize {
+        self.kept_instances
+    }
+
     pub fn lease_count(&self) -> usize {
         self.leases.len()
     }
@@ -79,6 +89,10 @@ impl State {
     pub(super) fn put(&mut self, instance: &Arc<Instance>) -> Option<Arc<Instance>> {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
+        if instance.marks.drained {
+            self.drains.insert(instance.key(), None);
+        }
+        self.update_kept(before.as_deref(), instance.marks.kept);
         self.record_bytes += estimated_bytes(instance);
         self.account_for_replaced_record(before.as_deref());
         before
@@ -89,8 +103,23 @@ impl State {
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
+        if before.marks.drained {
+            self.drains.remember(key, self.clock);
+        }
+        self.update_kept(Some(&before), false);
         self.account_for_replaced_record(Some(&before));
         Some(before)
+    }
+
+    fn update_kept(&mut self, before: Option<&Instance>, is_kept: bool) {
+        match before.filter(|before| before.marks.kept) {
+            Some(before) if !is_kept => {
+                self.kept_instances -= 1;
+                self.to_restore.remove(before.key());
+            }
+            Some(_) => {}
+            None => self.kept_instances += usize::from(is_kept),
+        }
     }
 
     fn account_for_replaced_record(&mut self, record: Option<&Instance>) {

@@ -72,13 +72,13 @@ impl InstanceCounts {
             }
         };
         if let Some(before) = before {
-            counts.by_status[status_index(before.spec.status)] -= 1;
+            counts.by_status[status_index(before.status())] -= 1;
             if counts.max_mod_revision == Some(before.mod_revision) {
                 counts.max_mod_revision = None;
             }
         }
         if let Some(after) = after {
-            counts.by_status[status_index(after.spec.status)] += 1;
+            counts.by_status[status_index(after.status())] += 1;
             counts.max_mod_revision = counts.max_mod_revision.max(Some(after.mod_revision));
         }
         let is_empty = counts.by_status == [0; 4];
@@ -97,6 +97,18 @@ impl InstanceCounts {
         if count.instances == 0 {
             self.namespaces.remove(&key.namespace);
         }
+    }
+
+    pub(super) fn instances_of_namespace(&self, namespace: &Namespace) -> u64 {
+        self.namespaces
+            .get(namespace)
+            .map_or(0, |counts| counts.instances.into())
+    }
+
+    /// Returns the number of instances in the service of `key`.
+    pub(super) fn instances_of_service(&self, key: &InstanceKey) -> usize {
+        let counts = self.services.get(&service_sort_key(key) as &dyn SortKey);
+        counts.map_or(0, |counts| counts.by_status.iter().sum::<u32>() as usize)
     }
 
     /// Like [`Self::intern`], but skips the lookup if `previous` belongs to the same service. `previous` must be

@@ -229,6 +229,8 @@ impl State {
         let before = self.keys.get(&put.key);
         let existing = || before.ok_or_else(|| Rejection::invalid_field("key", InvalidFieldReason::KeyNotFound));
         let lease_id = match put.lease_id {
+            // The lease has run out, and the expiry guard must not prolong a key.
+            Some(Some(id)) if self.leases.kept_until(id).is_some() => return Err(Rejection::LeaseNotFound(id)),
             Some(Some(id)) => self.shared_lease_ttl(id).map(|_| Some(id))?,
             Some(None) => None,
             None => existing()?.lease_id,

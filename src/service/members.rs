@@ -11,6 +11,7 @@ use tonic::Status;
 use super::{
     auth::own_auth_status,
     cluster::own_status,
+    drains::count_locally,
     status::{invalid_write_error, with_outcome},
 };
 use crate::{
@@ -27,7 +28,7 @@ use crate::{
     },
 };
 
-/// The timeout for asking another node about its status or its members.
+/// The timeout for asking another node about its status, its members or its watchers.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The part of a call's time that is reserved for the leader's response to arrive.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
@@ -52,7 +53,8 @@ impl MembershipRequest {
             ClusterCall::NodeStatus(_)
             | ClusterCall::ListMembers(_)
             | ClusterCall::CheckIn(_)
-            | ClusterCall::AuthStatus(_) => {
+            | ClusterCall::AuthStatus(_)
+            | ClusterCall::CountWatchers(_) => {
                 return Err(FieldErrors::single(&Path::Root.field("request"), "must be a change"));
             }
         })
@@ -112,7 +114,7 @@ pub(super) async fn list_on_leader(node: &Node) -> v1::ListMembersResponse {
     list_locally(node)
 }
 
-/// Asks another member for its status or its members.
+/// Asks another member for its status, its members or its watchers.
 pub(super) async fn query(node: &Node, member: NodeId, call: ClusterCall) -> Result<ClusterResponse, PeerError> {
     forward(node, member, call, QUERY_TIMEOUT).await
 }
@@ -187,6 +189,7 @@ pub(super) async fn serve_forwarded(node: &Node, request: ClusterRequest) -> Res
         ClusterCall::ListMembers(_) => response.members = Some(list_locally(node)),
         ClusterCall::AuthStatus(_) => response.auth_status = Some(own_auth_status(node)),
         ClusterCall::CheckIn(_) => node.request_check_in(),
+        ClusterCall::CountWatchers(request) => response.watcher_count = Some(count_locally(node, request).await?),
         call => {
             let change = MembershipRequest::validate(&call).map_err(invalid_write_error)?;
             let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(CALL_TIMEOUT);

@@ -22,6 +22,7 @@
 //! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
+//! | `drains` | the list of drains, and the number of watchers that have seen a change |
 //! | `explain` | the recent changes of an instance |
 //! | `xds` | the xDS control plane for gRPC clients and Envoy |
 //! | `etcd` | etcd's API, on the keys of mounts |
@@ -40,6 +41,7 @@ mod call_kind;
 mod caller;
 mod cluster;
 mod connection;
+mod drains;
 mod etcd;
 mod explain;
 mod forward_handler;

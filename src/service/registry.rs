@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     call::{RpcResult, deadline, encode, header, read},
     caller::Caller,
+    drains::{LIST_DRAINS_METHOD, count_watchers, list_drains},
     explain::explain_instance,
     paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page},
     status::{invalid_write_error, not_found, read_error, write_error},
@@ -54,6 +55,7 @@ impl RegistryService {
             LIST_NAMESPACES_METHOD => {
                 dispatch_page_request(node, request, |request| self.list_namespaces(request)).await
             }
+            LIST_DRAINS_METHOD => dispatch_page_request(node, request, |request| self.list_drains(request)).await,
             _ => return None,
         })
     }
@@ -231,6 +233,34 @@ impl Registry for RegistryService {
         request: Request<v1::ExplainInstanceRequest>,
     ) -> RpcResult<v1::ExplainInstanceResponse> {
         explain_instance(&Caller::of(&request), request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn drain(&self, request: Request<v1::DrainRequest>) -> RpcResult<v1::DrainResponse> {
+        let (header, outcome) = write(request.map(WriteRequest::Drain)).await?;
+        let Outcome::DrainSet { changed } = outcome else {
+            return Err(unexpected_outcome());
+        };
+        let header = Some(header);
+        Ok(Response::new(v1::DrainResponse { header, changed }))
+    }
+
+    async fn undrain(&self, request: Request<v1::UndrainRequest>) -> RpcResult<v1::UndrainResponse> {
+        let (header, outcome) = write(request.map(WriteRequest::Undrain)).await?;
+        let Outcome::DrainSet { changed } = outcome else {
+            return Err(unexpected_outcome());
+        };
+        let header = Some(header);
+        Ok(Response::new(v1::UndrainResponse { header, changed }))
+    }
+
+    async fn list_drains(&self, request: Request<v1::ListDrainsRequest>) -> RpcResult<v1::ListDrainsResponse> {
+        list_drains(&Caller::of(&request), request).await
+    }
+
+    async fn count_watchers(&self, request: Request<v1::CountWatchersRequest>) -> RpcResult<v1::CountWatchersResponse> {
+        count_watchers(&Caller::of(&request), request.into_inner())
             .await
             .map(Response::new)
     }

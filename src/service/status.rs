@@ -148,6 +148,11 @@ fn rejection_to_api_error(rejection: Rejection) -> ApiError {
             let subject = lease_id.map_or_else(|| "cluster".to_owned(), |id| format!("lease {id}"));
             with_quota(new(Reason::TooManyInstances), &subject, format!("{limit} instances"))
         }
+        Rejection::NamespaceFull { namespace, limit } => with_quota(
+            new(Reason::TooManyInstances),
+            &format!("namespace {namespace}"),
+            format!("{limit} instances"),
+        ),
         Rejection::TooManyLeases { limit } => {
             with_quota(new(Reason::TooManyLeases), "cluster", format!("{limit} leases"))
         }

@@ -46,7 +46,10 @@ pub(super) async fn serve_watch_services(
     let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let recent = ensure_recent(&node, request.max_age, deadline).await;
     recent.map_err(|error| error.into_status())?;
-    let watch = node.watch_from_now(request.selector.clone()).map_err(read_error)?;
+    let watch = node
+        .watch_from_now(request.selector.clone())
+        .map_err(read_error)?
+        .uncounted();
     Ok(spawn_stream(1, |tx| async move {
         let stop = node.stopping();
         let stream = ServicesStream { node, request, tx };
@@ -85,7 +88,8 @@ impl ServicesStream {
             watch = self
                 .node
                 .watch_from_now(self.request.selector.clone())
-                .map_err(api_error)?;
+                .map_err(api_error)?
+                .uncounted();
             let current = self.sample();
             let mut changed = current.state.services_changed_since(&sent.state);
             changed.retain(|summary| namespace.is_none_or(|namespace| *namespace == summary.namespace));

@@ -41,6 +41,7 @@ pub(super) fn instance(spec: InstanceSpec, revision: u64) -> Instance {
         mod_revision: Revision(revision),
         registered_at_ms: 0,
         updated_at_ms: 0,
+        marks: Default::default(),
         encoded: OnceLock::new(),
     }
 }

@@ -33,12 +33,21 @@ pub(super) struct WatcherGroup {
     pub(super) selector: Arc<Selector>,
     /// Wakes the group's watchers when there are new changes.
     pub(super) notify: Arc<Notify>,
-    watchers: Slab<WatcherState>,
+    watchers: Slab<Watcher>,
     cursors: BTreeMap<Offset, Cursor>,
     /// The matching changes that at least one watcher hasn't read yet. These changes are pinned in the history, so they
     /// survive compaction.
     unread: VecDeque<ChangeRef>,
     pub(super) unread_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Watcher {
+    state: WatcherState,
+    /// The position before the deliveries that the watcher has taken but not sent yet, if there are any.
+    unsent_after: Option<Revision>,
+    /// False if the client isn't sent instances.
+    is_counted: bool,
 }
 
 #[derive(Debug)]
@@ -153,7 +162,7 @@ impl WatcherGroup {
         history: &mut History,
         limits: &HubLimits,
     ) -> Result<Option<Step>, ResumePoint> {
-        let offset = match &self.watchers[id] {
+        let offset = match &self.watchers[id].state {
             WatcherState::Active(offset) if self.has_changes_from(*offset) => *offset,
             WatcherState::Active(_) => return Ok(None),
             WatcherState::Lagged(point) => return Err(point.clone()),
@@ -213,7 +222,7 @@ impl WatcherGroup {
     /// Returns the point from which a watcher would resume, just before its first unread change. Returns `None` if the
     /// watcher is up to date.
     pub(super) fn resume_point(&self, id: WatcherId, history: &History) -> Option<ResumePoint> {
-        let next = match &self.watchers[id] {
+        let next = match &self.watchers[id].state {
             WatcherState::Active(offset) => self.unread.get(self.index_of(*offset))?,
             WatcherState::Lagged(point) => return Some(point.clone()),
         };
@@ -238,11 +247,15 @@ impl WatcherGroup {
             }
         }
         self.cursors.entry(offset).or_default().watchers += 1;
-        self.watchers.insert(WatcherState::Active(offset))
+        self.watchers.insert(Watcher {
+            state: WatcherState::Active(offset),
+            unsent_after: Some(Revision(0)),
+            is_counted: true,
+        })
     }
 
     pub(super) fn leave(&mut self, id: WatcherId, history: &mut History) {
-        if let WatcherState::Active(offset) = self.watchers.remove(id) {
+        if let WatcherState::Active(offset) = self.watchers.remove(id).state {
             self.release_cursor(offset, history);
         }
     }
@@ -251,9 +264,29 @@ impl WatcherGroup {
         if let WatcherState::Active(offset) = state {
             self.cursors.entry(offset).or_default().watchers += 1;
         }
-        if let WatcherState::Active(offset) = std::mem::replace(&mut self.watchers[id], state) {
+        if let WatcherState::Active(offset) = std::mem::replace(&mut self.watchers[id].state, state) {
             self.release_cursor(offset, history);
         }
+    }
+
+    pub(super) fn set_unsent_after(&mut self, id: WatcherId, position: Option<Revision>) {
+        self.watchers[id].unsent_after = position;
+    }
+
+    pub(super) fn exclude_from_count(&mut self, id: WatcherId) {
+        self.watchers[id].is_counted = false;
+    }
+
+    /// Returns for each counted watcher whether it has sent all of its changes up to a published revision.
+    pub(super) fn has_sent(&self, revision: Revision, history: &History) -> impl Iterator<Item = bool> {
+        let counted = self.watchers.iter().filter(|(_, watcher)| watcher.is_counted);
+        counted.map(move |(id, watcher)| {
+            let unread_after = self.resume_point(id, history).map(|point| point.revision);
+            [watcher.unsent_after, unread_after]
+                .into_iter()
+                .flatten()
+                .all(|after| after >= revision)
+        })
     }
 
     /// Marks the slowest watchers as lagged until the unread changes are within the limits. Returns the number of
@@ -265,7 +298,7 @@ impl WatcherGroup {
             let slowest: Vec<_> = self
                 .watchers
                 .iter()
-                .filter(|(_, state)| matches!(state, WatcherState::Active(offset) if *offset <= oldest))
+                .filter(|(_, watcher)| matches!(watcher.state, WatcherState::Active(offset) if offset <= oldest))
                 .filter_map(|(id, _)| Some((id, self.resume_point(id, history)?)))
                 .collect();
             assert!(

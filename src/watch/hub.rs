@@ -68,6 +68,14 @@ pub struct HubStats {
     pub compacted_revision: Revision,
 }
 
+/// The result of [`Hub::count_watchers`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WatcherCount {
+    pub watchers: u32,
+    /// The number of watchers that have sent all of their changes up to the revision.
+    pub seen: u32,
+}
+
 /// The registry's state as published to readers, with the log index that it reflects.
 #[derive(Clone, Debug, Default)]
 pub struct View {
@@ -320,6 +328,7 @@ impl Hub {
             is_drained: false,
             coalesces: true,
             replacements: inner.replacements,
+            unsent_after: Some(Revision(0)),
         }
     }
 
@@ -353,6 +362,24 @@ impl Hub {
     pub fn history_len_after(&self, after: Revision) -> usize {
         let range = self.inner.lock().history.since(after);
         range.map_or(0, |range| range.approximate_len())
+    }
+
+    /// Counts the watchers that select an instance in any status. If it doesn't exist, counts those of its service.
+    /// Returns `None` if `revision` hasn't been published yet.
+    pub fn count_watchers(&self, key: &InstanceKey, revision: Revision) -> Option<WatcherCount> {
+        let view = Some(self.view()).filter(|view| view.state.revision() >= revision)?;
+        let record = view.state.instance(key);
+        let selects = |group: &&WatcherGroup| {
+            group.selector.covers(key) && record.is_none_or(|record| group.selector.selects_with_any_status(record))
+        };
+        let mut count = WatcherCount::default();
+        let inner = self.inner.lock();
+        let groups = inner.index.candidates(key).map(|id| &inner.groups[id]).filter(selects);
+        for has_sent in groups.flat_map(|group| group.has_sent(revision, &inner.history)) {
+            count.watchers += 1;
+            count.seen += u32::from(has_sent);
+        }
+        Some(count)
     }
 
     pub fn watch_count(&self) -> usize {
@@ -442,6 +469,9 @@ pub struct Watch {
     coalesces: bool,
     /// The hub's number of replacements at the last delivery.
     replacements: u64,
+    /// The position before the deliveries that haven't been sent yet, if there are any. The group has a copy, which is
+    /// only updated when the watch holds the hub's lock anyway.
+    unsent_after: Option<Revision>,
 }
 
 impl Watch {
@@ -453,6 +483,18 @@ impl Watch {
         self
     }
 
+    /// Hides the watch from [`Hub::count_watchers`]. This is for watches that only serve as a signal.
+    #[must_use]
+    pub fn uncounted(self) -> Self {
+        self.hub.inner.lock().groups[self.group_id].exclude_from_count(self.id);
+        self
+    }
+
+    /// Records that all deliveries so far have been sent to the client. [`Self::next`] implies this.
+    pub fn mark_sent(&mut self) {
+        self.unsent_after = None;
+    }
+
     /// Waits for the next delivery. Call this only after sending the previous delivery to the client. Cancel-safe.
     ///
     /// `RunningWatch::serve` (in `service/watch.rs`) calls this in a loop and writes each delivery to the gRPC stream.
@@ -461,10 +503,14 @@ impl Watch {
         loop {
             // Subscribe before reading, so that no wakeup is lost.
             let notification = notify.notified();
+            self.mark_sent();
             if let Some(delivery) = self.try_next() {
                 return delivery;
             }
-            notification.await;
+            // After a catch-up without changes, the group has yet to learn that there is nothing to send.
+            if self.unsent_after.is_none() {
+                notification.await;
+            }
         }
     }
 
@@ -472,20 +518,26 @@ impl Watch {
     pub fn try_next(&mut self) -> Option<Delivery> {
         self.is_drained = false;
         if let Some((view, reset)) = self.initial_snapshot.take() {
+            self.unsent_after = Some(Revision(0));
             return Some(self.snapshot_delivery(view, reset));
         }
         let diff_base = self.diff_base.take();
         let result = {
             let inner = &mut *self.hub.inner.lock();
             let is_replaced = std::mem::replace(&mut self.replacements, inner.replacements) < inner.replacements;
-            if is_replaced && !self.coalesces {
+            let result = if is_replaced && !self.coalesces {
                 Err(ResumePoint {
                     revision: self.position,
                     diff_base: None,
                 })
             } else {
                 inner.groups[self.group_id].next_step(self.id, &mut inner.history, &self.hub.limits)
+            };
+            if !matches!(result, Ok(None)) {
+                self.unsent_after.get_or_insert(self.position);
             }
+            inner.groups[self.group_id].set_unsent_after(self.id, self.unsent_after);
+            result
         };
         let step = match result {
             Ok(step) => step?,
@@ -592,8 +644,14 @@ impl fmt::Debug for Watch {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
-    use crate::watch::fixture::{put, select_all};
+    use crate::{
+        model::{InstanceSpec, LeaseMode},
+        registry::{self, Command, Register, Registry},
+        watch::fixture::{in_zone, put, select_all, services, spec},
+    };
 
     #[test]
     fn compaction_during_a_resume_resets_the_watch() {
@@ -617,6 +675,78 @@ mod tests {
         assert_eq!(reset, Some(ResetReason::Compacted));
     }
 
+    /// Publishes a registration of `web/a` in zone `a` with this weight.
+    fn publish_weight(hub: &Hub, registry: &mut Registry, weight: u32) {
+        let register = Command::Register(Register {
+            instance: InstanceSpec {
+                weight,
+                ..spec("web", "a", "a")
+            },
+            lease_mode: LeaseMode::Permanent,
+            expected_mod_revision: None,
+        });
+        let requests = vec![register.into()];
+        let applied = registry.apply(&registry::Entry {
+            requests,
+            ..Default::default()
+        });
+        hub.publish(registry.state().clone(), LogIndex(0), applied.changes, &[]);
+    }
+
+    fn count(hub: &Hub, revision: u64) -> Option<(u32, u32)> {
+        let count = hub.count_watchers(&spec("web", "a", "a").key, Revision(revision))?;
+        Some((count.seen, count.watchers))
+    }
+
+    #[test]
+    fn watcher_has_seen_a_change_only_after_sending_it() {
+        let (hub, mut registry) = (Hub::new(HubLimits::default()), Registry::new());
+        publish_weight(&hub, &mut registry, 1);
+        let serving = Selector {
+            serving: true,
+            ..select_all()
+        };
+        let mut watch = hub.watch(serving, Start::Snapshot).unwrap();
+        let _unrelated = [in_zone("b"), services(&["api"])].map(|selector| hub.watch(selector, Start::Now).unwrap());
+        let _signal = hub.watch(select_all(), Start::Now).unwrap().uncounted();
+        assert!(watch.next().now_or_never().is_some());
+        assert_eq!(count(&hub, 1), Some((0, 1)), "the snapshot is being sent");
+        assert!(watch.next().now_or_never().is_none());
+        assert_eq!((count(&hub, 1), count(&hub, 2)), (Some((1, 1)), None));
+
+        publish_weight(&hub, &mut registry, 0);
+        assert_eq!(count(&hub, 2), Some((0, 1)), "the change is unread");
+        assert!(watch.try_next().is_some() && watch.try_next().is_none());
+        assert_eq!(count(&hub, 2), Some((0, 1)), "the change is read, but not sent");
+        publish_weight(&hub, &mut registry, 1);
+        assert!(watch.next().now_or_never().is_some());
+        assert_eq!((count(&hub, 2), count(&hub, 3)), (Some((1, 1)), Some((0, 1))));
+    }
+
+    #[test]
+    fn lagged_watcher_has_seen_changes_that_cancel_out() {
+        let limits = HubLimits {
+            queue_changes: 1,
+            ..HubLimits::default()
+        };
+        let (hub, mut registry) = (Hub::new(limits), Registry::new());
+        let mut watch = hub
+            .watch(
+                Selector {
+                    serving: true,
+                    ..select_all()
+                },
+                Start::Now,
+            )
+            .unwrap();
+        assert!(watch.next().now_or_never().is_none());
+        publish_weight(&hub, &mut registry, 1);
+        publish_weight(&hub, &mut registry, 0);
+        assert_eq!((count(&hub, 2), hub.stats().overflows), (Some((0, 1)), 1));
+        assert!(watch.next().now_or_never().is_none());
+        assert_eq!(count(&hub, 2), Some((1, 1)));
+    }
+
     #[test]
     fn snapshot_with_an_empty_diff_wakes_a_watch_without_coalescing() {
         let hub = Hub::new(HubLimits::default());
@@ -626,7 +756,7 @@ mod tests {
         let wakeup = notify.notified();
         hub.replace(State::default(), LogIndex(9));
 
-        assert!(futures_util::FutureExt::now_or_never(wakeup).is_some());
+        assert!(wakeup.now_or_never().is_some());
         assert!(matches!(exact.try_next(), Some(Delivery::Snapshot { .. })));
         assert!(exact.try_next().is_none());
         assert!(coalescing.try_next().is_none());

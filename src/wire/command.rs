@@ -129,6 +129,8 @@ impl WriteRequest {
             Self::RevokeToken(request) => &mut request.request_id,
             Self::SetAnonymousAccess(request) => &mut request.request_id,
             Self::GrantOwnedLease(request) => &mut request.grant.get_or_insert_default().request_id,
+            Self::Drain(request) => &mut request.request_id,
+            Self::Undrain(request) => &mut request.request_id,
             Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Txn(_) => return String::new(),
         })
     }
@@ -186,6 +188,12 @@ impl Validator {
                 let path = Path::Root.field("settings");
                 let settings = self.required(&path, settings)?;
                 Some(Command::ChangeSettings(self.settings_change(&path, settings)))
+            }
+            WriteRequest::Drain(v1::DrainRequest { key, request_id: _ }) => {
+                self.key(&Path::Root.field("key"), key).map(Command::Drain)
+            }
+            WriteRequest::Undrain(v1::UndrainRequest { key, request_id: _ }) => {
+                self.key(&Path::Root.field("key"), key).map(Command::Undrain)
             }
             WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
             WriteRequest::Txn(txn) => self.txn(txn).map(Command::Txn),
@@ -411,6 +419,7 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
         }),
         Ok(Outcome::FormatSet { format }) => Proto::Format(*format),
         Ok(Outcome::SettingsChanged(settings)) => Proto::Settings(settings_to_proto(settings)),
+        Ok(Outcome::DrainSet { changed }) => Proto::DrainChanged(*changed),
         Ok(Outcome::Txn { succeeded, deleted }) => Proto::Txn(internal::TxnResult {
             succeeded: *succeeded,
             deleted: deleted.clone(),
@@ -463,8 +472,11 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
                 Some(validator.settings_change(&Path::Root.field("settings"), settings))
             })?;
             // The reply includes every setting, so all of the defaults are overwritten.
-            Ok(Outcome::SettingsChanged(settings.applied_to(&Settings::default())))
+            Ok(Outcome::SettingsChanged(
+                settings.applied_to(&Settings::default()).into(),
+            ))
         }
+        Proto::DrainChanged(changed) => Ok(Outcome::DrainSet { changed }),
         Proto::Txn(internal::TxnResult { succeeded, deleted }) => Ok(Outcome::Txn { succeeded, deleted }),
         Proto::AccessChanged(changed) => Ok(Outcome::AccessChanged { changed }),
         Proto::Rejection(rejection) => Err(rejection_from_proto(rejection)?),
@@ -509,6 +521,7 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
         CachedOutcome::Registered {
             effect,
             lease,
+            drained,
             create_revision,
             mod_revision,
             registered_at_ms,
@@ -522,6 +535,7 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
             mod_revision: mod_revision.0,
             registered_at_ms: *registered_at_ms,
             updated_at_ms: *updated_at_ms,
+            drained: *drained,
         }),
         CachedOutcome::Updated { instance, changed } => Proto::Updated(internal::UpdatedItem {
             revision: revision.0,
@@ -591,6 +605,7 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
         mod_revision,
         registered_at_ms,
         updated_at_ms,
+        drained,
     } = item;
     let lease = match lease_id {
         0 => None,
@@ -599,6 +614,7 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
     let outcome = CachedOutcome::Registered {
         effect: register_effect_from_proto(outcome)?,
         lease,
+        drained,
         create_revision: Revision(create_revision),
         mod_revision: Revision(mod_revision),
         registered_at_ms,

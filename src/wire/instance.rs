@@ -18,7 +18,7 @@ use super::{
     v1,
 };
 use crate::model::{
-    Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Namespace, Port, Revision,
+    Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Marks, Namespace, Port, Revision,
     ServiceName, Status,
     limits::{
         LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES, PORT_NAME_MAX_BYTES,
@@ -26,9 +26,9 @@ use crate::model::{
     },
 };
 
-/// An upper bound on the size of an encoded change minus the size of its `InstanceSpec`. It covers the lease, revisions
-/// and timestamps.
-const CHANGE_OVERHEAD_MAX_BYTES: usize = 96;
+/// An upper bound on the size of an encoded change minus the size of its `InstanceSpec`. It covers the lease,
+/// revisions, timestamps and marks.
+const CHANGE_OVERHEAD_MAX_BYTES: usize = 104;
 /// The byte offset of the record's length prefix in an encoded change. The prefix follows the `kind` field and the
 /// record's field tag.
 const RECORD_LENGTH_OFFSET: usize = 3;
@@ -111,7 +111,7 @@ pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
 
 pub fn spec_to_proto(spec: &InstanceSpec) -> v1::Instance {
     let mut bytes = Vec::with_capacity(spec.encoded_bytes());
-    FieldWriter(&mut bytes).write_spec(spec);
+    FieldWriter(&mut bytes).write_spec(spec, spec.status);
     v1::Instance::decode(bytes.as_slice()).expect("an encoded record can be decoded")
 }
 
@@ -221,7 +221,9 @@ impl Validator {
             metadata,
             status,
             incarnation,
+            drain,
             // Output-only fields, which are ignored in requests.
+            kept: _,
             lease_id: _,
             ttl: _,
             create_revision: _,
@@ -238,7 +240,13 @@ impl Validator {
         let version = self.text(&path.field("version"), version, LABEL_MAX_BYTES);
         let tags = self.tags(&path.field("tags"), tags);
         let metadata = self.metadata(&path.field("metadata"), metadata);
-        let status = self.status(&path.field("status"), status);
+        let status = match (self.status(&path.field("status"), status), drain) {
+            // The record was read during a drain, which must not become the owner's status.
+            (Some(Some(Status::Draining)), Some(v1::DrainOverride { owner_status })) => {
+                self.status(&path.field("drain").field("owner_status"), owner_status)
+            }
+            (status, _) => status,
+        };
         let incarnation = self.non_negative(&path.field("incarnation"), incarnation);
         let spec = InstanceSpec {
             key: key?,
@@ -303,6 +311,10 @@ impl Validator {
         };
         let registered_at_ms = timestamp_ms("registered_at", proto.registered_at);
         let updated_at_ms = timestamp_ms("updated_at", proto.updated_at);
+        let marks = Marks {
+            drained: proto.drain.is_some(),
+            kept: proto.kept,
+        };
         let spec = self.spec(path, proto);
         let lease = match (lease_id?, ttl?) {
             (0, None) => None,
@@ -312,6 +324,7 @@ impl Validator {
         Some(Instance {
             spec: spec?,
             lease,
+            marks,
             create_revision: Revision(create_revision?),
             mod_revision: Revision(mod_revision?),
             registered_at_ms: registered_at_ms?,
@@ -388,8 +401,8 @@ impl FieldWriter<'_> {
         self.write_varint(tag, i64::from(value).cast_unsigned());
     }
 
-    /// Writes the client-settable fields of a `roster.v1.Instance`.
-    fn write_spec(&mut self, spec: &InstanceSpec) {
+    /// Writes the client-settable fields of a `roster.v1.Instance`, with `status` in place of the spec's.
+    fn write_spec(&mut self, spec: &InstanceSpec, status: Status) {
         let InstanceSpec {
             key,
             address,
@@ -400,7 +413,7 @@ impl FieldWriter<'_> {
             version,
             tags,
             metadata,
-            status,
+            status: _,
             incarnation,
         } = spec;
         self.write_message(1, |message| message.write_key(key));
@@ -421,7 +434,7 @@ impl FieldWriter<'_> {
                 entry.write_text(2, value);
             });
         }
-        self.write_enum_value(10, status_to_proto(*status).into());
+        self.write_enum_value(10, status_to_proto(status).into());
         self.write_varint(11, incarnation.0);
     }
 
@@ -449,13 +462,14 @@ impl FieldWriter<'_> {
         let Instance {
             spec,
             lease,
+            marks: Marks { drained, kept },
             create_revision,
             mod_revision,
             registered_at_ms,
             updated_at_ms,
             encoded: _,
         } = instance;
-        self.write_spec(spec);
+        self.write_spec(spec, instance.status());
         if let Some((lease_id, ttl)) = lease {
             self.write_varint(20, lease_id.0);
             self.write_message(21, |message| duration_to_proto(ttl.as_duration()).encode_raw(message.0));
@@ -465,6 +479,12 @@ impl FieldWriter<'_> {
         for (tag, unix_ms) in [(24, *registered_at_ms), (25, *updated_at_ms)] {
             self.write_message(tag, |message| timestamp_to_proto(unix_ms).encode_raw(message.0));
         }
+        if *drained {
+            self.write_message(26, |drain| {
+                drain.write_enum_value(1, status_to_proto(spec.status).into())
+            });
+        }
+        self.write_varint(27, (*kept).into());
     }
 }
 
@@ -511,7 +531,7 @@ mod tests {
         };
         for spec in [small, large] {
             let mut bytes = Vec::new();
-            FieldWriter(&mut bytes).write_spec(&spec);
+            FieldWriter(&mut bytes).write_spec(&spec, spec.status);
             assert_eq!(spec.encoded_bytes(), bytes.len());
         }
     }

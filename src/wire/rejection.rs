@@ -2,7 +2,7 @@
 
 use super::{
     DecodeError,
-    decode::{decode_key, decode_ttl, missing_field},
+    decode::{decode_key, decode_ttl, invalid_field, missing_field},
     instance::key_to_proto,
     internal::{self, invalid_field::Problem},
 };
@@ -31,10 +31,17 @@ pub(super) fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
         Rejection::TooManyInstances { lease_id, limit } => Proto::TooManyInstances(internal::LimitReached {
             lease_id: lease_id.map_or(0, |id| id.0),
             limit: *limit,
+            namespace: String::new(),
+        }),
+        Rejection::NamespaceFull { namespace, limit } => Proto::TooManyInstances(internal::LimitReached {
+            lease_id: 0,
+            limit: *limit,
+            namespace: namespace.to_string(),
         }),
         Rejection::TooManyLeases { limit } => Proto::TooManyLeases(internal::LimitReached {
             lease_id: 0,
             limit: *limit,
+            namespace: String::new(),
         }),
         Rejection::InvalidField { path, reason } => {
             let (problem, value) = field_reason_to_proto(*reason);
@@ -65,11 +72,15 @@ pub(super) fn rejection_from_proto(rejection: internal::Rejection) -> Result<Rej
             key: decode_key("key", key)?,
             current: Incarnation(current),
         },
-        Proto::TooManyInstances(internal::LimitReached { lease_id, limit }) => Rejection::TooManyInstances {
+        Proto::TooManyInstances(internal::LimitReached { namespace, limit, .. }) if !namespace.is_empty() => {
+            let namespace = namespace.parse().map_err(|error| invalid_field("namespace", error))?;
+            Rejection::NamespaceFull { namespace, limit }
+        }
+        Proto::TooManyInstances(internal::LimitReached { lease_id, limit, .. }) => Rejection::TooManyInstances {
             lease_id: (lease_id > 0).then_some(LeaseId(lease_id)),
             limit,
         },
-        Proto::TooManyLeases(internal::LimitReached { lease_id: _, limit }) => Rejection::TooManyLeases { limit },
+        Proto::TooManyLeases(internal::LimitReached { limit, .. }) => Rejection::TooManyLeases { limit },
         Proto::InvalidField(internal::InvalidField { path, problem, value }) => Rejection::InvalidField {
             path,
             reason: field_reason_from_proto(problem, value)?,
@@ -97,6 +108,7 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
         InvalidFieldReason::KeyQuotaExceeded(limit) => (Problem::KeyQuotaExceeded, limit),
         InvalidFieldReason::TooManyKeysExamined => (Problem::TooManyKeysExamined, 0),
         InvalidFieldReason::EntryBusy => (Problem::EntryBusy, 0),
+        InvalidFieldReason::TooManyScopes(count) => (Problem::TooManyScopes, count),
     }
 }
 
@@ -120,6 +132,7 @@ fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReaso
         Ok(Problem::KeyQuotaExceeded) => InvalidFieldReason::KeyQuotaExceeded(value),
         Ok(Problem::TooManyKeysExamined) => InvalidFieldReason::TooManyKeysExamined,
         Ok(Problem::EntryBusy) => InvalidFieldReason::EntryBusy,
+        Ok(Problem::TooManyScopes) => InvalidFieldReason::TooManyScopes(value),
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })
 }

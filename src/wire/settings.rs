@@ -1,17 +1,22 @@
 //! Converts the replicated settings and the format version to and from protobuf.
 
-use std::ops::RangeInclusive;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use super::{
     field::{Path, Validator},
-    internal, v1,
+    internal,
+    time::duration_to_proto,
+    v1,
 };
 use crate::{
-    model::limits::{
-        INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, LEASES_MAX_RANGE, REMEMBERED_REQUESTS_MAX_RANGE,
-        TOMBSTONES_MAX_RANGE, TOTAL_KEY_BYTES_MAX_RANGE,
+    model::{
+        Namespace, ServiceName, Ttl,
+        limits::{
+            INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, KEEP_FOR_DEFAULT_MS, LEASES_MAX_RANGE,
+            REMEMBERED_REQUESTS_MAX_RANGE, SETTING_SCOPES_MAX, TOMBSTONES_MAX_RANGE, TOTAL_KEY_BYTES_MAX_RANGE,
+        },
     },
-    registry::{Format, Settings, SettingsChange},
+    registry::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange},
 };
 
 /// Converts settings to a message with all fields set.
@@ -24,6 +29,8 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         format_max,
         max_remembered_requests,
         max_total_key_bytes,
+        ref namespace_quotas,
+        ref expiry_guards,
     } = *settings;
     let signed = |limit: u64| Some(i64::try_from(limit).unwrap_or(i64::MAX));
     v1::Settings {
@@ -34,6 +41,24 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         format_max: Some(format_max),
         max_remembered_requests: signed(max_remembered_requests),
         max_total_key_bytes: signed(max_total_key_bytes),
+        namespace_quotas: namespace_quotas.iter().map(quota_to_proto).collect(),
+        expiry_guards: expiry_guards.iter().map(guard_to_proto).collect(),
+    }
+}
+
+pub(super) fn quota_to_proto((namespace, limit): (&Namespace, &u64)) -> v1::NamespaceQuota {
+    v1::NamespaceQuota {
+        namespace: namespace.to_string(),
+        max_instances: i64::try_from(*limit).unwrap_or(i64::MAX),
+    }
+}
+
+pub(super) fn guard_to_proto(((namespace, service), guard): (&GuardScope, &ExpiryGuard)) -> v1::ExpiryGuard {
+    v1::ExpiryGuard {
+        namespace: namespace.to_string(),
+        service: service.as_ref().map(ServiceName::to_string).unwrap_or_default(),
+        max_percent: guard.max_percent,
+        keep_for: Some(duration_to_proto(guard.keep_for.as_duration())),
     }
 }
 
@@ -63,7 +88,15 @@ impl Validator {
             format_max,
             max_remembered_requests,
             max_total_key_bytes,
+            namespace_quotas,
+            expiry_guards,
         } = proto;
+        let namespace_quotas = self.scopes(
+            &path.field("namespace_quotas"),
+            &namespace_quotas,
+            Self::namespace_quota,
+        );
+        let expiry_guards = self.scopes(&path.field("expiry_guards"), &expiry_guards, Self::expiry_guard);
         let mut limit = |field: &str, value: Option<i64>, range: RangeInclusive<i64>| {
             let (value, range) = (value?, if self.enforces_limits() { range } else { 1..=i64::MAX });
             if range.contains(&value) {
@@ -88,7 +121,72 @@ impl Validator {
                 REMEMBERED_REQUESTS_MAX_RANGE,
             ),
             max_total_key_bytes: limit("max_total_key_bytes", max_total_key_bytes, TOTAL_KEY_BYTES_MAX_RANGE),
+            namespace_quotas,
+            expiry_guards,
         }
+    }
+
+    /// Validates a list of settings that each apply to another namespace or service.
+    fn scopes<T, K: Ord, V>(
+        &mut self,
+        path: &Path<'_>,
+        items: &[T],
+        validate: impl Fn(&mut Self, &Path<'_>, &T) -> Option<(K, V)>,
+    ) -> BTreeMap<K, V> {
+        let mut scopes = BTreeMap::new();
+        if self.check_max_len(path, items.len(), SETTING_SCOPES_MAX).is_none() {
+            return scopes;
+        }
+        for (index, item) in items.iter().enumerate() {
+            let path = path.item(index);
+            if let Some((scope, value)) = validate(self, &path, item)
+                && scopes.insert(scope, value).is_some()
+            {
+                self.reject::<()>(&path, "applies to the same namespace or service as an earlier element");
+            }
+        }
+        scopes
+    }
+
+    fn namespace_quota(&mut self, path: &Path<'_>, quota: &v1::NamespaceQuota) -> Option<(Namespace, Option<u64>)> {
+        let v1::NamespaceQuota {
+            ref namespace,
+            max_instances,
+        } = *quota;
+        let namespace = self.namespace(&path.field("namespace"), namespace);
+        let (path, max) = (path.field("max_instances"), *INSTANCES_MAX_RANGE.end());
+        let limit = self.non_negative(&path, max_instances)?;
+        self.enforce_limit(&path, || {
+            (max_instances > max).then(|| format!("must be at most {max}, got {limit}"))
+        })?;
+        Some((namespace?, (limit > 0).then_some(limit)))
+    }
+
+    fn expiry_guard(&mut self, path: &Path<'_>, guard: &v1::ExpiryGuard) -> Option<(GuardScope, Option<ExpiryGuard>)> {
+        let v1::ExpiryGuard {
+            ref namespace,
+            ref service,
+            max_percent,
+            keep_for,
+        } = *guard;
+        let namespace = self.namespace(&path.field("namespace"), namespace);
+        let service = (!service.is_empty()).then(|| ServiceName::parse(service)).transpose();
+        let service = self.ok_or_reject(&path.field("service"), service);
+        let keep_for = match keep_for {
+            Some(duration) => self.ttl(&path.field("keep_for"), duration),
+            None => Some(Ttl::from_ms(KEEP_FOR_DEFAULT_MS).expect("the default is in range")),
+        };
+        if max_percent > 100 {
+            return self.reject(
+                &path.field("max_percent"),
+                format_args!("must be at most 100, got {max_percent}"),
+            );
+        }
+        let guard = ExpiryGuard {
+            max_percent,
+            keep_for: keep_for?,
+        };
+        Some(((namespace?, service?), (max_percent > 0).then_some(guard)))
     }
 }
 
@@ -102,7 +200,7 @@ mod tests {
         let check = |settings| {
             Validator::run(|validator| Some(validator.settings_change(&Path::Root.field("settings"), settings)))
         };
-        check(settings).unwrap();
+        check(settings.clone()).unwrap();
         let errors = check(v1::Settings {
             max_leases: Some(i64::MAX),
             max_remembered_requests: Some(1),
@@ -119,5 +217,34 @@ mod tests {
             errors.violations()[1].description,
             "must be between 10000 and 1000000, got 1"
         );
+    }
+
+    #[test]
+    fn invalid_quotas_and_guards_name_their_fields() {
+        let quota = |namespace: &str, max_instances| v1::NamespaceQuota {
+            namespace: namespace.into(),
+            max_instances,
+        };
+        let settings = v1::Settings {
+            namespace_quotas: vec![quota("", 1), quota("default", 0), quota("a/b", 10_000_001)],
+            expiry_guards: vec![v1::ExpiryGuard {
+                namespace: "prod".into(),
+                service: "*".into(),
+                max_percent: 101,
+                keep_for: Some(prost_types::Duration::default()),
+            }],
+            ..v1::Settings::default()
+        };
+        let errors = Validator::run(|validator| Some(validator.settings_change(&Path::Root, settings))).unwrap_err();
+        let paths = Vec::from_iter(errors.violations().iter().map(|violation| violation.path.as_str()));
+        let expected = [
+            "namespace_quotas[1]",
+            "namespace_quotas[2].namespace",
+            "namespace_quotas[2].max_instances",
+            "expiry_guards[0].service",
+            "expiry_guards[0].keep_for",
+            "expiry_guards[0].max_percent",
+        ];
+        assert_eq!(paths, expected);
     }
 }

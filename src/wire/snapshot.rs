@@ -20,10 +20,12 @@ use super::{
     DecodeError, access,
     command::{dedup_entry_from_proto, dedup_entry_to_proto},
     decode::{decode_key, decode_strict, decode_ttl, missing_field},
+    field::{Path, Validator},
     instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
-    settings::{format_from_proto, format_to_proto},
+    settings::{format_from_proto, format_to_proto, guard_to_proto, quota_to_proto},
     txn::{stored_key_from_proto, stored_key_to_proto},
+    v1,
 };
 use crate::{
     model::{Incarnation, LeaseId, LeaseOwner, LeaseTime, Revision, limits::TOTAL_KEY_BYTES_MAX_DEFAULT},
@@ -65,6 +67,8 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
                     format_max,
                     max_remembered_requests,
                     max_total_key_bytes,
+                    namespace_quotas,
+                    expiry_guards,
                 },
         } => Item::State(internal::StateItem {
             revision: revision.0,
@@ -77,17 +81,21 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             format_max: *format_max,
             max_remembered_requests: *max_remembered_requests,
             max_total_key_bytes: Some(*max_total_key_bytes).filter(|limit| *limit != TOTAL_KEY_BYTES_MAX_DEFAULT),
+            namespace_quotas: namespace_quotas.iter().map(quota_to_proto).collect(),
+            expiry_guards: expiry_guards.iter().map(guard_to_proto).collect(),
         }),
         SnapshotItem::Lease {
             lease_id,
             ttl,
             own,
             deadline,
+            kept_until,
         } => Item::Lease(internal::LeaseItem {
             lease_id: lease_id.0,
             ttl_ms: ttl.as_ms(),
             own: *own,
             deadline_ns: deadline.0,
+            kept_until_ns: kept_until.map(|time| time.0),
         }),
         SnapshotItem::Instance(instance) => Item::Instance(internal::InstanceItem {
             instance: Some(Box::new(instance_to_proto(instance))),
@@ -99,6 +107,10 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
         } => Item::Tombstone(internal::TombstoneItem {
             key: Some(key_to_proto(key)),
             incarnation: incarnation.0,
+            until_ns: expires_at.0,
+        }),
+        SnapshotItem::Drain { key, expires_at } => Item::Drain(internal::DrainItem {
+            key: Some(key_to_proto(key)),
             until_ns: expires_at.0,
         }),
         SnapshotItem::Key(stored) => Item::Key(stored_key_to_proto(stored)),
@@ -128,6 +140,8 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             format_max,
             max_remembered_requests,
             max_total_key_bytes,
+            namespace_quotas,
+            expiry_guards,
         })) => SnapshotItem::State {
             revision: Revision(revision),
             clock: LeaseTime(clock_ns),
@@ -140,6 +154,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
                 format_max,
                 max_remembered_requests,
                 max_total_key_bytes: max_total_key_bytes.unwrap_or(TOTAL_KEY_BYTES_MAX_DEFAULT),
+                ..scoped_settings(namespace_quotas, expiry_guards)?
             },
         },
         Some(Item::Lease(internal::LeaseItem {
@@ -147,11 +162,13 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             ttl_ms,
             own,
             deadline_ns,
+            kept_until_ns,
         })) => SnapshotItem::Lease {
             lease_id: LeaseId(lease_id),
             ttl: decode_ttl("lease.ttl_ms", ttl_ms)?,
             own,
             deadline: LeaseTime(deadline_ns),
+            kept_until: kept_until_ns.map(LeaseTime),
         },
         Some(Item::Instance(internal::InstanceItem { instance })) => {
             let instance = instance.ok_or_else(|| missing_field("instance.instance"))?;
@@ -166,10 +183,29 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             incarnation: Incarnation(incarnation),
             expires_at: LeaseTime(until_ns),
         },
+        Some(Item::Drain(internal::DrainItem { key, until_ns })) => SnapshotItem::Drain {
+            key: decode_key("drain.key", key)?,
+            expires_at: LeaseTime(until_ns),
+        },
         Some(Item::Key(item)) => SnapshotItem::Key(stored_key_from_proto(item)),
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)
+}
+
+/// Returns the default settings with these quotas and guards.
+fn scoped_settings(
+    namespace_quotas: Vec<v1::NamespaceQuota>,
+    expiry_guards: Vec<v1::ExpiryGuard>,
+) -> Result<Settings, DecodeError> {
+    let settings = v1::Settings {
+        namespace_quotas,
+        expiry_guards,
+        ..v1::Settings::default()
+    };
+    let path = Path::Root.field("state");
+    let change = Validator::run_without_api_limits(|validator| Some(validator.settings_change(&path, settings)))?;
+    Ok(change.applied_to(&Settings::default()))
 }
 
 /// Appends an item with its length prefix to `out`.

@@ -415,6 +415,25 @@ impl RegistryService for NodeService {
         Err(Status::unimplemented("not implemented by the fake node"))
     }
 
+    async fn drain(&self, _: Request<v1::DrainRequest>) -> Result<Response<v1::DrainResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn undrain(&self, _: Request<v1::UndrainRequest>) -> Result<Response<v1::UndrainResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn list_drains(&self, _: Request<v1::ListDrainsRequest>) -> Result<Response<v1::ListDrainsResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn count_watchers(
+        &self,
+        _: Request<v1::CountWatchersRequest>,
+    ) -> Result<Response<v1::CountWatchersResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
     type WatchManyStream = ResponseStream<raw::SharedWatchResponse>;
 
     async fn watch_many(

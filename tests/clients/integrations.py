@@ -218,7 +218,7 @@ def check_proxy(box: Sandbox, cluster, name: str, port: int) -> str:
         box.start_instance(endpoints, "b")
         c = box.start_instance(endpoints, "c")
         added_s = wait_for_backends("a", "b", "c")
-        box.roster(endpoints, "update web/a --status DRAINING")
+        box.roster(endpoints, "drain web/a")
         drained_s = wait_for_backends("b", "c")
     assert_equal([str(result) for result in results if isinstance(result, CheckFailed)], [], "failed requests")
 

@@ -233,6 +233,48 @@ def _test_explain_instance(node):
     assert_equal((list(response.events), response.more), ([removal], True), "limited response")
 
 
+def _drained_instance(node, service):
+    """Registers and drains an instance. Returns its key and the revision of the drain."""
+    key = instance_key(service, node.name)
+    register(node, new_instance(service, node.name))
+    response = check_header(node.registry.Drain(pb.DrainRequest(key=key)))
+    require(response.changed, "the first Drain changed nothing")
+    return key, response.header.revision
+
+
+@rpc_test("Registry/Drain")
+def _test_drain(node):
+    key, _ = _drained_instance(node, "rpc-drain")
+    record = register(node, new_instance("rpc-drain", node.name)).instance
+    assert_equal((record.status, record.drain.owner_status), (pb.Instance.DRAINING, pb.Instance.UP), "statuses")
+    require(not node.registry.Drain(pb.DrainRequest(key=key)).changed, "the second Drain changed something")
+
+
+@rpc_test("Registry/Undrain")
+def _test_undrain(node):
+    key, _ = _drained_instance(node, "rpc-undrain")
+    require(check_header(node.registry.Undrain(pb.UndrainRequest(key=key))).changed, "Undrain changed nothing")
+    assert_equal(node.registry.Get(pb.GetRequest(key=key)).instance.status, pb.Instance.UP, "status")
+
+
+@rpc_test("Registry/ListDrains")
+def _test_list_drains(node):
+    key, _ = _drained_instance(node, "rpc-drains")
+    node.registry.Deregister(pb.DeregisterRequest(key=key))
+    drains = check_header(node.registry.ListDrains(pb.ListDrainsRequest(all_namespaces=True))).drains
+    (drain,) = [drain for drain in drains if (drain.key.service, drain.key.id) == (key.service, key.id)]
+    require(3500 < drain.remaining.seconds <= 3600, f"remaining time: {drain.remaining}")
+
+
+@rpc_test("Registry/CountWatchers")
+def _test_count_watchers(node):
+    key, revision = _drained_instance(node, "rpc-watchers")
+    request = pb.CountWatchersRequest(key=key, revision=revision + 1_000_000)
+    counts = check_header(node.registry.CountWatchers(request)).nodes
+    (own,) = [count for count in counts if count.node == node.name]
+    assert_equal(own.error, f"has not applied revision {request.revision}", "error for a future revision")
+
+
 @rpc_test("Leases/GrantLease")
 def _test_grant_lease(node):
     response = check_header(grant_lease(node, 30))

@@ -11,12 +11,12 @@ use prost::Message as _;
 use roster::{
     model::{
         ClusterId, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime,
-        LogIndex, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, RequestId, Revision, Scope,
-        Selector, ServiceName, Status, StoredKey, Ttl,
+        LogIndex, Marks, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, RequestId, Revision,
+        Scope, Selector, ServiceName, Status, StoredKey, Ttl,
     },
     registry::{
-        CachedOutcome, Command, CommandReply, DedupEntry, Format, InvalidFieldReason, Outcome, RegisterEffect,
-        Rejection, RenewalOutcome, Settings, SettingsChange, SnapshotItem,
+        CachedOutcome, Command, CommandReply, DedupEntry, ExpiryGuard, Format, InvalidFieldReason, Outcome,
+        RegisterEffect, Rejection, RenewalOutcome, Settings, SettingsChange, SnapshotItem,
     },
     wire::{
         ApiError, DecodeError, Reason, WriteOutcome,
@@ -112,6 +112,7 @@ prop_compose! {
     fn record()(
         spec in spec(),
         lease in option::of((lease_id(), ttl())),
+        (drained, kept) in any::<(bool, bool)>(),
         create_revision in non_negative_int64(),
         mod_revision in non_negative_int64(),
         registered_at_ms in 0..1_u64 << 45,
@@ -120,6 +121,7 @@ prop_compose! {
         Arc::new(Instance {
             spec,
             lease,
+            marks: Marks { drained, kept },
             create_revision: Revision(create_revision),
             mod_revision: Revision(mod_revision),
             registered_at_ms,
@@ -136,7 +138,13 @@ fn format() -> impl Strategy<Value = Format> {
 fn settings_change() -> impl Strategy<Value = SettingsChange> {
     let limit = || option::of(non_negative_int64().prop_map(|limit| limit.max(1)));
     let limits = (limit(), limit(), limit(), limit(), limit());
-    (limits, option::of(any::<u32>()), limit()).prop_map(|(limits, format_max, max_total_key_bytes)| {
+    let quotas = collection::btree_map(key().prop_map(|key| key.namespace.clone()), limit(), 0..3);
+    let scope = (key(), any::<bool>())
+        .prop_map(|(key, is_service)| (key.namespace.clone(), is_service.then(|| key.service.clone())));
+    let guard = (1..=100_u32, ttl()).prop_map(|(max_percent, keep_for)| ExpiryGuard { max_percent, keep_for });
+    let scoped = (quotas, collection::btree_map(scope, option::of(guard), 0..3));
+    (limits, option::of(any::<u32>()), limit(), scoped).prop_map(|(limits, format_max, max_total_key_bytes, scoped)| {
+        let (namespace_quotas, expiry_guards) = scoped;
         let (max_instances, max_leases, max_instances_per_lease, max_tombstones, max_remembered_requests) = limits;
         SettingsChange {
             max_instances,
@@ -146,12 +154,17 @@ fn settings_change() -> impl Strategy<Value = SettingsChange> {
             format_max,
             max_remembered_requests,
             max_total_key_bytes,
+            namespace_quotas,
+            expiry_guards,
         }
     })
 }
 
 fn settings() -> impl Strategy<Value = Settings> {
-    settings_change().prop_map(|change| change.applied_to(&Settings::default()))
+    // Boxed, or the strategies that contain this one overflow the stack in unoptimised builds.
+    settings_change()
+        .prop_map(|change| change.applied_to(&Settings::default()))
+        .boxed()
 }
 
 /// Generates a Register write and the `InstanceSpec` it should decode to.
@@ -194,14 +207,16 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
                 settings,
             }
         }),
-        (lease_id(), ttl(), any::<bool>(), any::<u64>()).prop_map(|(lease_id, ttl, own, deadline)| {
+        (lease_id(), ttl(), any::<(bool, u64, Option<u64>)>()).prop_map(|(lease_id, ttl, (own, deadline, until))| {
             SnapshotItem::Lease {
                 lease_id,
                 ttl,
                 own,
                 deadline: LeaseTime(deadline),
+                kept_until: until.map(LeaseTime),
             }
         }),
+        (key(), any::<u64>().prop_map(LeaseTime)).prop_map(|(key, expires_at)| SnapshotItem::Drain { key, expires_at }),
         record().prop_map(SnapshotItem::Instance),
         stored_key().prop_map(SnapshotItem::Key),
         (key(), any::<u64>(), any::<u64>()).prop_map(|(key, incarnation, until)| SnapshotItem::Tombstone {
@@ -245,6 +260,10 @@ fn rejection() -> impl Strategy<Value = Rejection> {
         }),
         (option::of(lease_id()), any::<u64>())
             .prop_map(|(lease_id, limit)| Rejection::TooManyInstances { lease_id, limit }),
+        (key(), any::<u64>()).prop_map(|(key, limit)| Rejection::NamespaceFull {
+            namespace: key.namespace.clone(),
+            limit
+        }),
         any::<u64>().prop_map(|limit| Rejection::TooManyLeases { limit }),
         (text(), invalid_field_reason()).prop_map(|(path, reason)| Rejection::InvalidField { path, reason }),
     ]
@@ -269,6 +288,7 @@ fn invalid_field_reason() -> impl Strategy<Value = InvalidFieldReason> {
         any::<u64>().prop_map(InvalidFieldReason::AboveFormatMax),
         any::<u64>().prop_map(InvalidFieldReason::BelowFormatInUse),
         any::<u64>().prop_map(InvalidFieldReason::KeyQuotaExceeded),
+        any::<u64>().prop_map(InvalidFieldReason::TooManyScopes),
     ]
 }
 
@@ -301,8 +321,9 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         ),
         (any::<bool>(), any::<u32>()).prop_map(|(existed, removed)| Outcome::Revoked { existed, removed }),
         any::<u32>().prop_map(|format| Outcome::FormatSet { format }),
+        settings().prop_map(|settings| Outcome::SettingsChanged(settings.into())),
         any::<bool>().prop_map(|changed| Outcome::AccessChanged { changed }),
-        settings().prop_map(Outcome::SettingsChanged),
+        any::<bool>().prop_map(|changed| Outcome::DrainSet { changed }),
         any::<(bool, Vec<u32>)>().prop_map(|(succeeded, deleted)| Outcome::Txn { succeeded, deleted }),
     ]
 }
@@ -312,6 +333,7 @@ fn cached_outcome() -> impl Strategy<Value = CachedOutcome> {
         (record(), register_effect()).prop_map(|(instance, effect)| CachedOutcome::Registered {
             effect,
             lease: instance.lease,
+            drained: instance.marks.drained,
             create_revision: instance.create_revision,
             mod_revision: instance.mod_revision,
             registered_at_ms: instance.registered_at_ms,

@@ -8,8 +8,8 @@ use std::{error::Error, fmt::Write as _, time::Duration};
 
 use goldenscript::ArgumentConsumer;
 use roster::{
-    model::{Incarnation, LeaseId, LeaseMode, LeaseTime, Scope, Selector, Ttl},
-    registry::{Command, Deregister, Entry, Outcome, Register, RegisterEffect},
+    model::{Incarnation, LeaseId, LeaseMode, LeaseTime, Namespace, Scope, Selector, Ttl},
+    registry::{Command, Deregister, Entry, ExpiryGuard, Outcome, Register, RegisterEffect, SettingsChange},
 };
 
 use crate::support::invariants::assert_invariants;
@@ -94,6 +94,7 @@ impl ScriptRunner {
                 format!("{} is registered: {effect}, {hold}", instance.key())
             }
             Ok(Outcome::Granted(lease)) => format!("lease {} is granted", lease.lease_id),
+            Ok(Outcome::SettingsChanged(_)) => "the settings are changed".into(),
             Ok(other) => format!("{other:?}"),
             Err(rejection) => format!("rejected: {rejection}"),
         };
@@ -121,7 +122,19 @@ impl ScriptRunner {
             let hold = lease.map_or("permanent".into(), |lease| {
                 format!("lease {}, {} left", lease.lease_id, format_seconds(lease.remaining))
             });
-            let _ = write!(text, "\n  {}: {hold}", instance.key());
+            let drained = if instance.marks.drained { ", drained" } else { "" };
+            let kept = if instance.marks.kept { ", kept" } else { "" };
+            let _ = write!(text, "\n  {}: {hold}{drained}{kept}", instance.key());
+        }
+        for drain in state.drains(None, None) {
+            if let Some(remaining) = drain.remaining {
+                let _ = write!(
+                    text,
+                    "\n  {}: drain remembered for {}",
+                    drain.key,
+                    format_seconds(remaining)
+                );
+            }
         }
         if instances > PRINTED_INSTANCES_MAX {
             text.push_str("\n  …");
@@ -228,6 +241,25 @@ impl ScriptRunner {
             "grant" => {
                 let ttl = parse_ttl(next_argument(arguments, "a TTL")?)?;
                 Command::GrantLease { lease_id: None, ttl }
+            }
+            "revoke" => Command::RevokeLease {
+                lease_id: self.resolve_lease(next_argument(arguments, "a lease or an instance")?)?,
+            },
+            "drain" => Command::Drain(key(next_argument(arguments, "a name")?)),
+            "undrain" => Command::Undrain(key(next_argument(arguments, "a name")?)),
+            // Sets the expiry guard of the default namespace. Syntax: `guard PERCENT DURATION`, or `guard off`
+            "guard" => {
+                let guard = match next_argument(arguments, "a percentage or off")? {
+                    "off" => None,
+                    percent => Some(ExpiryGuard {
+                        max_percent: percent.parse()?,
+                        keep_for: parse_ttl(next_argument(arguments, "a duration")?)?,
+                    }),
+                };
+                Command::ChangeSettings(SettingsChange {
+                    expiry_guards: [((Namespace::default(), None), guard)].into(),
+                    ..SettingsChange::default()
+                })
             }
             name => return Err(format!("unknown command {name:?}").into()),
         };
@@ -365,4 +397,7 @@ scripts! {
     hundred_thousand_leases_expire_in_batches,
     renewal_in_flight_may_survive_leader,
     reelected_leader_starts_new_clock,
+    drain_survives_restarts,
+    guard_keeps_a_mass_expiry,
+    guard_cannot_get_stuck,
 }

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use proptest::prelude::*;
@@ -11,13 +12,13 @@ use roster::{
     model::{Incarnation, Instance, InstanceKey, LeaseId, Revision},
     registry::{
         ApplyResult, Change, Command, Entry, InvalidFieldReason, InvalidSnapshot, Outcome, Registry, Rejection,
-        RemoveReason, RenewalOutcome, Settings, SnapshotItem, State,
+        RemoveReason, RenewalOutcome, Settings, SettingsChange, SnapshotItem, State,
     },
 };
 
 use crate::support::invariants::assert_invariants;
 use crate::support::{
-    entries::{any_entries, empty_registry, low_limits},
+    entries::{any_entries, empty_registry, low_limits, with_guards},
     naive::NaiveModel,
 };
 
@@ -70,12 +71,9 @@ fn normalize_rejections(mut applied: ApplyResult) -> ApplyResult {
     applied
 }
 
-fn settings(use_low_limits: bool) -> Settings {
-    if use_low_limits {
-        low_limits()
-    } else {
-        Settings::default()
-    }
+fn any_settings() -> impl Strategy<Value = Settings> {
+    let limits = [Settings::default(), low_limits()];
+    prop::sample::select([limits.clone(), limits.map(with_guards)].concat())
 }
 
 /// Checks that the revisions of an entry are consecutive, its changes are in order, and rejected commands change
@@ -128,7 +126,9 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
                     | Outcome::Txn { .. }
                     | Outcome::SettingsChanged(_))
             );
-            assert_eq!(changed.contains(&reply.revision), !makes_no_change);
+            // Undraining a removed instance changes no record.
+            let may_change = matches!(request.command, Command::Undrain(_));
+            assert!(may_change || changed.contains(&reply.revision) != makes_no_change);
             assert!(keys_changed.contains(&reply.revision) || !matches!(reply.result, Ok(Outcome::Txn { .. })));
         }
         last = Some(reply.revision);
@@ -223,10 +223,10 @@ proptest! {
     #[test]
     fn state_machine_agrees_with_naive_model(
         entries in any_entries(40),
-        use_low_limits in any::<bool>(),
+        settings in any_settings(),
     ) {
-        let mut registry = empty_registry(settings(use_low_limits));
-        let mut naive = NaiveModel::new(settings(use_low_limits));
+        let mut registry = empty_registry(settings.clone());
+        let mut naive = NaiveModel::new(settings);
         let mut watched = View::new();
         for entry in &entries {
             let before = registry.state().revision();
@@ -244,11 +244,11 @@ proptest! {
     #[test]
     fn replica_restored_from_snapshot_stays_equal(
         entries in any_entries(30),
-        use_low_limits in any::<bool>(),
+        settings in any_settings(),
         at in any::<prop::sample::Index>(),
     ) {
-        let mut first = empty_registry(settings(use_low_limits));
-        let mut second = empty_registry(settings(use_low_limits));
+        let mut first = empty_registry(settings.clone());
+        let mut second = empty_registry(settings);
         let at = at.index(entries.len());
         for (n, entry) in entries.iter().enumerate() {
             if n == at {
@@ -261,6 +261,29 @@ proptest! {
             prop_assert!(first.state().namespaces(None).eq(second.state().namespaces(None)));
             prop_assert!(first.state().leases(None).eq(second.state().leases(None)));
         }
+    }
+
+    /// Checks the guard's promises without the naive model, which could share a mistake.
+    #[test]
+    fn guard_prolongs_no_key_and_no_lease_beyond_its_limit(entries in any_entries(40)) {
+        let mut registry = empty_registry(with_guards(Settings::default()));
+        for entry in &entries {
+            registry.apply(entry);
+            let state = registry.state();
+            for item in state.items() {
+                let SnapshotItem::Lease { lease_id, deadline, .. } = item else { continue };
+                let has_keys = state.keys().of_lease(lease_id).next().is_some();
+                let allowed_ms = if has_keys { 0 } else { 3_500 };
+                prop_assert!(state.clock().since(deadline) <= Duration::from_millis(allowed_ms), "lease {}", lease_id);
+            }
+        }
+        let scopes = registry.state().settings().expiry_guards.keys();
+        let expiry_guards = scopes.map(|scope| (scope.clone(), None)).collect();
+        let turn_off = Command::ChangeSettings(SettingsChange { expiry_guards, ..SettingsChange::default() });
+        registry.apply(&Entry { requests: vec![turn_off.into()], ..Entry::default() });
+        let stamp = registry.state().clock().after(Duration::from_nanos(1));
+        registry.apply(&Entry { stamp, ..Entry::default() });
+        prop_assert_eq!(registry.state().kept_instance_count(), 0);
     }
 
     #[test]
@@ -323,7 +346,7 @@ proptest! {
         index in any::<prop::sample::Index>(),
         duplicate in any::<bool>(),
     ) {
-        let mut registry = empty_registry(Settings::default());
+        let mut registry = empty_registry(with_guards(Settings::default()));
         for entry in &entries {
             registry.apply(entry);
         }

@@ -150,6 +150,27 @@ async fn check_keeps_a_drain_and_other_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn check_maintains_the_status_behind_a_drain() {
+    let fixture = Fixture::start().await;
+    fixture.set_healthy(true);
+    fixture.wait_for_record(Status::Up, None).await;
+    fixture.roster(&["drain", "web/a"]);
+    for (is_healthy, reason, status) in [(false, Some("exit 1"), Status::Down), (true, None, Status::Up)] {
+        fixture.set_healthy(is_healthy);
+        let record = fixture.wait_for_record(Status::Draining, reason).await;
+        assert_eq!(record.drain.map(|drain| drain.owner_status()), Some(status));
+        fixture.wait_for_probes(5).await;
+        assert_eq!(
+            fixture.wait_for_record(Status::Draining, reason).await,
+            record,
+            "the check must not keep writing"
+        );
+    }
+    fixture.roster(&["undrain", "web/a"]);
+    fixture.wait_for_record(Status::Up, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn status_changes_even_if_the_metadata_is_full() {
     let fixture = Fixture::start().await;
     fixture.set_healthy(true);
@@ -263,7 +284,7 @@ async fn open_port_does_not_undo_a_drain() {
         &["run", "web/a", "--address", &host, "--port", &port, "--", "sleep", "60"],
     );
     run.wait_for_output("registered, STARTING");
-    run_roster(&endpoint, &["update", "web/a", "--status", "draining"]).assert_success();
+    run_roster(&endpoint, &["drain", "web/a"]).assert_success();
     let _listener = std::net::TcpListener::bind(address).expect("the port is free");
     run.wait_for_output("registered, DRAINING");
     run.send_signal(Signal::TERM);

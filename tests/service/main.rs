@@ -6,7 +6,9 @@ mod backups;
 mod bench;
 mod boundary_values;
 mod deposed_leaders;
+mod drains;
 mod etcd;
+mod expiry_guard;
 mod freshness;
 #[path = "../harness/mod.rs"]
 mod harness;

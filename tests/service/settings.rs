@@ -4,6 +4,7 @@ use std::process::{Command, Output};
 
 use crate::{
     harness::processes::{Cluster, Node},
+    subprocess::run_roster,
     support::{new_instance, put},
 };
 
@@ -56,4 +57,25 @@ async fn settings_changes_reach_all_nodes() {
     );
     let unknown = run_settings_command(&cluster.nodes[0], &["instance=1"]);
     assert_eq!(unknown.status.code(), Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_rejects_instances_of_its_namespace() {
+    let cluster = Cluster::start(1).await;
+    let roster = |args: &[&str]| run_roster(&cluster.endpoints(), args);
+    roster(&["cluster", "settings", "prod:instances=1"]).assert_success();
+    assert_eq!(read_setting(&cluster.nodes[0], "prod:instances "), "1");
+    roster(&["register", "prod/web/a", "--permanent"]).assert_success();
+    roster(&["register", "test/web/a", "--permanent"]).assert_success();
+    let rejected = roster(&["register", "prod/web/b", "--permanent"]);
+    assert_eq!(rejected.code, Some(1));
+    assert!(
+        rejected.err.contains("namespace prod: its quota is 1"),
+        "{}",
+        rejected.err
+    );
+
+    let settings = roster(&["cluster", "settings", "prod:instances=off"]).assert_success();
+    assert!(!settings.out.contains("prod"), "{}", settings.out);
+    roster(&["register", "prod/web/b", "--permanent"]).assert_success();
 }

@@ -855,7 +855,7 @@ impl ::prost::Name for GetClusterStatusResponse {
     }
 }
 /// The replicated settings, which are the same on all nodes. Every field is set in responses.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Settings {
     /// The maximum number of instances in the cluster: 1 to 10,000,000. The default is 2,000,000.
     #[prost(int64, optional, tag = "1")]
@@ -882,6 +882,12 @@ pub struct Settings {
     /// bytes. The default is 256 MiB.
     #[prost(int64, optional, tag = "8")]
     pub max_total_key_bytes: ::core::option::Option<i64>,
+    /// The quotas of up to 1,000 namespaces. A change only affects the namespaces that it lists.
+    #[prost(message, repeated, tag = "6")]
+    pub namespace_quotas: ::prost::alloc::vec::Vec<NamespaceQuota>,
+    /// Up to 1,000 expiry guards. A change only affects the namespaces and services that it lists.
+    #[prost(message, repeated, tag = "9")]
+    pub expiry_guards: ::prost::alloc::vec::Vec<ExpiryGuard>,
 }
 impl ::prost::Name for Settings {
     const NAME: &'static str = "Settings";
@@ -891,6 +897,59 @@ impl ::prost::Name for Settings {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.Settings".into()
+    }
+}
+/// A limit for one namespace. Registrations beyond it fail with TOO_MANY_INSTANCES.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamespaceQuota {
+    /// The namespace. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The maximum number of instances in the namespace: up to 10,000,000. 0 removes the quota.
+    #[prost(int64, tag = "2")]
+    pub max_instances: i64,
+}
+impl ::prost::Name for NamespaceQuota {
+    const NAME: &'static str = "NamespaceQuota";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.NamespaceQuota".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.NamespaceQuota".into()
+    }
+}
+/// A guard against mass expiry. When a lease runs out, the guard counts the instances of the service whose leases run
+/// out within half a TTL before or after it. If they are at least two, and more than `max_percent` of the service, the
+/// lease doesn't expire. Its instances keep their status and are marked as `kept`, until it is renewed or `keep_for`
+/// has passed.
+///
+/// A lease is never kept if it has stored keys, or an instance of a service without a guard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpiryGuard {
+    /// The namespace. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The service. Empty means each service of the namespace that has no guard of its own.
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// The share of a service's instances that may expire together: up to 100. 0 removes the guard, and the instances that
+    /// it has kept expire.
+    #[prost(uint32, tag = "3")]
+    pub max_percent: u32,
+    /// The longest time for which a lease is kept after it has run out: 1 s to 24 h in whole milliseconds. The default is
+    /// 15 min.
+    #[prost(message, optional, tag = "4")]
+    pub keep_for: ::core::option::Option<::prost_types::Duration>,
+}
+impl ::prost::Name for ExpiryGuard {
+    const NAME: &'static str = "ExpiryGuard";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ExpiryGuard".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ExpiryGuard".into()
     }
 }
 /// A request for the replicated settings.
@@ -911,7 +970,7 @@ impl ::prost::Name for GetSettingsRequest {
     }
 }
 /// The response to a GetSettingsRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetSettingsResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
@@ -935,7 +994,7 @@ impl ::prost::Name for GetSettingsResponse {
     }
 }
 /// A request to change replicated settings.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangeSettingsRequest {
     /// The settings to change. Unset fields keep their values.
     #[prost(message, optional, tag = "1")]
@@ -955,7 +1014,7 @@ impl ::prost::Name for ChangeSettingsRequest {
     }
 }
 /// The response to a ChangeSettingsRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangeSettingsResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
@@ -1100,7 +1159,7 @@ pub struct Instance {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The status of the instance. The default is UP.
+    /// The status of the instance, as its owner reports it. The default is UP. Always DRAINING while `drain` is set.
     #[prost(enumeration = "instance::Status", tag = "10")]
     pub status: i32,
     /// A fencing token that keeps an old process from modifying its successor's record. The owner increases it on every
@@ -1127,10 +1186,16 @@ pub struct Instance {
     /// Output only: the time of the last change, according to the leader's wall clock. Informational only.
     #[prost(message, optional, tag = "25")]
     pub updated_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// Output only: set while an operator has drained the instance. A Register can neither start nor end a drain.
+    #[prost(message, optional, tag = "26")]
+    pub drain: ::core::option::Option<DrainOverride>,
+    /// Output only: true if the instance's lease has run out, and the expiry guard keeps it. See ExpiryGuard.
+    #[prost(bool, tag = "27")]
+    pub kept: bool,
 }
 /// Nested message and enum types in `Instance`.
 pub mod instance {
-    /// The status of an instance, as reported by its owner. Clients must treat an unknown status as DOWN.
+    /// The status of an instance. Clients must treat an unknown status as DOWN.
     #[derive(
         Clone,
         Copy,
@@ -1192,6 +1257,24 @@ impl ::prost::Name for Instance {
         "/roster.v1.Instance".into()
     }
 }
+/// An operator's drain, which overrides the status of an instance. See drains.proto.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainOverride {
+    /// The status that the owner has reported, which applies again after the drain. If a Register has this field and the
+    /// status DRAINING, it uses this status instead. A client can therefore read a drained record and write it back.
+    #[prost(enumeration = "instance::Status", tag = "1")]
+    pub owner_status: i32,
+}
+impl ::prost::Name for DrainOverride {
+    const NAME: &'static str = "DrainOverride";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DrainOverride".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DrainOverride".into()
+    }
+}
 /// A dedicated lease, which is created and removed together with a single instance.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OwnLease {
@@ -1210,6 +1293,225 @@ impl ::prost::Name for OwnLease {
         "/roster.v1.OwnLease".into()
     }
 }
+/// A request to take an instance out of service.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainRequest {
+    /// The key of the instance. Required.
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<InstanceKey>,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "2")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DrainRequest {
+    const NAME: &'static str = "DrainRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DrainRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DrainRequest".into()
+    }
+}
+/// The response to a DrainRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainResponse {
+    /// The response header. Pass its revision to CountWatchers.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if the instance was already drained.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+impl ::prost::Name for DrainResponse {
+    const NAME: &'static str = "DrainResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DrainResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DrainResponse".into()
+    }
+}
+/// A request to end a drain.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndrainRequest {
+    /// The key of the instance. Required.
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<InstanceKey>,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "2")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for UndrainRequest {
+    const NAME: &'static str = "UndrainRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.UndrainRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.UndrainRequest".into()
+    }
+}
+/// The response to an UndrainRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndrainResponse {
+    /// The response header. Pass its revision to CountWatchers.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if the instance wasn't drained.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+impl ::prost::Name for UndrainResponse {
+    const NAME: &'static str = "UndrainResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.UndrainResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.UndrainResponse".into()
+    }
+}
+/// A request for a page of drains.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDrainsRequest {
+    /// The namespace of the instances. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// If true, lists drains in all namespaces, and `namespace` must be empty.
+    #[prost(bool, tag = "2")]
+    pub all_namespaces: bool,
+    /// The consistency of the read.
+    #[prost(message, optional, tag = "3")]
+    pub read: ::core::option::Option<ReadOptions>,
+    /// The maximum number of drains on the page, as in ListRequest.
+    #[prost(int32, tag = "4")]
+    pub page_size: i32,
+    /// The page token, as in ListRequest.
+    #[prost(string, tag = "5")]
+    pub page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListDrainsRequest {
+    const NAME: &'static str = "ListDrainsRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListDrainsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListDrainsRequest".into()
+    }
+}
+/// The drain of an instance, which may have been removed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainSummary {
+    /// The key of the instance.
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<InstanceKey>,
+    /// The time until the drain is forgotten. Unset while the instance is registered.
+    #[prost(message, optional, tag = "2")]
+    pub remaining: ::core::option::Option<::prost_types::Duration>,
+}
+impl ::prost::Name for DrainSummary {
+    const NAME: &'static str = "DrainSummary";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DrainSummary".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DrainSummary".into()
+    }
+}
+/// The response to a ListDrainsRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListDrainsResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The drains, ordered by key.
+    #[prost(message, repeated, tag = "2")]
+    pub drains: ::prost::alloc::vec::Vec<DrainSummary>,
+    /// The token for the next page, as in ListResponse.
+    #[prost(string, tag = "3")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListDrainsResponse {
+    const NAME: &'static str = "ListDrainsResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListDrainsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListDrainsResponse".into()
+    }
+}
+/// A request to count the watchers of an instance.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountWatchersRequest {
+    /// The key of the instance. Required. The instance doesn't have to exist.
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<InstanceKey>,
+    /// The revision that the watchers should have seen. 0 means the revision of the node that receives the call.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
+impl ::prost::Name for CountWatchersRequest {
+    const NAME: &'static str = "CountWatchersRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.CountWatchersRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.CountWatchersRequest".into()
+    }
+}
+/// The watchers of an instance on one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatcherCount {
+    /// The name of the node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The number of open watches that select the instance, ignoring their conditions on its status and weight.
+    #[prost(int32, tag = "2")]
+    pub watchers: i32,
+    /// The number of those watches that have seen the revision: the node has queued all their changes up to the revision
+    /// on their streams. Watchers don't acknowledge changes, so they may not have received them yet.
+    #[prost(int32, tag = "3")]
+    pub seen: i32,
+    /// The reason why the counts are missing: the node can't be asked, or hasn't applied the revision. Usually empty.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for WatcherCount {
+    const NAME: &'static str = "WatcherCount";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.WatcherCount".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.WatcherCount".into()
+    }
+}
+/// The response to a CountWatchersRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CountWatchersResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The counts of all members, ordered by member id.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<WatcherCount>,
+}
+impl ::prost::Name for CountWatchersResponse {
+    const NAME: &'static str = "CountWatchersResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.CountWatchersResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.CountWatchersResponse".into()
+    }
+}
 /// A lease keeps instances registered. The instances are removed when the lease expires or is revoked.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lease {
@@ -1221,7 +1523,7 @@ pub struct Lease {
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// The time until the lease expires. The countdown pauses while there is no quorum. 0 s means that the lease is about
-    /// to expire but can still be renewed.
+    /// to expire, or is kept by the expiry guard. It can still be renewed.
     #[prost(message, optional, tag = "3")]
     pub remaining: ::core::option::Option<::prost_types::Duration>,
     /// The number of instances that the lease holds.
@@ -3175,6 +3477,106 @@ pub mod registry_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Registry", "ExplainInstance"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes an instance DRAINING until Undrain is called, whatever its owner writes. If the instance has been removed and
+        /// its drain is still remembered, the call starts that time again.
+        ///
+        /// Fails with INSTANCE_NOT_FOUND if there is neither an instance nor a drain with the key.
+        pub async fn drain(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DrainRequest>,
+        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/roster.v1.Registry/Drain");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("roster.v1.Registry", "Drain"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends a drain, so that the instance has its owner's status again. Also forgets the drain of a removed instance.
+        ///
+        /// Fails with INSTANCE_NOT_FOUND if there is neither an instance nor a drain with the key.
+        pub async fn undrain(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UndrainRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UndrainResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/Undrain",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "Undrain"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the drains, including those of removed instances. Results are paginated.
+        pub async fn list_drains(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDrainsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListDrainsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/ListDrains",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "ListDrains"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Counts the watchers of an instance on each member that the node can reach within 500 ms, and those among them that
+        /// have seen a revision. To wait for all watchers, repeat the call. Works without a quorum.
+        pub async fn count_watchers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CountWatchersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CountWatchersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/CountWatchers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "CountWatchers"));
             self.inner.unary(req, path, codec).await
         }
     }

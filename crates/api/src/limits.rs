@@ -107,6 +107,11 @@ pub const TXN_OPERATIONS_MAX: usize = 128;
 pub const TOTAL_KEY_BYTES_MAX_DEFAULT: u64 = 256 << 20;
 /// The valid range of `max_total_key_bytes`.
 pub const TOTAL_KEY_BYTES_MAX_RANGE: RangeInclusive<i64> = (1 << 20)..=(4 << 30);
+/// The maximum number of namespace quotas, and of expiry guards. With both, the settings still fit into one item of a
+/// snapshot.
+pub const SETTING_SCOPES_MAX: usize = 1_000;
+/// The default time for which an expiry guard keeps a lease.
+pub const KEEP_FOR_DEFAULT_MS: u64 = 15 * 60 * 1_000;
 
 /// The maximum number of tokens. It is part of the log's format.
 pub const TOKENS_MAX: usize = 5_000;

@@ -366,7 +366,7 @@ impl RegistrationTask {
             event => tracing::debug!(?event, "renewal failed, trying another node"),
         };
         // An overdue lease often still exists, because leases don't expire without a quorum. Registering again would
-        // then undo the changes of an operator, such as a drain, so keep renewing until a node has the answer.
+        // then undo the changes of an operator, such as a weight, so keep renewing until a node has the answer.
         let renew_until_gone = async {
             loop {
                 match renewer.run(&on_event).await {

@@ -72,6 +72,14 @@ unary_methods! {
     fn update(UpdateRequest) -> UpdateResponse = write_rpc(RegistryClient::update);
     /// Removes an instance. Succeeds even if the instance doesn't exist.
     fn deregister(DeregisterRequest) -> DeregisterResponse = write_rpc(RegistryClient::deregister);
+    /// Makes an instance DRAINING until [`Client::undrain`], whatever its owner writes.
+    fn drain(DrainRequest) -> DrainResponse = write_rpc(RegistryClient::drain);
+    /// Ends a drain.
+    fn undrain(UndrainRequest) -> UndrainResponse = write_rpc(RegistryClient::undrain);
+    /// Reads one page of drains.
+    fn list_drains(ListDrainsRequest) -> ListDrainsResponse = read_rpc(RegistryClient::list_drains);
+    /// Counts the watchers of an instance on each node, and those that have seen a revision.
+    fn count_watchers(CountWatchersRequest) -> CountWatchersResponse = read_rpc(RegistryClient::count_watchers);
     /// Reads an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
     fn get(GetRequest) -> GetResponse = read_rpc(RegistryClient::get);
     /// Reads one page of instances. Fails with `PAGE_EXPIRED` if the page token is too old.
@@ -126,6 +134,8 @@ paginated_methods! {
     fn list_all_services(ListServicesRequest) -> ListServicesResponse = list_services.services;
     /// Reads all namespaces. See [`Client::list_all`].
     fn list_all_namespaces(ListNamespacesRequest) -> ListNamespacesResponse = list_namespaces.namespaces;
+    /// Reads all drains. See [`Client::list_all`].
+    fn list_all_drains(ListDrainsRequest) -> ListDrainsResponse = list_drains.drains;
     /// Reads all leases. See [`Client::list_all`].
     fn list_all_leases(ListLeasesRequest) -> ListLeasesResponse = list_leases.leases;
     /// Reads a lease and all its instance keys. See [`Client::list_all`].

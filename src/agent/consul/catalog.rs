@@ -127,7 +127,7 @@ fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
         Some(checks.collect::<Vec<_>>())
     });
     let explains_status = |checks: &Vec<Json>| match checks.iter().any(|check| check["Status"] == "critical") {
-        true => instance.spec.status == Status::Down,
+        true => instance.status() == Status::Down,
         false => instance.is_serving() && !checks.is_empty(),
     };
     local

@@ -83,11 +83,11 @@ pub(super) fn node_check(node: &str) -> Json {
 /// Returns one check that sums up the health of a record.
 pub(super) fn service_check(instance: &Instance) -> Json {
     let ((id, node), spec) = (id_and_node(instance), &instance.spec);
-    let (check_id, name) = match spec.status {
+    let (check_id, name) = match instance.status() {
         Status::Draining => (format!("_service_maintenance:{id}"), "Service Maintenance Mode".into()),
         _ => (format!("service:{id}"), format!("Service '{}' check", spec.key.service)),
     };
-    let (status, reason) = match spec.status {
+    let (status, reason) = match instance.status() {
         _ if instance.is_serving() => (CheckStatus::Passing, ""),
         Status::Up => (CheckStatus::Critical, "the weight is 0"),
         status => (

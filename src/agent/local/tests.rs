@@ -58,6 +58,23 @@ async fn passing_check_does_not_end_a_drain() {
 }
 
 #[tokio::test]
+async fn operators_drain_is_neither_fought_nor_adopted() {
+    for (check, expected) in [
+        (CheckStatus::Passing, None),
+        (CheckStatus::Critical, Some(Status::Down)),
+    ] {
+        let service = service(CheckKind::Ttl(Duration::from_secs(60)), check);
+        let mut drained = record(&service, Status::Up, 5);
+        drained.marks.drained = true;
+        let written = plan(&service, Some(&drained)).map(|action| match action {
+            Action::Register(record) => record.status(),
+            other => panic!("unexpected action {other:?}"),
+        });
+        assert_eq!(written, expected);
+    }
+}
+
+#[tokio::test]
 async fn higher_incarnation_drops_the_service() {
     let service = service(CheckKind::Ttl(Duration::from_secs(60)), CheckStatus::Passing);
     assert_eq!(

@@ -82,6 +82,8 @@ function describeField(name, before, after) {
 function fieldsOf(instance) {
   return new Map([
     ["Status", instance.status],
+    ["Override", instance.drain ? "drained" : ""],
+    ["Expiry guard", instance.kept ? "kept" : ""],
     ["Address", endpoints(instance).join(", ")],
     ["Weight", String(instance.weight)],
     ["Version", instance.version],

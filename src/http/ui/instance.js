@@ -49,6 +49,8 @@ function view(key, details, lease) {
 }
 
 function trafficSummary(instance) {
+  if (instance.drain) return `An operator has drained this instance. Its owner reports ${instance.drain.ownerStatus}.`;
+  if (instance.kept) return "This instance has stopped renewing its lease. The expiry guard keeps it for a while.";
   if (instance.status !== "UP") return "This instance gets no new traffic, because it isn't up.";
   if (instance.weight === 0) return "This instance gets no traffic, because its weight is 0.";
   return "This instance can receive traffic.";

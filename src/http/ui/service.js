@@ -15,7 +15,7 @@ const RANKS = { down: 0, draining: 1, starting: 2, up: 3 };
 
 const COLUMNS = [
   { label: "Instance", cell: nameCell },
-  { label: "Status", cell: instanceStatus },
+  { label: "Status", cell: (instance) => [instanceStatus(instance), instance.kept && tags(["kept"])] },
   { label: "Address", cell: addressCell },
   { label: "Zone", cell: (instance) => textCell(instance.zone) },
   { label: "Version", cell: (instance) => textCell(instance.version) },

@@ -71,6 +71,7 @@ fn copy_instance(record: &Instance, spec: crate::model::InstanceSpec) -> Arc<Ins
     Arc::new(Instance {
         spec,
         lease: record.lease,
+        marks: record.marks,
         create_revision: record.create_revision,
         mod_revision: record.mod_revision,
         registered_at_ms: record.registered_at_ms,
@@ -91,6 +92,7 @@ fn state_round_trips_through_snapshot_items() {
             SnapshotItem::Lease { .. } => "lease",
             SnapshotItem::Instance(_) => "instance",
             SnapshotItem::Tombstone { .. } => "tombstone",
+            SnapshotItem::Drain { .. } => "drain",
             SnapshotItem::Key(_) => "key",
             SnapshotItem::Request(_) => "request",
         })
@@ -169,6 +171,7 @@ fn inconsistent_snapshot_items_are_rejected() {
         })
     };
     let lease = |id: u64, own: bool, deadline: u64| SnapshotItem::Lease {
+        kept_until: None,
         lease_id: LeaseId(id),
         ttl: ttl(3),
         own,
@@ -179,9 +182,39 @@ fn inconsistent_snapshot_items_are_rejected() {
         incarnation: Incarnation(1),
         expires_at: LeaseTime(expires_at),
     };
+    let kept_lease = |deadline: u64, until: u64| SnapshotItem::Lease {
+        lease_id: LeaseId(2),
+        ttl: ttl(3),
+        own: true,
+        deadline: LeaseTime(deadline),
+        kept_until: Some(LeaseTime(until)),
+    };
+    let drain = |name: &str, expires_at: u64| SnapshotItem::Drain {
+        key: key(name),
+        expires_at: LeaseTime(expires_at),
+    };
     let day = 24 * 60 * 60 * 1_000_000_000_u64;
     let cases: Vec<(Vec<SnapshotItem>, &str)> = vec![
         (Vec::new(), "is empty"),
+        (
+            replace_item(2, |_| vec![kept_lease(2_000_000_000, 3_000_000_000)]),
+            "kept before its deadline",
+        ),
+        (replace_item(2, |_| vec![kept_lease(1, day + 2)]), "or for too long"),
+        (replace_item(2, |_| vec![kept_lease(1, 2)]), "isn't marked as kept"),
+        (
+            replace_item(9, |item| vec![drain("old/a", 1), item]),
+            "drains must follow tombstones",
+        ),
+        (
+            replace_item(9, |_| vec![drain("old/b", 1), drain("old/a", 1)]),
+            "is out of order",
+        ),
+        (
+            replace_item(9, |_| vec![drain("api/a", 1)]),
+            "both a record and a remembered drain",
+        ),
+        (replace_item(9, |_| vec![drain("old/a", day)]), "too far in the future"),
         (replace_item(0, |_| Vec::new()), "expected the snapshot header"),
         (
             replace_item(1, |item| vec![valid_items().remove(0), item]),

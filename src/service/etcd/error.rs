@@ -38,7 +38,7 @@ pub(super) fn from_rejection(rejection: &Rejection) -> Status {
             InvalidFieldReason::EntryBusy => too_many_requests(),
             _ => Status::invalid_argument(rejection.to_string()),
         },
-        Rejection::TooManyInstances { .. } | Rejection::TooManyLeases { .. } => {
+        Rejection::TooManyInstances { .. } | Rejection::NamespaceFull { .. } | Rejection::TooManyLeases { .. } => {
             Status::resource_exhausted(rejection.to_string())
         }
         Rejection::InstanceNotFound(_) | Rejection::RevisionMismatch { .. } | Rejection::Fenced { .. } => {

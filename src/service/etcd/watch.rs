@@ -111,6 +111,9 @@ impl KeyWatch {
 
     /// Reads the signals for all revisions up to `end`.
     fn drain_wakeups(&mut self, end: Revision) {
+        if self.mounted_after().is_none() {
+            self.wakeups.mark_sent();
+        }
         while self.overlaps_mount
             && self.signalled_until <= end
             && let Some(delivery) = self.wakeups.try_next()

@@ -25,7 +25,7 @@ pub(super) fn load_assignment(
     preferred_zone: Option<&str>,
 ) -> xds::ClusterLoadAssignment {
     let mut instances = latest_by_address(target, state);
-    instances.retain(|_, instance| instance.is_serving() || instance.spec.status == Status::Draining);
+    instances.retain(|_, instance| instance.is_serving() || instance.status() == Status::Draining);
     let serving = || instances.values().filter(|instance| instance.is_serving());
     let preferred_zone = preferred_zone.filter(|zone| serving().any(|instance| instance.spec.zone == *zone));
     let weight_sum: u64 = serving().map(|instance| u64::from(instance.spec.weight)).sum();

@@ -93,6 +93,27 @@ pub fn list_services(request: &v1::ListServicesRequest) -> Result<(Option<Namesp
     })
 }
 
+/// Validates a ListDrains request. The namespace is `None` if the request is for all namespaces.
+pub fn list_drains(request: &v1::ListDrainsRequest) -> Result<(Option<Namespace>, PageRequest<InstanceKey>)> {
+    Validator::run(|validator| {
+        let namespace = validator.namespaces(&Path::Root, &request.namespace, request.all_namespaces);
+        let name = namespace.iter().flatten().next().map_or("", Namespace::as_str);
+        let hash = request_hash("drains", name.as_bytes());
+        namespace.zip(validator.page(request.read, request.page_size, &request.page_token, hash))
+    })
+}
+
+pub fn count_watchers(request: v1::CountWatchersRequest) -> Result<(InstanceKey, Revision)> {
+    Validator::run(|validator| {
+        let key = validator.key(&Path::Root.field("key"), request.key);
+        key.zip(
+            validator
+                .non_negative(&Path::Root.field("revision"), request.revision)
+                .map(Revision),
+        )
+    })
+}
+
 pub fn list_namespaces(request: &v1::ListNamespacesRequest) -> Result<PageRequest<Namespace>> {
     let hash = request_hash("namespaces", &[]);
     Validator::run(|validator| validator.page(request.read, request.page_size, &request.page_token, hash))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from contextlib import closing
 
-from prove.checks import CheckSkipped, assert_equal, check
+from prove.checks import CheckSkipped, assert_equal, check, require
 from prove.cluster import Cluster, Server, free_port
 
 from ..mesh import TIMEOUT_S, Mesh, can_replace_hosts_file
@@ -30,7 +31,9 @@ def drain_and_stop_fail_no_call(harness):
         wait_for_greeters(callers, "a", "b", "c")
         # Drain most instances, because Envoy by default ignores health if less than half of a cluster is healthy.
         for name in "ab":
-            update(mesh, "drained", name, status="DRAINING")
+            output = mesh.cluster.cli("drain", f"drained/{name}", "--wait")
+            seen, watchers = map(int, re.search(r"(\d+) of (\d+) watchers have seen it", output).groups())
+            require(seen == watchers > 0, f"the xDS streams aren't counted: {output}")
         wait_for_greeters(callers, "c")
         for greeter in greeters[:2]:
             greeter.process.signal(signal.SIGTERM)

@@ -218,12 +218,14 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         Command::RevokeLease { lease_id } => Request::Revoke {
             lease: lease_id.as_i64(),
         },
-        Command::ChangeAccess(_)
-        | Command::GrantOwnedLease { .. }
-        | Command::SetFormat(_)
+        Command::SetFormat(_)
         | Command::ChangeSettings(_)
         | Command::BatchDeregister(_)
-        | Command::Txn(_) => {
+        | Command::Txn(_)
+        | Command::ChangeAccess(_)
+        | Command::GrantOwnedLease { .. }
+        | Command::Drain(_)
+        | Command::Undrain(_) => {
             return None;
         }
     })

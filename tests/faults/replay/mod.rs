@@ -256,7 +256,7 @@ pub fn rejection_name(rejection: &Rejection) -> &'static str {
         Rejection::LeaseExists { .. } => "LEASE_EXISTS",
         Rejection::RevisionMismatch { .. } => "REVISION_MISMATCH",
         Rejection::Fenced { .. } => "FENCED",
-        Rejection::TooManyInstances { .. } => "TOO_MANY_INSTANCES",
+        Rejection::TooManyInstances { .. } | Rejection::NamespaceFull { .. } => "TOO_MANY_INSTANCES",
         Rejection::TooManyLeases { .. } => "TOO_MANY_LEASES",
         Rejection::InvalidField { .. } => "INVALID_FIELD",
     }

@@ -359,9 +359,10 @@ impl Replayer<'_> {
                 }
             }
             Ok(
-                Outcome::AccessChanged { .. }
-                | Outcome::FormatSet { .. }
+                Outcome::FormatSet { .. }
                 | Outcome::SettingsChanged(_)
+                | Outcome::AccessChanged { .. }
+                | Outcome::DrainSet { .. }
                 | Outcome::Txn { .. },
             ) => {}
         }

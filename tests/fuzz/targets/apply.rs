@@ -11,9 +11,9 @@ use roster::{
         Ttl,
     },
     registry::{
-        ApplyResult, BatchRegister, Change, Command, Compare, CompareTarget, Deregister, Entry, InvalidFieldReason,
-        InvalidSnapshot, KeyWrite, PutKey, Register, Registry, Rejection, Relation, Request, Settings, SnapshotItem,
-        State, Txn, Update,
+        ApplyResult, BatchRegister, Change, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard,
+        InvalidFieldReason, InvalidSnapshot, KeyWrite, PutKey, Register, Registry, Rejection, Relation, Request,
+        Settings, SettingsChange, SnapshotItem, State, Txn, Update,
     },
     wire::{internal, log},
 };
@@ -45,7 +45,7 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let settings = if input.next_u8().is_multiple_of(2) {
         Settings::default()
     } else {
-        sample::LOW_LIMITS
+        sample::low_limits()
     };
     let entries = if use_generator {
         generate_entries(input)
@@ -238,7 +238,7 @@ fn generate_request(input: &mut FuzzInput<'_>) -> Request {
 }
 
 fn generate_command(input: &mut FuzzInput<'_>) -> Command {
-    match input.next_below(22) {
+    match input.next_below(26) {
         0..6 => Command::Register(Register {
             instance: generate_spec(input),
             lease_mode: match input.next_below(8) {
@@ -270,11 +270,30 @@ fn generate_command(input: &mut FuzzInput<'_>) -> Command {
             lease_id: lease_id(input),
         },
         16 => Command::BatchDeregister((0..input.next_below(4)).map(|_| generate_deregister(input)).collect()),
-        _ => Command::Txn(Txn {
+        22 => Command::Drain(key(input)),
+        23 => Command::Undrain(key(input)),
+        24.. => Command::ChangeSettings(generate_scoped_settings(input)),
+        17..22 => Command::Txn(Txn {
             compares: (0..input.next_below(3)).map(|_| generate_compare(input)).collect(),
             success: generate_branch(input),
             failure: generate_branch(input),
         }),
+    }
+}
+
+/// Generates a change to a quota and to an expiry guard.
+fn generate_scoped_settings(input: &mut FuzzInput<'_>) -> SettingsChange {
+    let (namespace, service) = key(input).service_key();
+    let quota = input.with_probability(60).then(|| u64::from(input.next_below(6)) + 1);
+    let service = input.with_probability(60).then_some(service);
+    let guard = input.with_probability(200).then(|| ExpiryGuard {
+        max_percent: input.one_of(&[1, 50, 100]),
+        keep_for: ttl(input),
+    });
+    SettingsChange {
+        namespace_quotas: [(namespace.clone(), quota)].into(),
+        expiry_guards: [((namespace, service), guard)].into(),
+        ..SettingsChange::default()
     }
 }
 

@@ -98,8 +98,24 @@ pub(crate) fn entry() -> internal::Entry {
         WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
             settings: Some(v1::Settings {
                 max_leases: Some(9),
+                namespace_quotas: vec![v1::NamespaceQuota {
+                    namespace: "default".into(),
+                    max_instances: 9,
+                }],
+                expiry_guards: vec![v1::ExpiryGuard {
+                    max_percent: 30,
+                    ..Default::default()
+                }],
                 ..Default::default()
             }),
+            ..Default::default()
+        }),
+        WriteRequest::Drain(v1::DrainRequest {
+            key: instance("1").key,
+            ..Default::default()
+        }),
+        WriteRequest::Undrain(v1::UndrainRequest {
+            key: instance("3").key,
             ..Default::default()
         }),
         WriteRequest::BatchDeregister(internal::BatchDeregister {

@@ -59,6 +59,10 @@ const DECODERS: &[Decoder] = &[
     |bytes| fuzz_request(bytes, |message| request::get_state_hash(&message), drop),
     |bytes| fuzz_write(bytes, WriteRequest::ChangeSettings),
     |bytes| fuzz_request(bytes, request::get_settings, drop),
+    |bytes| fuzz_write(bytes, WriteRequest::Drain),
+    |bytes| fuzz_write(bytes, WriteRequest::Undrain),
+    |bytes| fuzz_request(bytes, |message| request::list_drains(&message), drop),
+    |bytes| fuzz_request(bytes, request::count_watchers, drop),
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
@@ -265,12 +269,18 @@ fn read_request_seeds() -> Vec<(u8, Vec<u8>)> {
         ..v1::ListNamespacesRequest::default()
     };
     let hash = v1::GetStateHashRequest { at_index: 44 };
+    let watchers = v1::CountWatchersRequest {
+        key: Some(sample::key_message()),
+        revision: 9,
+    };
     vec![
         (4, get.encode_to_vec()),
         (5, list.encode_to_vec()),
         (6, services.encode_to_vec()),
         (7, namespaces.encode_to_vec()),
         (15, hash.encode_to_vec()),
+        (20, services.encode_to_vec()),
+        (21, watchers.encode_to_vec()),
     ]
 }
 

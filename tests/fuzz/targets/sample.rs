@@ -49,6 +49,7 @@ pub(crate) fn record(service: &str, id: &str, lease: Option<u64>) -> Arc<Instanc
     Arc::new(Instance {
         spec: spec(service, id),
         lease: lease.map(|id| (LeaseId(id), Ttl::DEFAULT)),
+        marks: Default::default(),
         create_revision: Revision(2),
         mod_revision: Revision(4),
         registered_at_ms: 1_763_000_000_123,
@@ -91,16 +92,19 @@ pub(crate) fn selector_message() -> v1::Selector {
     }
 }
 
-/// Settings whose limits are low enough for the generated entries to reach them.
-pub(crate) const LOW_LIMITS: Settings = Settings {
-    max_instances: 6,
-    max_leases: 5,
-    max_instances_per_lease: 2,
-    format_max: 0,
-    max_tombstones: 3,
-    max_remembered_requests: 2,
-    max_total_key_bytes: 774,
-};
+/// Returns settings whose limits are low enough for the generated entries to reach them.
+pub(crate) fn low_limits() -> Settings {
+    Settings {
+        max_instances: 6,
+        max_leases: 5,
+        max_instances_per_lease: 2,
+        format_max: 0,
+        max_tombstones: 3,
+        max_remembered_requests: 2,
+        max_total_key_bytes: 774,
+        ..Settings::default()
+    }
+}
 
 /// Returns an empty registry with the given settings.
 pub(crate) fn empty_registry(settings: Settings) -> Registry {

@@ -9,8 +9,8 @@ use roster::{
         Ttl,
     },
     registry::{
-        BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, Format, KeyWrite, PutKey, Register,
-        Registry, Relation, Request, Settings, SettingsChange, SnapshotItem, State, Txn, Update,
+        BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard, Format, KeyWrite, PutKey,
+        Register, Registry, Relation, Request, Settings, SettingsChange, SnapshotItem, State, Txn, Update,
     },
 };
 
@@ -196,6 +196,9 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         2 => prop::collection::vec(any_deregister(), 0..3).prop_map(Command::BatchDeregister),
         12 => any_txn().prop_map(Command::Txn),
         1 => any_settings_command(),
+        2 => any_scoped_settings().prop_map(Command::ChangeSettings),
+        3 => any_key().prop_map(Command::Drain),
+        1 => any_key().prop_map(Command::Undrain),
         1 => format,
     ]
 }
@@ -214,7 +217,24 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
             format_max,
             max_remembered_requests,
             max_total_key_bytes,
+            ..SettingsChange::default()
         })
+    })
+}
+
+/// Generates changes to quotas and expiry guards.
+fn any_scoped_settings() -> impl Strategy<Value = SettingsChange> {
+    use prop::{collection::btree_map, option};
+    let namespace = any_key().prop_map(|key| key.namespace.clone());
+    let scope = (any_key(), any::<bool>())
+        .prop_map(|(key, is_service)| (key.namespace.clone(), is_service.then(|| key.service.clone())));
+    let guard = (select(vec![1, 50, 70, 100]), any_ttl())
+        .prop_map(|(max_percent, keep_for)| ExpiryGuard { max_percent, keep_for });
+    let quotas = btree_map(namespace, option::of(1..5_u64), 0..2);
+    (quotas, btree_map(scope, option::of(guard), 0..3)).prop_map(|(namespace_quotas, expiry_guards)| SettingsChange {
+        namespace_quotas,
+        expiry_guards,
+        ..SettingsChange::default()
     })
 }
 
@@ -261,7 +281,22 @@ pub fn low_limits() -> Settings {
         format_max: 0,
         max_remembered_requests: 2,
         max_total_key_bytes: 774,
+        ..Settings::default()
     }
+}
+
+/// Returns settings with an expiry guard that is easy to trigger in all namespaces.
+pub fn with_guards(mut settings: Settings) -> Settings {
+    for name in KEYS {
+        let guard = ExpiryGuard {
+            max_percent: 1,
+            keep_for: ttl_ms(3_500),
+        };
+        settings
+            .expiry_guards
+            .insert((key(name).namespace.clone(), None), guard);
+    }
+    settings
 }
 
 /// Returns an empty registry with the given settings.

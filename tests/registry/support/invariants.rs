@@ -14,6 +14,9 @@ pub(crate) fn assert_invariants(state: &State) {
     assert_same(state.services(None, None), rebuilt.services(None, None));
     assert_same(state.namespaces(None), rebuilt.namespaces(None));
     assert_same(state.leases(None), rebuilt.leases(None));
+    assert_same(state.drains(None, None), rebuilt.drains(None, None));
+    let kept = state.instances().filter(|record| record.marks.kept);
+    assert_eq!(state.kept_instance_count(), kept.count());
     assert_eq!(state.lease_count(), rebuilt.lease_count());
     assert_eq!(state.dedup_bytes(), rebuilt.dedup_bytes());
     assert_eq!(state.keys().size_bytes(), rebuilt.keys().size_bytes());

@@ -8,18 +8,19 @@ use std::{
 
 use roster::{
     model::{
-        Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Revision,
-        StoredKey, Ttl,
+        Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Marks, Namespace,
+        Revision, StoredKey, Ttl,
         limits::{METADATA_ENTRIES_MAX, TAGS_MAX},
     },
     registry::{
         ApplyResult, BatchRegister, Change, Command, CommandReply, Compare, CompareTarget, Deregister, Entry,
-        InvalidFieldReason, KeyChange, KeyWrite, Outcome, REMOVALS_PER_ENTRY, Register, RegisterEffect, Rejection,
-        Relation, RemoveReason, RenewalOutcome, Request, Settings, SettingsChange, Txn, Update,
+        ExpiryGuard, InvalidFieldReason, KeyChange, KeyWrite, Outcome, REMOVALS_PER_ENTRY, Register, RegisterEffect,
+        Rejection, Relation, RemoveReason, RenewalOutcome, Request, Settings, SettingsChange, Txn, Update,
     },
 };
 
-const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
+const HOUR_NS: u64 = 60 * 60 * 1_000_000_000;
+const DAY_NS: u64 = 24 * HOUR_NS;
 /// The time for which a request stays in the deduplication table, measured on the replicated clock that expires leases.
 const DEDUP_RETENTION_NS: u64 = 65 * 1_000_000_000;
 
@@ -29,6 +30,13 @@ struct Lease {
     ttl: Ttl,
     deadline: LeaseTime,
     own: bool,
+    kept_until: Option<LeaseTime>,
+}
+
+impl Lease {
+    fn expiry(&self) -> LeaseTime {
+        self.kept_until.unwrap_or(self.deadline)
+    }
 }
 
 pub struct NaiveModel {
@@ -43,6 +51,8 @@ pub struct NaiveModel {
     /// For each key, the highest incarnation that is rejected as outdated, and the time at which this tombstone
     /// expires.
     tombstones: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
+    /// The drains of removed instances, with the time after which each is forgotten.
+    remembered_drains: BTreeMap<InstanceKey, LeaseTime>,
     /// The deduplication table, oldest first. Each request is stored with its apply time and reply.
     dedup_table: Vec<(LeaseTime, Request, CommandReply)>,
     wall_ms: u64,
@@ -112,6 +122,7 @@ impl NaiveModel {
             stored_keys: BTreeMap::new(),
             leases: BTreeMap::new(),
             tombstones: BTreeMap::new(),
+            remembered_drains: BTreeMap::new(),
             dedup_table: Vec::new(),
             wall_ms: 0,
             changes: Vec::new(),
@@ -153,13 +164,17 @@ impl NaiveModel {
         let limit = usize::try_from(self.settings.max_remembered_requests).unwrap();
         let excess = self.dedup_table.len().saturating_sub(limit);
         self.dedup_table.drain(..excess);
-        let (mut ended, mut removals) = (0, 0);
+        self.remembered_drains.retain(|_, until| until.0 >= clock);
+        self.restore_renewed_instances();
+        let (mut ended, mut removals, mut verdicts) = (0, 0, BTreeMap::new());
         while let Some(id) = self.next_expired_lease() {
             let more = self.lease_size(id, &self.stored_keys).max(1);
             if ended > 0 && removals + more > REMOVALS_PER_ENTRY as usize {
                 break;
             }
-            self.remove_lease(id, RemoveReason::Expired);
+            if !self.keep_lease(id, &mut verdicts) {
+                self.remove_lease(id, RemoveReason::Expired);
+            }
             (ended, removals) = (ended + 1, removals + more);
         }
         let replies = entry
@@ -174,6 +189,117 @@ impl NaiveModel {
             key_changes: std::mem::take(&mut self.key_changes),
             revision: self.revision,
         }
+    }
+
+    fn guard(&self, key: &InstanceKey) -> Option<ExpiryGuard> {
+        let scopes = [Some(key.service.clone()), None].map(|service| (key.namespace.clone(), service));
+        scopes
+            .iter()
+            .find_map(|scope| self.settings.expiry_guards.get(scope).copied())
+    }
+
+    fn keep_limit(&self, id: LeaseId) -> Option<LeaseTime> {
+        let guards: Option<Vec<_>> = self.attached_keys(id).iter().map(|key| self.guard(key)).collect();
+        let keep_for = guards?.iter().map(|guard| guard.keep_for).min()?;
+        Some(self.leases[&id].deadline.after(keep_for.as_duration()))
+    }
+
+    fn is_mass_expiry(&self, key: &InstanceKey, deadline: LeaseTime) -> bool {
+        let records = self.records.values();
+        let service: Vec<_> = records
+            .filter(|it| it.key().service_key() == key.service_key())
+            .collect();
+        let leases = service.iter().filter_map(|record| self.leases.get(&record.lease_id()?));
+        let is_near = |lease: &&Lease| lease.deadline.0.abs_diff(deadline.0) <= lease.ttl.as_ms() * 500_000;
+        let count = leases.filter(is_near).count();
+        count >= 2 && count * 100 > service.len() * self.guard(key).unwrap().max_percent as usize
+    }
+
+    /// `verdicts` holds the results of `is_mass_expiry` in this entry, by service.
+    fn keep_lease(&mut self, id: LeaseId, verdicts: &mut BTreeMap<roster::model::ServiceKey, bool>) -> bool {
+        let (keys, lease) = (self.attached_keys(id), &self.leases[&id]);
+        let may_keep = lease.kept_until.is_none() && self.lease_size(id, &self.stored_keys) == keys.len();
+        let Some(until) = self.keep_limit(id).filter(|_| may_keep) else {
+            return false;
+        };
+        let is_mass_expiry = |key: &InstanceKey| {
+            *verdicts
+                .entry(key.service_key())
+                .or_insert(self.is_mass_expiry(key, lease.deadline))
+        };
+        if !keys.iter().any(is_mass_expiry) {
+            return false;
+        }
+        self.leases.get_mut(&id).unwrap().kept_until = Some(until);
+        self.mark(&keys, |marks| marks.kept = true);
+        true
+    }
+
+    fn restore_renewed_instances(&mut self) {
+        let is_renewed = |record: &&Arc<Instance>| record.marks.kept && !self.is_kept(record.lease_id().unwrap());
+        let renewed = self
+            .records
+            .values()
+            .filter(is_renewed)
+            .take(REMOVALS_PER_ENTRY as usize);
+        let keys: Vec<_> = renewed.map(|record| record.key().clone()).collect();
+        if !keys.is_empty() {
+            self.mark(&keys, |marks| marks.kept = false);
+        }
+    }
+
+    fn is_kept(&self, id: LeaseId) -> bool {
+        self.leases.get(&id).is_some_and(|lease| lease.kept_until.is_some())
+    }
+
+    /// Changes the marks of records in a new revision.
+    fn mark(&mut self, keys: &[InstanceKey], change: impl Fn(&mut Marks)) {
+        self.revision = self.revision.next();
+        for key in keys {
+            let record = Arc::clone(&self.records[key]);
+            let mut marks = record.marks;
+            change(&mut marks);
+            self.write(record.spec.clone(), record.lease, marks, self.revision);
+        }
+    }
+
+    fn set_drained(&mut self, key: &InstanceKey, drained: bool) -> Result<Outcome, Rejection> {
+        let changed = match self.records.get(key) {
+            Some(record) if record.marks.drained == drained => false,
+            Some(_) => {
+                self.mark(std::slice::from_ref(key), |marks| marks.drained = drained);
+                true
+            }
+            None if self.remembered_drains.remove(key).is_none() => {
+                return Err(Rejection::InstanceNotFound(key.clone()));
+            }
+            None if drained => {
+                self.remember_drain(key);
+                false
+            }
+            None => {
+                self.revision = self.revision.next();
+                true
+            }
+        };
+        Ok(Outcome::DrainSet { changed })
+    }
+
+    fn remember_drain(&mut self, key: &InstanceKey) {
+        self.remembered_drains
+            .insert(key.clone(), LeaseTime(self.clock.0 + HOUR_NS));
+    }
+
+    fn remove_record(&mut self, key: &InstanceKey) -> Arc<Instance> {
+        let record = self.records.remove(key).unwrap();
+        if record.marks.drained {
+            self.remember_drain(key);
+        }
+        record
+    }
+
+    fn namespace_size(&self, namespace: &Namespace) -> u64 {
+        self.records.keys().filter(|key| key.namespace == *namespace).count() as u64
     }
 
     fn attached_keys(&self, id: LeaseId) -> Vec<InstanceKey> {
@@ -191,13 +317,14 @@ impl NaiveModel {
             return RenewalOutcome::NotFound;
         };
         lease.deadline = self.clock.after(lease.ttl.as_duration());
+        lease.kept_until = None;
         let ttl = lease.ttl;
         RenewalOutcome::Renewed { ttl, instances }
     }
 
     fn next_expired_lease(&self) -> Option<LeaseId> {
-        let due = self.leases.iter().filter(|(_, lease)| lease.deadline < self.clock);
-        due.min_by_key(|(id, lease)| (lease.deadline, **id)).map(|(id, _)| *id)
+        let due = self.leases.iter().filter(|(_, lease)| lease.expiry() < self.clock);
+        due.min_by_key(|(id, lease)| (lease.expiry(), **id)).map(|(id, _)| *id)
     }
 
     fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
@@ -205,7 +332,7 @@ impl NaiveModel {
         self.leases.remove(&id)?;
         self.revision = self.revision.next();
         for key in &keys {
-            let record = self.records.remove(key).unwrap();
+            let record = self.remove_record(key);
             let incarnation = record.spec.incarnation.0;
             if incarnation > 0 {
                 self.add_tombstone(key, Incarnation(incarnation - 1));
@@ -297,6 +424,8 @@ impl NaiveModel {
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),
+            Command::Drain(key) => self.set_drained(key, true),
+            Command::Undrain(key) => self.set_drained(key, false),
         };
         assert!(self.revision <= before.next());
         let alive: BTreeSet<LeaseId> = self.records.values().filter_map(|record| record.lease_id()).collect();
@@ -345,15 +474,27 @@ impl NaiveModel {
                 return Err(invalid_field(&format!("settings.{field}")));
             }
         }
+        for (namespace, quota) in &change.namespace_quotas {
+            if quota.is_some_and(|quota| quota < self.namespace_size(namespace)) {
+                return Err(invalid_field(&format!("settings.namespace_quotas[\"{namespace}\"]")));
+            }
+        }
         if change.format_max.is_some_and(|max| max > 0 && max < self.format) {
             return Err(invalid_field("settings.format_max"));
         }
         let settings = change.applied_to(&self.settings);
+        let changes_guards = settings.expiry_guards != self.settings.expiry_guards;
         if settings != self.settings {
             self.settings = settings.clone();
             self.revision = self.revision.next();
         }
-        Ok(Outcome::SettingsChanged(settings))
+        for id in Vec::from_iter(self.leases.keys().copied().filter(|_| changes_guards)) {
+            let limit = self.keep_limit(id).map_or(self.clock, |limit| limit.max(self.clock));
+            if let Some(until) = &mut self.leases.get_mut(&id).unwrap().kept_until {
+                *until = limit.min(*until);
+            }
+        }
+        Ok(Outcome::SettingsChanged(settings.into()))
     }
 
     fn check_incarnation(&self, key: &InstanceKey, incarnation: Incarnation) -> Result<(), Rejection> {
@@ -425,12 +566,28 @@ impl NaiveModel {
             }
             TargetLease::Existing(..) | TargetLease::Permanent => {}
         }
+        for (namespace, &limit) in &self.settings.namespace_quotas {
+            let is_new =
+                |spec: &&InstanceSpec| spec.key.namespace == *namespace && !self.records.contains_key(&spec.key);
+            if self.namespace_size(namespace) + specs.iter().filter(is_new).count() as u64 > limit {
+                let namespace = namespace.clone();
+                return Err(Rejection::NamespaceFull { namespace, limit });
+            }
+        }
         Ok(())
     }
 
     fn set_lease(&mut self, id: LeaseId, ttl: Ttl, own: bool) {
         let deadline = self.clock.after(ttl.as_duration());
-        self.leases.insert(id, Lease { ttl, deadline, own });
+        self.leases.insert(
+            id,
+            Lease {
+                ttl,
+                deadline,
+                own,
+                kept_until: None,
+            },
+        );
     }
 
     fn allocate_lease_id(&mut self) -> LeaseId {
@@ -458,17 +615,28 @@ impl NaiveModel {
         let effect = match &before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|lease| lease.0) => RegisterEffect::TookOver,
-            Some(before) if before.lease != lease || before.spec != *spec => RegisterEffect::Changed,
+            Some(before) if before.lease != lease || before.spec != *spec || before.marks.kept => {
+                RegisterEffect::Changed
+            }
             Some(before) => return (Arc::clone(before), RegisterEffect::Unchanged),
         };
-        let instance = self.write(spec.clone(), lease, self.revision.next());
+        let drained = self.remembered_drains.remove(&spec.key).is_some() || before.is_some_and(|it| it.marks.drained);
+        let marks = Marks { drained, kept: false };
+        let instance = self.write(spec.clone(), lease, marks, self.revision.next());
         (instance, effect)
     }
 
-    fn write(&mut self, spec: InstanceSpec, lease: Option<(LeaseId, Ttl)>, revision: Revision) -> Arc<Instance> {
+    fn write(
+        &mut self,
+        spec: InstanceSpec,
+        lease: Option<(LeaseId, Ttl)>,
+        marks: Marks,
+        revision: Revision,
+    ) -> Arc<Instance> {
         let before = self.records.get(&spec.key).cloned();
         let instance = Arc::new(Instance {
             lease,
+            marks,
             create_revision: before.as_ref().map_or(revision, |before| before.create_revision),
             mod_revision: revision,
             registered_at_ms: before.as_ref().map_or(self.wall_ms, |before| before.registered_at_ms),
@@ -578,7 +746,7 @@ impl NaiveModel {
             return Err(invalid_field("set_metadata"));
         }
         self.revision = self.revision.next();
-        let instance = self.write(spec, before.lease, self.revision);
+        let instance = self.write(spec, before.lease, before.marks, self.revision);
         Ok(Outcome::Updated {
             instance: Some(instance),
             changed: true,
@@ -605,7 +773,7 @@ impl NaiveModel {
         }
         self.check_expected_revision(key, command.expected_mod_revision)?;
         self.revision = self.revision.next();
-        self.records.remove(key);
+        self.remove_record(key);
         let incarnation = record.spec.incarnation.max(command.incarnation);
         if incarnation.0 > 0 {
             self.add_tombstone(key, incarnation);
@@ -664,7 +832,12 @@ impl NaiveModel {
                 }
             };
             if let Some(Some(id)) = put.lease_id
-                && self.leases.get(&id).ok_or(Rejection::LeaseNotFound(id))?.own
+                && self
+                    .leases
+                    .get(&id)
+                    .filter(|_| !self.is_kept(id))
+                    .ok_or(Rejection::LeaseNotFound(id))?
+                    .own
             {
                 return Err(invalid_field("lease_id"));
             }

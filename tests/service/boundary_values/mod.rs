@@ -206,8 +206,19 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
                 limit: 10,
             },
         ),
-        "ListServices" | "ListNamespaces" | "WatchServices" | "ListLeases" | "GetNodeStatus" | "GetClusterStatus"
-        | "ListMembers" | "GetSettings" | "GetStateHash" => DynamicMessage::new(input),
+        "Drain" | "Undrain" | "CountWatchers" => {
+            // These requests have the key in the same field.
+            let key = Some(key("existing", ID_PLACEHOLDER));
+            to_dynamic(
+                &input,
+                &v1::DrainRequest {
+                    key,
+                    ..Default::default()
+                },
+            )
+        }
+        "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices" | "ListLeases" | "GetNodeStatus"
+        | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" => DynamicMessage::new(input),
         _ => valid_write(method),
     }
 }
@@ -380,6 +391,8 @@ fn is_write(method: &str) -> bool {
         "BatchRegister",
         "Update",
         "Deregister",
+        "Drain",
+        "Undrain",
         "GrantLease",
         "RevokeLease",
         "ChangeSettings",
@@ -484,7 +497,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 28, "unexpected number of API methods");
+    assert_eq!(counts.len(), 32, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"

@@ -683,6 +683,7 @@ fn answer_for_write(applied: &ApplyResult) -> Answer {
         | Outcome::AccessChanged { .. }
         | Outcome::FormatSet { .. }
         | Outcome::SettingsChanged(_)
+        | Outcome::DrainSet { .. }
         | Outcome::Txn { .. } => {
             panic!("no request has the outcome {outcome:?}")
         }

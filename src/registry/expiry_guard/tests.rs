@@ -1,0 +1,155 @@
+//! Tests of the expiry guard's limits. The scripts in `tests/golden/leases` show its behaviour over time.
+
+use super::*;
+use crate::model::LeaseMode;
+use crate::registry::{
+    BatchRegister, Command, Entry, KeyWrite, PutKey, Register, Rejection, SettingsChange, Txn,
+    fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
+};
+
+/// Returns a registry in which each scope has a guard with that percentage, which keeps leases for a minute.
+fn guarded(guards: &[(Option<&str>, u32)]) -> RegistryHarness {
+    let guards = guards.iter().map(|&(service, max_percent)| {
+        let keep_for = ttl(60);
+        let scope = (Namespace::default(), service.map(|name| name.parse().unwrap()));
+        (scope, Some(ExpiryGuard { max_percent, keep_for }))
+    });
+    let change = SettingsChange {
+        expiry_guards: guards.collect(),
+        ..SettingsChange::default()
+    };
+    let mut harness = RegistryHarness::default();
+    harness.run(Command::ChangeSettings(change)).unwrap();
+    harness
+}
+
+/// Grants a lease of 1 s with these instances.
+fn lease_with(harness: &mut RegistryHarness, names: &[&str]) -> LeaseId {
+    let id = harness.grant(1);
+    for name in names {
+        harness.register(spec(name), shared_lease(id)).unwrap();
+    }
+    id
+}
+
+fn put_key(lease_id: LeaseId) -> Command {
+    Command::Txn(Txn {
+        compares: Vec::new(),
+        success: vec![KeyWrite::Put(PutKey {
+            key: b"lock"[..].into(),
+            value: Some("holder".into()),
+            lease_id: Some(Some(lease_id)),
+        })],
+        failure: Vec::new(),
+    })
+}
+
+fn counts(harness: &RegistryHarness) -> (usize, usize) {
+    let state = harness.registry.state();
+    (state.instance_count(), state.kept_instance_count())
+}
+
+#[test]
+fn only_more_than_the_share_is_kept() {
+    for (stopped, total, expected) in [(3, 10, (7, 0)), (4, 10, (10, 4)), (1, 1, (0, 0)), (2, 2, (2, 2))] {
+        let mut harness = guarded(&[(None, 30)]);
+        for number in 0..total {
+            let lease = own_lease(if number < stopped { 1 } else { 9 });
+            harness.register(spec(&format!("api/{number}")), lease).unwrap();
+        }
+        harness.advance_to(1_001);
+        assert_eq!(counts(&harness), expected, "{stopped} of {total}");
+    }
+}
+
+#[test]
+fn guard_of_a_service_overrides_its_namespace() {
+    let mut harness = guarded(&[(None, 30), (Some("batch"), 100)]);
+    for name in ["api/1", "api/2", "batch/1", "batch/2", "other/api/1", "other/api/2"] {
+        harness.register(spec(name), own_lease(1)).unwrap();
+    }
+    harness.advance_to(1_001);
+    let left: Vec<_> = harness.registry.state().instances().map(Instance::key).collect();
+    assert_eq!(left, [&key("api/1"), &key("api/2")]);
+}
+
+#[test]
+fn lease_with_an_unguarded_instance_expires() {
+    let mut harness = guarded(&[(Some("api"), 30)]);
+    lease_with(&mut harness, &["api/1", "api/2", "web/1"]);
+    harness.advance_to(1_001);
+    assert_eq!(counts(&harness), (0, 0));
+}
+
+#[test]
+fn guard_never_prolongs_a_stored_key() {
+    let mut harness = guarded(&[(None, 30)]);
+    let with_key = lease_with(&mut harness, &["api/1", "api/2"]);
+    let without_key = lease_with(&mut harness, &["api/3", "api/4"]);
+    harness.run(put_key(with_key)).unwrap();
+    harness.advance_to(1_001);
+    assert_eq!(counts(&harness), (2, 2));
+    assert_eq!(harness.registry.state().keys().count(), 0);
+
+    assert_eq!(
+        harness.run(put_key(without_key)),
+        Err(Rejection::LeaseNotFound(without_key))
+    );
+    harness.renew(without_key);
+    harness.run(put_key(without_key)).unwrap();
+    harness.advance_to(2_002);
+    assert_eq!(harness.registry.state().keys().count(), 0);
+}
+
+#[test]
+fn entry_examines_a_limited_number_of_instances() {
+    let mut harness = guarded(&[(None, 30)]);
+    for name in ["large/a", "small/a"] {
+        harness.register(spec(name), own_lease(1)).unwrap();
+    }
+    // The harness would check the invariants after each entry, which is slow with this many instances.
+    let mut apply = |seconds: u64, requests| {
+        let stamp = LeaseTime(seconds * 1_000_000_000);
+        harness
+            .registry
+            .apply(&Entry {
+                stamp,
+                requests,
+                ..Entry::default()
+            })
+            .changes
+            .len()
+    };
+    let instances = (1..EXAMINED_INSTANCES_PER_ENTRY)
+        .map(|number| spec(&format!("large/{number}")))
+        .collect();
+    let lease_mode = LeaseMode::Permanent;
+    apply(
+        0,
+        vec![Command::BatchRegister(BatchRegister { instances, lease_mode }).into()],
+    );
+    assert_eq!([apply(2, Vec::new()), apply(2, Vec::new())], [1, 1]);
+}
+
+#[test]
+fn keeping_and_restoring_are_spread_over_entries() {
+    let mut harness = guarded(&[(None, 30)]);
+    let register = |number| {
+        Command::Register(Register {
+            instance: spec(&format!("api/{number}")),
+            lease_mode: own_lease(1),
+            expected_mod_revision: None,
+        })
+    };
+    harness.apply(&[], (0..300).map(register).collect());
+    assert_eq!(harness.advance_to(1_001).len(), 250);
+    assert_eq!(harness.advance_to(1_001).len(), 50);
+    assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(61_000_000_000)));
+
+    harness.apply(&Vec::from_iter((1..=300).map(LeaseId)), Vec::new());
+    assert_eq!(counts(&harness), (300, 50));
+    assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(1_001_000_000)));
+    harness.advance_to(1_002);
+    assert_eq!(counts(&harness), (300, 0));
+    assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(2_001_000_000)));
+}

@@ -1,0 +1,105 @@
+//! Implements ListDrains and CountWatchers. Drain and Undrain are ordinary writes.
+
+use futures_util::future::join_all;
+use tonic::{Request, Status};
+
+use super::{
+    call::{RpcResult, scan, stale_header},
+    members,
+    paging::serve_page,
+    status::read_error,
+};
+use crate::{
+    model::{Member, Revision},
+    node::Node,
+    peer::PeerError,
+    registry::DrainSummary,
+    wire::{
+        instance::key_to_proto, internal::cluster_request::Request as ClusterCall, lease::count_to_proto, request,
+        time::duration_to_proto, v1,
+    },
+};
+
+/// The method name in forwarded page requests.
+pub(super) const LIST_DRAINS_METHOD: &str = "ListDrains";
+
+pub(super) async fn list_drains(
+    node: &Node,
+    request: Request<v1::ListDrainsRequest>,
+) -> RpcResult<v1::ListDrainsResponse> {
+    let (namespace, page) = request::list_drains(request.get_ref()).map_err(read_error)?;
+    serve_page(node, LIST_DRAINS_METHOD, &request, page, |header, page| async move {
+        let drains = page.state.drains(namespace.as_ref(), page.after());
+        let (drains, next_page_token) = page.fill(drains.map(|DrainSummary { key, remaining }| {
+            let message = v1::DrainSummary {
+                key: Some(key_to_proto(&key)),
+                remaining: remaining.map(duration_to_proto),
+            };
+            (key, message)
+        }));
+        Ok(v1::ListDrainsResponse {
+            header: Some(header),
+            drains,
+            next_page_token,
+        })
+    })
+    .await
+}
+
+/// Asks all members at once.
+pub(super) async fn count_watchers(
+    node: &Node,
+    mut request: v1::CountWatchersRequest,
+) -> Result<v1::CountWatchersResponse, Status> {
+    let (_, revision) = request::count_watchers(request.clone()).map_err(read_error)?;
+    let header = stale_header(node);
+    if revision == Revision(0) {
+        request.revision = header.revision;
+    }
+    let members = node.raft().members();
+    let counts = members
+        .iter()
+        .map(|member| count_on_member(node, member, request.clone()));
+    Ok(v1::CountWatchersResponse {
+        header: Some(header),
+        nodes: join_all(counts).await,
+    })
+}
+
+async fn count_on_member(node: &Node, member: &Member, request: v1::CountWatchersRequest) -> v1::WatcherCount {
+    let result = if member.node_id == node.node_id() {
+        let result = count_locally(node, request).await;
+        result.map_err(|status| status.message().to_owned())
+    } else {
+        match members::query(node, member.node_id, ClusterCall::CountWatchers(request)).await {
+            Ok(response) => response.watcher_count.ok_or_else(|| "sent no counts".to_owned()),
+            Err(PeerError::Remote(status)) => Err(format!("cannot be asked: {}", status.message())),
+            Err(_) => Err(format!("cannot be reached from {}", node.name())),
+        }
+    };
+    v1::WatcherCount {
+        node: member.name.to_string(),
+        ..result.unwrap_or_else(failed_count)
+    }
+}
+
+/// Counts the watchers on this node. Leaves the name of the node empty.
+pub(super) async fn count_locally(node: &Node, request: v1::CountWatchersRequest) -> Result<v1::WatcherCount, Status> {
+    let (key, revision) = request::count_watchers(request).map_err(read_error)?;
+    let hub = node.hub().clone();
+    Ok(match scan(move || hub.count_watchers(&key, revision)).await? {
+        Some(count) => v1::WatcherCount {
+            watchers: count_to_proto(count.watchers),
+            seen: count_to_proto(count.seen),
+            ..Default::default()
+        },
+        None => failed_count(format!("has not applied revision {revision}")),
+    })
+}
+
+fn failed_count(error: String) -> v1::WatcherCount {
+    v1::WatcherCount {
+        error,
+        ..Default::default()
+    }
+}
