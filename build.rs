@@ -39,6 +39,20 @@ fn generate_http_messages(dir: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+/// Lists the gRPC paths of the client port, for the labels of the request metrics.
+fn write_method_paths(path: &Path) -> Result<(), Box<dyn Error>> {
+    let protos = ["roster/v1/roster.proto", "etcd/rpc.proto", "envoy/xds.proto"];
+    let mut lines = String::new();
+    for file in protox::compile(protos, ["proto"])?.file {
+        for service in &file.service {
+            for method in &service.method {
+                lines += &format!("/{}.{}/{}\n", file.package(), service.name(), method.name());
+            }
+        }
+    }
+    Ok(fs::write(path, lines)?)
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     println!("cargo:rerun-if-changed=build.rs");
@@ -46,6 +60,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (server_dir, internal_dir) = (out.join("server"), out.join("internal"));
     fs::create_dir_all(&server_dir)?;
     fs::create_dir_all(&internal_dir)?;
+
+    write_method_paths(&out.join("method_paths.txt"))?;
 
     let public = protox::compile(["roster/v1/roster.proto"], ["proto"])?;
     let mut reflection_set = public.clone();

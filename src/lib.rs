@@ -14,6 +14,7 @@ mod health_check;
 pub mod http;
 pub mod lease_clock;
 mod listen;
+pub mod metrics;
 pub mod model;
 pub mod mount;
 #[cfg(feature = "server")]

@@ -1,6 +1,9 @@
 //! The `roster cluster` commands, and the implementation of `roster cluster status`.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime},
+};
 
 use clap::Subcommand;
 use futures_util::future::join_all;
@@ -8,26 +11,31 @@ use roster_api::{time::duration_from_proto, v1};
 use roster_client::{Client, Endpoint, Error, ErrorKind};
 
 use super::{
+    cluster_summary::{Summary, alarm_lines, alarms},
     failure::{Failure, error_object},
     members::{PromoteArgs, RemoveArgs, TransferArgs, print_members},
     session::Session,
     settings::SettingsArgs,
-    table::{Table, format_age, or_dash},
+    table::{Table, escape_control_chars, format_age, or_dash},
 };
-use crate::wire::json::Json;
+use crate::wire::{json::Json, text::format_bytes};
 
 /// The default timeout of a status request.
 const NODE_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand, Debug)]
 pub(super) enum ClusterCommand {
-    /// Shows the status of every node
+    /// Shows whether the cluster is healthy, the status of every node, and the alarms
+    ///
+    /// The first line says what is wrong, if anything. In JSON, each node's object has that line in `cluster.summary`,
+    /// and healthy, degraded, unavailable or unknown in `cluster.state`.
     ///
     /// Works without a quorum, because each node responds from its own state. Queries the nodes in --endpoints and
     /// all other members. Unreachable nodes are also shown.
     #[command(after_help = "\
 Examples:
   roster cluster status
+  roster cluster status -o json | jq -rs '.[0].cluster.state'
   roster cluster status -o json | jq -r 'select(.role == \"leader\") | .header.node'")]
     Status,
     /// Lists the members of the cluster
@@ -57,11 +65,23 @@ impl ClusterCommand {
 
 /// The status of one node, or the error if it can't be reached.
 #[derive(Debug)]
-struct NodeStatusResult {
+pub(super) struct NodeStatusResult {
     /// The member's name, or an empty string if only the endpoint is known.
-    name: String,
-    address: String,
-    result: Result<v1::GetNodeStatusResponse, Error>,
+    pub(super) name: String,
+    pub(super) address: String,
+    pub(super) result: Result<v1::GetNodeStatusResponse, Error>,
+    /// The node's entry in the list of members, with the leader's view of it if there is a leader.
+    pub(super) member: Option<v1::Member>,
+}
+
+impl NodeStatusResult {
+    pub(super) fn has_quorum(&self) -> bool {
+        self.result.as_ref().is_ok_and(|status| status.lease_clock_running)
+    }
+
+    fn lag(&self) -> Option<i64> {
+        self.member.as_ref()?.lag
+    }
 }
 
 async fn print_status(session: &mut Session) -> Result<(), Failure> {
@@ -73,18 +93,16 @@ async fn print_status(session: &mut Session) -> Result<(), Failure> {
     } else {
         query_all_nodes(&client).await
     };
+    let summary = Summary::new(&nodes);
     if session.output.is_json() {
         for node in &nodes {
-            session.output.print_line(&to_json(node)?)?;
+            session.output.print_line(&to_json(node, &summary)?)?;
         }
     } else {
         let wide = session.output.is_wide();
+        session.output.print_line(&escape_control_chars(&summary.summary))?;
         session.output.print_lines(table(&nodes, wide).lines())?;
-    }
-    if lacks_quorum(&nodes) {
-        let warning = "none of the reachable nodes has a quorum: writes and linearizable reads on them will fail";
-        session.output.flush()?;
-        session.output.print_note(warning);
+        session.output.print_lines(alarm_lines(&nodes, SystemTime::now()))?;
     }
     let statuses = nodes.iter().filter_map(|node| node.result.as_ref().ok());
     if statuses
@@ -105,12 +123,6 @@ async fn print_status(session: &mut Session) -> Result<(), Failure> {
     }
 }
 
-/// Returns true if at least one node responded and no responding node is in contact with a quorum.
-fn lacks_quorum(nodes: &[NodeStatusResult]) -> bool {
-    let statuses: Vec<_> = nodes.iter().filter_map(|node| node.result.as_ref().ok()).collect();
-    !statuses.is_empty() && statuses.iter().all(|status| !status.lease_clock_running)
-}
-
 /// Has one node query the others. The user of an admin socket may lack the CA to query them directly.
 async fn query_through_node(client: &Client) -> Result<Vec<NodeStatusResult>, Error> {
     let convert = |v1::MemberStatus { member, status, error }| {
@@ -120,15 +132,23 @@ async fn query_through_node(client: &Client) -> Result<Vec<NodeStatusResult>, Er
             ..
         } = member.unwrap_or_default();
         let result = status.ok_or_else(|| Error::new(&address, ErrorKind::Unreachable(error)));
-        NodeStatusResult { name, address, result }
+        NodeStatusResult {
+            name,
+            address,
+            result,
+            member: None,
+        }
     };
-    Ok(client
-        .cluster_status()
-        .await?
-        .members
-        .into_iter()
-        .map(convert)
-        .collect())
+    let (statuses, members) = tokio::try_join!(client.cluster_status(), client.members())?;
+    let nodes = statuses.members.into_iter().map(convert).collect();
+    Ok(with_members(nodes, &members.members))
+}
+
+fn with_members(mut nodes: Vec<NodeStatusResult>, members: &[v1::Member]) -> Vec<NodeStatusResult> {
+    for node in &mut nodes {
+        node.member = members.iter().find(|member| member.name == node.name).cloned();
+    }
+    nodes
 }
 
 /// Queries the status of all configured endpoints, and then of any members that aren't among them.
@@ -147,12 +167,12 @@ async fn query_all_nodes(client: &Client) -> Vec<NodeStatusResult> {
     // unreachable endpoints that couldn't be matched to a member.
     let mut names = BTreeSet::new();
     nodes.retain(|node| node.name.is_empty() || names.insert(node.name.clone()));
-    let other_members = members.into_iter().filter(|member| !names.contains(&member.name));
+    let other_members = members.iter().filter(|member| !names.contains(&member.name)).cloned();
     nodes.extend(
         join_all(other_members.map(|member| query_node(client, member.client_address, Some(member.name)))).await,
     );
     nodes.sort_by_key(|node| (node.name.is_empty(), node.name.clone()));
-    nodes
+    with_members(nodes, &members)
 }
 
 /// Requests the status of one node. `name` defaults to the name in the response.
@@ -177,13 +197,20 @@ async fn query_node(client: &Client, mut address: String, name: Option<String>) 
         Err(error) => Err(Error::new(&address, ErrorKind::Unreachable(error.to_string()))),
     };
     let name = name.unwrap_or_else(|| result.as_ref().map(header).unwrap_or_default().node);
-    NodeStatusResult { name, address, result }
+    NodeStatusResult {
+        name,
+        address,
+        result,
+        member: None,
+    }
 }
 
-/// Asks each reachable endpoint for the cluster's members, and returns the first non-empty list. `nodes` must be in the
-/// same order as the client's endpoints.
+/// Asks each reachable endpoint for the cluster's members, and returns the first non-empty list. Prefers the nodes that
+/// have a quorum, whose list comes from the leader. `nodes` must be in the same order as the client's endpoints.
 async fn list_members(client: &Client, nodes: &[NodeStatusResult]) -> Vec<v1::Member> {
-    for (endpoint, node) in client.endpoints().as_slice().iter().zip(nodes) {
+    let mut candidates: Vec<_> = client.endpoints().as_slice().iter().zip(nodes).collect();
+    candidates.sort_by_key(|(_, node)| !node.has_quorum());
+    for (endpoint, node) in candidates {
         let client = Client::for_node(endpoint.clone(), client.options().clone());
         if node.result.is_ok()
             && let Ok(response) = client.members().await
@@ -203,16 +230,33 @@ fn table(nodes: &[NodeStatusResult], wide: bool) -> Table<'_, NodeStatusResult> 
     let age = |duration: Option<_>| duration.and_then(duration_from_proto).map(format_age);
     let ago = |duration| age(duration).map_or("never".into(), |age| format!("{age} ago"));
     let clock_state = |is_running| if is_running { "running" } else { "stopped" };
+    let disk_free = |status: &v1::GetNodeStatusResponse| {
+        let bytes = status.disk_free_bytes.and_then(|bytes| bytes.try_into().ok());
+        bytes.map(format_bytes).unwrap_or_default()
+    };
+    let alarm_kinds = |node: &NodeStatusResult| {
+        let own = alarms(nodes)
+            .into_iter()
+            .filter(|alarm| !node.name.is_empty() && alarm.member == node.name);
+        let kinds: BTreeSet<_> = own.map(|alarm| alarm.kind.as_str()).collect();
+        or_dash(&Vec::from_iter(kinds).join(","))
+    };
     Table::new(nodes)
         .column("NODE", |node| or_dash(&node.name))
         .column("ADDRESS", |node| &node.address)
         .column("ROLE", |node| {
             or_dash(node.result.as_ref().map_or("unreachable", |status| &status.role))
         })
-        .column("LEADER", status_cell(|status| status.leader.clone()))
-        .column("TERM", status_cell(|status| header(status).term))
-        .column("QUORUM", status_cell(|status| ago(status.since_quorum)))
-        .column(
+        .column("LAG", |node| match (node.lag(), &node.result) {
+            (_, Ok(status)) if status.role == "leader" => "-".into(),
+            (lag, _) => lag.map_or("-".into(), |lag| lag.to_string()),
+        })
+        .column("DISK FREE", status_cell(disk_free))
+        .column_if(wide, "LEADER", status_cell(|status| status.leader.clone()))
+        .column_if(wide, "TERM", status_cell(|status| header(status).term))
+        .column_if(wide, "QUORUM", status_cell(|status| ago(status.since_quorum)))
+        .column_if(
+            wide,
             "LEASE CLOCK",
             status_cell(|status| clock_state(status.lease_clock_running)),
         )
@@ -226,6 +270,7 @@ fn table(nodes: &[NodeStatusResult], wide: bool) -> Table<'_, NodeStatusResult> 
             status_cell(|status| age(status.uptime).unwrap_or_default()),
         )
         .column_if(wide, "CLUSTER", status_cell(|status| header(status).cluster_id))
+        .column("ALARMS", alarm_kinds)
         .column_if(nodes.iter().any(|node| node.result.is_err()), "ERROR", error_cell)
 }
 
@@ -247,14 +292,16 @@ fn error_cell(node: &NodeStatusResult) -> String {
     }
 }
 
-/// Formats a node's status as JSON, with the additional fields `address` and `error`.
-fn to_json(node: &NodeStatusResult) -> Result<String, Failure> {
+/// Formats a node's status as JSON, with the additional fields `address`, `lag`, `error` and `cluster`.
+fn to_json(node: &NodeStatusResult, summary: &Summary) -> Result<String, Failure> {
     let mut status = node.result.clone().unwrap_or_default();
     if node.result.is_err() {
         status.header.get_or_insert_default().node.clone_from(&node.name);
     }
     let mut json = serde_json::to_value(Json::new(&status))?;
     json["address"] = node.address.clone().into();
+    json["lag"] = node.lag().map(|lag| lag.to_string()).into();
+    json["cluster"] = serde_json::to_value(summary)?;
     json["error"] = serde_json::to_value(node.result.as_ref().err().map(error_object))?;
     Ok(json.to_string())
 }
@@ -270,19 +317,19 @@ mod tests {
             result: Ok(v1::GetNodeStatusResponse {
                 header: Some(v1::Header {
                     node: "n1".into(),
-                    term: 3,
                     revision: 42,
                     ..Default::default()
                 }),
                 role: "leader".into(),
-                leader: "n1".into(),
-                since_quorum: Some(prost_types::Duration {
-                    seconds: 0,
-                    nanos: 80_000_000,
-                }),
-                lease_clock_running: true,
+                disk_free_bytes: Some(61 << 30),
+                alarms: vec![v1::Alarm {
+                    kind: "MEMBER_UNREACHABLE".into(),
+                    member: "n2".into(),
+                    ..Default::default()
+                }],
                 ..Default::default()
             }),
+            member: None,
         }
     }
 
@@ -292,8 +339,12 @@ mod tests {
             address: "10.0.0.2:7400".into(),
             result: Err(Error::new(
                 "10.0.0.2:7400",
-                ErrorKind::Unreachable("Connection refused (os error 111)".into()),
+                ErrorKind::Unreachable("Connection refused".into()),
             )),
+            member: Some(v1::Member {
+                lag: Some(7),
+                ..Default::default()
+            }),
         }
     }
 
@@ -303,35 +354,23 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "NODE  ADDRESS        ROLE         LEADER  TERM  QUORUM    LEASE CLOCK  REVISION  ERROR",
-                "n1    10.0.0.1:7400  leader       n1      3     80ms ago  running      42",
-                "n2    10.0.0.2:7400  unreachable  -       -     -         -            -         Connection refused (os error 111)",
+                "NODE  ADDRESS        ROLE         LAG  DISK FREE  REVISION  ALARMS              ERROR",
+                "n1    10.0.0.1:7400  leader       -    61 GiB     42        -",
+                "n2    10.0.0.2:7400  unreachable  7    -          -         MEMBER_UNREACHABLE  Connection refused",
             ]
         );
     }
 
     #[test]
-    fn missing_quorum_is_detected() {
-        let mut isolated = reachable_node();
-        isolated.result.as_mut().unwrap().lease_clock_running = false;
-        let mut nodes = vec![unreachable_node()];
-        assert!(!lacks_quorum(&nodes), "no node responded");
-        nodes.push(isolated);
-        assert!(lacks_quorum(&nodes));
-        nodes.push(reachable_node());
-        assert!(!lacks_quorum(&nodes));
-    }
-
-    #[test]
     fn json_has_same_keys_for_unreachable_nodes() {
         let keys = |node: &NodeStatusResult| -> Vec<String> {
-            let text = to_json(node).unwrap();
+            let text = to_json(node, &Summary::new(&[])).unwrap();
             let value: serde_json::Value = serde_json::from_str(&text).unwrap();
             let object = value.as_object().expect("an object");
             object.keys().cloned().collect()
         };
         assert_eq!(keys(&reachable_node()), keys(&unreachable_node()));
-        let text = to_json(&unreachable_node()).unwrap();
+        let text = to_json(&unreachable_node(), &Summary::new(&[])).unwrap();
         let value: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(value["error"]["code"], "UNAVAILABLE");
         assert_eq!(value["header"]["node"], "n2");

@@ -164,13 +164,15 @@ impl TransferArgs {
 /// Returns the most up-to-date voter that the leader has heard from recently, other than the leader itself.
 fn best_successor(response: &v1::ListMembersResponse) -> Option<i64> {
     let leader = &response.header.as_ref()?.leader;
-    let is_responsive = |member: &v1::Member| {
-        let since_contact = member.since_contact.and_then(duration_from_proto);
-        since_contact.is_some_and(|age| age < RESPONSIVE_AGE_MAX)
-    };
     let voters = response.members.iter().filter(|member| member.role() == Role::Voter);
     let candidates = voters.filter(|member| member.name != *leader && is_responsive(member));
     Some(candidates.min_by_key(|member| member.lag)?.member_id)
+}
+
+/// Returns true if the leader has heard from a member recently.
+pub(super) fn is_responsive(member: &v1::Member) -> bool {
+    let since_contact = member.since_contact.and_then(duration_from_proto);
+    since_contact.is_some_and(|age| age < RESPONSIVE_AGE_MAX)
 }
 
 fn find_id(members: &[v1::Member], name: &str) -> Result<i64, Failure> {

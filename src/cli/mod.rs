@@ -12,9 +12,11 @@ mod bench;
 mod cert;
 mod check;
 mod cluster;
+mod cluster_summary;
 mod drain;
 mod edit;
 mod etcd;
+mod explain;
 mod failure;
 mod health;
 mod instance;
@@ -110,6 +112,7 @@ enum Command {
     Undrain(UndrainArgs),
     Drains(DrainsArgs),
     Get(GetArgs),
+    Explain(explain::ExplainArgs),
     List(ListArgs),
     Watch(WatchArgs),
     Services(ServicesArgs),
@@ -238,6 +241,7 @@ impl Command {
             Self::Undrain(args) => block_on(args.run(session)),
             Self::Drains(args) => block_on(args.run(session)),
             Self::Get(args) => block_on(args.run(session)),
+            Self::Explain(args) => block_on(args.run(session)),
             Self::List(args) => block_on(args.run(session)),
             Self::Watch(args) => block_on(args.run(session)),
             Self::Services(args) => block_on(args.run(session)),

@@ -4,7 +4,7 @@
 //! variable and a `kebab-case` key in the TOML file. [`Settings`] holds the merged raw values, and [`Config`] the
 //! validated result.
 
-use std::{fs, net::SocketAddr, num::NonZeroUsize, path::PathBuf, time::Duration};
+use std::{fs, net::SocketAddr, num::NonZeroUsize, ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Deserializer};
 
@@ -24,6 +24,8 @@ const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
 const PEER_ADDR_DEFAULT: &str = "127.0.0.1:7500";
 /// The minimum value of `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would cause needless disk I/O.
 const COMPACTION_SETTING_MIN: u64 = 100;
+const STATE_CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(3_600);
+const STATE_CHECK_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
 
 /// The settings as given by the user. Any field may be unset.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -90,6 +92,9 @@ pub struct Settings {
     /// Number of log entries to retain after a snapshot, so that slow followers can catch up [default: 100000]
     #[arg(long, env = "ROSTER_LOG_KEPT_ENTRIES", value_name = "NUMBER")]
     pub log_kept_entries: Option<u64>,
+    /// Interval at which the leader checks that all members have the same state [default: 1h]
+    #[arg(long, env = "ROSTER_STATE_CHECK_INTERVAL", value_name = "DURATION")]
+    pub state_check_interval: Option<String>,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
@@ -161,6 +166,8 @@ pub struct Config {
     pub snapshot_after_bytes: u64,
     /// The number of entries to keep when the log is compacted, so that slow followers can catch up.
     pub log_kept_entries: u64,
+    /// The interval at which the leader compares the hashes of all members' states.
+    pub state_check_interval: Duration,
 }
 
 impl Settings {
@@ -196,6 +203,7 @@ impl Settings {
             election_max: self.election_max.or(fallback.election_max),
             snapshot_after_bytes: self.snapshot_after_bytes.or(fallback.snapshot_after_bytes),
             log_kept_entries: self.log_kept_entries.or(fallback.log_kept_entries),
+            state_check_interval: self.state_check_interval.or(fallback.state_check_interval),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
             mounts: self.mounts.or(fallback.mounts),
@@ -255,7 +263,18 @@ impl Settings {
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
             log_kept_entries: limit("log-kept-entries", self.log_kept_entries, LOG_KEPT_ENTRIES)?,
+            state_check_interval: self.state_check_interval()?,
         })
+    }
+
+    fn state_check_interval(&self) -> Result<Duration, ConfigError> {
+        const SETTING: &str = "state-check-interval";
+        match self.state_check_interval.as_deref().map(parse_duration) {
+            None => Ok(STATE_CHECK_INTERVAL_DEFAULT),
+            Some(Ok(interval)) if STATE_CHECK_INTERVALS.contains(&interval) => Ok(interval),
+            Some(Ok(_)) => invalid(SETTING, "must be between 1s and 30d"),
+            Some(Err(error)) => invalid(SETTING, error),
+        }
     }
 
     fn tls_config(&self) -> Result<Option<TlsConfig>, ConfigError> {
@@ -465,6 +484,20 @@ mod tests {
             Some("peer-addr")
         );
         assert_eq!(rejected_setting("tls-optional = true"), Some("tls-optional"));
+    }
+
+    #[test]
+    fn state_check_interval_is_limited() {
+        for (value, is_valid) in [
+            ("1s", true),
+            ("30d", true),
+            ("0s", false),
+            ("31d", false),
+            ("often", false),
+        ] {
+            let rejected = rejected_setting(&format!("state-check-interval = '{value}'"));
+            assert_eq!(rejected, (!is_valid).then_some("state-check-interval"), "{value}");
+        }
     }
 
     #[test]

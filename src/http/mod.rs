@@ -57,6 +57,7 @@ use tracing::Instrument as _;
 use self::error::{Error, Result};
 use crate::{
     allowed_hosts::AllowedHosts,
+    metrics::counters::count_http_response,
     mount::Mounts,
     quota::Quota,
     service::{Api, Connection},
@@ -115,6 +116,7 @@ impl ClientPort {
             Error::into_response
         };
         let mut response = self.route(request).await.unwrap_or_else(render_error);
+        count_http_response(response.status());
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -25,6 +25,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "index.html",
     "style.css",
     "icon.svg",
+    "alarms.js",
     "api.js",
     "app.js",
     "cluster.js",

@@ -23,7 +23,7 @@ use super::{
     clock::nanos,
     error::Failure,
 };
-use crate::{model::LogIndex, raft::Leadership};
+use crate::{metrics::Stage, model::LogIndex, raft::Leadership};
 
 /// The maximum number of waiting reads, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
@@ -70,13 +70,19 @@ impl Node {
         let (reply, response) = oneshot::channel();
         let sent = self.0.barrier.reads.send(WaitingRead { deadline, reply });
         sent.map_err(|failure| failure.into_error("reads", None))?;
+        let _stage = Stage::ReadIndex.start();
         match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) if Instant::now() < deadline => Err(NodeError::ShuttingDown),
             _ if self.leader_id().is_none() => Err(NodeError::NoLeader),
-            _ if self.0.barrier.progress.is_behind.load(Ordering::Relaxed) => Err(NodeError::Behind),
+            _ if self.is_behind() => Err(NodeError::Behind),
             _ => Err(self.to_node_error(Failure::NoQuorum)),
         }
+    }
+
+    /// Returns true while this node hasn't applied the last read index that it received.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.0.barrier.progress.is_behind.load(Ordering::Relaxed)
     }
 
     /// Returns an upper bound on the age of this node's state. Returns `None` if the node hasn't heard from a quorum

@@ -15,6 +15,7 @@ use tracing::Instrument as _;
 
 use super::{Node, NodeError, clock::nanos, error::Failure, proposer::RenewalResults};
 use crate::{
+    metrics::Stage,
     model::{LeaseId, LogIndex, NodeId, Revision, Term},
     peer::{ForwardReply, PeerError},
     raft::Leadership,
@@ -83,6 +84,7 @@ impl Node {
                     {
                         // Wait until the leader can no longer propose the write: either its deadline has passed, or an
                         // entry of a later term has been applied.
+                        let _stage = Stage::Election.start();
                         let _ = timeout_at(retry_deadline, self.raft().wait_for_later_term(term)).await;
                     }
                     return Err(self.to_node_error(failure));
@@ -108,6 +110,7 @@ impl Node {
                 self.0.proposer.write(write, None, propose_by).await
             }
             LeaderLocation::Remote(leader, term) => {
+                let _stage = Stage::Forward.start();
                 let request = |propose_by_ns| {
                     Request::Command(ForwardCommand {
                         command: encoded.clone(),
@@ -149,6 +152,7 @@ impl Node {
 
     /// Waits for a leadership change, for at most [`RETRY_DELAY`] and not beyond `deadline`.
     pub(crate) async fn wait_before_retry(&self, deadline: Instant) {
+        let _stage = Stage::Election.start();
         let mut leadership = self.0.leadership.clone();
         leadership.mark_unchanged();
         let retry_at = deadline.min(Instant::now() + RETRY_DELAY);

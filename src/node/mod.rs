@@ -10,6 +10,7 @@
 //! This module doesn't decode client requests, and depends on neither gRPC nor openraft. The rules of the registry
 //! belong to the state machine.
 
+mod alarms;
 mod barrier;
 mod batch;
 mod clock;
@@ -25,13 +26,17 @@ pub(crate) mod usage;
 
 use std::{sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub(crate) use self::forward::CALL_TIMEOUT;
+pub(crate) use self::{
+    alarms::{Alarm, AlarmKind, Health},
+    forward::CALL_TIMEOUT,
+};
 use self::{
     barrier::{Barrier, BarrierHandle},
     batch::Sender,
@@ -39,7 +44,7 @@ use self::{
     error::Failure,
     forward::QUORUM_WAIT_TIMEOUT,
     proposer::{Proposer, ProposerHandle},
-    renewals::{ClientRenewals, RenewalMerger},
+    renewals::{ClientRenewals, RenewalCounts, RenewalMerger},
     usage::Usage,
 };
 pub use self::{
@@ -88,7 +93,9 @@ struct Inner {
     leader_clock: LeaderClock,
     proposer: ProposerHandle,
     renewals: Sender<ClientRenewals>,
+    renewal_counts: RenewalCounts,
     barrier: BarrierHandle,
+    health: ArcSwap<Health>,
     pins: Arc<Pins>,
     usage: Usage,
     check_in_requested: Notify,
@@ -117,7 +124,9 @@ impl Node {
             leader_clock: LeaderClock::default(),
             proposer,
             renewals,
+            renewal_counts: RenewalCounts::default(),
             barrier,
+            health: ArcSwap::default(),
             pins: Arc::default(),
             usage: Usage::default(),
             check_in_requested: Notify::new(),

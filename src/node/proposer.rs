@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     lease_clock::{LeaseClock, TickSchedule},
+    metrics::Stage,
     model::{LeaseId, LogIndex, Revision, Term},
     raft::{CommittedEntry, Leadership, Raft},
     registry::{CommandReply, RenewalOutcome},
@@ -65,7 +66,9 @@ const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The outcomes of a batch of renewals, and the revision at which they were applied.
 pub(super) type RenewalResults = (Vec<RenewalOutcome>, Revision);
 type WriteResult = (LogIndex, CommandReply);
-type WaitingWrite = (Write, Caller<WriteResult>, OwnedSemaphorePermit);
+/// A write's result, and the time at which it was proposed.
+type TimedWriteResult = (WriteResult, Instant);
+type WaitingWrite = (Write, Caller<TimedWriteResult>, OwnedSemaphorePermit);
 type WaitingRenewals = (Vec<LeaseId>, Caller<RenewalResults>);
 
 impl Call for WaitingWrite {}
@@ -137,9 +140,12 @@ impl ProposerHandle {
             return Err(Failure::Overloaded);
         };
         let (caller, response) = Caller::new(term, propose_by);
+        let mut stage = Stage::Commit.start();
         self.writes.send((write, caller, permit))?;
         // The channel only closes if the proposer was dropped, possibly after it had proposed the write.
-        response.await.unwrap_or(Err(Failure::Unknown))
+        let (result, proposed_at) = response.await.unwrap_or(Err(Failure::Unknown))?;
+        stage.split_off(Stage::Queue, proposed_at);
+        Ok(result)
     }
 
     /// Renews leases under the same conditions as `write`. The results are in the order of `ids`.
@@ -173,9 +179,10 @@ struct LeaderState {
 
 /// The result of a proposal, and the callers waiting for it.
 pub(super) struct FinishedEntry {
-    writes: Vec<(Caller<WriteResult>, OwnedSemaphorePermit)>,
+    writes: Vec<(Caller<TimedWriteResult>, OwnedSemaphorePermit)>,
     renewals: Vec<WaitingRenewals>,
     ids: Vec<LeaseId>,
+    proposed_at: Instant,
     result: Result<CommittedEntry, Failure>,
 }
 
@@ -376,12 +383,14 @@ impl Proposer {
         lead.ticks.record_proposal(self.clock.now(), stamp);
         let proposal = Proposal::new(stamp, self.clock.wall_ms(), ids.clone(), writes);
         let span = tracing::debug_span!("commit", writes = proposal.entry.requests.len(), renewals = ids.len());
+        let proposed_at = Instant::now();
         let committed = self.raft.propose(lead.term, proposal).instrument(span);
         Box::pin(async move {
             FinishedEntry {
                 writes: callers,
                 renewals,
                 ids,
+                proposed_at,
                 result: committed.await.map_err(Failure::from),
             }
         })
@@ -396,7 +405,8 @@ impl FinishedEntry {
             caller.respond(applied.map(|applied| (outcomes_for(&ids, &self.ids, &applied.renewals), applied.revision)));
         }
         for (index, (caller, _)) in self.writes.into_iter().enumerate() {
-            caller.respond(result.map(|committed| (committed.index, committed.applied.replies[index].clone())));
+            let result = result.map(|committed| (committed.index, committed.applied.replies[index].clone()));
+            caller.respond(result.map(|result| (result, self.proposed_at)));
         }
     }
 }

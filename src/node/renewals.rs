@@ -15,6 +15,7 @@ use super::{
     proposer::{ENTRY_MAX_RENEWALS, RenewalResults, merge_ids, outcomes_for},
 };
 use crate::{
+    metrics::{Counter, Stage},
     model::{LeaseId, Revision, limits::TTL_MIN_MS},
     raft::Leadership,
     registry::RenewalOutcome,
@@ -50,6 +51,35 @@ impl Call for ClientRenewals {
     }
 }
 
+/// The renewals that this node's clients have sent, by outcome.
+#[derive(Debug, Default)]
+pub(crate) struct RenewalCounts {
+    pub(crate) renewed: Counter,
+    pub(crate) not_found: Counter,
+    pub(crate) unconfirmed: Counter,
+}
+
+/// Renewals that count as unconfirmed if their caller stops waiting for them.
+struct PendingRenewals<'a> {
+    counts: &'a RenewalCounts,
+    count: u64,
+}
+
+impl PendingRenewals<'_> {
+    fn confirm(&mut self, outcomes: &[RenewalOutcome]) {
+        let not_found = outcomes.iter().filter(|outcome| **outcome == RenewalOutcome::NotFound);
+        let not_found = not_found.count() as u64;
+        self.counts.renewed.add(std::mem::take(&mut self.count) - not_found);
+        self.counts.not_found.add(not_found);
+    }
+}
+
+impl Drop for PendingRenewals<'_> {
+    fn drop(&mut self) {
+        self.counts.unconfirmed.add(self.count);
+    }
+}
+
 impl Node {
     /// Renews leases. Returns the revision at which they were renewed, and the outcomes in the order of `ids`. The
     /// timeout is a quarter of the shortest TTL, at most 2 s. If it elapses, there are no outcomes, but the renewals
@@ -57,14 +87,22 @@ impl Node {
     ///
     /// The [`RenewalMerger`] task passes the ids to [`Node::renew_on_leader`].
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
+        let count = ids.len() as u64;
         let deadline = Instant::now() + self.renewal_timeout(&ids);
         let (reply, response) = oneshot::channel();
         let sent = self.0.renewals.send(ClientRenewals { ids, reply });
         sent.map_err(|failure| failure.into_error("renewals", None))?;
-        Ok(match tokio::time::timeout_at(deadline, response).await {
-            Ok(Ok((outcomes, revision))) => (revision, Some(outcomes)),
-            Ok(Err(_)) | Err(_) => (self.revision(), None),
-        })
+        let (counts, _stage) = (self.renewal_counts(), Stage::Renewal.start());
+        let mut pending = PendingRenewals { counts, count };
+        let Ok(Ok((outcomes, revision))) = tokio::time::timeout_at(deadline, response).await else {
+            return Ok((self.revision(), None));
+        };
+        pending.confirm(&outcomes);
+        Ok((revision, Some(outcomes)))
+    }
+
+    pub(crate) fn renewal_counts(&self) -> &RenewalCounts {
+        &self.0.renewal_counts
     }
 
     fn renewal_timeout(&self, ids: &[LeaseId]) -> Duration {

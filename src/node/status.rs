@@ -26,6 +26,13 @@ pub(crate) struct NodeStatus {
     pub(crate) uptime: Duration,
 }
 
+impl NodeStatus {
+    /// Returns the time for which the node has been without a quorum. It is at most the uptime.
+    pub(crate) fn quorum_age(&self) -> Duration {
+        self.since_quorum.unwrap_or(self.uptime)
+    }
+}
+
 /// A follower reports the lease clock as running if its state is at most this old.
 const LEASE_CLOCK_STALE_AFTER: Duration = Duration::from_secs(2);
 

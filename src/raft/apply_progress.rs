@@ -13,7 +13,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::leadership::TermStart;
+use super::{RaftStats, leadership::TermStart};
 use crate::{
     model::{LeaseTime, LogIndex, Term},
     registry::{Registry, State},
@@ -44,6 +44,7 @@ pub(super) struct ApplyProgress {
     growth: Mutex<LogGrowth>,
     snapshot_due: Notify,
     state_waiters: Mutex<StateWaiters>,
+    pub(super) stats: RaftStats,
 }
 
 /// The log growth since the last snapshot was started. It determines when the next snapshot is needed.
@@ -120,6 +121,7 @@ impl ApplyProgress {
             growth: Mutex::new(growth),
             snapshot_due: Notify::new(),
             state_waiters: Mutex::default(),
+            stats: RaftStats::default(),
         }
     }
 

@@ -51,6 +51,7 @@ mod read_index;
 mod serve;
 mod snapshot;
 mod state_machine;
+mod stats;
 mod status;
 mod timings;
 mod types;
@@ -64,6 +65,7 @@ pub use leadership::{Leadership, TermStart};
 pub use membership::{MembershipChange, MembershipError};
 pub use options::RaftOptions;
 pub use read_index::ReadIndexError;
+pub use stats::RaftStats;
 pub use status::{RaftStatus, Role};
 pub use timings::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings};
 

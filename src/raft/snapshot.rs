@@ -279,9 +279,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let state = self.state.take();
         let state = state.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
         let (store, meta) = (self.store.clone(), self.meta.clone());
+        let started_at = tokio::time::Instant::now();
         let (meta, snapshot) = match blocking::run(move || write(&store, &meta, &state)).await? {
             Ok(file) => {
                 tracing::info!(index = file.index, bytes = file.size_bytes, "snapshot written");
+                *self.progress.stats.snapshot_duration.lock() = started_at.elapsed();
                 self.progress.record_snapshot(file.size_bytes);
                 (self.meta.clone(), SnapshotData::Stored(file))
             }

@@ -198,6 +198,10 @@ impl StateMachine {
                 let instances = self.registry.state().instance_count();
                 self.progress
                     .record_growth(entry.size_bytes(), entry.entry().renewals.len(), instances);
+                if responder.is_some() {
+                    let now = self.registry.state().clock();
+                    self.progress.stats.record_expiries(&applied.changes, now, &self.hub);
+                }
                 batch.changes.extend(std::mem::take(&mut applied.changes));
                 batch.key_changes.append(&mut applied.key_changes);
             }

@@ -16,7 +16,7 @@ use super::{
     summary::{ServiceCounts, status_index},
 };
 use crate::model::{
-    Instance, InstanceKey, LeaseId, LeaseInfo, Namespace, Scope, Selector, ServiceKey, ServiceName, Status,
+    Instance, InstanceKey, LeaseId, LeaseInfo, LeaseTime, Namespace, Scope, Selector, ServiceKey, ServiceName, Status,
 };
 
 type Iter<'a, T> = Box<dyn Iterator<Item = T> + Send + 'a>;
@@ -82,6 +82,11 @@ impl State {
         Box::new(services.map(|(key, counts)| self.summary(key, counts)))
     }
 
+    /// Returns the number of instances that have a status.
+    pub fn count_with_status(&self, status: Status) -> u64 {
+        self.summaries.by_status[status_index(status)]
+    }
+
     /// Returns the services that have changed since `older`, in order. The counts of a removed service are 0.
     pub fn services_changed_since(&self, older: &State) -> Vec<ServiceSummary> {
         let differences = older.summaries.services.diff(&self.summaries.services);
@@ -130,6 +135,10 @@ impl State {
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
         let keys = self.leases.keys(id)?;
         Some(self.lease_info(id, keys, self.leases.get(id)?))
+    }
+
+    pub fn lease_deadline(&self, id: LeaseId) -> Option<LeaseTime> {
+        Some(self.leases.get(id)?.deadline)
     }
 
     /// Returns the leases whose id is greater than `after`, ordered by id.

@@ -245,7 +245,10 @@ impl StateBuilder {
         );
         let precedes_drains = matches!(
             item,
-            SnapshotItem::Lease { .. } | SnapshotItem::Instance(_) | SnapshotItem::Tombstone { .. }
+            SnapshotItem::Access(_)
+                | SnapshotItem::Lease { .. }
+                | SnapshotItem::Instance(_)
+                | SnapshotItem::Tombstone { .. }
         );
         let in_order = self.last_drain_key.is_none() || !precedes_drains;
         ensure!(in_order, "contents are out of order: drains must follow tombstones");

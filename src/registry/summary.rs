@@ -52,6 +52,8 @@ fn service_sort_key(key: &InstanceKey) -> (&str, &str, &str) {
 pub(super) struct InstanceCounts {
     pub(super) services: OrdMap<ServiceKey, ServiceCounts>,
     pub(super) namespaces: OrdMap<Namespace, NamespaceCounts>,
+    /// The sum of `by_status` over all services.
+    pub(super) by_status: [u64; 4],
 }
 
 impl InstanceCounts {
@@ -73,12 +75,14 @@ impl InstanceCounts {
         };
         if let Some(before) = before {
             counts.by_status[status_index(before.status())] -= 1;
+            self.by_status[status_index(before.status())] -= 1;
             if counts.max_mod_revision == Some(before.mod_revision) {
                 counts.max_mod_revision = None;
             }
         }
         if let Some(after) = after {
             counts.by_status[status_index(after.status())] += 1;
+            self.by_status[status_index(after.status())] += 1;
             counts.max_mod_revision = counts.max_mod_revision.max(Some(after.mod_revision));
         }
         let is_empty = counts.by_status == [0; 4];

@@ -5,7 +5,7 @@
 //!
 //! If a disk write hangs, the node exits so that another node can take over as leader.
 
-use std::{io, sync::atomic::Ordering, time::Duration};
+use std::{io, time::Duration};
 
 use tokio::{task::JoinHandle, time::Instant};
 
@@ -29,6 +29,27 @@ const HUNG_WRITE_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// If two consecutive checks are further apart than this, the process is assumed to have been paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
+
+/// The latest measurements of the disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct DiskStatus {
+    /// The free space, if it has been measured.
+    pub(super) free_bytes: Option<u64>,
+    /// The free space below which the disk is considered full.
+    pub(super) full_threshold_bytes: u64,
+    /// True if the free space is below twice that threshold. This leaves an operator time to react.
+    pub(super) is_filling_up: bool,
+    /// True while a write has been pending for longer than [`SLOW_WRITE_THRESHOLD`].
+    pub(super) is_slow: bool,
+}
+
+impl DiskStatus {
+    fn set_free_space(&mut self, free: u64, full_threshold: u64) {
+        let hysteresis = if self.is_filling_up { HYSTERESIS_BYTES } else { 0 };
+        self.is_filling_up = free.saturating_sub(hysteresis) / 2 < full_threshold;
+        (self.free_bytes, self.full_threshold_bytes) = (Some(free), full_threshold);
+    }
+}
 
 /// Measures how long this process has been running without a pause.
 ///
@@ -58,7 +79,7 @@ impl PauseDetector {
     }
 }
 
-/// Monitors the disk until the node stops. Keeps [`NodeStorage::usable_bytes`] up to date.
+/// Monitors the disk until the node stops. Keeps [`NodeStorage::disk`] up to date.
 pub(super) async fn monitor(node: Node, storage: NodeStorage) {
     let stop = node.stopping();
     let (mut space, mut is_slow) = (DiskSpace::Enough, false);
@@ -68,6 +89,7 @@ pub(super) async fn monitor(node: Node, storage: NodeStorage) {
         let time_since_pause = pauses.time_since_pause(Instant::now());
         let stats = storage.log.stats();
         is_slow = check_write_age(&storage.fatal, is_slow, stats.oldest_write_age.min(time_since_pause));
+        storage.disk.lock().is_slow = is_slow;
         // `statvfs` can block forever on a hung disk. Run it in the background so that this loop still detects the
         // hang.
         let mut task = pending_task.take().unwrap_or_else(|| {
@@ -79,8 +101,7 @@ pub(super) async fn monitor(node: Node, storage: NodeStorage) {
                 let full_threshold = full_threshold(node.raft().next_snapshot_bytes());
                 let next = classify_free_space(space, free, full_threshold);
                 log_space_transition(space, next, free, full_threshold.saturating_add(HYSTERESIS_BYTES));
-                let usable_bytes = free.saturating_sub(full_threshold);
-                storage.usable_bytes.store(usable_bytes, Ordering::Relaxed);
+                storage.disk.lock().set_free_space(free, full_threshold);
                 space = next;
             }
             Ok(Ok(Err(error))) => tracing::debug!(%error, "cannot determine free disk space"),
@@ -178,6 +199,15 @@ mod tests {
         ] {
             let space = classify_free_space(previous, free << 20, full_threshold(next_snapshot << 20));
             assert_eq!(space, expected, "{previous:?}, {free} MiB, {next_snapshot} MiB");
+        }
+    }
+
+    #[test]
+    fn disk_is_filling_up_below_twice_the_threshold() {
+        let mut disk = DiskStatus::default();
+        for (free, is_filling_up) in [(200, false), (199, true), (231, true), (232, false), (200, false)] {
+            disk.set_free_space(free << 20, 100 << 20);
+            assert_eq!(disk.is_filling_up, is_filling_up, "{free} MiB");
         }
     }
 

@@ -1,94 +1,234 @@
-//! The metrics of a node, in the text format that Prometheus scrapes.
+//! The metrics of a node, grouped by the question that they answer. `docs/operations.md` lists them for operators.
 
-use std::sync::atomic::Ordering;
+use std::{sync::Arc, time::SystemTime};
 
-use prometheus_client::{
-    encoding::text::encode,
-    metrics::{counter::ConstCounter, gauge::ConstGauge},
-    registry::Registry,
-};
-
-use super::{listener::ClientQuotas, node_storage::NodeStorage};
+use super::{alarms::StateCheckCounts, listener::ClientQuotas, monitoring::is_ready, node_storage::NodeStorage};
 use crate::{
-    node::Node,
-    raft::{DiskSpace, Role},
+    metrics::{Counter, Page, add_process_metrics, counters},
+    model::Status,
+    node::{AlarmKind, Node},
+    raft::{DiskSpace, MemberProgress, Role},
+    service::{self, Api},
     telemetry,
     transport::Tls,
 };
 
-/// The parts of a server that have metrics, apart from the node itself.
+/// The parts of a server that have metrics, apart from the node itself and its API.
 #[derive(Clone)]
 pub(super) struct Sources {
     pub(super) storage: NodeStorage,
     pub(super) quotas: ClientQuotas,
     pub(super) tls: Option<Tls>,
+    pub(super) counts: Arc<Counts>,
+    started_at: SystemTime,
 }
 
-pub(super) fn render(node: &Node, Sources { storage, quotas, tls }: &Sources) -> String {
-    let (log, usable_disk_bytes) = (storage.log.stats(), storage.usable_bytes.load(Ordering::Relaxed));
-    let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
-    let disk_full = node.raft().disk_space() >= DiskSpace::Full;
-    let members = node.raft().members();
-    let voters = || members.iter().filter(|member| member.voter);
+impl Sources {
+    pub(super) fn new(storage: NodeStorage, quotas: ClientQuotas, tls: Option<Tls>) -> Self {
+        Self {
+            storage,
+            quotas,
+            tls,
+            counts: Arc::default(),
+            started_at: SystemTime::now(),
+        }
+    }
+}
+
+/// The counters that the server's background tasks maintain.
+#[derive(Debug, Default)]
+pub(super) struct Counts {
+    leader_changes: Counter,
+    pub(super) state_checks: StateCheckCounts,
+}
+
+/// Counts the terms in which this node learns of a leader. Runs until Raft stops.
+pub(super) async fn count_leader_changes(node: Node, counts: Arc<Counts>) {
+    let (mut leadership, mut counted_term) = (node.raft().leadership(), None);
+    while let Ok(state) = leadership
+        .wait_for(|state| state.leader.is_some() && Some(state.term) != counted_term)
+        .await
+    {
+        counted_term = Some(state.term);
+        counts.leader_changes.increment();
+    }
+}
+
+/// Returns the page that Prometheus scrapes. Blocks while it reads `/proc`.
+pub(super) fn render(node: &Node, api: &Api, sources: &Sources) -> String {
+    let mut page = Page::default();
+    add_alarms(&mut page, node, sources);
+    add_serving(&mut page, node, api, &sources.quotas);
+    add_quorum(&mut page, node, &sources.counts);
+    add_disk(&mut page, node, &sources.storage);
+    add_leases(&mut page, node);
+    add_watches(&mut page, node);
+    add_contents(&mut page, node);
+    add_process_metrics(&mut page, sources.started_at);
+    page.encode()
+}
+
+fn add_gauges<const N: usize>(page: &mut Page, gauges: [(&str, &str, u64); N]) {
+    for (name, help, value) in gauges {
+        page.gauge(name, help, i64::try_from(value).unwrap_or(i64::MAX));
+    }
+}
+
+fn add_alarms(page: &mut Page, node: &Node, sources: &Sources) {
+    let (health, checks) = (node.health(), &sources.counts.state_checks);
+    let is_raised = |kind| u64::from(health.alarms.iter().any(|alarm| alarm.kind == kind));
+    let alarms = AlarmKind::ALL
+        .iter()
+        .map(|kind| ([("kind", kind.name())], is_raised(*kind)));
+    page.gauges("alarm", "1 while this node has raised an alarm of this kind", alarms);
+    let checks = [
+        ("equal", &checks.equal),
+        ("different", &checks.different),
+        ("incomplete", &checks.incomplete),
+    ];
+    let checks = checks.map(|(outcome, count)| ([("outcome", outcome)], count.value()));
+    page.counters(
+        "state_checks",
+        "Comparisons of all members' states by this node",
+        checks,
+    );
+    if let Some(tls) = &sources.tls {
+        let help = "The time until the first of this node's certificates expires";
+        page.gauge(
+            "certificate_expiry_seconds",
+            help,
+            tls.time_until_expiry().as_secs_f64(),
+        );
+    }
+}
+
+#[rustfmt::skip] // a table is easiest to read with one row per line
+fn add_serving(page: &mut Page, node: &Node, api: &Api, quotas: &ClientQuotas) {
+    add_gauges(page, [
+        ("ready", "1 while this node can serve linearizable reads", is_ready(node).into()),
+        ("client_connections", "Open connections on the client port", quotas.connections.used() as u64),
+        ("client_connections_limit", "The maximum number of client connections", quotas.connections.limit() as u64),
+        ("event_streams", "Open HTTP event streams", quotas.event_streams.used() as u64),
+        ("overloaded", "1 while lists and watches wait for admission", service::is_overloaded().into()),
+        ("unread_bytes", "The size of unread responses and incomplete requests", service::unread_bytes() as u64),
+    ]);
+    page.gauge("uptime_seconds", "The time since this node started", node.uptime().as_secs_f64());
+    api.request_metrics().add_to(page);
+    counters::add_to(page);
+    page.counter("overload_rejections", "Calls that admission control has rejected", service::overload_rejections());
+    page.counter("evicted_connections", "Connections closed for unread responses", service::evicted_connections());
+    page.counter("log_lines_dropped", "Log lines that were dropped as stderr was blocked", telemetry::dropped_lines());
+}
+
+#[rustfmt::skip] // a table is easiest to read with one row per line
+fn add_quorum(page: &mut Page, node: &Node, counts: &Counts) {
+    let (status, configuration) = (node.status(), node.raft().configuration());
+    let voters = || configuration.members.iter().filter(|member| member.voter);
     let is_voter = voters().any(|member| member.node_id == node.node_id());
-    let age = node.age().map_or(-1.0, |age| age.as_secs_f64());
-    #[rustfmt::skip] // a table is easiest to read with one row per line
-    let (gauges, seconds, counters) = ([
-        ("is_leader", "1 while this node is the leader", u64::from(status.role == Role::Leader)),
+    add_gauges(page, [
+        ("is_leader", "1 while this node is the leader", (status.role == Role::Leader).into()),
         ("has_leader", "1 while this node has a known leader", status.leader.is_some().into()),
         ("is_voter", "1 if this node is a voter, 0 if it is a learner", is_voter.into()),
         ("voters", "The number of voters in the cluster", voters().count() as u64),
         ("term", "The current Raft term of this node", node.term().0),
-        ("log_index", "The index of the last log entry", status.log_index.0),
+    ]);
+    page.counter("leader_changes", "Elections whose winner this node has learned of", counts.leader_changes.value());
+    page.gauge("quorum_age_seconds", "The time since this node heard from a quorum", status.quorum_age().as_secs_f64());
+
+    let others = configuration.members.iter().filter(|member| member.node_id != node.node_id());
+    let others = others.filter_map(|member| {
+        Some(([("member", member.name.to_string())], *configuration.progress.get(&member.node_id)?))
+    });
+    let silence = |progress: MemberProgress| progress.since_contact.map_or(f64::INFINITY, |time| time.as_secs_f64());
+    let lags = others.clone().map(|(labels, progress)| (labels, progress.lag));
+    page.gauges("member_lag", "On the leader, the log entries that a member hasn't acknowledged", lags);
+    let contacts = others.map(|(labels, progress)| (labels, silence(progress)));
+    page.gauges("member_contact_seconds", "On the leader, the time since a member responded", contacts);
+}
+
+#[rustfmt::skip] // a table is easiest to read with one row per line
+fn add_disk(page: &mut Page, node: &Node, storage: &NodeStorage) {
+    let (log, disk, snapshot) = (storage.log.stats(), *storage.disk.lock(), storage.snapshots.latest());
+    let (snapshot_index, snapshot_bytes) = snapshot.map_or((0, 0), |file| (file.index, file.size_bytes));
+    let is_full = node.raft().disk_space() >= DiskSpace::Full;
+    add_gauges(page, [
+        ("log_index", "The index of the last log entry", node.raft().status().last_log_index.0),
         ("log_durable_index", "The index of the last synced log entry", log.durable_index.unwrap_or(0)),
         ("log_queued_writes", "Log writes that are waiting for the disk", log.queued_writes as u64),
-        ("applied_index", "The index of the last applied entry", status.applied_index.0),
-        ("revision", "The registry's revision on this node", state.revision().0),
-        ("instances", "Registered instances", state.instance_count() as u64),
-        ("leases", "Active leases", state.lease_count() as u64),
-        ("keys", "Stored keys", state.keys().count() as u64),
-        ("key_bytes", "The size of the stored keys in bytes", state.keys().size_bytes()),
-        ("key_bytes_limit", "The maximum size of the stored keys in bytes", state.settings().max_total_key_bytes),
-        ("client_connections", "Open connections on the client port", quotas.connections.used() as u64),
-        ("client_connections_limit", "The maximum number of client connections", quotas.connections.limit() as u64),
-        ("event_streams", "Open HTTP event streams", quotas.event_streams.used() as u64),
+        ("disk_full", "1 while this node's disk is full or nearly full", is_full.into()),
+        ("snapshot_index", "The last log index that the latest snapshot covers", snapshot_index),
+        ("snapshot_bytes", "The size of the latest snapshot", snapshot_bytes),
+    ]);
+    if let Some(free) = disk.free_bytes {
+        let usable = free.saturating_sub(disk.full_threshold_bytes);
+        add_gauges(page, [
+            ("disk_free_bytes", "Free space on the disk that holds the data directory", free),
+            ("disk_usable_bytes", "Bytes left before the disk is considered full", usable),
+        ]);
+    }
+    let snapshot_duration = *node.raft().stats().snapshot_duration.lock();
+    page.gauge("snapshot_seconds", "The time that writing the last snapshot took", snapshot_duration.as_secs_f64());
+    page.gauge("log_write_wait_seconds", "The age of the oldest unsynced write", log.oldest_write_age.as_secs_f64());
+    page.counter("log_syncs", "Syncs of the Raft log", log.syncs);
+    page.histogram("log_fsync_seconds", "The time to write and sync log entries", storage.log.sync_durations());
+}
+
+#[rustfmt::skip] // a table is easiest to read with one row per line
+fn add_leases(page: &mut Page, node: &Node) {
+    let is_running = node.status().lease_clock_running;
+    add_gauges(page, [
+        ("leases", "Active leases", node.state().lease_count() as u64),
+        ("lease_clock_running", "1 if lease TTLs are known to be counting down", is_running.into()),
+    ]);
+    let renewals = node.renewal_counts();
+    page.counters("renewals", "Lease renewals that this node's clients have sent", [
+        ([("outcome", "renewed")], renewals.renewed.value()),
+        ([("outcome", "not_found")], renewals.not_found.value()),
+        ([("outcome", "unconfirmed")], renewals.unconfirmed.value()),
+    ]);
+    let delays = node.raft().stats().expiry_delays.sample();
+    page.counter("expired_instances", "Instances that expired while this node was the leader", delays.count());
+    page.histogram("expiry_delay_seconds", "The lease time from an instance's deadline to its removal", delays);
+}
+
+#[rustfmt::skip] // a table is easiest to read with one row per line
+fn add_watches(page: &mut Page, node: &Node) {
+    let (hub, keys) = (node.hub().stats(), node.hub().key_history());
+    add_gauges(page, [
         ("watches", "Open watches on this node", hub.watches as u64),
         ("watch_queued_bytes", "The total size of all watch queues in bytes", hub.queued_bytes),
         ("watch_history_changes", "The number of instance changes in the watch history", hub.history_changes as u64),
         ("watch_history_bytes", "The size of the watch history in bytes", hub.history_bytes as u64),
         ("watch_oldest_revision", "The oldest revision for resuming instance watches", hub.compacted_revision.0),
-        ("lease_clock_running", "1 if lease TTLs are known to be counting down", status.lease_clock_running.into()),
-        ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
-        ("disk_usable_bytes", "Bytes left before the disk is considered full", usable_disk_bytes),
-    ], [
-        ("state_age_seconds", "Upper bound on how stale this node's data is; -1 if unknown", age),
-        ("log_write_wait_seconds", "The age of the oldest unsynced log write", log.oldest_write_age.as_secs_f64()),
-        ("uptime_seconds", "The time since this node started", status.uptime.as_secs_f64()),
-    ], [
-        ("watch_overflows", "Watch queue overflows caused by slow watchers", hub.overflows),
-        ("watch_resets", "Snapshots sent to watchers in place of individual changes", hub.resets),
-        ("log_lines_dropped", "Log lines that were dropped because stderr was blocked", telemetry::dropped_lines()),
-        ("log_syncs", "Syncs of the Raft log", log.syncs),
+        ("key_history_changes", "The number of changes in the history of stored keys", keys.change_count() as u64),
+        ("key_history_bytes", "The size of the old versions in the history of stored keys", keys.size_bytes()),
     ]);
-    let mut registry = Registry::with_prefix("roster");
-    for (name, help, value) in gauges {
-        registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
-    }
-    for (name, help, value) in seconds {
-        registry.register(name, help, ConstGauge::new(value));
-    }
-    for (name, help, value) in counters {
-        registry.register(name, help, ConstCounter::new(value));
-    }
-    if let Some(tls) = tls {
-        let help = "The time until the first of this node's certificates expires";
-        let time_left = ConstGauge::new(tls.time_until_expiry().as_secs_f64());
-        registry.register("certificate_expiry_seconds", help, time_left);
-        let help = "1 while the certificate files are invalid, so that the previous certificates stay in use";
-        let is_failing = ConstGauge::new(i64::from(tls.is_reload_failing()));
-        registry.register("certificate_reload_failing", help, is_failing);
-    }
-    let mut page = String::new();
-    encode(&mut page, &registry).expect("writing to a string can't fail");
-    page
+    page.counter("watch_changes", "Changes of instances, counted for each watcher", hub.delivered_changes);
+    page.counter("watch_overflows", "Watch queue overflows caused by slow watchers", hub.overflows);
+    page.counters("watch_resets", "Snapshots sent to watchers in place of individual changes", [
+        ([("reason", "compacted")], hub.resets.compacted),
+        ([("reason", "lagged")], hub.resets.lagged),
+        ([("reason", "other_cluster")], hub.resets.other_cluster),
+    ]);
+}
+
+#[rustfmt::skip] // a table is easiest to read with one row per line
+fn add_contents(page: &mut Page, node: &Node) {
+    let view = node.hub().view();
+    let (state, statuses) = (&view.state, [Status::Starting, Status::Up, Status::Draining, Status::Down]);
+    let instances = statuses.map(|status| ([("status", status.name())], state.count_with_status(status)));
+    page.gauges("instances", "Registered instances", instances);
+    add_gauges(page, [
+        ("kept_instances", "Instances that an expiry guard keeps", state.kept_instance_count() as u64),
+        ("keys", "Stored keys", state.keys().count() as u64),
+        ("key_bytes", "The size of the stored keys in bytes", state.keys().size_bytes()),
+        ("key_bytes_limit", "The maximum size of the stored keys in bytes", state.settings().max_total_key_bytes),
+        ("revision", "The registry's revision on this node", state.revision().0),
+        ("applied_index", "The index of the last applied entry", view.applied.0),
+    ]);
+    let age = node.age().map_or(-1.0, |age| age.as_secs_f64());
+    page.gauge("state_age_seconds", "Upper bound on how stale this node's data is; -1 if unknown", age);
+    let (version, format) = (env!("CARGO_PKG_VERSION").to_owned(), node.raft().newest_format().to_string());
+    let build = [("version", version), ("format", format)];
+    page.gauges("build_info", "Always 1; the labels are this node's version and its newest format", [(build, 1_u64)]);
 }

@@ -3,6 +3,7 @@
 //! Raft has its own runtime, so that API load can't delay heartbeats.
 
 mod admin_socket;
+mod alarms;
 mod bootstrap;
 mod dev;
 mod disk;

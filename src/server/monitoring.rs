@@ -16,6 +16,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::metrics::{self, Sources};
 use crate::{
+    blocking::SerialQueue,
     node::Node,
     service::{Api, Readiness},
     wire::request::ReadOptions,
@@ -32,16 +33,16 @@ const NOT_JOINED_RESPONSE: (StatusCode, &str) = (
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-type HttpState = State<(Arc<OnceLock<Node>>, Sources)>;
+type HttpState = State<(Arc<OnceLock<Node>>, Api, Sources)>;
 
 /// Builds the HTTP router. `node` is empty until the node has joined its cluster. Until then, `/livez` succeeds but
 /// `/readyz` fails.
-pub(super) fn router(node: Arc<OnceLock<Node>>, sources: Sources) -> Router {
+pub(super) fn router(node: Arc<OnceLock<Node>>, api: Api, sources: Sources) -> Router {
     Router::new()
         .route("/livez", get("ok\n"))
         .route("/readyz", get(handle_readyz))
         .route("/metrics", get(handle_metrics))
-        .with_state((node, sources))
+        .with_state((node, api, sources))
 }
 
 /// Handles `/readyz`. The node is ready if it can serve a linearizable read.
@@ -53,9 +54,17 @@ async fn handle_readyz(State((node, ..)): HttpState) -> Result<&'static str> {
     }
 }
 
-async fn handle_metrics(State((node, sources)): HttpState) -> Result<impl IntoResponse> {
-    let page = metrics::render(node.get().ok_or(NOT_JOINED_RESPONSE)?, &sources);
+async fn handle_metrics(State((node, api, sources)): HttpState) -> Result<impl IntoResponse> {
+    static SCRAPES: SerialQueue = SerialQueue::new();
+    let node = node.get().ok_or(NOT_JOINED_RESPONSE)?.clone();
+    let page = SCRAPES.run(move || metrics::render(&node, &api, &sources)).await;
+    let page = page.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "this node is shutting down\n"))?;
     Ok(([(http::header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], page))
+}
+
+/// Returns true if a quorum has recently confirmed that the node is up to date.
+pub(super) fn is_ready(node: &Node) -> bool {
+    node.age().is_some_and(|age| age <= READY_MAX_AGE)
 }
 
 /// Updates the health service from the node's state until the node stops.
@@ -65,7 +74,7 @@ pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<
     // full update interval.
     node.refresh_age(Instant::now() + HEALTH_UPDATE_INTERVAL).await;
     while !stop.is_cancelled() {
-        let is_ready = node.age().is_some_and(|age| age <= READY_MAX_AGE);
+        let is_ready = is_ready(&node);
         if is_ready != *ready_tx.borrow() {
             if is_ready {
                 tracing::info!("ready");

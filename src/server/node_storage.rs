@@ -1,11 +1,10 @@
 //! Opens a node's data directory when the node starts.
 
-use std::{
-    sync::{Arc, atomic::AtomicU64},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use super::ServerError;
+use parking_lot::Mutex;
+
+use super::{ServerError, disk::DiskStatus};
 use crate::{
     config::Config,
     raft::FatalErrorSlot,
@@ -24,8 +23,7 @@ pub(super) struct NodeStorage {
     /// True if the node has Raft log entries or a snapshot. If false, the node hasn't finished bootstrapping, although
     /// it may already have an identity.
     pub(super) has_log: bool,
-    /// The number of bytes that can be written before the disk is considered full.
-    pub(super) usable_bytes: Arc<AtomicU64>,
+    pub(super) disk: Arc<Mutex<DiskStatus>>,
 }
 
 impl NodeStorage {
@@ -75,7 +73,7 @@ impl NodeStorage {
             snapshots,
             fatal,
             has_log,
-            usable_bytes: Arc::default(),
+            disk: Arc::default(),
         })
     }
 }

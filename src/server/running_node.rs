@@ -12,7 +12,7 @@ use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    ServerError, admin_socket,
+    ServerError, admin_socket, alarms,
     bootstrap::{self, Bootstrap},
     disk,
     listener::{self, ClientQuotas, Listener},
@@ -82,8 +82,10 @@ impl Ports {
             stop_peer_port: CancellationToken::new(),
         };
         ports.api.set_readiness(Readiness::NotReady).await;
-        let monitoring = monitoring::router(ports.monitored_node.clone(), sources.clone());
-        let metrics::Sources { storage, quotas, tls } = sources;
+        let monitoring = monitoring::router(ports.monitored_node.clone(), ports.api.clone(), sources.clone());
+        let metrics::Sources {
+            storage, quotas, tls, ..
+        } = sources;
         let service = ClientPort::new(
             ports.api.clone(),
             monitoring,
@@ -128,12 +130,12 @@ impl RunningNode {
             has_log,
         );
         let bootstrap = bootstrap.with_ancestor(backup.as_ref().map(|backup| backup.cluster_id));
-        let sources = metrics::Sources {
-            storage: storage.clone(),
-            quotas: ClientQuotas::new(config.connections_per_address),
-            tls: tls.clone(),
-        };
-        let ports = Ports::serve(config, listeners, sources, bootstrap.clone(), raft_runtime).await;
+        let sources = metrics::Sources::new(
+            storage.clone(),
+            ClientQuotas::new(config.connections_per_address),
+            tls.clone(),
+        );
+        let ports = Ports::serve(config, listeners, sources.clone(), bootstrap.clone(), raft_runtime).await;
         if let Some(tls) = tls {
             let peers = peers.clone();
             let reload = tls.reload_periodically(move || peers.reconnect());
@@ -178,14 +180,11 @@ impl RunningNode {
             ports.api.clone(),
             is_ready.clone(),
         ));
-        tasks.spawn_on(watchdog::monitor(node.clone(), storage.fatal.clone()), raft_runtime);
         if config.tls.is_some() {
-            tasks.spawn(
-                node.stopping()
-                    .run_until_cancelled_owned(warn_if_open(node.clone(), is_ready.subscribe())),
-            );
+            let warning = warn_if_open(node.clone(), is_ready.subscribe());
+            tasks.spawn(node.stopping().run_until_cancelled_owned(warning));
         }
-        tasks.spawn(disk::monitor(node.clone(), storage.clone()));
+        spawn_monitors(tasks, &node, sources, config, raft_runtime);
         tasks.close();
         let cluster_id = identity.cluster_id;
         tracing::info!(node = %config.name, %cluster_id, client_addr = %addresses.client, "serving");
@@ -250,6 +249,19 @@ impl RunningNode {
             tracing::warn!("shutdown timed out");
         }
     }
+}
+
+/// Starts the tasks that watch a node for problems until it stops.
+fn spawn_monitors(tasks: &TaskTracker, node: &Node, sources: metrics::Sources, config: &Config, raft_runtime: &Handle) {
+    tasks.spawn_on(
+        watchdog::monitor(node.clone(), sources.storage.fatal.clone()),
+        raft_runtime,
+    );
+    tasks.spawn(disk::monitor(node.clone(), sources.storage.clone()));
+    let leader_changes = metrics::count_leader_changes(node.clone(), sources.counts.clone());
+    tasks.spawn(node.stopping().run_until_cancelled_owned(leader_changes));
+    let alarms = alarms::monitor(node.clone(), sources, config.timings, config.state_check_interval);
+    tasks.spawn(node.stopping().run_until_cancelled_owned(alarms));
 }
 
 fn new_peers(config: &Config, raft_runtime: &Handle, tls: Option<Tls>) -> Arc<Peers> {

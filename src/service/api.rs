@@ -11,7 +11,7 @@ use std::{
 
 use axum::{BoxError, Router};
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, TryFutureExt as _};
+use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
 use roster_api::{CLUSTER_ID_KEY, is_same_lineage};
 use tonic::{Code, Status, body::Body, server::NamedService as _, service::Routes};
@@ -38,6 +38,7 @@ use super::{
     xds::XdsService,
 };
 use crate::{
+    metrics::RequestMetrics,
     model::limits::MESSAGE_MAX_BYTES,
     node::Node,
     wire::{
@@ -81,6 +82,7 @@ struct Shared {
     services: OnceLock<Services>,
     router: Router,
     health: HealthReporter,
+    requests: Arc<RequestMetrics>,
 }
 
 struct Services {
@@ -114,6 +116,7 @@ impl Default for Api {
                 services: OnceLock::new(),
                 router: routes.into_axum_router(),
                 health,
+                requests: Arc::default(),
             }),
             connection: Connection::new(Origin::UNKNOWN_CLIENT),
             authorization: None,
@@ -160,6 +163,10 @@ impl Api {
         Self { authorization, ..self }
     }
 
+    pub(crate) fn request_metrics(&self) -> &RequestMetrics {
+        &self.shared.requests
+    }
+
     /// Sets the statuses that `grpc.health.v1` reports.
     pub async fn set_readiness(&self, readiness: Readiness) {
         let (live, ready) = match readiness {
@@ -193,9 +200,13 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let span = tracing::debug_span!("call", path = request.uri().path());
+        let call = self.shared.requests.start(request.uri().path());
         let request = with_read_timeout(request);
         let api = self.clone();
-        Box::pin(async move { Ok(api.serve(request).await.unwrap_or_else(Status::into_http)) }.instrument(span))
+        let response = api
+            .serve(request)
+            .map(|result| Ok(result.unwrap_or_else(Status::into_http)));
+        Box::pin(call.measure(response).instrument(span))
     }
 }
 

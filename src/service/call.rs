@@ -17,6 +17,7 @@ use tracing::Instrument as _;
 use super::status::{read_error, with_quota};
 use crate::{
     blocking::SerialQueue,
+    metrics::Stage,
     model::Revision,
     node::{CALL_TIMEOUT, Freshness, Node, NodeError},
     registry::State,
@@ -100,6 +101,7 @@ pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -
 /// Runs a scan of the state or the history, one at a time, so that it can't delay writes and renewals.
 pub(super) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     static SCANS: SerialQueue = SerialQueue::new();
+    let _stage = Stage::Scan.start();
     SCANS.run(work).await.map_err(|_| read_error(NodeError::ShuttingDown))
 }
 

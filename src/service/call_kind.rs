@@ -21,7 +21,7 @@ impl CallKind {
                 Self::Read
             }
             "Watch" | "WatchMany" | "WatchServices" | "StreamAggregatedResources" => Self::Read,
-            "Range" | "LeaseTimeToLive" | "LeaseLeases" => Self::Read,
+            "ListDrains" | "CountWatchers" | "Range" | "LeaseTimeToLive" | "LeaseLeases" => Self::Read,
             "GetNodeStatus" | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" => Self::Status,
             "GetCaller" | "GetAuthStatus" | "MemberList" | "Status" | "Alarm" | "Hash" => Self::Status,
             "Renew" | "KeepAlive" | "LeaseKeepAlive" => Self::Renewal,

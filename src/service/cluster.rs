@@ -15,7 +15,7 @@ use super::{
 use crate::{
     model::{Member, Role},
     mount::Adapter,
-    node::Node,
+    node::{Alarm, Node},
     peer::PeerError,
     quota::Quota,
     registry::Outcome,
@@ -39,7 +39,7 @@ pub(super) struct ClusterService {
 
 pub(super) fn own_status(node: &Node) -> v1::GetNodeStatusResponse {
     let header = Some(stale_header(node));
-    let status = node.status();
+    let (status, health) = (node.status(), node.health());
     v1::GetNodeStatusResponse {
         header,
         version: env!("CARGO_PKG_VERSION").into(),
@@ -51,6 +51,18 @@ pub(super) fn own_status(node: &Node) -> v1::GetNodeStatusResponse {
         lease_clock_running: status.lease_clock_running,
         uptime: Some(duration_to_proto(status.uptime)),
         mounts_hash: node.mounts().hash(Adapter::Etcd),
+        alarms: health.alarms.iter().map(alarm_to_proto).collect(),
+        disk_free_bytes: health.disk_free_bytes.and_then(|bytes| bytes.try_into().ok()),
+    }
+}
+
+fn alarm_to_proto(alarm: &Alarm) -> v1::Alarm {
+    v1::Alarm {
+        kind: alarm.kind.name().into(),
+        text: alarm.text.clone(),
+        since: Some(alarm.since.into()),
+        advice: alarm.kind.advice().into(),
+        member: alarm.member.as_ref().map(ToString::to_string).unwrap_or_default(),
     }
 }
 

@@ -5,12 +5,13 @@ use tonic::{Request, Status};
 
 use super::{
     call::{RpcResult, scan, stale_header},
+    caller::Caller,
     members,
     paging::serve_page,
     status::read_error,
 };
 use crate::{
-    model::{Member, Revision},
+    model::{Member, Revision, Role},
     node::Node,
     peer::PeerError,
     registry::DrainSummary,
@@ -24,10 +25,11 @@ use crate::{
 pub(super) const LIST_DRAINS_METHOD: &str = "ListDrains";
 
 pub(super) async fn list_drains(
-    node: &Node,
+    caller: &Caller,
     request: Request<v1::ListDrainsRequest>,
 ) -> RpcResult<v1::ListDrainsResponse> {
     let (namespace, page) = request::list_drains(request.get_ref()).map_err(read_error)?;
+    let node = caller.authorize_namespace(Role::Read, namespace.as_ref())?;
     serve_page(node, LIST_DRAINS_METHOD, &request, page, |header, page| async move {
         let drains = page.state.drains(namespace.as_ref(), page.after());
         let (drains, next_page_token) = page.fill(drains.map(|DrainSummary { key, remaining }| {
@@ -48,10 +50,11 @@ pub(super) async fn list_drains(
 
 /// Asks all members at once.
 pub(super) async fn count_watchers(
-    node: &Node,
+    caller: &Caller,
     mut request: v1::CountWatchersRequest,
 ) -> Result<v1::CountWatchersResponse, Status> {
-    let (_, revision) = request::count_watchers(request.clone()).map_err(read_error)?;
+    let (key, revision) = request::count_watchers(request.clone()).map_err(read_error)?;
+    let node = caller.authorize_instance(Role::Read, &key)?;
     let header = stale_header(node);
     if revision == Revision(0) {
         request.revision = header.revision;

@@ -12,10 +12,11 @@ use super::{
     auth::own_auth_status,
     cluster::own_status,
     drains::count_locally,
-    status::{invalid_write_error, with_outcome},
+    status::{invalid_write_error, read_error, with_outcome},
 };
 use crate::{
-    model::{Member, NodeId},
+    metrics::Stage,
+    model::{LogIndex, Member, NodeId},
     node::{CALL_TIMEOUT, Configuration, MembershipError, Node},
     peer::PeerError,
     wire::{
@@ -54,6 +55,7 @@ impl MembershipRequest {
             | ClusterCall::ListMembers(_)
             | ClusterCall::CheckIn(_)
             | ClusterCall::AuthStatus(_)
+            | ClusterCall::StateHashAt(_)
             | ClusterCall::CountWatchers(_) => {
                 return Err(FieldErrors::single(&Path::Root.field("request"), "must be a change"));
             }
@@ -161,6 +163,7 @@ async fn attempt(
     call: &ClusterCall,
     deadline: Instant,
 ) -> Result<ClusterResponse, Box<ApiError>> {
+    let _stage = Stage::Membership.start();
     let leader = node.leader_id().ok_or_else(|| api_error(&MembershipError::NotLeader))?;
     if leader == node.node_id() {
         return change
@@ -184,15 +187,21 @@ async fn attempt(
 pub(super) async fn serve_forwarded(node: &Node, request: ClusterRequest) -> Result<ClusterResponse, Status> {
     let missing = || invalid_write_error(FieldErrors::single(&Path::Root.field("request"), "is required"));
     let mut response = ClusterResponse::default();
+    let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(CALL_TIMEOUT);
     match request.request.ok_or_else(missing)? {
         ClusterCall::NodeStatus(_) => response.node_status = Some(own_status(node)),
         ClusterCall::ListMembers(_) => response.members = Some(list_locally(node)),
         ClusterCall::AuthStatus(_) => response.auth_status = Some(own_auth_status(node)),
         ClusterCall::CheckIn(_) => node.request_check_in(),
         ClusterCall::CountWatchers(request) => response.watcher_count = Some(count_locally(node, request).await?),
+        ClusterCall::StateHashAt(index) => {
+            let result = node.state_hash(Some(LogIndex(index)), deadline).await;
+            if let Ok((_, hash)) = result.map_err(read_error)? {
+                response.state_hash = hash.to_vec();
+            }
+        }
         call => {
             let change = MembershipRequest::validate(&call).map_err(invalid_write_error)?;
-            let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(CALL_TIMEOUT);
             let result = change.run(node, deadline).await;
             response = result.map_err(|error| api_error(&error).into_status())?;
         }

@@ -25,6 +25,7 @@ use super::{
     log_state::EntryLocations,
     log_writer::{LogWriter, Operation, State, WriteCallback},
 };
+use crate::metrics::HistogramSample;
 
 /// The prefix of the `log-format` file's first line. [`FORMAT`] follows it.
 const FORMAT_HEADER_PREFIX: &str = "roster log ";
@@ -174,6 +175,11 @@ impl LogStore {
 
     pub fn stats(&self) -> LogStats {
         self.0.writer.state.lock().stats()
+    }
+
+    /// Returns the durations of the writes that were synced.
+    pub fn sync_durations(&self) -> HistogramSample {
+        self.0.writer.sync_durations.sample()
     }
 
     /// Syncs all queued writes and closes the database. Blocks until done. Afterwards, all handles return

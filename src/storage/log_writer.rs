@@ -19,6 +19,7 @@ use super::{
     full_disk::DatabaseConfig,
     log_state::LogState,
 };
+use crate::metrics::Histogram;
 
 // Callers block while the queue is at its maximum length or size.
 const QUEUE_MAX_WRITES: usize = 65_536;
@@ -222,6 +223,8 @@ pub(super) struct LogWriter {
     pub(super) wake_callers: Condvar,
     /// The settings for reopening the database. The `DataDir` inside also keeps the data directory locked.
     pub(super) config: DatabaseConfig,
+    /// The durations of the writes that were synced.
+    pub(super) sync_durations: Histogram,
     /// Receives the first failure.
     on_fatal: Box<dyn Fn(StorageError) + Send + Sync>,
 }
@@ -233,6 +236,7 @@ impl LogWriter {
             wake_writer: Condvar::new(),
             wake_callers: Condvar::new(),
             config,
+            sync_durations: Histogram::default(),
             on_fatal,
         }
     }
@@ -380,7 +384,11 @@ impl LogWriter {
                 Operation::SetMarker(marker, bytes) => batch.put_marker(marker.key(), bytes),
             }
         }
+        let started_at = Instant::now();
         database.write(batch, sync)?;
+        if sync {
+            self.sync_durations.observe(started_at.elapsed());
+        }
         self.state.lock().syncs += u64::from(sync);
         delete_before.map_or(Ok(()), |end| database.delete_files_before(end))
     }

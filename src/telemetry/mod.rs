@@ -53,6 +53,11 @@ pub fn dropped_lines() -> u64 {
     OUTPUT.get().map_or(0, LogOutput::dropped_lines)
 }
 
+/// Returns true while stderr doesn't accept the log lines.
+pub fn is_blocked() -> bool {
+    OUTPUT.get().is_some_and(LogOutput::is_blocked)
+}
+
 /// Waits up to one second for buffered lines to be written.
 pub(crate) fn flush() {
     // Best effort: a timeout means that nothing is reading stderr, so there is nowhere to report it.

@@ -10,7 +10,7 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::{Condvar, Mutex};
@@ -19,6 +19,8 @@ use parking_lot::{Condvar, Mutex};
 const BUFFER_MAX_BYTES: usize = 1 << 20;
 /// The maximum time that `flush` waits for buffered lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The output counts as blocked if a write takes longer than this.
+const BLOCKED_AFTER: Duration = Duration::from_secs(2);
 
 /// A writer that never blocks. Clones write to the same output.
 #[derive(Clone)]
@@ -30,12 +32,14 @@ struct SharedState {
     not_empty: Condvar,
     write_finished: Condvar,
     dropped_lines: AtomicU64,
+    /// The value of `dropped_lines` after the last successful write.
+    reported_drops: AtomicU64,
 }
 
 #[derive(Default)]
 struct LineBuffer {
     buffer: Vec<u8>,
-    is_writing: bool,
+    writing_since: Option<Instant>,
 }
 
 impl LogOutput {
@@ -49,6 +53,13 @@ impl LogOutput {
 
     pub(super) fn dropped_lines(&self) -> u64 {
         self.0.dropped_lines.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a write hangs, or if lines have been dropped since the last successful write.
+    pub(super) fn is_blocked(&self) -> bool {
+        let writing_since = self.0.lines.lock().writing_since;
+        writing_since.is_some_and(|since| since.elapsed() > BLOCKED_AFTER)
+            || self.dropped_lines() > self.0.reported_drops.load(Ordering::Relaxed)
     }
 }
 
@@ -68,7 +79,7 @@ impl Write for LogOutput {
 
     /// Waits up to [`FLUSH_TIMEOUT`] for buffered lines to be written.
     fn flush(&mut self) -> io::Result<()> {
-        let is_busy = |lines: &mut LineBuffer| lines.is_writing || !lines.buffer.is_empty();
+        let is_busy = |lines: &mut LineBuffer| lines.writing_since.is_some() || !lines.buffer.is_empty();
         let mut lines = self.0.lines.lock();
         let result = self.0.write_finished.wait_while_for(&mut lines, is_busy, FLUSH_TIMEOUT);
         if result.timed_out() {
@@ -80,7 +91,6 @@ impl Write for LogOutput {
 
 impl SharedState {
     fn run(&self, mut out: impl Write) {
-        let mut reported_drops = 0;
         loop {
             let lines = self.next_lines();
             if out.write_all(&lines).and_then(|()| out.flush()).is_err() {
@@ -89,22 +99,22 @@ impl SharedState {
                 continue;
             }
             let dropped_lines = self.dropped_lines.load(Ordering::Relaxed);
+            let reported_drops = self.reported_drops.swap(dropped_lines, Ordering::Relaxed);
             if dropped_lines > reported_drops {
                 tracing::warn!(
                     lines = dropped_lines - reported_drops,
                     "log lines were dropped because stderr was blocked"
                 );
-                reported_drops = dropped_lines;
             }
         }
     }
 
     fn next_lines(&self) -> Vec<u8> {
         let mut lines = self.lines.lock();
-        lines.is_writing = false;
+        lines.writing_since = None;
         self.write_finished.notify_all();
         self.not_empty.wait_while(&mut lines, |lines| lines.buffer.is_empty());
-        lines.is_writing = true;
+        lines.writing_since = Some(Instant::now());
         std::mem::take(&mut lines.buffer)
     }
 }
@@ -126,7 +136,7 @@ mod tests {
         }
         output.flush().unwrap_err();
         let dropped_lines = output.dropped_lines();
-        assert!(dropped_lines > 0);
+        assert!(dropped_lines > 0 && output.is_blocked());
         // Every line that wasn't dropped arrives once the pipe is read.
         let read = BufReader::new(reader)
             .lines()
@@ -134,5 +144,6 @@ mod tests {
         assert!(read.map(|line| line.unwrap().len()).all(|length| length == 1_000));
         output.flush().unwrap();
         assert_eq!(output.dropped_lines(), dropped_lines);
+        assert!(!output.is_blocked());
     }
 }

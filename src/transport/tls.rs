@@ -3,14 +3,12 @@
 use std::{
     fmt::Display,
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rustls::{ClientConfig, ServerConfig, pki_types::CertificateDer};
 use tokio::sync::watch;
 
@@ -56,7 +54,7 @@ struct Inner {
     client_port: ArcSwap<ClientPortCredentials>,
     /// Makes open connections verify their certificates again.
     verifications: watch::Sender<()>,
-    is_reload_failing: AtomicBool,
+    reload_error: Mutex<Option<String>>,
 }
 
 impl Tls {
@@ -69,7 +67,7 @@ impl Tls {
             peer: ArcSwap::from_pointee(peer),
             client_port: ArcSwap::from_pointee(client_port),
             verifications: watch::Sender::default(),
-            is_reload_failing: AtomicBool::new(false),
+            reload_error: Mutex::new(None),
         })))
     }
 
@@ -94,9 +92,14 @@ impl Tls {
         expires_at.duration_since(SystemTime::now()).unwrap_or_default()
     }
 
-    /// Returns true while the files are invalid, so that the node still uses the previous certificates.
-    pub(crate) fn is_reload_failing(&self) -> bool {
-        self.0.is_reload_failing.load(Ordering::Relaxed)
+    /// Returns true if one of the node's certificates expires within [`EXPIRY_WARNING_PERIOD`], or has expired.
+    pub(crate) fn expires_soon(&self) -> bool {
+        self.time_until_expiry() < EXPIRY_WARNING_PERIOD
+    }
+
+    /// Returns the reason why the files are invalid, if they are. The node then still uses the previous certificates.
+    pub(crate) fn reload_error(&self) -> Option<String> {
+        self.0.reload_error.lock().clone()
     }
 
     /// Waits until another node's certificate is no longer valid, and returns the reason.
@@ -120,9 +123,8 @@ impl Tls {
         let expiry_log = Throttle::new(EXPIRY_LOG_INTERVAL);
         let (mut last_error, mut reported_error) = (None, None);
         loop {
-            let time_left = self.time_until_expiry();
-            if time_left < EXPIRY_WARNING_PERIOD && expiry_log.allow() {
-                let hours_left = time_left.as_secs() / 3_600;
+            if self.expires_soon() && expiry_log.allow() {
+                let hours_left = self.time_until_expiry().as_secs() / 3_600;
                 tracing::warn!(hours_left, "a certificate expires soon or has expired: renew it");
             }
             tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -135,7 +137,7 @@ impl Tls {
                 .find_map(|result| result.as_ref().err().map(TlsError::to_string));
             // Only report an error that persists, because certificate and key are replaced one after the other.
             let persistent = error.clone().filter(|_| error == last_error);
-            self.0.is_reload_failing.store(persistent.is_some(), Ordering::Relaxed);
+            self.0.reload_error.lock().clone_from(&persistent);
             match &persistent {
                 Some(error) if error_log.allow() || persistent != reported_error => {
                     tracing::error!(error, "cannot reload the certificates: still using the previous ones");

@@ -57,8 +57,9 @@ pub struct HubStats {
     pub watches: usize,
     /// The number of times that a watcher exceeded its limit of unread changes.
     pub overflows: u64,
-    /// The number of times that a watcher was reset with a snapshot.
-    pub resets: u64,
+    pub resets: Resets,
+    /// The number of changes that were delivered, counted once per watcher.
+    pub delivered_changes: u64,
     /// The encoded size of the unread changes, counted once per watcher group.
     pub queued_bytes: u64,
     pub history_changes: usize,
@@ -74,6 +75,14 @@ pub struct WatcherCount {
     pub watchers: u32,
     /// The number of watchers that have sent all of their changes up to the revision.
     pub seen: u32,
+}
+
+/// The number of times that a watcher was reset with a snapshot, for each [`ResetReason`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Resets {
+    pub compacted: u64,
+    pub lagged: u64,
+    pub other_cluster: u64,
 }
 
 /// The registry's state as published to readers, with the log index that it reflects.
@@ -112,7 +121,8 @@ struct Inner {
     groups: Slab<WatcherGroup>,
     index: GroupIndex,
     overflows: u64,
-    resets: u64,
+    resets: Resets,
+    delivered_changes: u64,
     /// The number of times that an installed snapshot has replaced the state.
     replacements: u64,
 }
@@ -392,6 +402,7 @@ impl Hub {
             watches: self.watch_count(),
             overflows: inner.overflows,
             resets: inner.resets,
+            delivered_changes: inner.delivered_changes,
             queued_bytes: inner.groups.iter().map(|(_, group)| group.unread_bytes as u64).sum(),
             history_changes: inner.history.len,
             history_bytes: inner.history.bytes,
@@ -531,7 +542,11 @@ impl Watch {
                     diff_base: None,
                 })
             } else {
-                inner.groups[self.group_id].next_step(self.id, &mut inner.history, &self.hub.limits)
+                let result = inner.groups[self.group_id].next_step(self.id, &mut inner.history, &self.hub.limits);
+                if let Ok(Some(step)) = &result {
+                    inner.delivered_changes += step.changes.len() as u64;
+                }
+                result
             };
             if !matches!(result, Ok(None)) {
                 self.unsent_after.get_or_insert(self.position);
@@ -569,6 +584,7 @@ impl Watch {
         if changes.is_empty() {
             return None;
         }
+        self.hub.inner.lock().delivered_changes += changes.len() as u64;
         self.diff_base = Some(view);
         Some(Delivery::Changes {
             changes: changes.into(),
@@ -577,8 +593,13 @@ impl Watch {
     }
 
     fn snapshot_delivery(&mut self, view: Arc<View>, reset: Option<ResetReason>) -> Delivery {
-        if reset.is_some() {
-            self.hub.inner.lock().resets += 1;
+        if let Some(reason) = reset {
+            let resets = &mut self.hub.inner.lock().resets;
+            match reason {
+                ResetReason::Compacted => resets.compacted += 1,
+                ResetReason::Lagged => resets.lagged += 1,
+                ResetReason::OtherCluster => resets.other_cluster += 1,
+            }
         }
         let state = view.state.clone();
         self.position = state.revision();

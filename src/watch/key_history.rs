@@ -93,6 +93,15 @@ impl KeyHistory {
         }
     }
 
+    pub fn change_count(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Returns the size of the versions that only the history keeps in memory.
+    pub fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
     /// Returns the changes from a position on. If some have been compacted, fails with the revision after which the
     /// history starts.
     pub fn changes_from(&self, cursor: KeyCursor) -> Result<impl Iterator<Item = &KeyChange>, Revision> {

@@ -30,5 +30,5 @@ mod index;
 mod key_history;
 
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, WatchChange, WatchError};
-pub use hub::{Hub, HubLimits, HubStats, View, Watch, WatcherCount};
+pub use hub::{Hub, HubLimits, HubStats, Resets, View, Watch, WatcherCount};
 pub use key_history::{KeyCursor, KeyHistory};

@@ -113,9 +113,26 @@ pub fn filter_matches(
         .collect()
 }
 
+/// Formats a size with a binary unit, such as `96 MiB` or `1.5 GiB`. Rounds down.
+pub fn format_bytes(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let exponent = bytes.max(1).ilog2() / 10;
+    let (tenths, unit) = ((u128::from(bytes) * 10) >> (10 * exponent), UNITS[exponent as usize]);
+    match (tenths / 10, tenths % 10) {
+        (whole @ ..10, tenth @ 1..) => format!("{whole}.{tenth} {unit}"),
+        (whole, _) => format!("{whole} {unit}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_have_binary_units() {
+        let texts = [0, 1_023, 1_536, 96 << 20, (61 << 30) + (1 << 29), u64::MAX].map(format_bytes);
+        assert_eq!(texts, ["0 B", "1023 B", "1.5 KiB", "96 MiB", "61 GiB", "15 EiB"]);
+    }
 
     #[test]
     fn overflowing_duration_is_rejected() {

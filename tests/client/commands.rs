@@ -282,9 +282,10 @@ fn cluster_status_shows_unreachable_nodes() {
     let address = endpoints(&[&first]);
     let output = run_roster(&address, &["cluster", "status"]).assert_success();
     let lines = output.lines();
-    assert!(lines[1].starts_with("n1") && lines[1].contains("leader"), "{output:?}");
+    assert!(lines[0].ends_with("Unreachable: n2."), "{output:?}");
+    assert!(lines[2].starts_with("n1") && lines[2].contains("leader"), "{output:?}");
     assert!(
-        lines[2].starts_with("n2") && lines[2].contains("unreachable"),
+        lines[3].starts_with("n2") && lines[3].contains("unreachable"),
         "{output:?}"
     );
     let output = run_roster(&address, &["cluster", "status", "-o", "json"]).assert_success();

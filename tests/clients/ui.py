@@ -284,6 +284,27 @@ def no_quorum(harness):
     return within(5, "shown", attempt) + "; all screens still load"
 
 
+@check("alarms")
+def alarms(harness):
+    """Only the leader raises this alarm, but a follower's pages must show it."""
+    cluster = scratch_cluster(harness)
+    observer, victim = cluster.others(cluster.leader().name)
+    with new_page(harness, bypass_csp=True) as page:
+        notice = page.locator(".alarm-notice")
+        visit(page, observer, "/leases", "Leases")
+        expect(notice).to_have_count(0)
+        victim.kill()
+        expect(notice).to_contain_text(f"1 alarm. {victim.name} doesn't respond to the leader")
+        notice.get_by_role("link", name="What to do").click()
+        expect(page.locator(".alarms li")).to_contain_text([re.compile("MEMBER_UNREACHABLE.*What to do: Start the")])
+        require_accessible(page, "the cluster with an alarm")
+        page.set_viewport_size(PHONE)
+        require(page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"], "the alarm is too wide")
+        cluster.heal()
+        expect(notice).to_have_count(0)
+        expect(page.locator("main")).to_contain_text("Healthy")
+
+
 @check("unreachable-node")
 def unreachable_node(harness):
     cluster = scratch_cluster(harness)
@@ -331,7 +352,7 @@ def learner_over_https(harness):
         expect(card.get_by_role("link")).to_have_attribute("href", f"https://{learner.client_address}/ui/#/cluster")
         learner.kill()
         expect(page.locator(".member[data-role=unreachable]")).to_contain_text("learner")
-        for text in ("Healthy", "can lose 1 node", "3 of 3", "a quorum needs 2"):
+        for text in ("MEMBER_UNREACHABLE", "can lose 1 node", "3 of 3", "a quorum needs 2"):
             expect(page.locator("main")).to_contain_text(text)
     cluster.close()
 

@@ -31,6 +31,7 @@ CHECK_MODULES = (
     "blocked_nodes",
     "backup",
     "secure",
+    "alarms",
     "tools",
 )
 

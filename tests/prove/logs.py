@@ -9,8 +9,16 @@ from pathlib import Path
 # causes it.
 WARNING_OR_PANIC = re.compile(r"^\d{4}-\d\d-\d\dT\S+Z +(WARN|ERROR) |panicked at")
 MAX_REPORTED_LINES = 3
-# Warnings that any check may see, because they depend on the load on the test machine.
-ALWAYS_EXPECTED_LOGS = {"the disk is slow: a log write is still pending": "fsync can take seconds on a busy machine"}
+# Warnings that any check may see, because they depend on timing and on the load on the test machine.
+ALWAYS_EXPECTED_LOGS = {
+    "the disk is slow: a log write is still pending": "fsync can take seconds on a busy machine",
+    "alarm raised kind=DISK_SLOW": "fsync can take seconds on a busy machine",
+    "alarm raised kind=DISK_SPACE_LOW": "several checks use small disks",
+    "slow call": "calls wait for elections, and for a busy machine",
+    "alarm raised kind=NO_QUORUM": "most checks stop or isolate nodes",
+    "alarm raised kind=MEMBER_UNREACHABLE": "most checks stop or isolate nodes",
+    "alarm raised kind=MEMBER_LAGGING": "a restarted node has to catch up",
+}
 # For the checks that can leave a node without a quorum for 10 s.
 NO_QUORUM_LOGS = {"no contact with a quorum": "the check leaves a node without a quorum"}
 # For the checks that remove a running node.

@@ -88,6 +88,8 @@ class PeerProxy:
     def __init__(self, pids: Callable[[], dict]):
         self._pids = pids  # name -> pid of the running nodes
         self._cut_links: set = set()  # (sender, receiver) pairs
+        self._delayed_markers: dict = {}  # (sender, receiver) -> bytes
+        self.replacements: dict = {}  # sender -> (old, new): bytes to replace, of equal length
         self._connections: list = []
         self._changed: asyncio.Condition | None = None
         self._servers: list = []
@@ -134,6 +136,10 @@ class PeerProxy:
         """Delays everything that one node sends to another until `heal` is called."""
         self._run_on_loop(self._set_cut_links(self._cut_links | {(sender, receiver)}))
 
+    def delay_containing(self, marker: bytes, sender: str, receiver: str) -> None:
+        """Until `heal` is called, delays each connection on which `sender` sends `marker` to `receiver`."""
+        self._delayed_markers[sender, receiver] = marker
+
     def delayed_bytes(self, sender: str, receiver: str) -> dict:
         """Returns the delayed bytes from `sender` to `receiver` on each connection."""
         return {conn: delayed for conn in list(self._connections) if (delayed := conn.delayed_bytes(sender, receiver))}
@@ -155,6 +161,7 @@ class PeerProxy:
 
     def heal(self) -> None:
         """Heals all links."""
+        self._delayed_markers = {}
         self._run_on_loop(self._set_cut_links(set()))
 
     async def _set_cut_links(self, cut: set) -> None:
@@ -164,6 +171,9 @@ class PeerProxy:
 
     async def _wait_until_unblocked(self, connection: Connection, *links) -> None:
         def is_unblocked():
+            markers = self._delayed_markers
+            if any(link in markers and markers[link] in connection.delayed_bytes(*link) for link in links):
+                return False
             return all(link not in self._cut_links or link in connection.released for link in links)
 
         if not is_unblocked():
@@ -216,7 +226,8 @@ class PeerProxy:
         buffer = connection.buffers[link]
         try:
             while data := await reader.read(CHUNK_BYTES):
-                buffer.delayed_bytes += data
+                replacement = self.replacements.get(link[0])
+                buffer.delayed_bytes += data.replace(*replacement) if replacement else data
                 buffer.changed.set()
         except OSError:
             pass

@@ -9,6 +9,7 @@ mod deposed_leaders;
 mod drains;
 mod etcd;
 mod expiry_guard;
+mod explain;
 mod freshness;
 #[path = "../harness/mod.rs"]
 mod harness;
@@ -16,6 +17,7 @@ mod health_checks;
 mod leases;
 mod lists;
 mod members;
+mod observability;
 mod settings;
 mod smoke;
 #[path = "../client/subprocess.rs"]

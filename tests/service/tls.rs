@@ -371,7 +371,7 @@ async fn invalid_files_leave_the_old_certificate_in_use() {
     let mut cluster = start(1, &ca).await;
     let (pair, other) = (ca.issue(|_| {}), ca.issue(|_| {}));
     let wait_until_failing = async |cluster: &Cluster, value: f64| {
-        let has_value = async || (metric(cluster, 0, "certificate_reload_failing")? == value).then_some(());
+        let has_value = async || (metric(cluster, 0, r#"alarm{kind="CERTIFICATE_INVALID"}"#)? == value).then_some(());
         eventually("the metric", has_value).await;
     };
     write(&cluster, 0, "tls.key", &other.key);

@@ -151,8 +151,13 @@ enum Need {
 #[rustfmt::skip] // a table is easier to read with one row per line
 const REQUESTS: &[(&str, Need, &str)] = &[
     ("Registry/Register", Need::WriteService, r#"{"instance": {"key": KEY, "address": "a"}}"#),
-    ("Registry/BatchRegister", Need::WriteService, r#"{"instances": [{"key": KEY, "address": "a"}], "permanent": true}"#),
+    ("Registry/BatchRegister", Need::WriteService,
+        r#"{"instances": [{"key": KEY, "address": "a"}], "permanent": true}"#),
     ("Registry/Update", Need::WriteService, r#"{"key": KEY, "weight": 1}"#),
+    ("Registry/Drain", Need::WriteService, r#"{"key": KEY}"#),
+    ("Registry/Undrain", Need::WriteService, r#"{"key": KEY}"#),
+    ("Registry/CountWatchers", Need::ReadService, r#"{"key": KEY}"#),
+    ("Registry/ListDrains", Need::ReadAll, "{}"),
     ("Registry/Deregister", Need::WriteService, r#"{"key": KEY}"#),
     ("Registry/Get", Need::ReadService, r#"{"key": KEY}"#),
     ("Registry/List", Need::ReadService, r#"{"selector": {"services": {"names": ["web"]}}}"#),

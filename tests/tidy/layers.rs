@@ -37,6 +37,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "blocking", imports: &[], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
     Layer { name: "quota", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "throttle", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "metrics", imports: &["throttle"], banned: &["openraft", "rocksdb"] },
     Layer { name: "allowed_hosts", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "file_limit", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "listen", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
@@ -48,7 +49,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         banned: &["tokio", "openraft", "rocksdb", "rand", "std::time::Instant", "std::fs", "std::net::TcpStream"],
     },
     Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
-    Layer { name: "storage", imports: &["model"], banned: &["tonic", "openraft", "tokio::net"] },
+    Layer { name: "storage", imports: &["metrics", "model"], banned: &["tonic", "openraft", "tokio::net"] },
     Layer { name: "watch", imports: &["model", "registry"], banned: &["tonic", "openraft", "rocksdb", "tokio::net"] },
     Layer { name: "transport", imports: &["blocking", "model", "quota", "throttle"], banned: &["openraft", "rocksdb"] },
     Layer {
@@ -58,25 +59,26 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "raft",
-        imports: &["blocking", "model", "registry", "wire", "storage", "watch", "peer"],
+        imports: &["blocking", "metrics", "model", "registry", "wire", "storage", "watch", "peer"],
         banned: &["rocksdb"],
     },
     Layer {
         name: "node",
         imports: &[
             "blocking", "model", "registry", "lease_clock", "throttle", "wire", "mount", "watch", "peer", "raft",
+            "metrics",
         ],
         banned: &["tonic", "openraft", "rocksdb"],
     },
     Layer {
         name: "service",
-        imports: &["blocking", "model", "quota", "registry", "wire", "mount", "watch", "peer", "node"],
+        imports: &["blocking", "metrics", "model", "quota", "registry", "wire", "mount", "watch", "peer", "node"],
         banned: &["openraft", "rocksdb"],
     },
     // The HTTP API only reaches the node through the gRPC services.
     Layer {
         name: "http",
-        imports: &["allowed_hosts", "blocking", "model", "quota", "wire", "mount", "service"],
+        imports: &["allowed_hosts", "blocking", "metrics", "model", "quota", "wire", "mount", "service"],
         banned: &["openraft", "rocksdb"],
     },
     // `config` imports `raft` to convert settings into Raft options.
@@ -99,6 +101,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
+            "blocking", "metrics",
             "quota", "throttle", "transport", "service", "http", "config", "telemetry", "file_limit", "listen", "agent",
         ],
         banned: &["openraft", "rocksdb"],

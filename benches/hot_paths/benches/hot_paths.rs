@@ -11,6 +11,7 @@ use futures_util::FutureExt as _;
 use gungraun::{library_benchmark, library_benchmark_group, main};
 use prost::Message as _;
 use roster::{
+    metrics::{RequestMetrics, Stage},
     model::{LeaseId, LeaseTime, LogIndex, Selector},
     registry::{ApplyResult, Registry},
     watch::{Hub, HubLimits, Start, Watch},
@@ -38,6 +39,8 @@ const RENEWALS_PER_MESSAGE: usize = 100;
 /// The number of entries that a write benchmark applies, so that occasional work, such as that of the allocator, is
 /// averaged out.
 const ENTRY_COUNT: usize = 100;
+/// The number of calls that the benchmark of the request metrics records.
+const CALL_COUNT: usize = 100;
 
 fn instance(index: usize) -> v1::Instance {
     sample_instance(v1::InstanceKey {
@@ -240,8 +243,34 @@ fn deliver_to_1000_watchers(mut fixture: WatchFixture) -> WatchFixture {
     fixture
 }
 
+fn setup_measure(path: &'static str) -> (Arc<RequestMetrics>, &'static str) {
+    (Arc::default(), path)
+}
+
+// Records 100 calls in `requests_total` and `request_duration_seconds`, and times one stage of each. Divide by 100 for
+// the cost per call.
+#[library_benchmark]
+#[bench::known_method(args = ("/roster.v1.Registry/Register"), setup = setup_measure)]
+#[bench::unknown_method(args = ("/no.such.Service/Method"), setup = setup_measure)]
+fn measure_100_calls((metrics, path): (Arc<RequestMetrics>, &'static str)) -> Arc<RequestMetrics> {
+    for _ in 0..CALL_COUNT {
+        let call = metrics.start(black_box(path)).measure::<(), ()>(async {
+            let _stage = Stage::Commit.start();
+            Ok(Default::default())
+        });
+        assert!(black_box(call.now_or_never()).is_some());
+    }
+    metrics
+}
+
 library_benchmark_group!(
     name = hot_paths,
-    benchmarks = [register, renew_100, list_100, deliver_to_1000_watchers]
+    benchmarks = [
+        register,
+        renew_100,
+        list_100,
+        deliver_to_1000_watchers,
+        measure_100_calls
+    ]
 );
 main!(library_benchmark_groups = hot_paths);

@@ -754,7 +754,7 @@ impl ::prost::Name for GetNodeStatusRequest {
     }
 }
 /// The response to a GetNodeStatusRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetNodeStatusResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
@@ -787,6 +787,12 @@ pub struct GetNodeStatusResponse {
     /// A hash of the node's etcd mounts. If it differs between nodes, etcd clients see different keys on each.
     #[prost(string, tag = "10")]
     pub mounts_hash: ::prost::alloc::string::String,
+    /// The alarms that this node has raised, the most urgent first. Only the leader raises alarms about other members.
+    #[prost(message, repeated, tag = "11")]
+    pub alarms: ::prost::alloc::vec::Vec<Alarm>,
+    /// The free space on the disk that holds the node's data. Unset if the node hasn't measured it yet.
+    #[prost(int64, optional, tag = "12")]
+    pub disk_free_bytes: ::core::option::Option<i64>,
 }
 impl ::prost::Name for GetNodeStatusResponse {
     const NAME: &'static str = "GetNodeStatusResponse";
@@ -796,6 +802,35 @@ impl ::prost::Name for GetNodeStatusResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.GetNodeStatusResponse".into()
+    }
+}
+/// A problem that needs an operator's attention. An alarm clears itself when the problem is gone.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Alarm {
+    /// The kind of the alarm, such as "DISK_SPACE_LOW". docs/operations.md has a section for each kind.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// A description of the problem, for people.
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+    /// The time at which the node first noticed the problem, according to its wall clock.
+    #[prost(message, optional, tag = "3")]
+    pub since: ::core::option::Option<::prost_types::Timestamp>,
+    /// A short description of the remedy, for people.
+    #[prost(string, tag = "4")]
+    pub advice: ::prost::alloc::string::String,
+    /// The name of the member that has the problem. Empty if the problem concerns the cluster as a whole.
+    #[prost(string, tag = "5")]
+    pub member: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Alarm {
+    const NAME: &'static str = "Alarm";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Alarm".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Alarm".into()
     }
 }
 /// A request for the status of all members.
@@ -812,7 +847,7 @@ impl ::prost::Name for GetClusterStatusRequest {
     }
 }
 /// A member and its status.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MemberStatus {
     /// The member.
     #[prost(message, optional, tag = "1")]

@@ -88,6 +88,8 @@ unary_methods! {
     fn list_services(ListServicesRequest) -> ListServicesResponse = read_rpc(RegistryClient::list_services);
     /// Reads one page of namespaces.
     fn list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse = read_rpc(RegistryClient::list_namespaces);
+    /// Reads the recent changes of an instance from one node's history. Use [`Client::for_node`] to choose the node.
+    fn explain_instance(ExplainInstanceRequest) -> ExplainInstanceResponse = read_rpc(RegistryClient::explain_instance);
     /// Reads one page of leases.
     fn list_leases(ListLeasesRequest) -> ListLeasesResponse = read_rpc(LeasesClient::list_leases);
     /// Reads a lease and one page of its instance keys. Fails with `LEASE_NOT_FOUND` if the lease doesn't exist.

@@ -4,6 +4,7 @@
 // (see api.js) and returns `{ title, view }`. Whenever any data changes, the whole page is described again, and dom.js
 // applies the difference.
 
+import { alarmNotice } from "./alarms.js";
 import { Sources } from "./api.js";
 import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
 import { currentRoute, h, param, renderer, setParam } from "./dom.js";
@@ -100,7 +101,8 @@ function scheduleDraw() {
 function draw() {
   const cluster = clusterState();
   render(
-    h("header", topBar(cluster), warning(cluster, screen.sources.failed)),
+    h("header", topBar(cluster), warning(cluster, screen.sources.failed),
+      alarmNotice(cluster, screen.path === "/cluster")),
     h("main", { key: screen.path, tabindex: -1 }, screen.view(cluster)),
     footer(cluster));
 }

@@ -1,8 +1,9 @@
 // The state of the cluster: the cluster screen, and the node list and warning that every screen shows.
 
+import { alarmsCard, collectAlarms } from "./alarms.js";
 import { ApiError, get } from "./api.js";
 import { h } from "./dom.js";
-import { ago, capitalize, count, duration, number, seconds } from "./format.js";
+import { ago, byteSize, capitalize, count, duration, number, seconds } from "./format.js";
 import { card, facts, figures, heading, icon, loading, status } from "./parts.js";
 
 /** The node's own status is cheap and never waits for other nodes, so it is the first to show a new leader. */
@@ -21,7 +22,8 @@ export function followCluster(sources) {
     // If this node is merely behind, another one can still tell us about the quorum.
     const others = members.map(({ status }) => status).filter((other) => other?.header.node !== node.data?.header.node);
     // After an error, their statuses are frozen and prove nothing.
-    const witness = node.error ? null : [node.data, ...(cluster.error ? [] : others)].find(isCurrent);
+    const statuses = node.error ? [] : [node.data, ...(cluster.error ? [] : others)];
+    const witness = statuses.find(isCurrent);
     return {
       node: node.data,
       error: node.error,
@@ -29,6 +31,7 @@ export function followCluster(sources) {
       hasQuorum: Boolean(witness),
       leader: witness?.leader ?? "",
       members,
+      alarms: collectAlarms(statuses),
     };
   };
 }
@@ -122,9 +125,11 @@ function view(cluster, settings) {
   const healthy = voters.filter((entry) => roleOf(entry, cluster).tone === "up").length;
   const reachable = cluster.error ? "?" : voters.filter((entry) => entry.status).length;
   const quorum = Math.floor(voters.length / 2) + 1;
+  const isComplete = healthy === voters.length && cluster.alarms.length === 0;
   const { header } = cluster.node;
   return [
-    heading({ title: "Cluster", ...healthOf(cluster, healthy === voters.length, healthy - quorum) }),
+    heading({ title: "Cluster", ...healthOf(cluster, isComplete, healthy - quorum) }),
+    alarmsCard(cluster),
     figures(
       { label: "Leader", value: cluster.leader || (cluster.error ? "?" : "None"), note: `term ${number(header.term)}` },
       { label: "Reachable voters", value: `${reachable} of ${voters.length}`, note: `a quorum needs ${quorum}` },
@@ -178,6 +183,7 @@ function nodeFacts(node) {
     ["Uptime", duration(seconds(node.uptime))],
     ["Log index", number(node.logIndex)],
     ["Applied index", number(node.appliedIndex)],
+    ["Free disk space", node.diskFreeBytes && byteSize(Number(node.diskFreeBytes))],
     ["Quorum contact", node.sinceQuorum ? `${contact} ago` : "Never"],
   ];
 }

@@ -1,6 +1,7 @@
 // Turns the API's values into text. In its JSON, 64-bit integers are strings, and durations look like "1.500s".
 
 const NUMBERS = new Intl.NumberFormat("en");
+const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 const TIME_UNITS = [["d", 86400], ["h", 3600], ["min", 60]];
 
 /** Formats 12345 as "12,345". */
@@ -14,9 +15,10 @@ export function count(value, noun) {
   return `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 }
 
-/** Formats a size: "412 B", "1.5 KiB". */
+/** Formats a size: "412 B", "1.5 KiB", "61 GiB". */
 export function byteSize(bytes) {
-  return bytes < 1024 ? `${bytes}\u00a0B` : `${Number((bytes / 1024).toFixed(1))}\u00a0KiB`;
+  const exponent = Math.max(0, SIZE_UNITS.findLastIndex((_, index) => bytes >= 1024 ** index));
+  return `${Number((bytes / 1024 ** exponent).toFixed(1))}\u00a0${SIZE_UNITS[exponent]}`;
 }
 
 export function capitalize(word) {

@@ -276,6 +276,7 @@ impl Caller {
                 result.map(|()| shared(&batch.lease_mode))
             }
             Command::Update(update) => write(&update.key).map(|()| None),
+            Command::Drain(key) | Command::Undrain(key) => write(key).map(|()| None),
             Command::Deregister(deregister) => write(&deregister.key).map(|()| None),
             Command::BatchDeregister(batch) => batch.iter().try_for_each(|it| write(&it.key)).map(|()| None),
             Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => Ok(*lease_id),

@@ -2,7 +2,15 @@
 //! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const ALLOWED_WARNINGS: [(&str, &str); 6] = [
+const ALLOWED_WARNINGS: [(&str, &str); 11] = [
+    ("slow call", "a call waits for an election, or for a busy machine"),
+    ("alarm raised kind=NO_QUORUM", "a test takes the quorum away"),
+    ("alarm raised kind=MEMBER_UNREACHABLE", "a test stops a node"),
+    ("alarm raised kind=MEMBER_LAGGING", "a test restarts a node"),
+    (
+        "alarm raised kind=DISK_SLOW",
+        "an fsync can take seconds on a busy machine",
+    ),
     ("no contact with a quorum", "a test takes the quorum away for 10 s"),
     ("this node was removed", "a test removes a node"),
     (

@@ -102,7 +102,7 @@ fn compacted_position_causes_reset() {
     assert_eq!(late.drain(), [PollResult::Snapshot(Some(ResetReason::Compacted))]);
     fixture.apply(0, vec![put("web", "i11", "z1")]);
     assert_eq!(late.drain(), [step(11)]);
-    assert_eq!(fixture.hub.stats().resets, 1);
+    assert_eq!(fixture.hub.stats().resets.compacted, 1);
 
     let view = fixture.expected.lock().unwrap().selected(&select_all(), Revision(7));
     let start = Start::After(Revision(7));
@@ -233,7 +233,7 @@ fn slow_watcher_receives_coalesced_changes() {
     assert_eq!(watcher.watch_position(), Revision(2));
     assert_eq!(watcher.drain(), [step(9)]);
     let stats = fixture.hub.stats();
-    assert_eq!((stats.overflows, stats.resets, stats.queued_bytes), (1, 0, 0));
+    assert_eq!((stats.overflows, stats.resets.lagged, stats.queued_bytes), (1, 0, 0));
     fixture.apply(0, vec![put("web", "i2", "z1")]);
     assert_eq!(
         watcher.drain(),
@@ -265,7 +265,7 @@ fn watcher_behind_compacted_history_is_reset() {
         fixture.apply(0, vec![put("web", &format!("i{i}"), "z1")]);
     }
     assert_eq!(watcher.drain(), [PollResult::Snapshot(Some(ResetReason::Lagged))]);
-    assert_eq!(fixture.hub.stats().resets, 1);
+    assert_eq!(fixture.hub.stats().resets.lagged, 1);
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn compaction_after_snapshot_causes_diff_not_reset() {
     }
     assert_eq!(watcher.poll(), PollResult::Pending);
     let stats = fixture.hub.stats();
-    assert_eq!((stats.overflows, stats.resets), (5, 0));
+    assert_eq!((stats.overflows, stats.resets.lagged), (5, 0));
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn installed_snapshot_is_delivered_atomically() {
     assert_eq!(other.watch_position(), Revision(13));
     let stats = fixture.hub.stats();
     assert_eq!(
-        (stats.resets, stats.compacted_revision, stats.history_changes),
+        (stats.resets.lagged, stats.compacted_revision, stats.history_changes),
         (0, Revision(13), 0)
     );
 

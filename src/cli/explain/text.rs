@@ -1,0 +1,191 @@
+//! Describes an instance and its changes in words.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::SystemTime,
+};
+
+use roster_api::v1::{self, change::Reason};
+
+use super::{
+    super::{
+        instance::{format_key, port_address, status_name, weight},
+        table::{Table, age_or_dash, duration_or_dash},
+    },
+    History,
+};
+
+/// Returns one line that says whether the instance is registered, and why.
+pub(super) fn summary(
+    key: &v1::InstanceKey,
+    instance: Option<&v1::Instance>,
+    history: &History,
+    now: SystemTime,
+) -> String {
+    let key = format_key(key);
+    match (instance, history.events.first()) {
+        (Some(instance), _) => {
+            let (status, age) = (status_name(instance), age_or_dash(instance.registered_at, now));
+            let end = match (instance.lease_id, duration_or_dash(instance.ttl)) {
+                (0, _) => "it is deregistered".into(),
+                (lease, ttl) => format!("it is deregistered, or lease {lease} isn't renewed for {ttl}"),
+            };
+            format!("{key} is {status}. It was registered {age} ago, and stays until {end}.")
+        }
+        // A change before a gap in the history needn't be the last one.
+        (None, Some(event)) if event.after.is_none() && event.revision >= history.since_revision => {
+            format!(
+                "{key} has been gone for {}: {}.",
+                age_or_dash(event.time, now),
+                describe(event)
+            )
+        }
+        (None, None) if history.since_revision == 0 => format!("{key} has never been registered."),
+        (None, _) => format!("{key} is not registered, and no node remembers why."),
+    }
+}
+
+/// Returns a table of the changes, oldest first, and a line about the extent of the history.
+pub(super) fn history_lines(history: &History, nodes: &[String]) -> Vec<String> {
+    let events: Vec<_> = history.events.iter().rev().collect();
+    let time = |event: &&v1::InstanceEvent| match event.time.map(SystemTime::try_from) {
+        Some(Ok(time)) => humantime::format_rfc3339_millis(time).to_string(),
+        _ => "-".into(),
+    };
+    let table = Table::new(&events)
+        .column("REVISION", |event| event.revision)
+        .column("TIME", time)
+        .column("CHANGE", |event| describe(event));
+    let mut lines = if events.is_empty() { Vec::new() } else { table.lines() };
+    let nodes = BTreeSet::from_iter(nodes.iter().map(String::as_str));
+    let nodes = Vec::from_iter(nodes).join(", ");
+    if history.has_more {
+        lines.push("Older changes were omitted: raise --limit to see them.".into());
+    } else if history.since_revision > 0 {
+        let since = history.since_revision;
+        lines.push(format!(
+            "Changes up to revision {since} may be missing from the history of {nodes}."
+        ));
+    }
+    lines
+}
+
+fn describe(event: &v1::InstanceEvent) -> String {
+    match (&event.before, &event.after) {
+        (None, Some(after)) => {
+            let fields = fields(after);
+            let lease = fields
+                .get("lease")
+                .map_or("without a lease".into(), |lease| format!("with lease {lease}"));
+            format!("registered as {} at {} {lease}", status_name(after), address(after))
+        }
+        (Some(before), Some(after)) => describe_differences(&fields(before), &fields(after)),
+        (Some(before), None) if event.reason() == Reason::Expired => {
+            let ttl = duration_or_dash(before.ttl);
+            format!("lease {} expired after {ttl} without a renewal", before.lease_id)
+        }
+        (Some(before), None) if event.reason() == Reason::Revoked => {
+            format!("a client revoked lease {}", before.lease_id)
+        }
+        _ if event.reason() == Reason::Deregistered => "a client deregistered it".into(),
+        _ => "it was removed".into(),
+    }
+}
+
+fn describe_differences(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) -> String {
+    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    let describe = |name: &String| match (before.get(name), after.get(name)) {
+        (Some(old), Some(new)) => (old != new).then(|| format!("{name} {old} -> {new}")),
+        (None, Some(new)) => Some(format!("{name} set to {new}")),
+        (_, None) => Some(format!("{name} removed")),
+    };
+    let differences: Vec<_> = names.into_iter().filter_map(describe).collect();
+    if differences.is_empty() {
+        "registered again".into()
+    } else {
+        differences.join("; ")
+    }
+}
+
+/// Returns the fields of an instance that are set, by name.
+fn fields(instance: &v1::Instance) -> BTreeMap<String, String> {
+    let unless_zero = |number: i64, text: String| if number == 0 { String::new() } else { text };
+    let lease = format!("{} (TTL {})", instance.lease_id, duration_or_dash(instance.ttl));
+    let fields = [
+        ("status", status_name(instance).into()),
+        ("address", address(instance)),
+        ("weight", weight(instance).to_string()),
+        ("version", instance.version.clone()),
+        ("region", instance.region.clone()),
+        ("zone", instance.zone.clone()),
+        ("tags", instance.tags.join(",")),
+        ("lease", unless_zero(instance.lease_id, lease)),
+        (
+            "incarnation",
+            unless_zero(instance.incarnation, instance.incarnation.to_string()),
+        ),
+    ];
+    let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
+    let metadata = instance
+        .metadata
+        .iter()
+        .map(|(key, value)| (format!("metadata {key}"), format!("{value:?}")));
+    fields
+        .map(|(name, value)| (name.into(), value))
+        .chain(metadata)
+        .collect()
+}
+
+fn address(instance: &v1::Instance) -> String {
+    let ports: Vec<_> = instance.ports.iter().map(|port| port_address(instance, port)).collect();
+    if ports.is_empty() {
+        instance.address.clone()
+    } else {
+        ports.join(",")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_lists_only_the_fields_that_differ() {
+        let before = v1::Instance {
+            status: v1::instance::Status::Up.into(),
+            zone: "a".into(),
+            version: "1".into(),
+            ..Default::default()
+        };
+        let after = v1::Instance {
+            status: v1::instance::Status::Down.into(),
+            zone: String::new(),
+            metadata: [("check".into(), "timed out".into())].into(),
+            ..before.clone()
+        };
+        let text = describe_differences(&fields(&before), &fields(&after));
+        assert_eq!(
+            text,
+            r#"metadata check set to "timed out"; status UP -> DOWN; zone removed"#
+        );
+    }
+
+    #[test]
+    fn removal_before_a_gap_explains_nothing() {
+        let summary = |since_revision| {
+            let removal = v1::InstanceEvent {
+                revision: 5,
+                reason: Reason::Deregistered.into(),
+                ..Default::default()
+            };
+            let history = History {
+                events: vec![removal],
+                since_revision,
+                has_more: false,
+            };
+            summary(&v1::InstanceKey::default(), None, &history, SystemTime::now())
+        };
+        assert!(summary(5).ends_with("a client deregistered it."));
+        assert!(summary(6).ends_with("no node remembers why."));
+    }
+}

@@ -1,0 +1,106 @@
+//! The kinds of alarms, and the alarms that a node currently reports. `server::alarms` raises and clears them.
+
+use std::{sync::Arc, time::SystemTime};
+
+use super::Node;
+use crate::model::NodeName;
+
+/// Defines [`AlarmKind`] from a table of variants, names and advice.
+macro_rules! alarm_kinds {
+    ($($variant:ident = $name:literal: $advice:literal,)+) => {
+        /// The kind of an alarm. The more urgent kinds sort first.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum AlarmKind {
+            $($variant,)+
+        }
+
+        impl AlarmKind {
+            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            /// Returns the name in the API, the metrics and the log. It is also a heading in `docs/operations.md`.
+            pub(crate) fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)+
+                }
+            }
+
+            /// Returns a summary of that section.
+            pub(crate) fn advice(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $advice,)+
+                }
+            }
+        }
+    };
+}
+
+alarm_kinds! {
+    NoQuorum = "NO_QUORUM":
+        "Start the voters that are down, or repair the network between them.",
+    StateMismatch = "STATE_MISMATCH":
+        "Keep a copy of the data of the nodes that differ, replace them, and report a bug.",
+    MemberQuarantined = "MEMBER_QUARANTINED":
+        "Replace the node: remove it, empty its data directory, and let it join again.",
+    MemberUnreachable = "MEMBER_UNREACHABLE":
+        "Start the node. If it is running, check its network and its disk. If it is gone for good, replace it.",
+    MembershipChangeStuck = "MEMBERSHIP_CHANGE_STUCK":
+        "Start the voters that are down. The change then completes by itself.",
+    DiskSpaceLow = "DISK_SPACE_LOW":
+        "Grow the disk or delete other files, but none in the data directory.",
+    DiskSlow = "DISK_SLOW":
+        "Check the disk, and move other work off it. The node exits if a write takes 10 s.",
+    MemberLagging = "MEMBER_LAGGING":
+        "Wait if the node has just started. Otherwise, check its disk, CPU and network.",
+    CertificateExpiring = "CERTIFICATE_EXPIRING":
+        "Renew the certificate. The node reloads it without a restart.",
+    CertificateInvalid = "CERTIFICATE_INVALID":
+        "Fix the files before the node restarts. Until then, it uses the previous certificates.",
+    LogOutputBlocked = "LOG_OUTPUT_BLOCKED":
+        "Check the program that reads the node's standard error, such as journald or Docker.",
+    UpgradeIncomplete = "UPGRADE_INCOMPLETE":
+        "Install the same version on all nodes, including learners, and start those that are down.",
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Alarm {
+    pub(crate) kind: AlarmKind,
+    /// The member that has the problem, or `None` if it concerns the cluster as a whole.
+    pub(crate) member: Option<NodeName>,
+    pub(crate) text: String,
+    /// The time at which the node first noticed the problem. For information only.
+    pub(crate) since: SystemTime,
+}
+
+/// The result of the node's latest check for problems.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    /// The raised alarms, the most urgent first.
+    pub(crate) alarms: Vec<Alarm>,
+    pub(crate) disk_free_bytes: Option<u64>,
+}
+
+impl Node {
+    pub(crate) fn health(&self) -> Arc<Health> {
+        self.0.health.load_full()
+    }
+
+    pub(crate) fn set_health(&self, health: Health) {
+        self.0.health.store(Arc::new(health));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_alarm_has_a_section_with_a_remedy() {
+        let docs = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md")).unwrap();
+        let chapter = docs.split("\n## ").find(|chapter| chapter.starts_with("Alarms\n"));
+        let sections = chapter.unwrap().split("\n### ").skip(1);
+        let sections = sections.filter(|section| section.contains("**What to do:**"));
+        let headings: Vec<_> = sections.filter_map(|section| section.lines().next()).collect();
+        let names: Vec<_> = AlarmKind::ALL.iter().map(|kind| kind.name()).collect();
+        assert_eq!(headings, names);
+    }
+}

@@ -1,0 +1,146 @@
+//! Finds the members that the leader can't replicate to, and membership changes that don't complete.
+
+use std::{collections::VecDeque, time::Duration};
+
+use tokio::time::Instant;
+
+use super::Problem;
+use crate::{
+    model::{LogIndex, Member},
+    node::AlarmKind,
+    raft::{Configuration, RaftStatus},
+};
+
+/// A member lags if it lacks an entry that is older than this. A number of entries would depend on the load.
+const LAG_MAX: Duration = Duration::from_secs(3);
+
+pub(super) struct ReplicationMonitor {
+    /// A member is unreachable if it hasn't responded for this long.
+    silence_max: Duration,
+    /// The last index of this node's log at each of the recent checks, the oldest first.
+    log_ends: VecDeque<(Instant, LogIndex)>,
+    /// The last index of this node's log [`LAG_MAX`] ago.
+    overdue_index: LogIndex,
+}
+
+impl ReplicationMonitor {
+    pub(super) fn new(silence_max: Duration) -> Self {
+        Self {
+            silence_max,
+            log_ends: VecDeque::new(),
+            overdue_index: LogIndex(0),
+        }
+    }
+
+    pub(super) fn problems(
+        &mut self,
+        status: &RaftStatus,
+        configuration: &Configuration,
+        now: Instant,
+    ) -> Vec<Problem> {
+        self.log_ends.push_back((now, status.last_log_index));
+        while let Some((_, index)) = self.log_ends.pop_front_if(|(time, _)| now - *time >= LAG_MAX) {
+            self.overdue_index = index;
+        }
+        let check = |member| self.check_member(member, status, configuration);
+        let mut problems: Vec<_> = configuration.members.iter().filter_map(check).collect();
+        if configuration.is_changing {
+            let text = "a membership change has not completed, and blocks all further changes";
+            problems.push(Problem::new(AlarmKind::MembershipChangeStuck, None, text));
+        }
+        problems
+    }
+
+    /// Returns the worst problem of a member, if this node is the leader.
+    fn check_member(&self, member: &Member, status: &RaftStatus, configuration: &Configuration) -> Option<Problem> {
+        let progress = configuration.progress.get(&member.node_id)?;
+        let acknowledged = status.last_log_index.0.saturating_sub(progress.lag);
+        let (kind, text) = if progress.is_quarantined {
+            let text = "has lost log entries that it had acknowledged, and doesn't count towards the quorum";
+            (AlarmKind::MemberQuarantined, text.to_owned())
+        } else if progress.since_contact.is_none_or(|silence| silence > self.silence_max) {
+            let text = format!(
+                "doesn't respond to the leader on its peer address {}",
+                member.peer_address
+            );
+            (AlarmKind::MemberUnreachable, text)
+        } else if progress.lag > 0 && acknowledged < self.overdue_index.0 {
+            let text = format!("is more than {} s behind the leader's log", LAG_MAX.as_secs());
+            (AlarmKind::MemberLagging, text)
+        } else {
+            return None;
+        };
+        Some(Problem::new(
+            kind,
+            Some(&member.name),
+            format!("{} {text}", member.name),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        model::{NodeId, Term},
+        raft::{MemberProgress, Role},
+    };
+
+    const HEALTHY: MemberProgress = MemberProgress {
+        lag: 0,
+        since_contact: Some(Duration::ZERO),
+        is_quarantined: false,
+    };
+
+    /// Checks a member once per second while the log grows by `rate` entries, and returns the last result.
+    fn problem(rate: u64, progress: MemberProgress) -> Option<AlarmKind> {
+        let (mut monitor, start) = (ReplicationMonitor::new(Duration::from_secs(2)), Instant::now());
+        let configuration = Configuration {
+            members: vec![Member {
+                node_id: NodeId(2),
+                name: "n2".parse().unwrap(),
+                peer_address: String::new(),
+                client_address: String::new(),
+                voter: true,
+            }],
+            is_changing: false,
+            progress: [(NodeId(2), progress)].into(),
+        };
+        let mut problems = Vec::new();
+        for second in 0..10 {
+            let status = RaftStatus {
+                role: Role::Leader,
+                term: Term(1),
+                leader: Some(NodeId(1)),
+                last_log_index: LogIndex(100 + rate * second),
+                committed_index: LogIndex(0),
+                applied_index: LogIndex(0),
+                snapshot_index: None,
+                purged_index: None,
+                matched_indexes: [].into(),
+            };
+            problems = monitor.problems(&status, &configuration, start + Duration::from_secs(second));
+        }
+        problems.first().map(|problem| problem.kind)
+    }
+
+    #[test]
+    fn lag_is_judged_by_age_and_not_by_entries() {
+        let behind = |lag| MemberProgress { lag, ..HEALTHY };
+        assert_eq!(problem(0, HEALTHY), None);
+        assert_eq!(problem(0, behind(1)), Some(AlarmKind::MemberLagging));
+        assert_eq!(problem(1_000, behind(3_000)), None);
+        assert_eq!(problem(1_000, behind(3_001)), Some(AlarmKind::MemberLagging));
+    }
+
+    #[test]
+    fn member_has_only_its_worst_problem() {
+        let mut progress = MemberProgress { lag: 50, ..HEALTHY };
+        for since_contact in [None, Some(Duration::from_secs(3))] {
+            progress.since_contact = since_contact;
+            assert_eq!(problem(0, progress), Some(AlarmKind::MemberUnreachable));
+        }
+        progress.is_quarantined = true;
+        assert_eq!(problem(0, progress), Some(AlarmKind::MemberQuarantined));
+    }
+}

@@ -1,0 +1,199 @@
+//! Compares the hashes of all members' states at one log index, on the leader.
+//!
+//! The check writes nothing to the log. A node can only hash its state at an index that it hasn't passed yet, so the
+//! leader first tries the end of its log, which suits an idle cluster. If a member has already passed that index, the
+//! log is growing, and the leader tries again with an index further ahead.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use tokio::{sync::watch, time::Instant};
+
+use super::{Problem, join_names};
+use crate::{
+    metrics::Counter,
+    model::{LogIndex, Member, NodeName},
+    node::{AlarmKind, Node},
+    wire::internal::{ClusterRequest, cluster_request::Request},
+};
+
+/// The longest wait for a check after an election, a mismatch or an inconclusive check. A new leader doesn't know its
+/// predecessor's result, and an operator wants to see that a repair has worked.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The distances from the end of the log to the indexes that one check tries.
+const DISTANCES: [u64; 4] = [0, 8, 64, 512];
+/// The time that a member has to reach the index.
+const REACH_TIMEOUT_MS: u64 = 5_000;
+/// The time that a member has to respond, which includes hashing its whole state.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The checks that this node has run, by outcome.
+#[derive(Debug, Default)]
+pub(crate) struct StateCheckCounts {
+    /// All members have the same state.
+    pub(crate) equal: Counter,
+    pub(crate) different: Counter,
+    /// Some members couldn't be checked. The others have the same state.
+    pub(crate) incomplete: Counter,
+}
+
+enum Answer {
+    Hash(Vec<u8>),
+    /// The member had already applied a later index.
+    Passed,
+    /// The member is unreachable, or didn't reach the index in time.
+    Missing,
+}
+
+/// The members' states at one log index.
+#[derive(Debug, Default)]
+struct Comparison {
+    index: LogIndex,
+    /// The members that have the same state, the largest group first.
+    groups: Vec<Vec<NodeName>>,
+    unchecked: Vec<NodeName>,
+}
+
+/// Checks the states at every `interval`, and keeps `result` up to date. Never returns.
+pub(super) async fn run(
+    node: &Node,
+    interval: Duration,
+    counts: &StateCheckCounts,
+    result: &watch::Sender<Option<Problem>>,
+) {
+    let (mut mismatch, mut delay) = (None, interval.min(RECHECK_INTERVAL));
+    loop {
+        tokio::time::sleep(delay).await;
+        let comparison = compare(node).await;
+        let checked: usize = comparison.groups.iter().map(Vec::len).sum();
+        let is_conclusive = checked > comparison.unchecked.len();
+        match (comparison.groups.len(), comparison.unchecked.len()) {
+            (2.., _) => counts.different.increment(),
+            (_, 0) => counts.equal.increment(),
+            _ => counts.incomplete.increment(),
+        }
+        mismatch = comparison.remaining_mismatch(mismatch);
+        result.send_replace(mismatch.as_ref().map(Comparison::to_problem));
+        delay = match mismatch.is_none() && is_conclusive {
+            true => interval,
+            false => interval.min(RECHECK_INTERVAL),
+        };
+    }
+}
+
+async fn compare(node: &Node) -> Comparison {
+    let members = node.raft().members();
+    let mut comparison = Comparison::default();
+    for distance in DISTANCES {
+        let index = LogIndex(node.raft().status().last_log_index.0 + distance);
+        let answers = join_all(members.iter().map(|member| ask(node, member, index))).await;
+        let has_passed = answers.iter().any(|answer| matches!(answer, Answer::Passed));
+        comparison = Comparison::new(index, members.iter().map(|member| member.name.clone()).zip(answers));
+        if !has_passed || comparison.groups.len() > 1 {
+            break;
+        }
+    }
+    comparison
+}
+
+async fn ask(node: &Node, member: &Member, index: LogIndex) -> Answer {
+    if member.node_id == node.node_id() {
+        let deadline = Instant::now() + Duration::from_millis(REACH_TIMEOUT_MS);
+        return match node.state_hash(Some(index), deadline).await {
+            Ok(Ok((_, hash))) => Answer::Hash(hash.to_vec()),
+            Ok(Err(_)) => Answer::Passed,
+            Err(_) => Answer::Missing,
+        };
+    }
+    let request = ClusterRequest {
+        request: Some(Request::StateHashAt(index.0)),
+        timeout_ms: REACH_TIMEOUT_MS,
+    };
+    match node
+        .peers()
+        .forward_cluster_call(member.node_id, request, RESPONSE_TIMEOUT)
+        .await
+    {
+        Ok(response) if response.state_hash.is_empty() => Answer::Passed,
+        Ok(response) => Answer::Hash(response.state_hash),
+        Err(error) => {
+            tracing::debug!(node = %member.name, %error, "cannot check a member's state");
+            Answer::Missing
+        }
+    }
+}
+
+impl Comparison {
+    fn new(index: LogIndex, answers: impl Iterator<Item = (NodeName, Answer)>) -> Self {
+        let (mut by_hash, mut unchecked) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for (name, answer) in answers {
+            match answer {
+                Answer::Hash(hash) => by_hash.entry(hash).or_default().push(name),
+                Answer::Passed | Answer::Missing => unchecked.push(name),
+            }
+        }
+        let mut groups: Vec<_> = by_hash.into_values().collect();
+        groups.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
+        Self {
+            index,
+            groups,
+            unchecked,
+        }
+    }
+
+    /// Returns the mismatch that stands after this comparison. An earlier one stands while all members with one of its
+    /// states are unchecked, so that stopping a faulty node doesn't clear the alarm.
+    fn remaining_mismatch(self, earlier: Option<Self>) -> Option<Self> {
+        if self.groups.len() > 1 {
+            return Some(self);
+        }
+        let is_checked = |name: &NodeName| self.groups.iter().flatten().any(|checked| checked == name);
+        let is_hidden = |group: &Vec<NodeName>| {
+            !group.iter().any(is_checked) && group.iter().any(|name| self.unchecked.contains(name))
+        };
+        earlier.filter(|earlier| earlier.groups.iter().any(is_hidden))
+    }
+
+    fn to_problem(&self) -> Problem {
+        let groups: Vec<_> = self.groups.iter().map(|names| join_names(names)).collect();
+        let (index, groups) = (self.index, groups.join("; another on "));
+        let text = format!("the members differ at log index {index}: one state is on {groups}");
+        Problem::new(AlarmKind::StateMismatch, None, text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Compares n1, n2 and so on. Each character is a member's hash, or `-` if it doesn't respond.
+    fn comparison(hashes: &str) -> Comparison {
+        let answer = |hash| {
+            if hash == b'-' {
+                Answer::Missing
+            } else {
+                Answer::Hash(vec![hash])
+            }
+        };
+        let names = (1..).map(|number| format!("n{number}").parse().unwrap());
+        Comparison::new(LogIndex(7), names.zip(hashes.bytes().map(answer)))
+    }
+
+    #[test]
+    fn mismatch_names_the_majority_first() {
+        let text = comparison("abb").remaining_mismatch(None).unwrap().to_problem().text;
+        assert_eq!(
+            text,
+            "the members differ at log index 7: one state is on n2, n3; another on n1"
+        );
+        assert!(comparison("aa-").remaining_mismatch(None).is_none());
+    }
+
+    #[test]
+    fn mismatch_stands_until_repaired_or_removed() {
+        let stands = |hashes| comparison(hashes).remaining_mismatch(Some(comparison("aab"))).is_some();
+        assert!(stands("aab") && stands("cc-") && stands("---"));
+        assert!(!stands("ccc") && !stands("-cc"), "n3 is repaired");
+        assert!(!stands("cc") && !stands("c-"), "n3 is removed");
+    }
+}

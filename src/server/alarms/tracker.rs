@@ -1,0 +1,128 @@
+//! Turns problems that last into alarms, and logs each alarm when it is raised and when it clears.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
+
+use tokio::time::Instant;
+
+use super::Problem;
+use crate::{
+    model::NodeName,
+    node::{Alarm, AlarmKind},
+};
+
+/// Returns the time for which a problem must last before its alarm is raised.
+fn raise_delay(kind: AlarmKind) -> Duration {
+    match kind {
+        // After an election or a pause of this process, the other members need a moment to respond.
+        AlarmKind::NoQuorum | AlarmKind::MemberUnreachable | AlarmKind::MemberLagging => Duration::from_secs(1),
+        AlarmKind::MembershipChangeStuck => Duration::from_secs(60),
+        _ => Duration::ZERO,
+    }
+}
+
+/// Returns the time for which a problem must be gone before its alarm clears.
+fn clear_delay(kind: AlarmKind) -> Duration {
+    match kind {
+        // These problems vanish for a moment whenever a slow write finishes.
+        AlarmKind::DiskSlow | AlarmKind::MemberLagging => Duration::from_secs(5),
+        _ => Duration::ZERO,
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Tracker(BTreeMap<(AlarmKind, Option<NodeName>), Entry>);
+
+struct Entry {
+    alarm: Alarm,
+    first_seen_at: Instant,
+    last_seen_at: Instant,
+    is_raised: bool,
+}
+
+impl Tracker {
+    /// Takes all current problems, and returns the raised alarms, the most urgent first.
+    pub(super) fn update(&mut self, problems: Vec<Problem>, now: Instant) -> Vec<Alarm> {
+        for problem in problems {
+            self.observe(problem, now);
+        }
+        self.0.retain(|(kind, member), entry| {
+            let is_kept = now - entry.last_seen_at
+                <= if entry.is_raised {
+                    clear_delay(*kind)
+                } else {
+                    Duration::ZERO
+                };
+            if entry.is_raised && !is_kept {
+                let member = member.as_ref().map(tracing::field::display);
+                tracing::info!(kind = %kind.name(), member, "alarm cleared");
+            }
+            is_kept
+        });
+        let raised = self.0.values().filter(|entry| entry.is_raised);
+        raised.map(|entry| entry.alarm.clone()).collect()
+    }
+
+    fn observe(&mut self, Problem { kind, member, text }: Problem, now: Instant) {
+        let entry = self.0.entry((kind, member.clone())).or_insert_with(|| Entry {
+            alarm: Alarm {
+                kind,
+                member,
+                text: String::new(),
+                since: SystemTime::now(),
+            },
+            first_seen_at: now,
+            last_seen_at: now,
+            is_raised: false,
+        });
+        (entry.alarm.text, entry.last_seen_at) = (text, now);
+        if !entry.is_raised && now - entry.first_seen_at >= raise_delay(kind) {
+            entry.is_raised = true;
+            let (member, text) = (
+                entry.alarm.member.as_ref().map(tracing::field::display),
+                &entry.alarm.text,
+            );
+            tracing::warn!(kind = %kind.name(), member, text, advice = kind.advice(), "alarm raised");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AlarmKind::*, *};
+
+    /// Checks once per second, and returns a `#` for each check after which the alarm is raised.
+    fn raised(kind: AlarmKind, has_problem: &str) -> String {
+        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let check = |(second, mark)| {
+            let problems = Vec::from_iter((mark == '#').then(|| Problem::new(kind, None, "")));
+            let alarms = tracker.update(problems, start + Duration::from_secs(second));
+            if alarms.is_empty() { '.' } else { '#' }
+        };
+        (0..).zip(has_problem.chars()).map(check).collect()
+    }
+
+    #[test]
+    fn only_lasting_problems_raise_alarms() {
+        assert_eq!(raised(NoQuorum, "#.#.###.#"), ".....##..");
+        assert_eq!(raised(MemberLagging, "#.#.#"), ".....");
+        assert_eq!(raised(DiskSpaceLow, ".#.#"), ".#.#");
+    }
+
+    #[test]
+    fn intermittent_problem_keeps_its_alarm() {
+        assert_eq!(raised(DiskSlow, "#...#......."), "##########..");
+    }
+
+    #[test]
+    fn alarm_keeps_its_start_and_updates_its_text() {
+        let (mut tracker, now) = (Tracker::default(), Instant::now());
+        let first = tracker.update(vec![Problem::new(DiskSpaceLow, None, "old")], now);
+        let problems = [(DiskSpaceLow, "new"), (StateMismatch, "")].map(|(kind, text)| Problem::new(kind, None, text));
+        let second = tracker.update(problems.into(), now + Duration::from_secs(1));
+        assert_eq!(second[0].kind, StateMismatch, "the more urgent alarm is first");
+        assert_eq!((second[1].since, second[1].text.as_str()), (first[0].since, "new"));
+    }
+}
