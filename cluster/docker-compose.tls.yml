@@ -3,9 +3,10 @@
 #   export COMPOSE_FILE=cluster/docker-compose.tls.yml
 #   docker compose up -d --build
 #   docker compose exec -T n1 cat /etc/roster-tls/ca.crt >ca.crt
-#   roster cluster status --ca ca.crt
+#   docker compose exec -T n1 roster auth token create ops --admin >ops.token
+#   roster cluster status --ca ca.crt --token-file ops.token
 #
-# TLS doesn't authenticate clients: anyone who can reach a client port can still do everything.
+# A new cluster requires tokens, and the agent needs one too. See "TLS in Compose" in docs/integrations.md.
 
 x-node: &node
   # A node that starts before its certificate exists exits, and is restarted.
@@ -16,7 +17,7 @@ x-node: &node
 
 services:
   # Creates the CA on its first run, renews the nodes' certificates on every run, and exits. The certificates are valid
-  # for a year. Only this service mounts the CA's key.
+  # for a year. Only this service mounts the CA's key. It also creates the agent's token file, with an invalid token.
   certs:
     image: ${ROSTER_IMAGE:-roster:local}
     build:
@@ -30,7 +31,14 @@ services:
       - >-
         roster cert /certs n1=n1 n2=n2 n3=n3 && chown -R roster /certs/n1 /certs/n2 /certs/n3
         && install -m 644 /certs/ca.crt /agent
-    volumes: ["ca:/certs", "agent-tls:/agent", "n1-tls:/certs/n1", "n2-tls:/certs/n2", "n3-tls:/certs/n3"]
+        && { [ -e /token/token ] || echo missing | install -m 600 -o roster /dev/stdin /token/token; }
+    volumes:
+      - ca:/certs
+      - agent-tls:/agent
+      - agent-token:/token
+      - n1-tls:/certs/n1
+      - n2-tls:/certs/n2
+      - n3-tls:/certs/n3
   n1:
     <<: *node
     extends: {file: docker-compose.yml, service: n1}
@@ -46,14 +54,17 @@ services:
   # The agent uses TLS towards the nodes. Its own ports have none.
   agent:
     extends: {file: docker-compose.yml, service: agent}
-    depends_on: [certs]
+    depends_on:
+      certs: {condition: service_completed_successfully}
     environment:
       ROSTER_CA: /etc/roster-tls/ca.crt
-    volumes: ["agent-tls:/etc/roster-tls:ro"]
+      ROSTER_TOKEN_FILE: /etc/roster-token/token
+    volumes: ["agent-tls:/etc/roster-tls:ro", "agent-token:/etc/roster-token"]
 
 volumes:
   agent:
   agent-tls:
+  agent-token:
   ca:
   n1:
   n1-tls:

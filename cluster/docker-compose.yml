@@ -4,7 +4,7 @@
 #
 # Clients on this machine connect to 127.0.0.1:7400, 7401 and 7402 (change them with ROSTER_N1_PORT … ROSTER_N3_PORT).
 # Containers on the same network connect to n1:7400, n2:7400 and n3:7400. Nothing is encrypted or authenticated, so
-# publish the ports beyond this machine only on a trusted network. docker-compose.tls.yml adds TLS.
+# publish the ports beyond this machine only on a trusted network. docker-compose.tls.yml secures it.
 #
 # Programs for other systems use their usual ports: etcd 2379 on a node, and Consul 8500, DNS 8600, Redis 6379 and
 # ZooKeeper 2181 on `agent`. If a port is taken on this machine, change it with ROSTER_ETCD_PORT, ROSTER_REDIS_PORT and so

@@ -20,6 +20,7 @@ from contextlib import ExitStack
 from clients.support import run_suite
 from prove.checks import assert_equal, check, poll, require
 from prove.cluster import STOP_TIMEOUT_S, child_env, free_port
+from prove.logs import OPEN_CLUSTER_LOGS, REJECTED_CALL_LOGS
 from prove.runner import REPO_ROOT
 from readme import matches, parse_examples
 
@@ -32,13 +33,14 @@ SUBSTITUTES = r"""
 useradd() { :; }
 sleep() { command sleep 0.1; }
 rsync() {
-  local path paths=()
+  local path paths=() copy=(cp -a)
   for path; do
+    [[ $path != --remove-source-files ]] || copy=(mv)
     [[ $path != -* ]] || continue
     [[ ! $path =~ (registry-[0-9])\.internal:(.*) ]] || path=../${BASH_REMATCH[1]}/${BASH_REMATCH[2]}
     paths+=("$path")
   done
-  if [[ ${paths[0]} == */ ]]; then cp -aT "${paths[@]}"; else cp -a "${paths[@]}"; fi
+  if [[ ${paths[0]} == */ ]]; then cp -aT "${paths[@]}"; else "${copy[@]}" "${paths[@]}"; fi
 }
 """
 
@@ -162,11 +164,12 @@ class Site(ExitStack):
         self.succeed("roster register db/a --address 10.0.0.7 --port 5432 --permanent --data-dir var/lib/roster", 1)
         return self
 
-    def hold(self, key: str = "web/a", ttl: str = "15s") -> None:
+    def hold(self, key: str = "web/a", ttl: str = "15s", **env):
         """Starts a client that keeps an instance registered."""
         command = f"roster register {key} --address 10.0.0.8 --port 80 --ttl {ttl} --hold".split()
-        self.spawn("client", command, {**self.env, **self.exported}, self.root)
+        client = self.spawn("client", command, {**self.env, **self.exported, **env}, self.root)
         self.wait_registered(key)
+        return client
 
     def wait_registered(self, key: str) -> None:
         poll(f"{key} is registered", lambda: self.shell(f"roster get {key}").returncode == 0, TIMEOUT_S)
@@ -312,7 +315,7 @@ def lost_quorum(harness):
     return "a new cluster has the instances of the only survivor"
 
 
-@check("tls-enable")
+@check("tls-enable", expected_logs=OPEN_CLUSTER_LOGS)
 def tls_enable(harness):
     with Site(harness, "tls") as site:
         site.start("start")
@@ -332,7 +335,7 @@ def tls_enable(harness):
 @check("tls-renew-and-replace-ca", expected_logs={"rejected a connection to the peer port": "the old key is tried"})
 def tls_renew_and_replace_ca(harness):
     with Site(harness, "tls") as site:
-        site.start("tls-create", "tls-start").follow("tls-client")
+        site.start("tls-create", "tls-start").follow("tls-client", "token-first")
         site.follow_and_reload("tls-renew")
         site.assert_serves_certificates("certs")
         site.follow_and_reload("ca-trust-both")
@@ -346,6 +349,28 @@ def tls_renew_and_replace_ca(harness):
         site.succeed("roster list")
         site.assert_voters(1, 2, 3)
     return "the nodes changed their certificates and their CA without a restart, and reject the old ones"
+
+
+@check("tokens", expected_logs=REJECTED_CALL_LOGS)
+def tokens(harness):
+    with Site(harness, "tokens") as site:
+        site.start("start").succeed("roster list")
+        site.follow("token-first", "token-create")
+        client = site.hold(ttl="4s", ROSTER_TOKEN_FILE=str(site.root / "operator/web.token"))
+        site.succeed("cp web.token old-web.token; cp ops.token old-ops.token")
+        before = site.ask(1, "get web/a")["instance"]
+        site.follow("token-status", "token-require", "token-replace", "token-lost")
+        # This expires later than web/a would without renewals.
+        site.succeed("roster register timer/a --address 10.0.0.9 --ttl 5s")
+        poll("more than a TTL passes", lambda: "timer/a" not in site.instances(1), TIMEOUT_S)
+        require(client.alive and site.ask(1, "get web/a")["instance"] == before, "web/a hasn't stayed registered")
+        site.fail("unset ROSTER_TOKEN_FILE; roster list", "this cluster requires a token")
+        for name in ("web", "ops"):
+            site.fail(f"roster list --token-file old-{name}.token", "has been revoked")
+        site.fail("roster deregister db/a --token-file web.token", "may not write default/db")
+        logged = [line for line in site.nodes[2].output().splitlines() if "audit: administrative call" in line]
+        require(any("admin.sock" in line and "revoke token ops" in line for line in logged), f"audit log: {logged}")
+    return "a client stayed registered while tokens became required and its own was replaced"
 
 
 if __name__ == "__main__":

@@ -15,7 +15,12 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
 /// The unary calls without a short URL.
-const ONLY_AT_GRPC_PATH: [&str; 7] = [
+const ONLY_AT_GRPC_PATH: [&str; 12] = [
+    "Auth/CreateToken", // for operators, who have `roster auth`
+    "Auth/ListTokens",
+    "Auth/RevokeToken",
+    "Auth/SetAnonymousAccess",
+    "Auth/GetAuthStatus",
     "Cluster/PromoteMembers", // for operators, who have `roster cluster`
     "Cluster/RemoveMember",
     "Cluster/TransferLeadership",

@@ -25,6 +25,8 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "index.html",
     "style.css",
     "icon.svg",
+    "access.js",
+    "actions.js",
     "alarms.js",
     "api.js",
     "app.js",

@@ -232,7 +232,7 @@ async fn create_token(root: &Path, node: &Config) -> Result<PathBuf, ServerError
         let mut file = tempfile::NamedTempFile::new_in(root)?;
         writeln!(file, "{secret}")?;
         file.as_file().sync_all()?;
-        Ok::<_, io::Error>(drop(file.persist(&path)?))
+        file.persist(&path).map(drop).map_err(io::Error::from)
     };
     create
         .await

@@ -180,10 +180,7 @@ impl RunningNode {
             ports.api.clone(),
             is_ready.clone(),
         ));
-        if config.tls.is_some() {
-            let warning = warn_if_open(node.clone(), is_ready.subscribe());
-            tasks.spawn(node.stopping().run_until_cancelled_owned(warning));
-        }
+        tasks.spawn(warn_if_open(node.clone(), is_ready.subscribe()));
         spawn_monitors(tasks, &node, sources, config, raft_runtime);
         tasks.close();
         let cluster_id = identity.cluster_id;
@@ -358,7 +355,8 @@ async fn obtain_identity(
     Ok((bootstrap.join_as_learner(&config.seeds(), own, peers).await?, None))
 }
 
-/// Stores the first snapshot of a new cluster: a backup, or else an empty state that requires tokens. Blocks on disk I/O.
+/// Stores the first snapshot of a new cluster: a backup, or else an empty state that requires tokens. Blocks on
+/// disk I/O.
 fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &NodeStorage) -> Result<(), ServerError> {
     let store = |state| store_initial_state(&state, members, &storage.snapshots);
     let Some(backup) = backup else {
@@ -378,8 +376,9 @@ fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &No
 
 /// Warns once the node is ready, if TLS suggests a protection that the cluster doesn't have.
 async fn warn_if_open(node: Node, mut is_ready: watch::Receiver<bool>) {
-    let is_ready = is_ready.wait_for(|is_ready| *is_ready).await.is_ok();
-    if is_ready && node.state().access().anonymous() == Some(Role::Admin) {
+    let ready = async { is_ready.wait_for(|is_ready| *is_ready).await.is_ok() };
+    let is_ready = node.stopping().run_until_cancelled(ready).await == Some(true);
+    if is_ready && node.peers().uses_tls() && node.state().access().anonymous() == Some(Role::Admin) {
         tracing::warn!("callers without a token control the cluster: see `roster auth anonymous --help`");
     }
 }

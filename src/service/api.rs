@@ -1,7 +1,8 @@
 //! The entry point for gRPC calls, which routes each call to a service by its path.
 //!
 //! API calls bypass axum's router, because the router boxes requests and responses once for each of its layers. For a
-//! short call, the boxing costs as much as the call itself. Routers serve only health, reflection and etcd's rarer calls.
+//! short call, the boxing costs as much as the call itself. Routers serve only health, reflection and etcd's rarer
+//! calls.
 
 use std::{
     convert::Infallible,

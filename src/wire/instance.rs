@@ -481,7 +481,7 @@ impl FieldWriter<'_> {
         }
         if *drained {
             self.write_message(26, |drain| {
-                drain.write_enum_value(1, status_to_proto(spec.status).into())
+                drain.write_enum_value(1, status_to_proto(spec.status).into());
             });
         }
         self.write_varint(27, (*kept).into());

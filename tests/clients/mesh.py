@@ -143,7 +143,7 @@ class Mesh:
     """The processes that use one cluster. Leaving the `with` block kills them.
 
     Clients connect to `xds_address`. If there is a `hosts_file`, they use it instead of `/etc/hosts`. If
-    `ca_file` is set, gRPC clients connect with TLS.
+    `ca_file` is set, gRPC clients connect with TLS. If `token_file` is set, all clients send that token.
     """
 
     def __init__(self, harness: Harness, cluster: Cluster, xds_address: str, hosts_file: Path | None = None):
@@ -151,6 +151,7 @@ class Mesh:
         self.cluster = cluster
         self.xds_address = xds_address
         self.ca_file: Path | None = None
+        self.token_file: Path | None = None
         self.greeters: list[Greeter] = []
         self._client_prefix = with_hosts_file(hosts_file) if hosts_file else []
         self._directory = harness.new_dir("mesh")
@@ -189,6 +190,10 @@ class Mesh:
         if self.ca_file:
             credentials = documented_example("tls", {"/etc/roster-ca.crt": str(self.ca_file)})
             bootstrap["xds_servers"][0] |= json.loads(credentials)
+        if self.token_file:
+            credentials = documented_example("token", {"/etc/roster.token": str(self.token_file)})
+            bootstrap["xds_servers"][0] |= json.loads(credentials)
+            env["GRPC_EXPERIMENTAL_XDS_BOOTSTRAP_CALL_CREDS"] = "true"
         if prefer_zone:
             bootstrap |= json.loads(documented_example("prefer-zone"))
         env["GRPC_XDS_BOOTSTRAP"] = self._write("bootstrap.json", json.dumps(bootstrap))
@@ -204,6 +209,9 @@ class Mesh:
             "roster.internal, port_value: 7400": f"{host}, port_value: {port}",
             "cluster: greeter": f"cluster: {service}",
         }
+        if self.token_file:
+            services = documented_example("envoy-token", {"TOKEN": self.token_file.read_text().strip()})
+            replacements["    grpc_services: [{envoy_grpc: {cluster_name: _roster}}]\n"] = services
         path = self._write("envoy.yaml", documented_example("envoy", replacements))
         binary = Path(sys.executable).with_name("envoy")
         options = ["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"]

@@ -51,15 +51,24 @@ def run_suite() -> None:
     sys.exit(runner.run_all(harness, selected, arguments))
 
 
-def start_tls_cluster(harness: Harness) -> tuple[Cluster, dict]:
-    """Starts a cluster with TLS, and returns it and its TLS flags. It also allows plain text, for the harness."""
-    cluster = harness.new_cluster("tls")
+def start_tls_cluster(harness: Harness, size: int = 3, **other_flags) -> tuple[Cluster, dict]:
+    """Starts a cluster with TLS, and returns it and its TLS flags. It also allows plain text, for the harness, and
+    therefore starts without tokens."""
+    cluster = harness.new_cluster("tls", size=size)
     subprocess.run([harness.binary, "cert", cluster.root / "certs", "node"], capture_output=True, check=True)
     flags = {"tls": cluster.root / "certs" / "node", "tls_optional": True}
     for server in cluster:
-        server.start(**flags)
+        server.start(**flags, **other_flags)
     cluster.wait_ready()
     return cluster, flags
+
+
+def lock_out_anonymous_callers(cluster: Cluster) -> Cluster:
+    """Makes a cluster require tokens. Its gRPC clients and its `cli` get an admin token."""
+    cluster.create_admin_token()
+    cluster.cli("auth", "anonymous", "none")
+    cluster.wait_ready()
+    return cluster
 
 
 def registry_state(cluster: Cluster) -> dict:

@@ -19,8 +19,9 @@ from playwright.sync_api import expect
 from prove.checks import assert_equal, check, poll, require
 from prove.client import batch_register, new_instance
 from prove.cluster import Server
+from prove.logs import OPEN_CLUSTER_LOGS
 
-from . import ui_keys  # noqa: F401 - registers its checks
+from . import ui_keys, ui_tokens  # noqa: F401 - importing a module registers its checks
 from .etcd_keys import Keys
 from .support import request, run_suite, start_tls_cluster, url
 from .ui_browser import PHONE, frame_watcher, new_page, painted_at, require_accessible, rows, set_hidden, visit, within
@@ -336,7 +337,7 @@ def register_all(server, instances: list) -> None:
         batch_register(server.node, instances[start : start + 1000], timeout=30)
 
 
-@check("learner-over-https")
+@check("learner-over-https", expected_logs=OPEN_CLUSTER_LOGS)
 def learner_over_https(harness):
     cluster, tls_flags = start_tls_cluster(harness)
     learner = cluster.servers["n4"] = Server(cluster, "n4")

@@ -5,10 +5,11 @@
 - `cluster`: server processes
 - `peer_proxy`: a TCP proxy that cuts and delays traffic between nodes
 - `client`: API stubs and error parsing
+- `http2`: raw frames, for clients that misbehave
 - `view`: validation of watch streams
 - `load`: background clients that write or renew, and track what was acknowledged
 - `workload`: a mix of clients that counts failed calls, false expiries and lost events
-- `operations`: the documented procedures for operators, such as enabling TLS
+- `operations`: the documented procedures for operators, such as enabling TLS and tokens
 - `logs`: detection of unexpected log lines
 
 `day_in_the_life` is a separate program, which runs the procedures one after the other on the same cluster.
@@ -21,6 +22,8 @@ CHECK_MODULES = (
     "rpc_coverage",
     "error_codes",
     "bad_input",
+    "security",
+    "overload",
     "misconfiguration",
     "failures",
     "delayed_messages",

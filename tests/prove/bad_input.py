@@ -395,7 +395,7 @@ def bad_client_never_reads_its_watches(harness):
     batch_register(cluster.nodes[0], records[:40])
     batch_register(cluster.nodes[0], records[40:])
     calls = [server.node.registry.Watch(pb.WatchRequest(selector=select_services("unread"))) for _ in range(40)]
-    before = resident_mib(server.pid)
+    before = server.resident_mib()
     slowest = 0.0
     for iteration in range(30):
         for instance in records:
@@ -404,7 +404,7 @@ def bad_client_never_reads_its_watches(harness):
         batch_register(cluster.nodes[1], records[:40])
         batch_register(cluster.nodes[1], records[40:])
         slowest = max(slowest, (time.monotonic() - started_at) / 2)
-    growth_mib = resident_mib(server.pid) - before
+    growth_mib = server.resident_mib() - before
     require(slowest < 3, f"a write took {slowest:.1f} s because of unread watches")
     # The loop wrote 58 MB. A copy for each of the 40 watches would take 2.3 GB.
     require(growth_mib < 700, f"the node's memory grew by {growth_mib:.0f} MiB")
@@ -415,15 +415,6 @@ def bad_client_never_reads_its_watches(harness):
             server.node.registry.Deregister(pb.DeregisterRequest(key=instance.key))
     assert_equal(list_all(server.node, select_services("unread"))[1], {}, "remaining instances")
     return f"40 unread watches, slowest batch {slowest * 1000:.0f} ms, memory grew by {growth_mib:.0f} MiB"
-
-
-def resident_mib(pid: int) -> float:
-    """Returns the resident memory of a process."""
-    with open(f"/proc/{pid}/status", encoding="ascii") as status:
-        for line in status:
-            if line.startswith("VmRSS:"):
-                return int(line.split()[1]) / 1024
-    raise CheckFailed(f"no VmRSS for process {pid}")
 
 
 @check("bad-input-leaves-nodes-healthy")

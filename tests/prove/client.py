@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from dataclasses import dataclass, field
+from functools import partial
 
 import grpc
 from google.protobuf import duration_pb2
@@ -134,32 +136,34 @@ def expect_error(call, code: str, *reasons: str, outcome: str | None = None, pat
 class _UnaryWithDeadline:
     """A unary call with a default deadline."""
 
-    def __init__(self, method):
-        self._method = method
+    def __init__(self, method, metadata: tuple):
+        self._method, self._metadata = method, metadata
 
     def __call__(self, request, timeout=CALL_TIMEOUT_S, **kwargs):
-        return self._method(request, timeout=timeout, **kwargs)
+        return self._method(request, timeout=timeout, metadata=self._metadata, **kwargs)
 
     def future(self, request, timeout=CALL_TIMEOUT_S, **kwargs):
         """Starts the call asynchronously and returns a future."""
-        return self._method.future(request, timeout=timeout, **kwargs)
+        return self._method.future(request, timeout=timeout, metadata=self._metadata, **kwargs)
 
 
 class _StubWithDeadline:
-    """A generated stub whose unary calls have a default deadline. Streaming calls have none."""
+    """A generated stub that adds metadata to each call. Unary calls have a default deadline, and streams have none."""
 
-    def __init__(self, stub):
-        self._stub = stub
+    def __init__(self, stub, metadata: tuple):
+        self._stub, self._metadata = stub, metadata
 
     def __getattr__(self, name):
         method = getattr(self._stub, name)
-        return _UnaryWithDeadline(method) if isinstance(method, grpc.UnaryUnaryMultiCallable) else method
+        if isinstance(method, grpc.UnaryUnaryMultiCallable):
+            return _UnaryWithDeadline(method, self._metadata)
+        return partial(method, metadata=self._metadata)
 
 
 class NodeClient:
     """A client connected to one node. It uses TLS if `ca` holds the certificates of the CAs to trust."""
 
-    def __init__(self, name: str, address: str, ca: bytes | None = None):
+    def __init__(self, name: str, address: str, ca: bytes | None = None, token: str | None = None):
         self.name = name
         self.address = address
         self.ca = ca
@@ -167,9 +171,23 @@ class NodeClient:
             self.channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
         else:
             self.channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(ca), TLS_CHANNEL_OPTIONS)
-        self.registry = _StubWithDeadline(pb.RegistryStub(self.channel))
-        self.leases = _StubWithDeadline(pb.LeasesStub(self.channel))
-        self.cluster = _StubWithDeadline(pb.ClusterStub(self.channel))
+        self._create_stubs(token)
+
+    def _create_stubs(self, token: str | None) -> None:
+        self.token = token
+        metadata = (("authorization", f"Bearer {token}"),) if token else ()
+        self.registry = _StubWithDeadline(pb.RegistryStub(self.channel), metadata)
+        self.leases = _StubWithDeadline(pb.LeasesStub(self.channel), metadata)
+        self.cluster = _StubWithDeadline(pb.ClusterStub(self.channel), metadata)
+        self.auth = _StubWithDeadline(pb.AuthStub(self.channel), metadata)
+
+    def with_token(self, token: str | None) -> "NodeClient":
+        """Returns a client that uses the same connection, but another token."""
+        if token == self.token:
+            return self
+        other = copy.copy(self)
+        other._create_stubs(token)
+        return other
 
     def status(self, timeout=2.0):
         """Returns the node's status. Works without a quorum."""

@@ -50,11 +50,13 @@ def child_env(**extra) -> dict:
     return {**clean, "RUST_BACKTRACE": "1", **extra}
 
 
-def run_cli(binary: str, endpoints: str, *args, timeout_s: float = 20.0) -> subprocess.CompletedProcess:
+def run_cli(
+    binary: str, endpoints: str, *args, timeout_s: float = 20.0, token: str | None = None
+) -> subprocess.CompletedProcess:
     """Runs the `roster` CLI and waits for it to exit."""
     return subprocess.run(
         [binary, *map(str, args)],
-        env=child_env(ROSTER_ENDPOINTS=endpoints),
+        env=child_env(ROSTER_ENDPOINTS=endpoints, ROSTER_TOKEN=token or ""),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -112,6 +114,11 @@ class Process:
             return self.popen.wait(timeout_s)
         except subprocess.TimeoutExpired:
             raise CheckFailed(f"{self.log.stem} is still running after {timeout_s:g} s") from None
+
+    def resident_mib(self, peak: bool = False) -> float:
+        """Returns the resident memory of the process, or its highest value so far."""
+        status = Path(f"/proc/{self.pid}/status").read_text()
+        return int(re.search(rf"{'VmHWM' if peak else 'VmRSS'}:\s+(\d+)", status)[1]) / 1024
 
     def output(self) -> str:
         """Returns everything that the process has written to its log file."""
@@ -175,12 +182,19 @@ class Server(Process):
         return self
 
     def connect(self) -> None:
-        """Creates the node's client, or replaces it if the address or the trusted CAs have changed."""
+        """Creates the node's client, or replaces it if the address, the trusted CAs or the token have changed."""
         ca = self.cluster.client_ca and self.cluster.client_ca.read_bytes()
         if self.node is None or (self.node.address, self.node.ca) != (self.client_address, ca):
             # Background clients may still use the previous client, so it stays open until the cluster is closed.
             self.node = NodeClient(self.name, self.client_address, ca)
             self.cluster.clients.append(self.node)
+        self.node = self.node.with_token(self.cluster.token)
+
+    def admin_cli(self, *args) -> str:
+        """Runs a `roster` command that must succeed on the admin socket, and returns its output."""
+        result = run_cli(self.cluster.binary, self.client_address, *args, "--data-dir", self.data_dir)
+        require(result.returncode == 0, f"`roster {args[0]}` exited with {result.returncode}: {result.stderr.strip()}")
+        return result.stdout.strip()
 
     def expect_start_failure(self, *keywords: str, timeout_s: float = 20.0, **overrides) -> str:
         """Starts the node and asserts that it exits with an error. Returns the last output line that contains one of
@@ -233,6 +247,7 @@ class Cluster:
         self.removed: list = []  # the servers that are no longer members
         self.clients: list = []
         self.client_ca: Path | None = None  # if set, clients use TLS and trust the CAs in this file
+        self.token: str | None = None  # the admin token that the clients and `cli` send
         self.proxy: PeerProxy | None = None
         if proxied:
             self.proxy = PeerProxy(lambda: {s.name: s.pid for s in self.servers.values() if s.alive})
@@ -262,7 +277,7 @@ class Cluster:
     def cli(self, *args) -> str:
         """Runs a `roster` command that must succeed, and returns its output."""
         tls = ["--ca", self.client_ca] if self.client_ca else []
-        result = run_cli(self.binary, self.endpoints, *args, *tls, timeout_s=70)
+        result = run_cli(self.binary, self.endpoints, *args, *tls, timeout_s=70, token=self.token)
         command = " ".join(map(str, args))
         require(result.returncode == 0, f"`roster {command}` exited with {result.returncode}: {result.stderr.strip()}")
         return result.stdout.strip()
@@ -270,6 +285,18 @@ class Cluster:
     def trust(self, ca: Path) -> None:
         """Makes the clients use TLS, and trust the CAs that the file contains now."""
         self.client_ca = ca
+        for server in self:
+            server.connect()
+
+    def create_token(self, name: str, *grants: str) -> str:
+        """Creates a token with the flags of `roster auth token create`, and returns its secret."""
+        return self.cli("auth", "token", "create", name, *grants)
+
+    def create_admin_token(self) -> None:
+        """Creates the first token through an admin socket, and gives it to the clients."""
+        first = next(iter(self))
+        poll(f"{first.name} is ready", lambda: first.admin_cli("health", "--ready"), START_TIMEOUT_S)
+        self.token = first.admin_cli("auth", "token", "create", "admin", "--admin")
         for server in self:
             server.connect()
 
@@ -305,9 +332,11 @@ class Cluster:
         poll("the configuration holds the nodes' addresses", is_current, START_TIMEOUT_S)
 
     def start(self) -> "Cluster":
-        """Starts all nodes, and waits until each serves linearizable reads."""
+        """Starts all nodes, and waits until each serves linearizable reads. With TLS, that needs a token."""
         for server in self:
             server.start()
+        if self.client_ca and not self.token:
+            self.create_admin_token()
         self.wait_ready()
         return self
 

@@ -18,13 +18,15 @@ from .backup import DISASTER_LOGS
 from .checks import CheckFailed, CheckSkipped, assert_equal, poll, require
 from .client import batch_register, expect_error, instance_key, list_all, new_instance, parse_error, select_services
 from .cluster import Server
-from .logs import REMOVAL_LOGS, format_unexpected_lines
+from .logs import OPEN_CLUSTER_LOGS, REJECTED_CALL_LOGS, REMOVAL_LOGS, format_unexpected_lines
 from .operations import (
     Authority,
     assert_records,
+    assert_rejected,
     enable_tls,
     inspect_records,
     remove,
+    require_tokens,
     restore,
     rotate_ca,
     save_under_load,
@@ -106,10 +108,17 @@ class Day:
         self.workload = Workload(self.cluster.start()).start()
         explain("3 writers, 3 linearizable readers, 3 lease holders with a TTL of 5 s, and 3 watchers are running")
 
-    @step("Enable TLS")
+    @step("Enable TLS", OPEN_CLUSTER_LOGS)
     def enable_tls(self):
         enable_tls(self.cluster, self.authority)
         explain("restarted each node with --tls-optional, switched the clients, and restarted each node without it")
+
+    @step("Require tokens", REJECTED_CALL_LOGS)
+    def require_tokens(self):
+        require_tokens(self.workload)
+        explain("created an admin token and one for the clients, and locked out callers without a token")
+        self.cli("auth", "token", "list")
+        self.cli("auth", "status")
 
     @step("Join and promote two nodes")
     def grow(self):
@@ -207,11 +216,19 @@ class Day:
         explain(f"calls fail, as they must: {impact.failed_calls[-1]}")
         return impact
 
-    @step("Restore from the survivor")
+    def new_cluster(self, name: str, **options):
+        """Returns a cluster for a restore. The backup has the tokens, so the clients keep theirs."""
+        cluster = self.authority.secure(self.harness.new_cluster(name, **options))
+        cluster.token = self.cluster.token
+        return cluster
+
+    @step("Restore from the survivor", REJECTED_CALL_LOGS)
     def restore(self):
-        self.cluster = self.authority.secure(self.harness.new_cluster("restored"))
+        self.cluster = self.new_cluster("restored")
         self.workload.cluster = restore(self.cluster, self.survivor_backup)
         explain("started three new nodes with --restore, and gave the clients their addresses")
+        assert_rejected(self.cluster, None)
+        explain("the new cluster accepts the same tokens, and still rejects callers without one")
 
     @step("Compare the lists")
     def compare_lists(self):
@@ -225,7 +242,7 @@ class Day:
         for watcher in self.workload.watchers:
             assert_equal(watcher.view.resets.count("OTHER_CLUSTER"), 1, f"resets of {watcher.view.name} by the restore")
         explain("each watcher was reset once, and matches the list")
-        with closing(self.harness.new_cluster("from-backup", size=1)) as cluster:
+        with closing(self.new_cluster("from-backup", size=1)) as cluster:
             assert_records(restore(cluster, self.backup), self.backup_records)
         explain(f"a node restored from the earlier backup lists the {len(self.backup_records)} instances of that time")
 

@@ -1,7 +1,4 @@
-"""Triggers every documented error, and checks its code, reason, details and outcome.
-
-`PLANNED_REASONS` lists the errors reserved for features that don't exist yet.
-"""
+"""Triggers every documented error, and checks its code, reason, details and outcome."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ from .client import (
     select_services,
     stale_read,
 )
-from .logs import NO_QUORUM_LOGS
+from .logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from .stubs import pb
 
 REASONS_BY_CODE = {
@@ -54,10 +51,6 @@ REASONS_BY_CODE = {
     "DEADLINE_EXCEEDED": ("OUTCOME_UNKNOWN",),
     "UNAUTHENTICATED": ("TOKEN_INVALID",),
     "PERMISSION_DENIED": ("NOT_ALLOWED",),
-}
-PLANNED_REASONS = {
-    "TOKEN_INVALID": "tokens",
-    "NOT_ALLOWED": "tokens",
 }
 ERROR_CASES: dict = {}
 
@@ -575,6 +568,25 @@ def _trigger_too_many_members(harness):
         return expect_error(promote(cluster["n1"].node, *ids), "FAILED_PRECONDITION", "TOO_MANY_MEMBERS")
 
 
+@error_case("TOKEN_INVALID", outcome="not_applied", expected_logs=REJECTED_CALL_LOGS)
+def _trigger_token_invalid(harness):
+    """An unknown token is rejected even if callers without one may do everything."""
+    nodes = [node.with_token("roster_unknown") for node in harness.healthy_cluster().nodes]
+    instance = new_instance("forbidden", "x")
+    return [expect_error(lambda: register(node, instance), "UNAUTHENTICATED", "TOKEN_INVALID") for node in nodes]
+
+
+@error_case("NOT_ALLOWED", outcome="not_applied", expected_logs=REJECTED_CALL_LOGS)
+def _trigger_not_allowed(harness):
+    cluster, instance = harness.healthy_cluster(), new_instance("forbidden", "x")
+    token = cluster.create_token("narrow", "--write", "allowed")
+    try:
+        nodes = [node.with_token(token) for node in cluster.nodes]
+        return [expect_error(lambda: register(node, instance), "PERMISSION_DENIED", "NOT_ALLOWED") for node in nodes]
+    finally:
+        cluster.cli("auth", "token", "revoke", "narrow")
+
+
 @error_case("SHUTTING_DOWN")
 def _trigger_shutting_down(harness):
     cluster = error_cases_cluster(harness)
@@ -594,9 +606,7 @@ def _trigger_shutting_down(harness):
 
 @check("error-table-is-complete")
 def error_table_is_complete(harness):
-    """Every documented error is either triggered by a test here, or reserved for a future feature."""
+    """Every documented error is triggered by a test here."""
     reasons = {reason for code_reasons in REASONS_BY_CODE.values() for reason in code_reasons}
-    accounted_for = ERROR_CASES.keys() | PLANNED_REASONS.keys()
-    assert_equal(sorted(reasons ^ accounted_for), [], "mismatches between documented and tested errors")
-    planned = ", ".join(sorted(PLANNED_REASONS))
-    return f"{len(ERROR_CASES)} of {len(reasons)} triggered; planned: {planned}"
+    assert_equal(sorted(reasons ^ ERROR_CASES.keys()), [], "mismatches between documented and tested errors")
+    return f"{len(ERROR_CASES)} of {len(reasons)} triggered"

@@ -10,13 +10,15 @@ from pathlib import Path
 from google.protobuf import json_format
 
 from .checks import assert_equal, poll, require
-from .client import key_tuple, list_all
+from .client import expect_error, key_tuple, list_all, to_seconds
 from .cluster import Cluster, Server
 from .stubs import pb
 from .view import describe_difference
 
 RELOAD_MESSAGE = "certificates reloaded"
 RELOAD_TIMEOUT_S = 20.0
+# Longer than the pause between two calls of any client in the workload.
+UNUSED_AFTER_S = 1.0
 
 
 def stop(server: Server) -> None:
@@ -90,6 +92,44 @@ def enable_tls(cluster: Cluster, authority: Authority) -> None:
     rolling_restart(cluster, tls_optional=True)
     cluster.trust(authority.certificate)
     rolling_restart(cluster, tls_optional=None)
+
+
+def wait_until_unused(cluster: Cluster, token_name: str | None) -> None:
+    """Waits until `roster auth status` shows no more use of a token, or with None, of anonymous access."""
+
+    def is_unused():
+        status = json_format.Parse(cluster.cli("auth", "status", "-o", "json"), pb.GetAuthStatusResponse())
+        assert_equal(list(status.unreachable_members), [], "unreachable members")
+        users = [it for it in status.tokens if it.caller == token_name] if token_name else status.anonymous_callers
+        require(users, "the earlier calls aren't reported")
+        return all(not user.open_streams and to_seconds(user.since_last_call) > UNUSED_AFTER_S for user in users)
+
+    poll(f"nobody uses {token_name or 'anonymous access'}", is_unused, 30, interval_s=0.2)
+
+
+def assert_rejected(cluster: Cluster, token: str | None) -> None:
+    """Verifies that each node rejects a token, or with None, callers without one."""
+    for node in cluster.nodes:
+        expect_error(lambda: list_all(node.with_token(token)), "UNAUTHENTICATED", "TOKEN_INVALID")
+
+
+def require_tokens(workload) -> None:
+    """Introduces tokens on a running cluster: gives all clients one, and then locks out callers without."""
+    cluster = workload.cluster
+    cluster.create_admin_token()
+    workload.switch_to_new_token("workload")
+    wait_until_unused(cluster, None)
+    cluster.cli("auth", "anonymous", "none")
+    assert_rejected(cluster, None)
+
+
+def rotate_token(workload, old_name: str, new_name: str) -> None:
+    """Gives the clients a new token, and revokes the old one."""
+    old_token = workload.token
+    workload.switch_to_new_token(new_name)
+    wait_until_unused(workload.cluster, old_name)
+    workload.cluster.cli("auth", "token", "revoke", old_name)
+    assert_rejected(workload.cluster, old_token)
 
 
 def replace_tls_files(files: dict) -> None:

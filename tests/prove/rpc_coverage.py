@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from contextlib import closing
 
 import grpc
@@ -13,6 +14,7 @@ from .client import (
     CALL_TIMEOUT_S,
     WatchStream,
     batch_register,
+    expect_error,
     grant_lease,
     instance_key,
     new_instance,
@@ -427,6 +429,53 @@ def _test_change_settings(node):
 def _test_get_state_hash(node):
     response = check_header(node.cluster.GetStateHash(pb.GetStateHashRequest()))
     require(response.applied_index > 0 and response.hash, "hash or applied_index is not set")
+
+
+@rpc_test("Auth/CreateToken")
+def _test_create_token(node):
+    grants = [pb.Grant(role=pb.Grant.READ, services="default/rpc")]
+    secret = check_header(node.auth.CreateToken(pb.CreateTokenRequest(name="rpc-a", grants=grants))).secret
+    require(secret.startswith("roster_rpc-a"), "the generated secret doesn't start with the token's name")
+    assert_equal(node.with_token(secret).auth.GetCaller(pb.GetCallerRequest()).token, "rpc-a", "name of the token")
+    request = pb.CreateTokenRequest(name="rpc-b", grants=grants, secret_hash=hashlib.sha256(b"roster_b").digest())
+    assert_equal(node.auth.CreateToken(request).secret, "", "secret of a token that was created from its hash")
+
+
+@rpc_test("Auth/GetCaller")
+def _test_get_caller(node):
+    response = check_header(node.with_token("roster_b").auth.GetCaller(pb.GetCallerRequest()))
+    assert_equal((response.token, response.grants[0].services), ("rpc-b", "default/rpc"), "token and grant")
+
+
+@rpc_test("Auth/ListTokens")
+def _test_list_tokens(node):
+    for after, names in (("", ["rpc-a", "rpc-b"]), ("rpc-a", ["rpc-b"])):
+        tokens = check_header(node.auth.ListTokens(pb.ListTokensRequest(after=after))).tokens
+        assert_equal([token.name for token in tokens], names, f"tokens after {after!r}")
+
+
+@rpc_test("Auth/GetAuthStatus")
+def _test_get_auth_status(node):
+    response = check_header(node.auth.GetAuthStatus(pb.GetAuthStatusRequest()))
+    assert_equal([user.caller for user in response.anonymous_callers], ["127.0.0.1"], "callers without a token")
+    used = [user.caller for user in response.tokens if user.HasField("since_last_call")]
+    assert_equal((response.anonymous, used), (pb.Grant.ADMIN, ["rpc-a", "rpc-b"]), "anonymous role and used tokens")
+
+
+@rpc_test("Auth/SetAnonymousAccess")
+def _test_set_anonymous_access(node):
+    def set_role(role):
+        return node.auth.SetAnonymousAccess(pb.SetAnonymousAccessRequest(role=role))
+
+    check_header(set_role(pb.Grant.ADMIN))
+    # There is no admin token.
+    expect_error(lambda: set_role(pb.Grant.READ), "INVALID_ARGUMENT", "INVALID_FIELD", outcome="not_applied")
+
+
+@rpc_test("Auth/RevokeToken")
+def _test_revoke_token(node):
+    responses = [node.auth.RevokeToken(pb.RevokeTokenRequest(name=name)) for name in ("rpc-a", "rpc-b", "rpc-b")]
+    assert_equal([check_header(response).existed for response in responses], [True, True, False], "existed")
 
 
 @check("every-rpc-works-on-every-node")

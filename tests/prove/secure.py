@@ -1,4 +1,4 @@
-"""Checks for TLS: enabling it, rotating certificates and the CA, and using it with other clients."""
+"""Checks for TLS and tokens: enabling them, rotating certificates, the CA and tokens, and using other clients."""
 
 from __future__ import annotations
 
@@ -17,7 +17,18 @@ import grpc
 from .checks import CheckSkipped, assert_equal, check, poll, require
 from .client import NodeClient, list_all, new_instance, register, select_services
 from .cluster import run_cli
-from .operations import Authority, enable_tls, read_certificate, rotate_ca, rotate_certificates, served_certificate
+from .logs import OPEN_CLUSTER_LOGS, REJECTED_CALL_LOGS
+from .operations import (
+    Authority,
+    assert_rejected,
+    enable_tls,
+    read_certificate,
+    require_tokens,
+    rotate_ca,
+    rotate_certificates,
+    rotate_token,
+    served_certificate,
+)
 from .workload import Client, Workload
 
 REJECTION_LOGS = {"rejected a connection to the peer port": "the check connects without a valid certificate"}
@@ -32,7 +43,7 @@ class Reconnector(Client):
         self.node_index += 1
 
         def attempt(node, timeout):
-            with closing(NodeClient(node.name, node.address, node.ca)) as fresh:
+            with closing(NodeClient(node.name, node.address, node.ca, node.token)) as fresh:
                 list_all(fresh, select_services("leased"), timeout=timeout)
 
         return attempt
@@ -40,7 +51,7 @@ class Reconnector(Client):
 
 def accepts_client(server, ca: Path | None) -> bool:
     """Returns True if a new client that trusts `ca` can make a call. Without a CA, the client uses plain text."""
-    with closing(NodeClient(server.name, server.client_address, ca and ca.read_bytes())) as node:
+    with closing(NodeClient(server.name, server.client_address, ca and ca.read_bytes(), server.cluster.token)) as node:
         try:
             node.status(timeout=10)
         except grpc.RpcError:
@@ -63,14 +74,18 @@ def accepts_peer(server, directory: Path | None) -> bool:
         return False
 
 
-@check("secure-switch-needs-no-downtime", expected_logs=REJECTION_LOGS)
+@check("secure-switch-needs-no-downtime", expected_logs={**REJECTION_LOGS, **OPEN_CLUSTER_LOGS, **REJECTED_CALL_LOGS})
 def secure_switch_needs_no_downtime(harness):
-    """Two rolling restarts take a cluster from plain text to TLS. Afterwards, it refuses plain text."""
+    """Two rolling restarts take a cluster from plain text to TLS. Without a restart, it then gets tokens, and the
+    clients' token is replaced. The same leases live through all that. Afterwards, the cluster refuses plain text."""
     with closing(harness.new_cluster("switch").start()) as cluster:
         workload = Workload(cluster).start()
         try:
             enable_tls(cluster, Authority(harness.new_dir("ca")))
-            impact = workload.measure().assert_harmless()
+            tls = workload.measure().assert_harmless()
+            require_tokens(workload)
+            rotate_token(workload, "workload", "workload-2")
+            tokens = workload.measure().assert_harmless()
         finally:
             workload.stop()
         for server in cluster:
@@ -79,7 +94,7 @@ def secure_switch_needs_no_downtime(harness):
         result = run_cli(harness.binary, cluster.endpoints, "services", "--timeout", "2s")
         require(result.returncode > 0 and "TLS" in result.stderr, f"the CLI without --ca prints {result.stderr!r}")
         cluster.assert_same_state()
-    return f"6 restarts: {impact}"
+    return f"TLS with 6 restarts: {tls} | tokens: {tokens}"
 
 
 @check("secure-rotation-fails-no-call", expected_logs=REJECTION_LOGS)
@@ -136,21 +151,23 @@ def curl(*args) -> subprocess.CompletedProcess:
     return subprocess.run(command, capture_output=True, text=True, timeout=15, check=False)
 
 
-@check("secure-client-port-serves-https")
+@check("secure-client-port-serves-https", expected_logs=REJECTED_CALL_LOGS)
 def secure_client_port_serves_https(harness):
-    """curl can use the HTTP API over HTTP/1.1 and HTTP/2. Plain HTTP gets an error that explains the problem. The admin
-    socket needs no certificate."""
+    """curl can use the HTTP API over HTTP/1.1 and HTTP/2. Plain HTTP gets an error that explains the problem. The new
+    cluster requires a token, and the admin socket needs neither that nor a certificate."""
     if not shutil.which("curl"):
         raise CheckSkipped("needs curl")
     authority = Authority(harness.new_dir("ca"))
     with closing(authority.secure(harness.new_cluster("https", size=1)).start()) as cluster:
         server = cluster["n1"]
         register(server.node, new_instance("over-https", "x"), permanent=True)
+        assert_rejected(cluster, None)
         pages = {"/v1/services": "over-https", "/readyz": "", "/metrics": "certificate_expiry_seconds", "/ui/": "<html"}
         for version in ("1.1", "2"):
             for path, text in pages.items():
                 url = f"https://{server.client_address}{path}"
-                result = curl(f"--http{version}", "--cacert", cluster.client_ca, url)
+                token = ["--oauth2-bearer", cluster.token] if path.startswith("/v1/") else []
+                result = curl(f"--http{version}", "--cacert", cluster.client_ca, *token, url)
                 body, _, status = result.stdout.rpartition("\n")
                 assert_equal(status, f"200 {version}", f"status and version of {path} ({result.stderr.strip()})")
                 require(text in body, f"{path} doesn't contain {text!r}: {body[:200]!r}")
@@ -163,9 +180,9 @@ def secure_client_port_serves_https(harness):
     return f"{len(pages)} pages over HTTP/1.1 and HTTP/2; plain HTTP gets {status.split()[0]}: {body}"
 
 
-@check("secure-dev-cluster-uses-tls")
+@check("secure-dev-cluster-uses-tls", expected_logs=REJECTED_CALL_LOGS)
 def secure_dev_cluster_uses_tls(harness):
-    """`roster dev --tls` prints endpoints and a CA that work with grpcio and the CLI."""
+    """`roster dev --tls` prints endpoints, a CA and a token that work with grpcio and the CLI."""
     process = harness.new_process("dev-tls")
     flags = ["--nodes", "3", "--tls", "--port", "0", "--data-dir", harness.new_dir("dev-tls")]
     process.spawn([harness.binary, "dev", *flags])
@@ -173,20 +190,26 @@ def secure_dev_cluster_uses_tls(harness):
     def exports():
         require(process.alive, f"roster dev exited: {process.output()[-400:]!r}")
         found = dict(re.findall(r"^export (\w+)='?(.*?)'?\n", process.output(), re.MULTILINE))
-        return found if "ROSTER_CA" in found else None
+        return found if "ROSTER_TOKEN_FILE" in found else None
 
     try:
-        variables = poll("roster dev prints its endpoints and CA", exports, 30)
+        variables = poll("roster dev prints its endpoints, CA and token", exports, 30)
         endpoints, ca = variables["ROSTER_ENDPOINTS"], Path(variables["ROSTER_CA"])
+        token_file = Path(variables["ROSTER_TOKEN_FILE"])
+        assert_equal(token_file.stat().st_mode & 0o777, 0o600, "mode of the token file")
+        token = token_file.read_text().strip()
         for number, endpoint in enumerate(endpoints.split(",")):
             require(endpoint.startswith("https://"), f"{endpoint} doesn't select TLS")
-            with closing(NodeClient("dev", endpoint.removeprefix("https://"), ca.read_bytes())) as node:
+            with closing(NodeClient("dev", endpoint.removeprefix("https://"), ca.read_bytes(), token)) as node:
                 register(node, new_instance("dev-tls", f"{number}"), permanent=True)
-        result = run_cli(harness.binary, endpoints, "list", "dev-tls", "--ca", ca, "-o", "json")
+        command = ["list", "dev-tls", "--ca", ca, "-o", "json"]
+        result = run_cli(harness.binary, endpoints, *command)
+        require("requires a token" in result.stderr + result.stdout, f"`roster list` without a token: {result}")
+        result = run_cli(harness.binary, endpoints, *command, "--token-file", token_file)
         assert_equal(result.returncode, 0, f"exit code of `roster list` ({result.stderr.strip()})")
         assert_equal(len(json.loads(result.stdout)["instances"]), 3, "instances")
         process.signal(signal.SIGINT)
         assert_equal(process.wait(15), 0, "exit code of roster dev")
     finally:
         process.kill()
-    return "grpcio and the CLI reach 3 nodes with the printed CA"
+    return "grpcio and the CLI reach 3 nodes with the printed CA and token"

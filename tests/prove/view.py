@@ -273,6 +273,10 @@ class Watcher(threading.Thread):
             if self.view.end_error is not None:
                 self.stream_errors.append((time.monotonic(), self.view.end_error))
 
+    def reconnect(self) -> None:
+        """Ends the current stream, so that the watch resumes on a new one."""
+        self._call.cancel()
+
     def stop(self) -> None:
         """Stops the watch and waits for the thread."""
         self._stopped.set()

@@ -35,6 +35,7 @@ RENEWAL_PAUSE_S = 0.5
 RETRY_PAUSE_S = 0.02
 SETTLE_TIMEOUT_S = 30.0
 RETRIED_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "RESOURCE_EXHAUSTED")
+GRANTS = ("--read", "*", "--write", "kept", "--write", "temporary", "--write", "leased")
 
 
 @dataclass
@@ -211,6 +212,7 @@ class Workload:
 
     def __init__(self, cluster, ttl_s: float = 5.0, retries: bool = True):
         self.cluster, self.retries = cluster, retries
+        self.token = cluster.token
         self.lock = threading.Lock()
         self.impact = Impact()
         self.acknowledged: dict = {}  # key -> mod_revision
@@ -224,7 +226,14 @@ class Workload:
     def node(self, index: int):
         """Returns the client of a node. The index wraps around."""
         nodes = [server.node for server in list(self.cluster) if server.node is not None]
-        return nodes[index % len(nodes)]
+        return nodes[index % len(nodes)].with_token(self.token)
+
+    def switch_to_new_token(self, name: str) -> None:
+        """Gives the clients a token that allows only what they need. The watchers resume on new streams."""
+        self.token = self.cluster.create_token(name, *GRANTS)
+        for watcher in self.watchers:
+            watcher.reconnect()
+        self.wait_for_calls()
 
     def start(self) -> "Workload":
         """Starts the clients, and waits until all of them have made a call."""

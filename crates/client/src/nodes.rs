@@ -193,7 +193,11 @@ mod tests {
     use super::*;
 
     fn three_nodes() -> Nodes {
-        Nodes::new("n1,n2,n3".parse().expect("valid endpoints"), false)
+        let options = Options {
+            random_start: false,
+            ..Options::default()
+        };
+        Nodes::new("n1,n2,n3".parse().expect("valid endpoints"), &options)
     }
 
     #[test]

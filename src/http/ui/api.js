@@ -1,6 +1,6 @@
 // Reads from the node that served the page, and keeps the results up to date.
 //
-// The UI never writes. It asks for the node's local state, so every screen keeps working without a quorum.
+// Reads ask for the node's local state, so every screen keeps working without a quorum.
 
 const REQUEST_TIMEOUT_MS = 3000;
 /** The timeout for requests that make the node go through many keys or changes. */
@@ -13,13 +13,21 @@ const RECONNECT_DELAY_MS = 1000;
 const STREAM_TIMEOUT_MS = 7000;
 /** A node retains its state for each list that has more pages, and has room for only a few. Poll such lists rarely. */
 const PARTIAL_LIST_INTERVAL_MS = 10_000;
+const WRITE_TIMEOUT_MS = 10_000;
+/** The key of the token in sessionStorage, which belongs to one tab and ends with it. */
+export const TOKEN_KEY = "roster-token";
 
 /** An error that the node reported, as opposed to a failure to reach the node. */
 export class ApiError extends Error {
-  constructor({ code, message }) {
+  constructor({ code, reason, outcome, message }) {
     super(message);
-    this.code = code;
+    Object.assign(this, { code, reason, outcome });
   }
+}
+
+/** Returns true if a request has failed because of its token. Repeating it would only fill the audit log. */
+export function isRefusal(error) {
+  return error?.reason === "TOKEN_INVALID" || error?.reason === "NOT_ALLOWED";
 }
 
 /** Joins the segments of a URL below /v1. */
@@ -27,9 +35,10 @@ export function apiPath(...segments) {
   return `/v1/${segments.map(encodeURIComponent).join("/")}`;
 }
 
-async function request(path, params, options) {
+async function request(path, params, { token = sessionStorage.getItem(TOKEN_KEY), ...options }) {
   const query = String(new URLSearchParams(params));
-  const response = await fetch(query ? `${path}?${query}` : path, { cache: "no-store", ...options });
+  const headers = { ...options.headers, ...(token && { authorization: `Bearer ${token}` }) };
+  const response = await fetch(query ? `${path}?${query}` : path, { cache: "no-store", ...options, headers });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
   throw new ApiError(body ?? { message: `HTTP status ${response.status}` });
@@ -39,6 +48,16 @@ async function request(path, params, options) {
 export async function get(path, params = {}, timeoutMs = REQUEST_TIMEOUT_MS) {
   const response = await request(path, params, { signal: AbortSignal.timeout(timeoutMs) });
   return response.json();
+}
+
+/** Sends a write that has no body. */
+export async function send(method, path, params) {
+  await request(path, params, { method, signal: AbortSignal.timeout(WRITE_TIMEOUT_MS) });
+}
+
+/** Fails unless the node accepts `token`. */
+export async function verifyToken(token) {
+  await request("/v1/caller", {}, { token, signal: AbortSignal.timeout(SLOW_REQUEST_TIMEOUT_MS) });
 }
 
 export function getSlowly(path, params) {
@@ -108,9 +127,20 @@ export class Sources {
     });
   }
 
-  /** Returns a source whose last update failed, if there is one. */
+  /** Returns a source whose last update failed for another reason than the token, if there is one. */
   get failed() {
-    return this.#sources.find((source) => source.error);
+    return this.#sources.find((source) => source.error && !isRefusal(source.error));
+  }
+
+  /** Returns the error of the first source, which has the main data, if the token is the reason. */
+  get refusal() {
+    const error = this.#sources[0]?.error;
+    return isRefusal(error) ? error : null;
+  }
+
+  /** Draws the page again after a change that didn't come from a source. */
+  redraw() {
+    this.#onChange();
   }
 
   close() {
@@ -141,7 +171,8 @@ export class Sources {
         source.error = error;
         this.#onChange();
       }
-      await rest(source, { hash, elapsedMs: performance.now() - startedAt });
+      if (!isRefusal(source.error)) await rest(source, { hash, elapsedMs: performance.now() - startedAt });
+      else if (hash === location.hash) await untilRouteChanges();
     }
   }
 }
@@ -153,10 +184,12 @@ function updateWith(load) {
   };
 }
 
+function untilRouteChanges(signal) {
+  return new Promise((resolve) => addEventListener("hashchange", resolve, { signal, once: true }));
+}
+
 function sleepUntilRouteChanges(durationMs) {
-  const signal = AbortSignal.timeout(Math.ceil(durationMs));
-  const routeChange = new Promise((resolve) => addEventListener("hashchange", resolve, { signal }));
-  return Promise.race([sleep(durationMs), routeChange]);
+  return Promise.race([sleep(durationMs), untilRouteChanges(AbortSignal.timeout(Math.ceil(durationMs)))]);
 }
 
 function sleep(durationMs) {

@@ -6,6 +6,7 @@
 
 import { alarmNotice } from "./alarms.js";
 import { Sources } from "./api.js";
+import { account, followCaller, needsToken, openSignIn, refusalView } from "./access.js";
 import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
 import { currentRoute, h, param, renderer, setParam } from "./dom.js";
 import { number } from "./format.js";
@@ -24,6 +25,7 @@ import { openServices } from "./services.js";
  */
 const ROUTES = [
   [/^(?:\/|\/services)?$/, openServices],
+  [/^\/services\/([\w.-]+)$/, openServices],
   [/^\/services\/([\w.-]+)\/([\w.-]+)$/, openService],
   [/^\/services\/([\w.-]+)\/([\w.-]+)\/([\w.:-]+)$/, openInstance],
   [/^\/keys$/, openKeys],
@@ -33,6 +35,7 @@ const ROUTES = [
   [/^\/cluster$/, openCluster],
   [/^\/leases$/, openLeases],
   [/^\/leases\/(\d+)$/, openLease],
+  [/^\/sign-in$/, openSignIn],
   [/^/, openNotFound],
 ];
 const SECTIONS = { services: "Services", keys: "Keys", locks: "Locks", leases: "Leases", cluster: "Cluster" };
@@ -47,6 +50,7 @@ const THEME_KEY = "roster-theme";
 
 const render = renderer(document.getElementById("app"));
 const clusterState = followCluster(new Sources(scheduleDraw));
+followCaller(new Sources(scheduleDraw));
 let screen = null;
 let isDrawScheduled = false;
 
@@ -103,7 +107,7 @@ function draw() {
   render(
     h("header", topBar(cluster), warning(cluster, screen.sources.failed),
       alarmNotice(cluster, screen.path === "/cluster")),
-    h("main", { key: screen.path, tabindex: -1 }, screen.view(cluster)),
+    h("main", { key: screen.path, tabindex: -1 }, refusalView(cluster, screen) ?? screen.view(cluster)),
     footer(cluster));
 }
 
@@ -113,7 +117,7 @@ function topBar(cluster) {
     h("a.brand", { href: "#/services" }, h("img", { src: "icon.svg", alt: "", width: 26, height: 26 }), "Roster"),
     h("nav", { "aria-label": "Sections" }, Object.entries(SECTIONS).map(([section, label]) =>
       h("a", { href: `#/${section}`, "aria-current": section === current && "page" }, label))),
-    nodeList(cluster),
+    !needsToken(cluster) && [nodeList(cluster), account()],
     h("button.icon-button", { "aria-label": "Switch between light and dark", onclick: switchTheme }, icon("theme")));
 }
 

@@ -1,7 +1,7 @@
 // The state of the cluster: the cluster screen, and the node list and warning that every screen shows.
 
 import { alarmsCard, collectAlarms } from "./alarms.js";
-import { ApiError, get } from "./api.js";
+import { ApiError, get, isRefusal } from "./api.js";
 import { h } from "./dom.js";
 import { ago, byteSize, capitalize, count, duration, number, seconds } from "./format.js";
 import { card, facts, figures, heading, icon, loading, status } from "./parts.js";
@@ -70,7 +70,7 @@ export function nodeList(cluster) {
 
 /** Returns a warning if the page may be out of date. `failed` is a source of the screen whose update has failed. */
 export function warning(cluster, failed) {
-  const problem = problemOf(cluster, failed);
+  const problem = !isRefusal(cluster.error) && problemOf(cluster, failed);
   return problem && h("section.warning", { "data-tone": problem.tone, "aria-label": "Warning" },
     icon("alert"),
     // Only the title is announced, because the text changes every second.
@@ -116,7 +116,7 @@ function otherNodes({ node, members }) {
 
 export function openCluster(sources) {
   const settings = sources.poll(SETTINGS_INTERVAL_MS, () => get("/v1/settings", { stale: true }));
-  return { title: "Cluster", view: (cluster) => view(cluster, settings.data) };
+  return { title: "Cluster", isForEveryToken: true, view: (cluster) => view(cluster, settings.data) };
 }
 
 function view(cluster, settings) {

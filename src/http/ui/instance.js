@@ -1,6 +1,7 @@
 // The screen of one instance: its record, its lease and its history. The history remains after the instance is gone.
 
-import { apiPath, find, get } from "./api.js";
+import { instanceActions } from "./actions.js";
+import { apiPath, find, get, isRefusal } from "./api.js";
 import { h } from "./dom.js";
 import { compareText, count, describeChange, duration, endpoint, number, qualifiedName, seconds } from "./format.js";
 import {
@@ -16,7 +17,8 @@ export function openInstance(sources, namespace, service, id) {
   const key = { namespace, service, id };
   const details = sources.poll(INTERVAL_MS, (previous) => loadDetails(key, previous));
   const lease = sources.poll(INTERVAL_MS, () => findLease(key));
-  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease.data?.lease) };
+  const actions = instanceActions(sources, key);
+  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease, actions) };
 }
 
 async function findInstance({ namespace, service, id }) {
@@ -34,14 +36,16 @@ async function loadDetails(key, previous) {
   return { instance, changes: await get("/v1/changes", { ...key, limit: CHANGES_SHOWN }) };
 }
 
-function view(key, details, lease) {
+function view(key, details, lease, actions) {
   const title = { trail: [...serviceTrail(key), [key.service, serviceHref(key)]], title: key.id };
   if (!details) return [heading(title), loading()];
   const { instance, changes } = details;
+  const { buttons, message } = actions(instance);
   return [
     heading(instance
-      ? { ...title, badge: instanceStatus(instance), summary: trafficSummary(instance) }
+      ? { ...title, badge: instanceStatus(instance), summary: trafficSummary(instance), actions: buttons }
       : { ...title, badge: status("unknown", "Not registered") }),
+    message,
     h("div.columns",
       h("div.stack", instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, changes)),
       h("div.stack", instance && leaseCard(instance, lease), card("History", timeline(changes)))),
@@ -83,8 +87,10 @@ function metadataCard({ metadata }) {
   return card("Metadata", pairs.length > 0 ? facts(pairs) : h("p.muted", "This instance has no metadata."));
 }
 
-function leaseCard(instance, lease) {
+function leaseCard(instance, { data, error }) {
+  const lease = data?.lease;
   if (!instance.ttl) return card("Lease", h("p.muted", "None. This instance stays until it is deregistered."));
+  if (isRefusal(error)) return card("Lease", h("p.muted", "It is shared with something that your token may not read."));
   if (lease?.leaseId !== instance.leaseId) return card("Lease", h("p.muted", "Loading…"));
   return card("Lease", facts([
     ["Id", h("a", { href: leaseHref(lease.leaseId) }, lease.leaseId)],

@@ -1,5 +1,6 @@
 // The building blocks that the screens share. Each is a function from data to a description of elements (see dom.js).
 
+import { TOKEN_KEY } from "./api.js";
 import { currentRoute, h, param, setParam } from "./dom.js";
 import { ago, capitalize, describeChange, duration, number, seconds } from "./format.js";
 
@@ -49,11 +50,11 @@ export function rowLink(href, text) {
 // Layout
 
 /** Returns the heading of a screen. `trail` lists the screens above it as `[text, href]`. */
-export function heading({ trail = [], title, badge, summary }) {
+export function heading({ trail = [], title, badge, summary, actions }) {
   const links = trail.map(([text, href]) => h("a", { href }, text));
   return h("div.heading",
     links.length > 0 && h("nav.trail", { "aria-label": "Breadcrumb" }, links),
-    h("div.title", h("h1", title), badge),
+    h("div.title", h("h1", title), badge, actions),
     summary && h("p", summary));
 }
 
@@ -257,7 +258,8 @@ function copyCommand({ currentTarget: button }) {
 export function registerCommand({ namespace, service }) {
   const query = namespace === "default" ? "ttl=60s" : `namespace=${namespace}&ttl=60s`;
   const body = '{"address": "127.0.0.1", "ports": [{"number": 8080}]}';
-  return command(`curl -X PUT '${location.origin}/v1/services/${service}/a?${query}' \\\n  -d '${body}'`);
+  const token = sessionStorage.getItem(TOKEN_KEY) ? ' --oauth2-bearer "$ROSTER_TOKEN"' : "";
+  return command(`curl -X PUT '${location.origin}/v1/services/${service}/a?${query}'${token} \\\n  -d '${body}'`);
 }
 
 // History

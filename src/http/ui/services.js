@@ -25,9 +25,10 @@ const COLUMNS = [
   countColumn("Down", "down"),
 ];
 
-export function openServices(sources) {
-  const services = sources.watch("/v1/services", { "all-namespaces": true }, applyEvent);
-  return { title: "Services", view: () => view(services.data) };
+/** With a `scope`, the screen only asks for that namespace, which is all that some tokens may read. */
+export function openServices(sources, scope) {
+  const services = sources.watch("/v1/services", scope ? { namespace: scope } : { "all-namespaces": true }, applyEvent);
+  return { title: "Services", view: () => view(services.data, scope) };
 }
 
 function applyEvent(services, event) {
@@ -47,10 +48,10 @@ export function healthStatus(counts) {
   return status(tone, word);
 }
 
-function view(services) {
-  const title = heading({ title: "Services" });
+function view(services, scope) {
+  const title = heading(scope ? { trail: [["Services", "#/services"]], title: scope } : { title: "Services" });
   if (!services) return [title, loading()];
-  if (services.size === 0) return [title, h("div.card", welcome())];
+  if (services.size === 0) return [title, h("div.card", welcome(scope))];
   const all = [...services.values()];
   const namespace = param("namespace");
   const inNamespace = all.filter((service) => !namespace || service.namespace === namespace);
@@ -59,7 +60,7 @@ function view(services) {
     title,
     overview(inNamespace),
     h("div.card.list",
-      h("div.toolbar", searchBox("Search services"), namespacePicker(all, namespace)),
+      h("div.toolbar", searchBox("Search services"), !scope && namespacePicker(all, namespace)),
       items.length > 0 ? table({ name: "services", columns: COLUMNS, items, keyOf }) : noMatches("services")),
   ];
 }
@@ -68,9 +69,9 @@ function problemsFirst(a, b) {
   return rankOf(a) - rankOf(b) || compareText(a.service, b.service) || compareText(a.namespace, b.namespace);
 }
 
-function welcome() {
+function welcome(namespace = "default") {
   return emptyState("list", "No services yet", "Register an instance, and it will appear here at once.",
-    registerCommand({ namespace: "default", service: "hello" }));
+    registerCommand({ namespace, service: "hello" }));
 }
 
 function overview(services) {

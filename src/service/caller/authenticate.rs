@@ -1,8 +1,8 @@
 //! Finds the token of a call in the replicated state, and notices when it is revoked.
 //!
-//! A node's state may be outdated. So that this neither locks out a new token nor admits a revoked one, the node catches
-//! up before it rejects a token, and before it passes on a write if it is far behind. Reads are checked again when they
-//! complete, and streams whenever the rules change.
+//! A node's state may be outdated. So that this neither locks out a new token nor admits a revoked one, the node
+//! catches up before it rejects a token, and before it passes on a write if it is far behind. Reads are checked again
+//! when they complete, and streams whenever the rules change.
 
 use std::{sync::Arc, time::Duration};
 

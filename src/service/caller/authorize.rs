@@ -201,7 +201,7 @@ impl Caller {
 
     /// Authorizes a call on leases, and returns those that don't exist.
     ///
-    /// The handler must answer for these itself. If it passed them on, they could meanwhile be granted to somebody else.
+    /// The handler must answer for these itself. If it passed them on, somebody else could meanwhile get them.
     pub(in crate::service) async fn authorize_leases(
         &self,
         role: Role,

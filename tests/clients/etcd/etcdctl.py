@@ -7,6 +7,7 @@ import subprocess
 
 from prove.checks import assert_equal, check, require
 from prove.cluster import free_port
+from prove.logs import OPEN_CLUSTER_LOGS
 
 from ..support import start_tls_cluster
 from .support import HOST, TIMEOUT_S, instances, key, shared_cluster, value, wait_for_line
@@ -75,7 +76,7 @@ def node_serves_a_second_client_address(harness):
     cluster.close()
 
 
-@check("etcdctl-tls")
+@check("etcdctl-tls", expected_logs=OPEN_CLUSTER_LOGS)
 def etcdctl_connects_with_tls(harness):
     cluster, flags = start_tls_cluster(harness)
     cluster.wait_for_addresses()

@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 import etcd3
-import grpc
 from etcd3 import etcdrpc
 from prove.checks import assert_equal, check, poll, require
+from prove.client import CHANNEL_OPTIONS
+from prove.logs import EVICTION_LOGS, EVICTION_MESSAGE
 
 from ..agent import start_cluster
 from .support import TIMEOUT_S, WatchStream, connect, expect_error, get_range, key, prefix, put, value
@@ -86,31 +87,64 @@ def large_delete_affects_no_other_watch(harness):
     cluster.close()
 
 
-@check("stored-unread-watches")
-def unread_events_count_towards_the_budget(harness):
-    cluster = start_cluster(harness, "unread", size=1)
-    client = connect(cluster["n1"])
+def fill_and_delete(client) -> int:
+    """Deletes 15 MiB of keys in one revision, and returns that revision."""
     for index in range(30):
         client.put(f"large/{index}", b"x" * (512 << 10))
-    options = [("grpc.http2.bdp_probe", 0), ("grpc.max_receive_message_length", -1)]
-    reader = etcd3.client("127.0.0.1", cluster["n1"].client_port, timeout=TIMEOUT_S, grpc_options=options)
+    return client.delete_prefix("large/").header.revision
+
+
+def large_client(server):
+    """Returns a client with its own connection. It accepts large responses, but only buffers what it is asked for."""
+    options = {**dict(CHANNEL_OPTIONS), "grpc.http2.bdp_probe": 0, "grpc.max_receive_message_length": -1}
+    return etcd3.client("127.0.0.1", server.client_port, timeout=TIMEOUT_S, grpc_options=list(options.items()))
+
+
+def watch_deletes(client, **fields) -> WatchStream:
+    """Returns a watch that gets one response of 15 MiB for each call of `fill_and_delete`."""
+    no_put = etcdrpc.WatchCreateRequest.NOPUT
+    return WatchStream(client, timeout_s=90, **prefix("large/"), prev_kv=True, filters=[no_put], **fields)
+
+
+@check("stored-unread-watches", expected_logs=EVICTION_LOGS)
+def unread_events_close_only_their_connection(harness):
+    cluster = start_cluster(harness, "unread", size=1)
+    server = cluster["n1"]
+    client, negligent = large_client(server), large_client(server)
     with ExitStack() as stack:
-        for _ in range(12):
-            stack.enter_context(WatchStream(reader, **prefix("large/"), prev_kv=True))
-        revision = client.delete_prefix("large/").header.revision
-
-        def is_refused():
-            try:
-                get_range(reader, **prefix("large/"), revision=revision - 1)
-            except grpc.RpcError as error:
-                return "too many large responses" in error.details()
-
-        poll("a large read is refused", is_refused, 10)
-        with WatchStream(client, key=b"other") as healthy:
-            client.put("other", b"x" * (512 << 10))
-            healthy.expect(("PUT", b"other"))
-    poll("a large read is served again", lambda: not is_refused(), 10)
+        # Together, these are owed 360 MiB.
+        unread = [stack.enter_context(watch_deletes(negligent)) for _ in range(24)]
+        healthy = stack.enter_context(watch_deletes(client))
+        fill_and_delete(client)
+        assert_equal(len(healthy.next().events), 30, "events of the watch that reads")
+        poll("the node closes a connection", lambda: EVICTION_MESSAGE in server.output(), 30)
+        expect_error("an unread watch", unread[0].next, "UNAVAILABLE")
+        fill_and_delete(client)
+        assert_equal(len(healthy.next().events), 30, "later events of the watch that reads")
     cluster.close()
+
+
+@check("stored-idle-watches")
+def idle_watches_release_their_largest_response(harness):
+    cluster = start_cluster(harness, "idle", size=1)
+    server = cluster["n1"]
+    client = large_client(server)
+    revision = fill_and_delete(client)
+    with ExitStack() as stack:
+
+        def add_watches(count: int) -> float:
+            for _ in range(count):
+                watch = stack.enter_context(watch_deletes(client, start_revision=revision))
+                assert_equal(len(watch.next().events), 30, "events")
+            return server.resident_mib()
+
+        before = add_watches(2)
+        add_watches(20)
+        # If each stream kept its buffer, that would be 300 MiB.
+        poll("the memory is released", lambda: server.resident_mib() - before < 100, 10)
+        growth = server.resident_mib() - before
+    cluster.close()
+    return f"{growth:.0f} MiB more memory for 20 open watches that have each received 15 MiB"
 
 
 @check("stored-invalid-read")

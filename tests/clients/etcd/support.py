@@ -65,7 +65,7 @@ def prefix(text: str) -> dict:
 
 def get_range(client, **fields):
     """Calls Range. python-etcd3's own methods ignore most options."""
-    return client.kvstub.Range(etcdrpc.RangeRequest(**fields), TIMEOUT_S)
+    return client.kvstub.Range(etcdrpc.RangeRequest(**fields), TIMEOUT_S, metadata=client.metadata)
 
 
 def ports(client, service: str, **options) -> list[int]:
@@ -106,9 +106,10 @@ def expect_error(description: str, call, code: str | None = None, text: str = ""
 class WatchStream:
     """A Watch stream without a library in between, so that checks see every response."""
 
-    def __init__(self, client, **create):
+    def __init__(self, client, timeout_s: float = TIMEOUT_S, **create):
         self._requests: queue.Queue = queue.Queue()
-        self._call = etcdrpc.WatchStub(client.channel).Watch(iter(self._requests.get, None), timeout=TIMEOUT_S)
+        stub = etcdrpc.WatchStub(client.channel)
+        self._call = stub.Watch(iter(self._requests.get, None), timeout=timeout_s, metadata=client.metadata)
         self.id = self.create(**create)
 
     def send(self, request) -> None:

@@ -8,6 +8,7 @@ import signal
 from contextlib import closing
 
 from prove.checks import assert_equal, check, poll, require
+from prove.logs import OPEN_CLUSTER_LOGS
 
 from ..support import start_tls_cluster
 from .support import TIMEOUT_S, fails, kv, put, run, start, wait_for_text
@@ -182,7 +183,7 @@ def full_store_rejects_puts_until_a_delete(harness):
         put(cluster, "b", input=bytes(VALUE_MAX_BYTES))
 
 
-@check("kv-tls")
+@check("kv-tls", expected_logs=OPEN_CLUSTER_LOGS)
 def commands_work_with_tls(harness):
     cluster, flags = start_tls_cluster(harness)
     ca = ["--ca", flags["tls"] / "ca.crt"]

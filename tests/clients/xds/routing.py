@@ -8,6 +8,7 @@ from collections import Counter
 
 from prove.checks import assert_equal, check, poll, require
 from prove.cluster import free_port
+from prove.logs import OPEN_CLUSTER_LOGS
 from prove.stubs import pb
 
 from ..mesh import TIMEOUT_S, Mesh
@@ -152,7 +153,7 @@ def invalid_target_fails_with_a_reason(harness):
     return first.error
 
 
-@check("tls")
+@check("tls", expected_logs=OPEN_CLUSTER_LOGS)
 def client_connects_with_tls(harness):
     cluster, tls_flags = start_tls_cluster(harness)
     with Mesh(harness, cluster, f"localhost:{cluster['n1'].client_port}") as mesh:

@@ -6,7 +6,7 @@ use roster::{
     model::{Grant, LeaseId, LeaseMode, LeaseTime, Role},
     registry::{Command, Entry, Format},
     wire::{
-        access::grant_to_proto,
+        access::new_token,
         command::{Write, WriteRequest},
         decode_strict,
         internal::{self, log_record::Payload},
@@ -57,11 +57,26 @@ fn txn(lease: LeaseId) -> internal::Txn {
     }
 }
 
+fn drain_requests() -> (v1::DrainRequest, v1::UndrainRequest) {
+    let drain = v1::DrainRequest {
+        key: sample::instance("web", "1").key,
+        ..Default::default()
+    };
+    let undrain = v1::UndrainRequest {
+        key: sample::instance("web", "3").key,
+        ..Default::default()
+    };
+    (drain, undrain)
+}
+
 /// Returns an entry with one command of each type.
 pub(crate) fn entry() -> internal::Entry {
     let instance = |id| sample::instance("web", id);
     let lease = LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 1);
     let lease_id = lease.as_i64();
+    let grants = Grant::for_everything(Role::Write).into();
+    let (_, token) = new_token("ops".parse().expect("a valid name"), grants, [7; 32]);
+    let (drain, undrain) = drain_requests();
     let requests = [
         WriteRequest::GrantLease(v1::GrantLeaseRequest {
             lease_id,
@@ -110,14 +125,8 @@ pub(crate) fn entry() -> internal::Entry {
             }),
             ..Default::default()
         }),
-        WriteRequest::Drain(v1::DrainRequest {
-            key: instance("1").key,
-            ..Default::default()
-        }),
-        WriteRequest::Undrain(v1::UndrainRequest {
-            key: instance("3").key,
-            ..Default::default()
-        }),
+        WriteRequest::Drain(drain),
+        WriteRequest::Undrain(undrain),
         WriteRequest::BatchDeregister(internal::BatchDeregister {
             instances: vec![v1::DeregisterRequest {
                 key: instance("1").key,
@@ -125,12 +134,7 @@ pub(crate) fn entry() -> internal::Entry {
             }],
         }),
         WriteRequest::Txn(txn(lease)),
-        WriteRequest::CreateToken(v1::CreateTokenRequest {
-            name: "ops".into(),
-            grants: Grant::for_everything(Role::Write).iter().map(grant_to_proto).collect(),
-            secret_hash: vec![7; 32],
-            ..Default::default()
-        }),
+        WriteRequest::CreateToken(token),
         WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
             lease_id,
             ..Default::default()

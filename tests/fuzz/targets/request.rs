@@ -63,6 +63,9 @@ const DECODERS: &[Decoder] = &[
     |bytes| fuzz_write(bytes, WriteRequest::Undrain),
     |bytes| fuzz_request(bytes, |message| request::list_drains(&message), drop),
     |bytes| fuzz_request(bytes, request::count_watchers, drop),
+    |bytes| fuzz_write(bytes, WriteRequest::CreateToken),
+    |bytes| fuzz_write(bytes, WriteRequest::RevokeToken),
+    |bytes| fuzz_write(bytes, WriteRequest::SetAnonymousAccess),
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {

@@ -10,9 +10,11 @@ use std::{collections::BTreeMap, time::Duration};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use roster::{
+    model::{Grant, Role},
     registry::Settings,
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
+        access::new_token,
         settings::settings_to_proto,
         v1::{self, cluster_client::ClusterClient, leases_client::LeasesClient, registry_client::RegistryClient},
     },
@@ -102,6 +104,16 @@ impl Fixture {
         let existing = new_instance("existing", &self.current_id(), 10);
         put(&mut self.registry, existing).await;
         self.revision = self.current_revision().await;
+    }
+
+    async fn revoke_tokens(&self) {
+        let mut auth = v1::auth_client::AuthClient::new(self.channel.clone());
+        let response = auth.list_tokens(v1::ListTokensRequest::default()).await;
+        for v1::Token { name, .. } in response.expect("the list succeeds").into_inner().tokens {
+            let request_id = String::new();
+            let revocation = auth.revoke_token(v1::RevokeTokenRequest { name, request_id });
+            revocation.await.expect("the revocation succeeds");
+        }
     }
 
     async fn reset_settings(&mut self) {
@@ -309,6 +321,13 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
                 ..Default::default()
             },
         ),
+        _ => valid_admin_request(method),
+    }
+}
+
+fn valid_admin_request(method: &MethodDescriptor) -> DynamicMessage {
+    let input = method.input();
+    match method.name() {
         "PromoteMembers" => to_dynamic(&input, &v1::PromoteMembersRequest { member_ids: vec![1] }),
         "RemoveMember" => to_dynamic(
             &input,
@@ -318,7 +337,22 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
             },
         ),
         "TransferLeadership" => to_dynamic(&input, &v1::TransferLeadershipRequest { to_member_id: 1 }),
-        "SaveSnapshot" => DynamicMessage::new(input),
+        "SaveSnapshot" | "ListTokens" | "GetAuthStatus" | "GetCaller" => DynamicMessage::new(input),
+        "CreateToken" => {
+            let grants = Grant::for_everything(Role::Write).into();
+            to_dynamic(
+                &input,
+                &new_token("team".parse().expect("a valid name"), grants, [7; 32]).1,
+            )
+        }
+        "RevokeToken" => {
+            let (name, request_id) = ("team".into(), String::new());
+            to_dynamic(&input, &v1::RevokeTokenRequest { name, request_id })
+        }
+        "SetAnonymousAccess" => {
+            let (role, request_id) = (v1::grant::Role::Admin.into(), String::new());
+            to_dynamic(&input, &v1::SetAnonymousAccessRequest { role, request_id })
+        }
         other => panic!("no valid request is defined for {other}"),
     }
 }
@@ -396,6 +430,9 @@ fn is_write(method: &str) -> bool {
         "GrantLease",
         "RevokeLease",
         "ChangeSettings",
+        "CreateToken",
+        "RevokeToken",
+        "SetAnonymousAccess",
     ]
     .contains(&method)
 }
@@ -451,6 +488,9 @@ async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> 
                 if method.name() == "ChangeSettings" {
                     fixture.reset_settings().await;
                 }
+                if method.name() == "CreateToken" {
+                    fixture.revoke_tokens().await;
+                }
                 if mutates_state {
                     fixture.reset().await;
                 }
@@ -497,7 +537,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 32, "unexpected number of API methods");
+    assert_eq!(counts.len(), 38, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"

@@ -1,0 +1,136 @@
+// Signing in with a token, and the screens for requests that the node refuses.
+//
+// The node decides what is allowed. The UI looks at the grants only to choose the links and buttons that it shows.
+
+import { TOKEN_KEY, get, verifyToken } from "./api.js";
+import { h } from "./dom.js";
+import { capitalize } from "./format.js";
+import { command, emptyState, heading, icon, keyHref, keysHref, loading, serviceHref } from "./parts.js";
+
+/** A token's grants never change, but those of callers without a token can. */
+const CALLER_INTERVAL_MS = 30_000;
+
+let caller = { data: undefined };
+let redraw = null;
+let signInError = "";
+
+/** Starts to follow the name and the grants of the token in use. */
+export function followCaller(sources) {
+  caller = sources.poll(CALLER_INTERVAL_MS, () => get("/v1/caller"));
+  redraw = () => sources.redraw();
+}
+
+export function needsToken(cluster) {
+  return cluster.error?.reason === "TOKEN_INVALID";
+}
+
+/** Returns true if the user has signed in with a token that may write a service. */
+export function mayWrite({ namespace, service }) {
+  const name = `${namespace}/${service}`;
+  const covers = (pattern) => pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name;
+  const allows = ({ role, services }) => role === "ADMIN" || (role === "WRITE" && services && covers(services));
+  return Boolean(caller.data?.token) && caller.data.grants.some(allows);
+}
+
+/** Returns the token's name and a way to sign out, or else a way to sign in. */
+export function account() {
+  if (!sessionStorage.getItem(TOKEN_KEY)) return h("a.button.account", { href: "#/sign-in" }, "Sign in");
+  return h("div.account",
+    caller.data && h("span.token", { title: `Signed in with the token ${caller.data.token}` },
+      icon("key"), h("span", caller.data.token)),
+    h("button.button", { onclick: signOut }, "Sign out"));
+}
+
+/** Returns what to show in place of a screen whose data the node has refused, or null. */
+export function refusalView(cluster, screen) {
+  const { refusal } = screen.sources;
+  if (needsToken(cluster) || refusal?.reason === "TOKEN_INVALID") {
+    return sessionStorage.getItem(TOKEN_KEY)
+      ? signInView("Your token is no longer valid", "It has been revoked, or belongs to another cluster.")
+      : signInView("This cluster requires a token", "Ask an administrator for one.");
+  }
+  return refusal && !screen.isForEveryToken ? notAllowedView() : null;
+}
+
+// Signing in and out. Both load the page again, so that nothing remains of what the previous token could see.
+
+export function openSignIn() {
+  const view = () => signInView("Use a token", "With a token that may write a service, you can drain its instances.");
+  return { title: "Sign in", view };
+}
+
+function signInView(title, text) {
+  const input = { name: "token", type: "password", autocomplete: "off", required: "", placeholder: "roster_…" };
+  return [
+    heading({ title: "Sign in" }),
+    h("div.card", emptyState("lock", title, text,
+      h("form.inline-form", { onsubmit: signIn },
+        h("input", { ...input, "aria-label": "Token" }),
+        h("button.button.primary", "Sign in")),
+      signInError && h("p.problem", { role: "alert", "data-tone": "down" }, signInError),
+      h("p.footnote", "The token stays in this tab until you sign out or close it. To create one:"),
+      command("roster auth token create NAME --read '*' --read-keys '*'"),
+      sessionStorage.getItem(TOKEN_KEY) && h("button.button", { onclick: signOut }, "Forget the current token"))),
+  ];
+}
+
+async function signIn(event) {
+  event.preventDefault();
+  const token = event.target.elements.token.value.trim();
+  try {
+    if (!/^[!-~]+$/.test(token)) throw new Error("a token is one word, and usually starts with roster_");
+    await verifyToken(token);
+  } catch (error) {
+    signInError = `Failed to sign in: ${error.message}.`;
+    return redraw();
+  }
+  sessionStorage.setItem(TOKEN_KEY, token);
+  if (location.hash === "#/sign-in") history.replaceState(null, "", "#/services");
+  location.reload();
+}
+
+function signOut() {
+  sessionStorage.removeItem(TOKEN_KEY);
+  location.reload();
+}
+
+// A screen that is beyond the token's grants
+
+function notAllowedView() {
+  const title = heading({ title: "Not allowed" });
+  if (!caller.data) return [title, loading()];
+  const { token, grants } = caller.data;
+  return [
+    title,
+    h("div.card", emptyState("lock", `The token ${token} may not read this page`, "This is what it has access to:",
+      h("ul.grants", grants.map((grant) => h("li",
+        h("span.muted", `${capitalize(grant.role)} ${grant.keys ? "keys" : "services"}`),
+        grant.keys ? keysLink(grant.keys) : servicesLink(grant.services)))),
+      h("a.button", { href: "#/sign-in" }, "Use another token"))),
+  ];
+}
+
+function keysLink(pattern) {
+  return link(pattern, pattern.endsWith("*") ? keysHref(pattern.slice(0, -1)) : keyHref(pattern));
+}
+
+function servicesLink(pattern = "*") {
+  const [namespace, service] = pattern.split("/");
+  if (pattern === "*") return link(pattern, "#/services");
+  if (service === "*") return link(pattern, `#/services/${namespace}`);
+  if (!service.endsWith("*")) return link(pattern, serviceHref({ namespace, service }));
+  // The API lists the services of whole namespaces only, so the user has to complete the name.
+  const prefix = service.slice(0, -1);
+  const onsubmit = (event) => {
+    event.preventDefault();
+    location.hash = serviceHref({ namespace, service: prefix + event.target.elements.rest.value.trim() });
+  };
+  return h("form.inline-form", { onsubmit },
+    h("code", `${namespace}/${prefix}`),
+    h("input", { name: "rest", autocomplete: "off", placeholder: "*", "aria-label": `Complete the name ${pattern}` }),
+    h("button.button", "Open"));
+}
+
+function link(pattern, href) {
+  return h("a", { href }, h("code", pattern));
+}

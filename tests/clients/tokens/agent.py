@@ -1,0 +1,88 @@
+"""Checks what applications and the agent's log show when its token is missing, too narrow, revoked or replaced."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import redis
+from kazoo.exceptions import NoAuthError
+from prove.checks import assert_equal, poll, require
+from prove.client import new_instance, register
+
+from ..agent import AGENT_OUTAGE_LOGS, Agent
+from ..consul import support as consul
+from ..mounted import raises, value_of
+from ..redis import support as redis_support
+from ..zookeeper import support as zookeeper
+from .support import TIMEOUT_S, records, revoke, token_check, token_file
+
+GRANTS = ("--read", "*", "--write", "app-*")
+
+
+def wait_for_log(agent: Agent, text: str) -> None:
+    poll(f"the agent logs {text!r}", lambda: text in agent.process.output(), TIMEOUT_S)
+
+
+@token_check("agent-without-access", AGENT_OUTAGE_LOGS)
+def agent_explains_why_it_has_no_data(harness, cluster):
+    narrow = ["--token-file", token_file(cluster, "narrow", "--write", "app-*")]
+    for flags, text in (([], "this cluster requires a token"), (narrow, "may not read services of all namespaces")):
+        with closing(Agent(harness, cluster.endpoints, *flags).start(wait=False)) as agent:
+            wait_for_log(agent, text)
+            response = consul.call(agent, "GET", "catalog/services")
+            require(response.status == 500 and b"has not loaded the registry" in response.body, f"{response}")
+
+
+@token_check("agent-forbidden-service", {"rejecting a ZooKeeper write": "the check writes a forbidden service"})
+def applications_get_their_protocols_error(harness, cluster):
+    flags = ["--token-file", token_file(cluster, "agent", *GRANTS)]
+    with consul.own_agent(harness, cluster, *flags) as agent, zookeeper.connect(agent) as kazoo:
+        client, address = redis_support.connect(agent), "10.0.0.1:80"
+        response = consul.call(agent, "PUT", "agent/service/register", {"Name": "denied", "Port": 80})
+        require(response.status == 403 and b"may not write default/denied" in response.body, f"{response}, want 403")
+        assert_equal(consul.call(agent, "GET", "agent/services").ok(), {}, "the agent's services")
+        with raises(redis.exceptions.NoPermissionError, "HSET", "may not write default/denied"):
+            client.hset("service:denied", address, value_of(address))
+        with raises(NoAuthError, "create"):
+            zookeeper.register(kazoo, "denied", address)
+
+        consul.register(agent, "app-consul")
+        client.hset("service:app-redis", address, value_of(address))
+        zookeeper.register(kazoo, "app-zookeeper", address)
+        assert_equal(kazoo.states, [], "changes of the ZooKeeper session")
+        counts = [len(records(cluster, name)) for name in ("app-consul", "app-redis", "app-zookeeper", "denied")]
+        assert_equal(counts, [1, 1, 1, 0], "instances")
+
+
+@token_check("agent-replaced-token", AGENT_OUTAGE_LOGS)
+def agent_and_sessions_survive_a_new_token(harness, cluster):
+    file = token_file(cluster, "agent-1", *GRANTS)
+    with consul.own_agent(harness, cluster, "--token-file", file, name="replaced") as agent:
+        with zookeeper.connect(agent, timeout_s=4) as reader, zookeeper.connect(agent, timeout_s=4) as writer:
+            consul.register(agent, "app-kept")
+            zookeeper.register(writer, "app-kept", "10.0.0.1:80")
+            before, session = records(cluster, "app-kept"), writer.client_id
+            token_file(cluster, "agent-2", *GRANTS, replacing=file)
+            revoke(cluster, "agent-1")
+            register(cluster.nodes[0], new_instance("timer", "agent"), ttl=5)
+            poll("the agent sees a later change", lambda: consul.passing(agent, "timer"), TIMEOUT_S)
+            poll("more than a session timeout passes", lambda: not records(cluster, "timer"), TIMEOUT_S)
+            assert_equal((records(cluster, "app-kept"), writer.client_id), (before, session), "instances and session")
+            # The lease of this session was empty, so it belonged to the old token alone. The client gets a new one.
+            assert_equal(len(reader.retry(reader.get_children, "/services/app-kept")), 2, "children for a reader")
+
+
+@token_check("agent-revoked-token", AGENT_OUTAGE_LOGS)
+def agent_serves_old_data_until_it_gets_a_token(harness, cluster):
+    file = token_file(cluster, "agent-3", *GRANTS)
+    with consul.own_agent(harness, cluster, "--token-file", file, name="revoked") as agent:
+        consul.register(agent, "app-revoked")
+        revoke(cluster, "agent-3")
+        register(cluster.nodes[0], new_instance("app-revoked", "later"), permanent=True)
+        wait_for_log(agent, "has been revoked")
+        response = consul.call(agent, "PUT", "agent/service/register", {"Name": "app-new", "Port": 80})
+        require(response.status == 500 and b"revoked" in response.body, f"{response}, want 500")
+        assert_equal(consul.passing(agent, "app-revoked"), ["app-revoked"], "instances without a token")
+        token_file(cluster, "agent-4", *GRANTS, replacing=file)
+        poll("the agent catches up", lambda: "later" in consul.passing(agent, "app-revoked"), TIMEOUT_S)
+        consul.register(agent, "app-new")

@@ -1,0 +1,84 @@
+"""Checks tokens in the commands `kv`, `lock`, `run` and `bench`."""
+
+from __future__ import annotations
+
+import json
+import signal
+
+from prove.checks import assert_equal, poll, require
+from prove.client import new_instance, register
+from prove.cluster import run_cli
+
+from ..mesh import kill_group
+from .support import TIMEOUT_S, records, revoke, token_check, token_file
+
+
+def expect(cluster, token: str | None, code: int, text: str, *arguments) -> str:
+    """Runs `roster` with ROSTER_TOKEN, and asserts its exit code and a part of its output. Returns standard output."""
+    result = run_cli(cluster.binary, cluster.endpoints, *arguments, token=token, timeout_s=60)
+    is_expected = result.returncode == code and text in result.stdout + result.stderr
+    require(is_expected, f"want exit code {code} and {text!r}: {result}")
+    return result.stdout
+
+
+@token_check("commands-kv")
+def kv_and_lock_need_grants_for_keys(harness, cluster):
+    token = cluster.create_token("kv", "--write-keys", "kv/*")
+    expect(cluster, token, 0, "kv: write keys kv/*", "auth", "whoami")
+    expect(cluster, token, 0, "", "kv", "put", "kv/a", "blue")
+    expect(cluster, token, 0, "blue", "kv", "get", "kv/a")
+    expect(cluster, token, 0, "held", "lock", "kv/lock", "--", "echo", "held")
+    for command in (["kv", "put", "x", "1"], ["kv", "get", "x"], ["kv", "watch", "x"], ["lock", "x", "--", "true"]):
+        expect(cluster, token, 1, "its grants are: write keys kv/*", *command)
+        expect(cluster, None, 1, "requires a token", *command)
+
+
+@token_check("commands-rotation")
+def run_and_lock_survive_the_replacement_of_their_token(harness, cluster):
+    grants = ("--write", "rotated", "--write-keys", "rotated/*")
+    file = token_file(cluster, "rotated-1", *grants)
+    common = ["--endpoints", cluster.endpoints, "--token-file", file, "--ttl", "4s"]
+    run, lock = harness.new_process("run"), harness.new_process("lock")
+    try:
+        run.spawn([harness.binary, "run", "rotated/a", "--address", "10.0.0.1", *common, "--", "sleep", "600"])
+        lock.spawn([harness.binary, "lock", "rotated", *common, "--", "sh", "-c", "echo held; exec sleep 600"])
+        before = poll("the instance is registered", lambda: records(cluster, "rotated").get("a"), TIMEOUT_S)
+        poll("the lock is held", lambda: "held" in lock.output(), TIMEOUT_S)
+        token_file(cluster, "rotated-2", *grants, replacing=file)
+        revoke(cluster, "rotated-1")
+        # A lease that nobody renews would expire before this one does.
+        register(cluster.nodes[0], new_instance("timer", "a"), ttl=5)
+        poll("more than a TTL passes", lambda: not records(cluster, "timer"), TIMEOUT_S)
+        assert_equal(records(cluster, "rotated"), {"a": before}, "instances")
+        require(lock.alive, f"the lock was lost: {lock.output()[-300:]}")
+        run.signal(signal.SIGTERM)
+        run.wait(TIMEOUT_S)
+        assert_equal(records(cluster, "rotated"), {}, "instances after `roster run` has stopped")
+    finally:
+        kill_group(run)
+        kill_group(lock)
+
+
+@token_check("commands-run")
+def run_reports_a_missing_grant(harness, cluster):
+    """As with any failed registration, the program keeps running."""
+    reader = ["--token-file", token_file(cluster, "run", "--read", "*")]
+    for flags, text in ((reader, "may not write default/forbidden"), ([], "requires a token")):
+        run = harness.new_process("run")
+        command = [harness.binary, "run", "forbidden/a", "--address", "10.0.0.1", "--endpoints", cluster.endpoints]
+        try:
+            run.spawn([*command, *flags, "--", "sleep", "600"])
+            poll(f"`roster run` prints {text!r}", lambda: text in run.output(), TIMEOUT_S)
+            require(run.alive, f"`roster run` has exited: {run.output()}")
+        finally:
+            kill_group(run)
+
+
+@token_check("commands-bench")
+def bench_sends_its_token(harness, cluster):
+    token = cluster.create_token("bench", "--write", "bench/*")
+    common = ["--namespace", "bench", "--seconds", "1", "--warmup", "0", "-o", "json"]
+    for workload in (["register-shared"], ["keepalive", "--leases", "16"], ["watch", "--watchers", "2"]):
+        report = json.loads(expect(cluster, token, 0, "", "bench", *workload, *common))
+        require(report["operations"] > 0 and not report["errors"], f"report of {workload[0]}: {report}")
+    expect(cluster, None, 1, "requires a token", "bench", "list", *common)

@@ -1,0 +1,140 @@
+"""Checks that floods of lists and registrations neither end leases nor delay renewals much.
+
+The limit on the renewals' latency is generous, because the flood and the nodes share a machine with other tests. With
+ROSTER_OVERLOAD_STRICT=1, the p99 must also stay below 3 times its idle value. That needs spare cores.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import threading
+import time
+from collections import Counter
+from contextlib import closing
+
+import grpc
+
+from .checks import assert_equal, check, poll, require
+from .client import parse_error, to_duration
+from .stubs import pb
+
+LEASES = 10_000
+TTL_S = 2
+# The leases are renewed in this many groups, one after the other, so each lease is renewed twice a second.
+GROUPS = 50
+CALL_INTERVAL_S = 0.01
+IDLE_CALLS = 400
+FLOOD_S = 6
+FLOODS = {
+    "lists": ["list", "--instances", 5_000, "--clients", 200],
+    "registrations": ["register", "--clients", 2_000, "--ttl", "10m"],
+}
+P99_MAX_S = TTL_S / 2
+STRICT_FACTOR = 3
+
+
+class Renewer(threading.Thread):
+    """Renews leases at a fixed rate, without waiting for responses. Each renewal is a new call, because an open stream
+    would never meet admission control."""
+
+    def __init__(self, nodes: list):
+        super().__init__(daemon=True)
+        self.nodes = nodes
+        self.groups: list = [[] for _ in range(GROUPS)]
+        self.calls: list = []  # (send time, latency)
+        self.problems: Counter = Counter()
+        self._stopped = threading.Event()
+
+    def grant_leases(self) -> None:
+        request = pb.GrantLeaseRequest(ttl=to_duration(TTL_S))
+        for node, group in zip(itertools.cycle(self.nodes), self.groups):
+            while missing := LEASES // GROUPS - len(group):
+                for grant in [node.leases.GrantLease.future(request) for _ in range(missing)]:
+                    # On a busy machine, even these calls may be rejected.
+                    if grant.code() != grpc.StatusCode.RESOURCE_EXHAUSTED:
+                        group.append(grant.result().lease.lease_id)
+
+    def run(self):
+        due = time.monotonic()
+        for node, group in zip(itertools.cycle(self.nodes), itertools.cycle(self.groups)):
+            due += CALL_INTERVAL_S
+            if self._stopped.wait(max(0.0, due - time.monotonic())):
+                return
+            if group:
+                sent_at = time.monotonic()
+                call = node.leases.Renew.future(pb.RenewRequest(lease_ids=group))
+                call.add_done_callback(lambda call, sent_at=sent_at: self._record(call, sent_at))
+
+    def _record(self, call, sent_at: float) -> None:
+        latency = time.monotonic() - sent_at
+        try:
+            outcomes = [result.outcome for result in call.result().results if result.outcome != pb.RenewResult.RENEWED]
+            self.problems.update(map(pb.RenewResult.Outcome.Name, outcomes))
+        except grpc.RpcError as error:
+            self.problems[str(parse_error(error))] += 1
+        self.calls.append((sent_at, latency))
+
+    def wait_for_calls(self, count: int) -> None:
+        target = len(self.calls) + count
+        poll(f"{count} renewals complete", lambda: len(self.calls) >= target, 30)
+
+    def p99(self, since: float) -> float:
+        """Returns the p99 of the calls between `since` and now, once the slow ones among them have completed too."""
+        until = time.monotonic()
+        self.wait_for_calls(2 * GROUPS)
+        latencies = sorted(latency for sent_at, latency in list(self.calls) if since <= sent_at < until)
+        require(len(latencies) >= 100, f"only {len(latencies)} renewals were measured")
+        return latencies[len(latencies) * 99 // 100]
+
+    def close(self) -> None:
+        self._stopped.set()
+        self.join()
+
+
+def flood(harness, cluster, renewer: Renewer, workload: list) -> tuple:
+    """Runs a workload of `roster bench` on 200 connections. Returns its report, and the p99 of the renewals."""
+    process = harness.new_process("flood")
+    flags = ["--connections", 200, "--seconds", FLOOD_S, "--warmup", 0, "--timeout", "30s", "-o", "json"]
+    process.spawn([harness.binary, "bench", *workload, *flags, "--endpoints", cluster.endpoints])
+
+    def report():
+        is_alive, output = process.alive, process.output()
+        reports = [line for line in output.splitlines(keepends=True) if '"workload"' in line and line.endswith("\n")]
+        require(reports or is_alive, f"roster bench exited: {output[-300:]}")
+        return reports and json.loads(reports[0])
+
+    try:
+        result = poll("the flood ends", report, 90)
+        # The report is printed as soon as the flood ends, and before the cleanup.
+        p99 = renewer.p99(since=time.monotonic() - FLOOD_S)
+        process.wait(30)
+    finally:
+        process.kill()
+    require(result["operations"] > 0, f"no call of the flood succeeded: {result['errors_by_reason']}")
+    return result, p99
+
+
+@check("overload-spares-renewals", timeout_s=240)
+def overload_spares_renewals(harness):
+    """10,000 leases of 2 s live through a flood of lists of 5,000 instances, and through one of registrations. No
+    renewal is rejected or left unconfirmed."""
+    with closing(harness.new_cluster("overload").start()) as cluster, closing(Renewer(cluster.nodes)) as renewer:
+        renewer.start()
+        renewer.grant_leases()
+        idle_since = time.monotonic()
+        renewer.wait_for_calls(IDLE_CALLS)
+        idle_p99 = renewer.p99(idle_since)
+        results = {name: flood(harness, cluster, renewer, workload) for name, workload in FLOODS.items()}
+        problems = dict(renewer.problems)
+
+    summary = f"p99 of renewals: idle {idle_p99 * 1000:.1f} ms"
+    for name, (report, p99) in results.items():
+        errors = {reason: error["count"] for reason, error in report["errors_by_reason"].items()}
+        summary += f"; {p99 * 1000:.1f} ms ({p99 / idle_p99:.1f} times) beside {report['per_second']:.0f} {name}/s"
+        summary += f" and the errors {errors}" if errors else ""
+    assert_equal(problems, {}, f"{summary}; failed renewals")
+    limit = min(P99_MAX_S, STRICT_FACTOR * idle_p99) if os.environ.get("ROSTER_OVERLOAD_STRICT") else P99_MAX_S
+    require(all(p99 < limit for _, p99 in results.values()), f"{summary}; want less than {limit * 1000:.1f} ms")
+    return f"0 of {LEASES} leases expired; {summary}"
