@@ -118,6 +118,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     tonic_prost_build::configure()
         .out_dir(out)
+        .codec_path("crate::wire::codec::ForeignCodec")
         .bytes(".etcdserverpb.KeyValue.value")
         .btree_map(".")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")

@@ -36,8 +36,10 @@ Examples:
     /// Shows the callers without a token, and the last use of each token
     ///
     /// Each node counts the calls since its start.
+    #[command(after_help = "Examples:\n  roster auth status")]
     Status,
     /// Shows the name and the grants of the token in use
+    #[command(after_help = "Examples:\n  roster auth whoami --token-file billing.token")]
     Whoami,
 }
 
@@ -45,8 +47,10 @@ Examples:
 pub(super) enum TokenCommand {
     Create(CreateArgs),
     /// Lists the tokens and their grants
+    #[command(after_help = "Examples:\n  roster auth token list")]
     List,
     /// Revokes a token, and ends its watches and renewals
+    #[command(after_help = "Examples:\n  roster auth token revoke billing")]
     Revoke {
         /// Name of the token
         name: TokenName,

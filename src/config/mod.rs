@@ -74,7 +74,7 @@ pub struct Settings {
     /// Host names under which browsers and HTTP clients may reach this node, besides localhost and the client addresses
     #[arg(long, env = "ROSTER_ALLOWED_HOST", value_name = "HOST,…", value_delimiter = ',')]
     pub allowed_host: Option<Vec<String>>,
-    /// Maximum number of client connections from one remote address; raise it for proxies [default: a quarter of all]
+    /// Maximum number of client connections from one remote address, if not a quarter of all; raise it for proxies
     #[arg(long, env = "ROSTER_CONNECTIONS_PER_ADDRESS", value_name = "COUNT")]
     pub connections_per_address: Option<NonZeroUsize>,
     /// Interval between the leader's heartbeats [default: 100ms]

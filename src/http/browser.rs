@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     allowed_hosts::{AllowedHosts, host_name, requested_host},
-    service::{Api, Connection, Origin, bearer_token},
+    service::{Api, Connection, Origin, claims_token},
     wire::{ApiError, Reason, v1},
 };
 
@@ -20,7 +20,7 @@ use crate::{
 /// member's client host. A foreign page may claim to have a token, but then the call fails for that reason.
 pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: &Api) -> Result<()> {
     let host = requested_host(head).map_err(|reason| Error::invalid("Host", reason))?;
-    let has_token = head.headers.get(AUTHORIZATION).and_then(bearer_token).is_some();
+    let has_token = head.headers.get(AUTHORIZATION).is_some_and(claims_token);
     let Some(host) = host.filter(|host| !has_token && !allowed_hosts.contains(host)) else {
         return Ok(());
     };

@@ -62,6 +62,10 @@ impl Error {
         Self { http_status, ..self }
     }
 
+    pub(super) fn is_denial(&self) -> bool {
+        matches!(self.status.code(), Code::Unauthenticated | Code::PermissionDenied)
+    }
+
     pub(super) fn into_status(self) -> Status {
         self.status
     }

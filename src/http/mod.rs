@@ -51,6 +51,7 @@ use axum::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Request, Version, header};
+use http_body::Body as _;
 use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
@@ -65,6 +66,9 @@ use crate::{
 
 /// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
 const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
+
+/// A larger or compressed body is only read once the caller has been authenticated.
+const UNCHECKED_BODY_MAX_BYTES: u64 = 16 << 10;
 
 /// Serves all requests on the client port. Clones share their state.
 #[derive(Clone)]
@@ -126,6 +130,15 @@ impl ClientPort {
     async fn route(self, request: Request<Body>) -> Result<Response> {
         let (head, body) = request.into_parts();
         browser::check_host(&head, &self.allowed_hosts, &self.api).await?;
+        // Only spend memory and time on a large body if the caller may do something.
+        let is_small = body
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= UNCHECKED_BODY_MAX_BYTES);
+        if !is_small || head.headers.contains_key(header::CONTENT_ENCODING) {
+            let result = grpc::call_encoded(&self.api, "Auth/GetCaller", Bytes::new(), None).await;
+            result.err().filter(Error::is_denial).map_or(Ok(()), Err)?;
+        }
         let is_get = [Method::GET, Method::HEAD].contains(&head.method);
         match head.uri.path() {
             path if path.starts_with(connect::PATH_PREFIX) => connect::serve(self.api, head, body).await,

@@ -67,9 +67,10 @@ impl State {
     }
 
     /// Returns the time until which the guards of all of a lease's instances allow keeping it. Returns `None` if it has
-    /// no instances, or one without a guard.
+    /// no instances, or one without a guard. A guard of 100% counts as none.
     fn keep_limit(&self, id: LeaseId) -> Option<LeaseTime> {
-        let keep_for = |key| self.expiry_guard(key).map(|guard| guard.keep_for);
+        let guard = |key| self.expiry_guard(key).filter(|guard| guard.max_percent < 100);
+        let keep_for = |key| guard(key).map(|guard| guard.keep_for);
         // `None` is less than any other value.
         let shortest = self.lease_instances(id, None).map(keep_for).min()??;
         Some(self.leases.get(id)?.deadline.after(shortest.as_duration()))

@@ -40,7 +40,7 @@ use super::{
 };
 use crate::{
     metrics::RequestMetrics,
-    model::limits::MESSAGE_MAX_BYTES,
+    model::{Token, limits::MESSAGE_MAX_BYTES},
     node::Node,
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
@@ -52,6 +52,9 @@ use crate::{
         xds::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer as XdsServer,
     },
 };
+
+/// The size limit for requests to the services that need no token. They only contain a name.
+const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
 
 const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
@@ -108,10 +111,23 @@ impl Default for Api {
                 .register_encoded_file_descriptor_set(DESCRIPTOR_SET)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let routes = Routes::new(HealthServer::new(HealthService::from_health_reporter(health.clone())))
-            .add_service(reflection().build_v1().expect("generated descriptors are valid"))
-            // Older versions of grpcurl use v1alpha.
-            .add_service(reflection().build_v1alpha().expect("generated descriptors are valid"));
+        let routes = Routes::new(
+            HealthServer::new(HealthService::from_health_reporter(health.clone()))
+                .max_decoding_message_size(PUBLIC_REQUEST_MAX_BYTES),
+        )
+        .add_service(
+            reflection()
+                .build_v1()
+                .expect("generated descriptors are valid")
+                .max_decoding_message_size(PUBLIC_REQUEST_MAX_BYTES),
+        )
+        // Older versions of grpcurl use v1alpha.
+        .add_service(
+            reflection()
+                .build_v1alpha()
+                .expect("generated descriptors are valid")
+                .max_decoding_message_size(PUBLIC_REQUEST_MAX_BYTES),
+        );
         Self {
             shared: Arc::new(Shared {
                 services: OnceLock::new(),
@@ -279,8 +295,13 @@ impl Api {
     }
 }
 
+/// Returns true if a call with this `Authorization` header can only succeed with a valid token.
+pub fn claims_token(value: &HeaderValue) -> bool {
+    bearer_token(value).is_some_and(|secret| secret.starts_with(Token::SECRET_PREFIX.as_bytes()))
+}
+
 /// Returns the token in the value of an `Authorization` header, unless that has another scheme than Bearer.
-pub fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
+pub(super) fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
     let (scheme, token) = value.as_bytes().split_at_checked("Bearer ".len())?;
     scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
 }

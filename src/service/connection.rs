@@ -28,6 +28,9 @@ pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
 /// Smaller frames aren't charged. Flow control and the limit on streams bound them.
 const CHARGED_FRAME_MIN_BYTES: usize = 4 << 10;
 
+/// No renewal is larger than this, so that a stream of renewals isn't charged between its messages.
+const USUAL_MESSAGE_MAX_BYTES: usize = 128 << 10;
+
 static UNREAD_BYTES: AtomicUsize = AtomicUsize::new(0);
 static EVICTIONS: AtomicU64 = AtomicU64::new(0);
 static CONNECTIONS: Mutex<Vec<Weak<Connection>>> = Mutex::new(Vec::new());
@@ -97,7 +100,7 @@ impl Connection {
         Charge { connection, bytes }
     }
 
-    /// Charges the connection for a request until its handler has received all of it. Streams of requests are exempt.
+    /// Charges the connection for a request until its handler has received all of it.
     pub fn charge_request<B>(
         self: Arc<Self>,
         request: Request<B>,
@@ -105,12 +108,17 @@ impl Connection {
     where
         B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
     {
-        let (is_exempt, mut bytes, mut charge) = (has_request_stream(request.uri().path()), 0, None);
+        let mut messages = has_request_stream(request.uri().path()).then(MessageBuffer::default);
+        let (mut bytes, mut charge) = (0, None);
         request.map(|body| {
             body.map_frame(move |frame| {
-                bytes += frame.data_ref().filter(|_| !is_exempt).map_or(0, Bytes::len);
+                let data = frame.data_ref().map_or(&[][..], |data| data);
+                bytes = messages
+                    .as_mut()
+                    .map_or(bytes + data.len(), |messages| messages.receive(data));
+                drop(charge.take());
                 if bytes >= CHARGED_FRAME_MIN_BYTES {
-                    charge.replace(self.charge(bytes));
+                    charge = Some(self.charge(bytes));
                 }
                 frame
             })
@@ -127,6 +135,44 @@ impl Connection {
             Bytes::from_owner(ChargedBytes { data, _charge })
         };
         Body::new(body.map_frame(move |frame| frame.map_data(&charge)))
+    }
+}
+
+/// Follows the framing of a gRPC stream, to tell how much its decoder holds.
+#[derive(Default)]
+struct MessageBuffer {
+    /// A flag, and the length of the message.
+    header: [u8; 5],
+    /// The bytes of the current message so far, including its header.
+    received: usize,
+    largest: usize,
+}
+
+impl MessageBuffer {
+    /// Returns the bytes to charge for, after `data` has arrived.
+    fn receive(&mut self, mut data: &[u8]) -> usize {
+        while let Some(byte) = data.first() {
+            if let Some(slot) = self.header.get_mut(self.received) {
+                *slot = *byte;
+            }
+            let [_, length @ ..] = self.header;
+            let total = self.header.len() + u32::from_be_bytes(length) as usize;
+            let count = if self.received < self.header.len() {
+                1
+            } else {
+                data.len().min(total - self.received)
+            };
+            (self.received, data) = (self.received + count, &data[count..]);
+            if self.received == total {
+                *self = Self {
+                    largest: self.largest.max(total),
+                    ..Self::default()
+                };
+            }
+        }
+        // The decoder keeps its buffer for as long as the stream is open.
+        let retained = Some(self.largest).filter(|bytes| *bytes > USUAL_MESSAGE_MAX_BYTES);
+        self.received.max(retained.unwrap_or(0))
     }
 }
 
@@ -180,5 +226,27 @@ pub(super) fn evict_largest() {
         connection.eviction.cancel();
         EVICTIONS.fetch_add(1, Relaxed);
         total -= bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(length: u32) -> Vec<u8> {
+        [&[0], &length.to_be_bytes()[..], &vec![7; length as usize]].concat()
+    }
+
+    #[test]
+    fn stream_is_charged_for_unfinished_and_large_messages() {
+        let stream = [message(0), message(300), message(9_000)].concat();
+        for chunk_bytes in [1, 4, 7, stream.len()] {
+            let (mut buffer, (last, start)) = (MessageBuffer::default(), stream.split_last().unwrap());
+            let charges = Vec::from_iter(start.chunks(chunk_bytes).map(|chunk| buffer.receive(chunk)));
+            assert_eq!(charges.last(), Some(&9_004));
+            assert_eq!(buffer.receive(&[*last]), 0);
+            assert_eq!(buffer.receive(&message(1 << 20)), (1 << 20) + 5);
+            assert_eq!(buffer.receive(&message(1)), (1 << 20) + 5);
+        }
     }
 }

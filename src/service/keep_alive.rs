@@ -66,6 +66,8 @@ pub(super) async fn renew_valid_ids(
         Err(Refusal::Failed(_)) => return Ok((node.revision(), None)),
         result => result?,
     };
+    // A stream only notices a revocation while its client reads.
+    caller.check_not_revoked()?;
     let valid = ids.iter_mut().filter_map(|id| {
         id.take_if(|id| missing.contains(id));
         *id

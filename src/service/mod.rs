@@ -61,6 +61,6 @@ mod xds;
 pub(crate) use self::read_timeout::READ_TIMEOUT;
 pub use self::{
     admission::{is_overloaded, monitor_load, overload_rejections},
-    api::{Api, Readiness, bearer_token},
+    api::{Api, Readiness, claims_token},
     connection::{Connection, Origin, evicted_connections, unread_bytes},
 };

@@ -6,7 +6,7 @@
 //! tonic's own codec starts with 8 KiB for every response and grows the buffer while it writes. Large responses, such
 //! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of the 8 KiB.
 
-use std::marker::PhantomData;
+use std::{any::TypeId, marker::PhantomData};
 
 use bytes::{Buf as _, BufMut as _};
 use prost::{
@@ -19,7 +19,7 @@ use tonic::{
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use super::{ApiError, Reason, WriteOutcome, message_descriptor};
+use super::{ApiError, Reason, WriteOutcome, element_count, etcd::TxnRequest, message_descriptor};
 
 /// The initial buffer size, large enough for most requests and responses.
 const INITIAL_BUFFER_BYTES: usize = 1024;
@@ -65,6 +65,16 @@ impl<T, U: Name + Default> Decoder for ServerCodec<T, U> {
 }
 
 fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
+    if bytes.len() > element_count::UNCOUNTED_MAX_BYTES {
+        element_count::check(&message_descriptor::<U>(), bytes).map_err(|errors| {
+            let outcome = Some(WriteOutcome::NotApplied);
+            ApiError {
+                outcome,
+                ..errors.into()
+            }
+            .into_status()
+        })?;
+    }
     let request = U::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
     // Fast path: prost drops unknown fields, so there were none if the re-encoded length equals the input length. A
     // different length isn't conclusive, because other libraries may encode the same message differently. In that case,
@@ -101,6 +111,52 @@ fn find_unknown_field(message: &MessageDescriptor, mut bytes: &[u8]) -> Option<(
         }
     }
     None
+}
+
+/// The codec of etcd's API and of xDS, which ignore unknown fields.
+#[derive(Clone, Debug, Default)]
+pub struct ForeignCodec<T, U>(PhantomData<(T, U)>);
+
+impl<T, U> Codec for ForeignCodec<T, U>
+where
+    T: Message + Send + 'static,
+    U: Message + Default + Send + 'static,
+{
+    type Encode = T;
+    type Decode = U;
+    type Encoder = ServerCodec<T, U>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ServerCodec(PhantomData)
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        Self(PhantomData)
+    }
+}
+
+impl<T, U: Message + Default + 'static> Decoder for ForeignCodec<T, U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        let bytes = buf.copy_to_bytes(buf.remaining());
+        let is_large_txn =
+            bytes.len() > element_count::UNCOUNTED_MAX_BYTES && TypeId::of::<U>() == TypeId::of::<TxnRequest>();
+        if is_large_txn && element_count::is_excessive_txn(&bytes) {
+            return Err(Status::invalid_argument(
+                "etcdserver: too many operations in txn request",
+            ));
+        }
+        U::decode(bytes)
+            .map(Some)
+            .map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(INITIAL_BUFFER_BYTES, FLUSH_THRESHOLD_BYTES)
+    }
 }
 
 impl<T: Message, U> Encoder for ServerCodec<T, U> {

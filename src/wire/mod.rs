@@ -9,7 +9,7 @@
 //! | [`field`] | field validation and field paths |
 //! | `decode` | strict decoding of replicated data, and decode errors |
 //! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | conversions of the model types |
-//! | [`codec`] | the server's gRPC codec |
+//! | [`codec`], `element_count` | the server's gRPC codecs, and their limit on nested messages |
 //! | [`page_token`] | opaque page tokens |
 //! | [`command`], `rejection` | validation and encoding of writes; encoding of their outcomes |
 //! | [`txn`] | validation of transactions; stored keys |
@@ -25,6 +25,7 @@ pub mod codec;
 pub mod command;
 mod decode;
 pub mod deltas;
+mod element_count;
 pub mod field;
 pub mod instance;
 pub mod json;

@@ -1,6 +1,6 @@
 //! Tests of tokens on real nodes. `tests/clients/tokens` has those for HTTP, xDS, etcd's clients and the agent.
 
-use std::{collections::BTreeSet, fs, time::Duration};
+use std::{collections::BTreeSet, fs, process::Command, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
@@ -11,7 +11,8 @@ use roster::wire::{
 };
 use roster_client::{Client, Options, Registration, Token, WatchEvent, Watcher};
 use tokio::time::timeout;
-use tonic::{Code, Request, Status, Streaming, client::Grpc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Endpoint};
 use tonic_prost::ProstCodec;
 
 use crate::{
@@ -54,6 +55,12 @@ impl Secured {
 
     fn client(&self, secret: &str) -> Client {
         client(&self.cluster, Token::new(secret).ok())
+    }
+
+    fn metrics(&self) -> String {
+        let url = format!("{}/metrics", self.cluster.nodes[0].url());
+        let output = Command::new("curl").args(["-sf", "--noproxy", "*", &url]).output();
+        String::from_utf8(output.expect("curl is installed").stdout).expect("the page is text")
     }
 
     /// Opens a call of any kind with one message, and leaves the request stream open if `keep_open` is set.
@@ -410,6 +417,70 @@ async fn revocation_ends_open_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn request_held_back_until_after_a_revocation_fails() {
+    let secured = Secured::start(1).await;
+    let token = Token::new(&secured.token("stolen", &["--admin"])).unwrap();
+    let (body_tx, body) = tokio::sync::oneshot::channel();
+    let mut request = Request::new(stream::once(async { body.await.unwrap() }));
+    token.add_to(request.metadata_mut());
+    let mut grpc = Grpc::new(secured.cluster.nodes[0].channel().await);
+    grpc.ready().await.unwrap();
+    let codec = ProstCodec::<v1::CreateTokenRequest, ()>::default();
+    let call = grpc.client_streaming(request, "/roster.v1.Auth/CreateToken".parse().unwrap(), codec);
+    let revoke = async {
+        let has_called = async || secured.admin.auth_status().await.unwrap().tokens[1].since_last_call;
+        eventually("the headers have arrived", has_called).await;
+        secured.admin.revoke_token("stolen").await.unwrap();
+        let name = "backdoor".into();
+        let sent = body_tx.send(v1::CreateTokenRequest {
+            name,
+            ..Default::default()
+        });
+        sent.unwrap();
+    };
+    let (result, ()) = tokio::join!(call, revoke);
+    assert_eq!(error_detail(&result.unwrap_err()).reason, Reason::TokenInvalid);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_stream_renews_nothing_while_it_is_unread() {
+    let secured = Secured::start(1).await;
+    let secret = secured.token("team", &["--write=web"]);
+    let lease_id = grant(&secured.client(&secret)).await;
+    let endpoint = Endpoint::from_shared(secured.cluster.nodes[0].url()).unwrap();
+    let channel = endpoint.initial_stream_window_size(0).connect().await.unwrap();
+    let (renewals, queue) = tokio::sync::mpsc::channel(1);
+    let mut request = Request::new(ReceiverStream::new(queue));
+    Token::new(&secret).unwrap().add_to(request.metadata_mut());
+    let _unread = v1::leases_client::LeasesClient::new(channel)
+        .keep_alive(request)
+        .await
+        .unwrap();
+    let renew = async |text: &str| {
+        let lease_ids = vec![lease_id];
+        renewals.send(v1::RenewRequest { seq: 0, lease_ids }).await.unwrap();
+        let has_happened =
+            async || Some(()).filter(|()| format!("{}{}", secured.metrics(), secured.cluster.logs()).contains(text));
+        eventually(text, has_happened).await;
+    };
+    renew(r#"roster_renewals_total{outcome="renewed"} 1"#).await;
+    secured.admin.revoke_token("team").await.unwrap();
+    renew("token team has been revoked").await;
+    assert!(
+        secured
+            .metrics()
+            .contains(r#"roster_renewals_total{outcome="renewed"} 1"#)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bearer_token_of_a_proxy_counts_as_none() {
+    let cluster = Cluster::start(1).await;
+    let caller = client(&cluster, Token::new("eyJ.for-a-proxy.x").ok()).caller().await;
+    assert_eq!(caller.unwrap().token, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn watcher_survives_replacing_its_token() {
     let secured = Secured::start(3).await;
     let file = secured.cluster.directory.path().join("token");
@@ -513,10 +584,7 @@ async fn secrets_appear_nowhere_else() {
     let node = &secured.cluster.nodes[0];
     node.wait_for_log("the token is unknown").await;
     seen += &node.log();
-    let metrics = std::process::Command::new("curl")
-        .args(["-sf", &format!("{}/metrics", node.url())])
-        .output();
-    seen += &String::from_utf8(metrics.unwrap().stdout).unwrap();
+    seen += &secured.metrics();
     assert!(seen.contains("roster_is_leader"));
     let backup = secured.cluster.directory.path().join("backup");
     let data_dir = format!("--data-dir={}", node.data_dir.display());

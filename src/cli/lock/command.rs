@@ -11,7 +11,7 @@ use tokio::{process::Child, time::sleep};
 use super::{
     KEY_VARIABLE, TOKEN_VARIABLE,
     candidate::Candidate,
-    starter,
+    starter::Starter,
     watchdog::{CLOCK_POLL_INTERVAL, Watchdog},
 };
 use crate::cli::{failure::Failure, process, signals::Signals};
@@ -25,20 +25,24 @@ pub(super) async fn run(
     grace: Duration,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
+    // If SIGCHLD were still ignored, as the parent may have left it, the kernel would discard the exit status.
+    Signals::listen(&[Signal::CHILD])?;
     let mut watchdog = Watchdog::start(holder.valid_until()?).await?;
     let result = async {
         let deadline = extend(&mut holder, &mut watchdog, grace)?;
         let cannot_start = |error| Failure::Other(format!("cannot start the command: {error}"));
-        let child = starter::command(argv)
+        let mut starter = Starter::new().map_err(cannot_start)?;
+        let child = starter
+            .command(argv)
+            .map_err(cannot_start)?
             .process_group(watchdog.group().as_raw_pid())
             .env(KEY_VARIABLE, &holder.key)
             .env(TOKEN_VARIABLE, holder.token.to_string())
             .spawn()
             .map_err(cannot_start)?;
         let pid = process::pid(&child).expect("the process hasn't been waited for");
-        starter::wait_until_stopped(pid).await.map_err(cannot_start)?;
-        watchdog.set_command(pid)?;
-        process::forward_signal(&child, Signal::CONT);
+        watchdog.set_command(pid, deadline).await?;
+        starter.release().map_err(cannot_start)?;
         let mut command = RunningCommand {
             child,
             watchdog: &mut watchdog,

@@ -22,7 +22,7 @@ use std::{
 
 use roster_client::ClockInstant;
 use rustix::{
-    process::{Pid, Signal, getpgid, getpgrp, getpid, getppid, kill_current_process_group, kill_process_group},
+    process::{Pid, Signal, getpgrp, getpid, getppid, kill_current_process_group, kill_process, kill_process_group},
     termios::{tcgetpgrp, tcsetpgrp},
     time::{ClockId, clock_gettime},
 };
@@ -105,9 +105,14 @@ impl Watchdog {
         self.send(millis)
     }
 
-    pub(super) fn set_command(&mut self, pid: Pid) -> Result<(), Failure> {
+    /// Tells the watchdog the id of the command, and waits until it has received that.
+    pub(super) async fn set_command(&mut self, pid: Pid, deadline: ClockInstant) -> Result<(), Failure> {
         self.command = Some(pid);
-        self.send(COMMAND_FLAG | u64::from(pid.as_raw_pid().unsigned_abs()))
+        self.send(COMMAND_FLAG | u64::from(pid.as_raw_pid().unsigned_abs()))?;
+        match timeout(deadline.remaining(), self.socket.read_u8()).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(Failure::LockLost("its watchdog process didn't respond in time".into())),
+        }
     }
 
     fn send(&self, message: u64) -> Result<(), Failure> {
@@ -146,8 +151,8 @@ impl Watchdog {
     /// Waits until no process of the command is left, apart from zombies.
     pub(super) async fn wait_for_processes(&self) {
         let is_ours = |pid: Pid| {
-            let is_in_group = getpgid(Some(pid)).is_ok_and(|group| group == self.group || Some(group) == self.command);
-            pid != self.group && (is_in_group || Some(pid) == self.command) && is_running(pid)
+            let is_member = |group| group == self.group || Some(group) == self.command || Some(pid) == self.command;
+            pid != self.group && group_if_running(pid).is_some_and(is_member)
         };
         loop {
             let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -175,14 +180,15 @@ impl Watchdog {
     }
 }
 
-fn is_running(pid: Pid) -> bool {
-    // The state follows the name, which is in parentheses and may contain any character.
-    let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
-    let state = stat
-        .iter()
-        .rposition(|byte| *byte == b')')
-        .and_then(|end| stat.get(end + 2));
-    state.is_some_and(|state| !b"ZX".contains(state))
+/// Returns the group of a process that isn't a zombie. rustix's `getpgid` can't be used, because it assumes that no
+/// group is 0, but that of a kernel thread is.
+fn group_if_running(pid: Pid) -> Option<Pid> {
+    let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
+    // The name is in parentheses, and may contain any character. The state, the parent and the group follow it.
+    let stat = String::from_utf8_lossy(&stat);
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+    fields.next().filter(|state| !["Z", "X"].contains(state))?;
+    Pid::from_raw(fields.nth(1)?.parse().ok().filter(|group| *group > 0)?)
 }
 
 pub(super) fn is_this_process() -> bool {
@@ -196,14 +202,15 @@ pub(super) fn main() -> ExitCode {
         let signals = Signals::listen(&[FORWARDED_SIGNALS, &terminal_signals].concat())?;
         let command = Arc::new(OnceLock::new());
         tokio::spawn(handle_signals(signals, Arc::clone(&command)));
-        let holder_group = getpgid(getppid());
+        let holder_group = getppid().and_then(group_if_running);
         // A broken socket means the same as a closed one: no further deadline will arrive.
         wait_for_deadline(&command).ok();
         if let Some(&group) = command.get() {
-            // Most commands have no group of their own.
+            // The command goes first, so that it can't create a group between the two other kills. Most have none.
+            kill_process(group, Signal::KILL).ok();
             kill_process_group(group, Signal::KILL).ok();
         }
-        if let Ok(group) = holder_group
+        if let Some(group) = holder_group
             && tcgetpgrp(io::stdout()) == Ok(getpgrp())
         {
             // The group must be killed even if the terminal or the holder is gone.
@@ -239,6 +246,7 @@ fn wait_for_deadline(command: &OnceLock<Pid>) -> io::Result<()> {
                 flagged => {
                     let pid = i32::try_from(flagged - COMMAND_FLAG).ok().and_then(Pid::from_raw);
                     command.get_or_init(|| pid.expect("`roster` sends a valid id"));
+                    socket.write_all(&[0])?;
                 }
             },
             Ok(_) => break,

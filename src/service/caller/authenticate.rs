@@ -1,8 +1,8 @@
 //! Finds the token of a call in the replicated state, and notices when it is revoked.
 //!
 //! A node's state may be outdated. So that this neither locks out a new token nor admits a revoked one, the node
-//! catches up before it rejects a token, and before it passes on a write if it is far behind. Reads are checked again
-//! when they complete, and streams whenever the rules change.
+//! catches up before it rejects a token, and before it passes on a write if it is far behind. A token is checked again
+//! before each write and renewal, when a read completes, and for a stream whenever the rules change.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,6 +17,7 @@ use crate::{
     node::{CALL_TIMEOUT, Node, NodeError, usage::User},
     registry::AccessRules,
     service::{
+        api::bearer_token,
         call_kind::CallKind,
         connection::{Connection, Origin},
     },
@@ -36,22 +37,20 @@ struct Credential {
 }
 
 impl Credential {
-    /// Reads the secret from the metadata. Other schemes than Bearer belong to proxies, and other passwords of etcd's
-    /// clients to the etcd that they used before, so both count as no secret.
+    /// Reads the secret from the metadata. An unknown one without Roster's prefix counts as none, because it may be
+    /// meant for a proxy, or for the etcd that a client used before.
     fn find(headers: &HeaderMap, rules: &AccessRules) -> Option<Self> {
-        if let Some(secret) = headers.get(AUTHORIZATION).and_then(crate::service::bearer_token) {
-            return Some(Self {
-                hash: SecretHash::of(secret),
-                is_from_etcd_client: false,
-            });
-        }
-        let secret = headers.get(ETCD_TOKEN_KEY)?.as_bytes();
-        let hash = SecretHash::of(secret);
-        let is_token = secret.starts_with(Token::SECRET_PREFIX.as_bytes()) || rules.token(&hash).is_some();
-        is_token.then_some(Self {
-            hash,
-            is_from_etcd_client: true,
-        })
+        let recognize = |secret: &[u8], is_from_etcd_client| {
+            let hash = SecretHash::of(secret);
+            let is_token = secret.starts_with(Token::SECRET_PREFIX.as_bytes()) || rules.token(&hash).is_some();
+            is_token.then_some(Self {
+                hash,
+                is_from_etcd_client,
+            })
+        };
+        let bearer = headers.get(AUTHORIZATION).and_then(bearer_token);
+        let own = bearer.and_then(|secret| recognize(secret, false));
+        own.or_else(|| recognize(headers.get(ETCD_TOKEN_KEY)?.as_bytes(), true))
     }
 }
 

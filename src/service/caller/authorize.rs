@@ -123,6 +123,7 @@ impl Caller {
     /// Authorizes an administrative call. Its description and its result go to the audit log.
     pub(in crate::service) fn authorize_admin(&self, action: impl Display) -> Result<&Node, Denied> {
         let node = self.decide(self.has_grant(Role::Admin, |_| true), Role::Admin, || "the cluster")?;
+        self.check_not_revoked()?;
         self.0.record.lock().admin_action = Some(action.to_string());
         Ok(node)
     }
@@ -246,6 +247,8 @@ impl Caller {
         let (node, command) = (&self.0.node, &write.request.command);
         let leases = self.authorize_command(command)?;
         let missing = self.authorize_leases(Role::Write, &leases, deadline).await?;
+        // A client can hold back the body of a request until after its token has been revoked.
+        self.check_not_revoked()?;
         match (missing.first(), command) {
             (None, _) | (_, Command::GrantLease { .. } | Command::GrantOwnedLease { .. }) => {
                 Ok(node.write(write, deadline).await?)

@@ -2,7 +2,7 @@
 //! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const ALLOWED_WARNINGS: [(&str, &str); 11] = [
+const ALLOWED_WARNINGS: [(&str, &str); 12] = [
     ("slow call", "a call waits for an election, or for a busy machine"),
     ("alarm raised kind=NO_QUORUM", "a test takes the quorum away"),
     ("alarm raised kind=MEMBER_UNREACHABLE", "a test stops a node"),
@@ -23,6 +23,10 @@ const ALLOWED_WARNINGS: [(&str, &str); 11] = [
     ),
     ("file descriptor limit is low", "a test starts nodes with a low limit"),
     ("client limit reached", "a test opens too many connections"),
+    (
+        "callers without a token control the cluster",
+        "a test opens a cluster with TLS to anonymous callers",
+    ),
 ];
 
 /// Returns the unexpected lines of a log: warnings, errors, and lines without a level, such as the output of a panic.

@@ -199,7 +199,11 @@ impl NaiveModel {
     }
 
     fn keep_limit(&self, id: LeaseId) -> Option<LeaseTime> {
-        let guards: Option<Vec<_>> = self.attached_keys(id).iter().map(|key| self.guard(key)).collect();
+        let guards: Option<Vec<_>> = self
+            .attached_keys(id)
+            .iter()
+            .map(|key| self.guard(key).filter(|guard| guard.max_percent < 100))
+            .collect();
         let keep_for = guards?.iter().map(|guard| guard.keep_for).min()?;
         Some(self.leases[&id].deadline.after(keep_for.as_duration()))
     }

@@ -1,0 +1,126 @@
+//! Limits the number of nested messages in a request before it is decoded.
+//!
+//! An empty message takes 2 bytes on the wire, but hundreds in memory. Validation would reject a million of them, but
+//! only after they have been decoded.
+
+use std::iter;
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost_reflect::{Kind, MessageDescriptor};
+
+use super::{FieldErrors, Path};
+
+/// Smaller requests can't take much memory, and aren't examined.
+pub(super) const UNCOUNTED_MAX_BYTES: usize = 32 << 10;
+/// These limits are far above those of validation, which has better errors.
+const MESSAGES_PER_PARENT_MAX: usize = 16_000;
+const MESSAGES_MAX: usize = 200_000;
+/// prost rejects deeper messages.
+const DEPTH_MAX: usize = 100;
+
+/// Returns the number and the contents of each length-delimited field, up to the first malformed one.
+fn delimited_fields(mut bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    iter::from_fn(move || {
+        loop {
+            let (number, wire_type) = decode_key(&mut bytes).ok()?;
+            if wire_type == WireType::LengthDelimited {
+                let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+                return Some((number, bytes.split_off(..length)?));
+            }
+            skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?;
+        }
+    })
+}
+
+/// Checks a request of Roster's API.
+pub(super) fn check(message: &MessageDescriptor, bytes: &[u8]) -> Result<(), FieldErrors> {
+    count_messages(message, bytes, &Path::Root, &mut 0)
+}
+
+fn count_messages(
+    message: &MessageDescriptor,
+    bytes: &[u8],
+    path: &Path<'_>,
+    total: &mut usize,
+) -> Result<(), FieldErrors> {
+    let mut count = 0;
+    for (number, contents) in delimited_fields(bytes) {
+        let Some(field) = message.get_field(number) else {
+            continue;
+        };
+        let Kind::Message(nested) = field.kind() else { continue };
+        let path = path.field(field.name());
+        (count, *total) = (count + 1, *total + 1);
+        if count > MESSAGES_PER_PARENT_MAX || *total > MESSAGES_MAX {
+            return Err(FieldErrors::single(&path, "has far too many elements"));
+        }
+        count_messages(&nested, contents, &path, total)?;
+    }
+    Ok(())
+}
+
+/// Returns true if one of etcd's transactions has far too many comparisons and operations, including nested ones.
+pub(super) fn is_excessive_txn(bytes: &[u8]) -> bool {
+    const BRANCHES: [u32; 2] = [2, 3];
+    const NESTED_TXN: u32 = 4;
+    let (mut pending, mut count) = (vec![(bytes, 0)], 0);
+    while let Some((txn, depth)) = pending.pop() {
+        for (number, element) in delimited_fields(txn) {
+            let fields = delimited_fields(element).filter(|_| BRANCHES.contains(&number));
+            pending.extend(
+                fields
+                    .filter(|field| field.0 == NESTED_TXN)
+                    .map(|(_, txn)| (txn, depth + 1)),
+            );
+            count += 1;
+            if count + pending.len() > MESSAGES_PER_PARENT_MAX || depth > DEPTH_MAX {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::wire::{
+        etcd::{RequestOp, TxnRequest, request_op::Request},
+        message_descriptor, v1,
+    };
+
+    #[test]
+    fn largest_valid_batch_passes_and_floods_do_not() {
+        let batch = |instances, ports| {
+            let instance = v1::Instance {
+                ports: vec![v1::Port::default(); ports],
+                metadata: (0..64).map(|key| (key.to_string(), String::new())).collect(),
+                ..Default::default()
+            };
+            let request = v1::BatchRegisterRequest {
+                instances: vec![instance; instances],
+                ..Default::default()
+            };
+            check(
+                &message_descriptor::<v1::BatchRegisterRequest>(),
+                &request.encode_to_vec(),
+            )
+        };
+        assert!(batch(1_000, 16).is_ok());
+        assert!(batch(1, 20_000).is_err() && batch(30, 10_000).is_err());
+        let empty_instances = b"\x0a\x00".repeat(20_000);
+        assert!(check(&message_descriptor::<v1::BatchRegisterRequest>(), &empty_instances).is_err());
+    }
+
+    #[test]
+    fn nested_operations_count_too() {
+        let txn = |operations, request| TxnRequest {
+            failure: vec![RequestOp { request }; operations],
+            ..Default::default()
+        };
+        let nested = |count| txn(count, Some(Request::RequestTxn(txn(count, None)))).encode_to_vec();
+        assert!(!is_excessive_txn(&nested(100)) && is_excessive_txn(&nested(200)));
+    }
+}
