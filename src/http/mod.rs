@@ -131,11 +131,7 @@ impl ClientPort {
         let (head, body) = request.into_parts();
         browser::check_host(&head, &self.allowed_hosts, &self.api).await?;
         // Only spend memory and time on a large body if the caller may do something.
-        let is_small = body
-            .size_hint()
-            .upper()
-            .is_some_and(|bytes| bytes <= UNCHECKED_BODY_MAX_BYTES);
-        if !is_small || head.headers.contains_key(header::CONTENT_ENCODING) {
+        if !body.is_end_stream() && !announces_small_body(&head.headers) {
             let result = grpc::call_encoded(&self.api, "Auth/GetCaller", Bytes::new(), None).await;
             result.err().filter(Error::is_denial).map_or(Ok(()), Err)?;
         }
@@ -176,6 +172,14 @@ where
         let response = self.clone().serve_http(request.map(Body::new));
         Box::pin(async { Ok(response.await.map(tonic::body::Body::new)) }.instrument(span))
     }
+}
+
+/// Returns whether the headers limit the body to [`UNCHECKED_BODY_MAX_BYTES`]. Hyper enforces the announced length.
+fn announces_small_body(headers: &HeaderMap) -> bool {
+    let is_encoded = headers.contains_key(header::CONTENT_ENCODING) || headers.contains_key(header::TRANSFER_ENCODING);
+    let length = headers.get(header::CONTENT_LENGTH);
+    let bytes = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    !is_encoded && bytes.is_some_and(|bytes| bytes <= UNCHECKED_BODY_MAX_BYTES)
 }
 
 /// Returns the content type of a request without its parameters, or `""` if there is none.

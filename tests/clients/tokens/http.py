@@ -119,6 +119,13 @@ def event_stream_ends_with_its_token(harness, cluster):
     require("too-late" not in str(stream.events), "the stream has a change from after the revocation")
 
 
+@token_check("http-large-body")
+def token_is_checked_before_a_large_body_is_parsed(harness, cluster):
+    server, path, body = cluster.follower(), "/v1/services/large/a?permanent", b"[" * (17 << 10)
+    request(server, "PUT", path, body, JSON).error(401, "TOKEN_INVALID")
+    request(server, "PUT", path, body, JSON | bearer(cluster.token)).error(400)
+
+
 @token_check("http-host")
 def only_a_valid_token_makes_any_host_name_work(harness, cluster):
     server, host = cluster.follower(), {"host": "balancer.example"}
@@ -128,8 +135,9 @@ def only_a_valid_token_makes_any_host_name_work(harness, cluster):
     try:
         cluster.wait_ready()
         request(server, "GET", "/v1/services").ok()
-        for header, status in (("Bearer guess", 401), ("Bearer ", 403), ("Basic Zm9vOmJhcg==", 403), ("", 403)):
-            request(server, "GET", "/v1/services", headers=host | {"authorization": header}).error(status)
+        request(server, "GET", "/v1/services", headers=host | bearer(cluster.token[:-1])).error(401)
+        for header in ("Bearer guess", "Bearer ", "Basic Zm9vOmJhcg==", ""):
+            request(server, "GET", "/v1/services", headers=host | {"authorization": header}).error(403)
         request(server, "GET", "/v1/services", headers=host | {"token": "guess"}).error(403)
     finally:
         cluster.cli("auth", "anonymous", "none")
