@@ -21,7 +21,7 @@ from .disk import SYNC_SYSCALLS, delay_syscalls
 from .full_disk import EXPECTED_LOGS as FULL_DISK_LOGS
 from .full_disk import mount_small_disk
 from .load import BackgroundWriter
-from .logs import NO_QUORUM_LOGS, REMOVAL_LOGS
+from .logs import NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS, REMOVAL_LOGS
 from .operations import Authority, remove, replace_file, stop
 from .stubs import pb
 
@@ -199,6 +199,7 @@ def blocked_log_output(harness):
 CERTIFICATE_LOGS = {
     "a certificate expires soon": "the check issues a certificate for a day",
     "cannot reload the certificates": "the check damages a key",
+    **OPEN_CLUSTER_LOGS,
 }
 
 
