@@ -180,7 +180,8 @@ impl Scenario {
     pub(crate) fn required_coverage(&self) -> RequiredCoverage {
         let any = |predicate: fn(FaultKind) -> bool| self.fault_steps().iter().any(|step| predicate(step.0));
         RequiredCoverage {
-            completed_calls: 200,
+            // Without traffic during the faults, the clients only run for a moment before and after them.
+            completed_calls: if self.has_traffic { 200 } else { 50 },
             leader_hit: any(|fault| {
                 let all = matches!(
                     fault,
