@@ -16,6 +16,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use super::memory;
 use crate::{file_limit, throttle::Throttle};
 
 pub(super) const REQUEST_MAX_BYTES: usize = 256 << 10;
@@ -87,6 +88,7 @@ impl Connection {
     }
 
     pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let _reservation = memory::reserve_response(bytes.len())?;
         timeout(WRITE_TIMEOUT, self.stream.write_all(bytes)).await??;
         // The next request may already be in the buffer. Let other connections have their turn.
         tokio::task::yield_now().await;

@@ -16,6 +16,7 @@ pub mod consul;
 pub mod dns;
 mod error;
 mod local;
+mod memory;
 pub mod redis;
 mod snapshot;
 mod view;

@@ -27,7 +27,7 @@ pub(super) enum AuthCommand {
     /// A service that loses its access can't renew its lease. The admin socket never needs a token.
     #[command(after_help = "\
 Examples:
-  roster auth anonymous read    # only registering needs a token
+  roster auth anonymous read    # writes, renewals and administration need a token
   roster auth anonymous none")]
     Anonymous {
         /// Role for all services and keys

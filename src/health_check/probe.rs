@@ -2,7 +2,8 @@
 
 use std::{fmt::Display, io, process::Stdio, str::FromStr, time::Duration};
 
-use http::{Request, Uri, header};
+use http::{Request, Response, Uri, header};
+use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use roster_api::v1;
 use roster_client::host_port;
@@ -15,8 +16,9 @@ use tokio::{
     net::TcpStream,
     process::{Child, Command},
 };
-use tonic::{Code, transport::Endpoint};
+use tonic::{Code, Status, body::Body, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
+use tower::ServiceExt as _;
 
 const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
 pub(super) const NO_FILE_DESCRIPTORS: &str = "no file descriptors";
@@ -173,7 +175,7 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
 async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed("invalid address"))?;
     let channel = endpoint.connect().await.map_err(failed("cannot connect"))?;
-    let response = HealthClient::new(channel)
+    let response = HealthClient::new(channel.map_response(without_error_details))
         .check(HealthCheckRequest {
             service: service.into(),
         })
@@ -186,6 +188,19 @@ async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
         ServingStatus::Serving => Ok(()),
         status => Err(format!("grpc {}", status.as_str_name())),
     }
+}
+
+/// Removes the details of a gRPC error, because tonic panics if they aren't valid Base64.
+fn without_error_details(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().remove(Status::GRPC_STATUS_DETAILS);
+    response.map(|body| {
+        Body::new(body.map_frame(|mut frame| {
+            if let Some(trailers) = frame.trailers_mut() {
+                trailers.remove(Status::GRPC_STATUS_DETAILS);
+            }
+            frame
+        }))
+    })
 }
 
 async fn exec(command: &str) -> Result<(), String> {
@@ -314,6 +329,25 @@ mod tests {
             assert_eq!(result, expected.map_err(String::from), "{response:?}");
         }
         assert_eq!(probe.run(Duration::from_millis(50)).await, Err("timeout".into()));
+    }
+
+    #[tokio::test]
+    async fn grpc_probe_ignores_invalid_error_details() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let respond = async |request: bytes::Bytes| {
+            let error = [(Status::GRPC_STATUS, "14"), (Status::GRPC_STATUS_DETAILS, "!")];
+            let error = http::HeaderMap::from_iter(error.map(|(key, value)| (key, value.parse().unwrap())));
+            if request.ends_with(b"headers") {
+                return (error, axum::body::Body::empty());
+            }
+            let body = String::new().with_trailers(std::future::ready(Some(Ok(error))));
+            (http::HeaderMap::new(), axum::body::Body::new(body))
+        };
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+        for place in ["headers", "trailers"] {
+            assert_eq!(grpc_check(&address, place).await, Err("grpc UNAVAILABLE".into()));
+        }
     }
 
     #[tokio::test]

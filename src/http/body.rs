@@ -24,14 +24,11 @@ pub(super) async fn read_body(head: &Parts, body: Body) -> Result<Bytes> {
         let description = format!("not fully received within {} s", READ_TIMEOUT.as_secs());
         return Err(Error::invalid("body", description).with_status(StatusCode::REQUEST_TIMEOUT));
     };
-    let bytes = result?;
+    let bytes = budget::hold_request(result?)?;
     match head.headers.get(header::CONTENT_ENCODING).map(HeaderValue::as_bytes) {
-        None | Some(b"identity") => Ok(bytes.into()),
+        None | Some(b"identity") => Ok(bytes),
         // Some Connect clients compress all requests by default.
-        Some(b"gzip") => {
-            let _reservation = budget::reserve(bytes.len())?;
-            grpc::run_conversion(bytes.len() * GZIP_RATIO_MAX, move || decompress(&bytes)).await?
-        }
+        Some(b"gzip") => grpc::run_conversion(bytes.len() * GZIP_RATIO_MAX, move || decompress(&bytes)).await?,
         Some(_) => Err(Status::unimplemented("Content-Encoding: must be gzip or identity").into()),
     }
 }
@@ -52,7 +49,7 @@ fn decompress(compressed: &[u8]) -> Result<Bytes> {
         .take(MESSAGE_MAX_BYTES as u64 + 1)
         .read_to_end(&mut bytes);
     check_size(result.map_err(|error| Error::invalid("body", format!("invalid gzip data: {error}")))?)?;
-    Ok(bytes.into())
+    Ok(budget::hold_request(bytes)?)
 }
 
 fn check_size(bytes: usize) -> Result<()> {

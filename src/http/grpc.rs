@@ -27,6 +27,8 @@ use crate::{
 
 /// Larger messages are converted on a blocking thread, so that they don't delay other calls.
 const INLINE_CONVERSION_MAX_BYTES: usize = 16 << 10;
+/// A byte of a hostile request costs this many times as much as a byte of a response.
+const PARSING_COST_FACTOR: usize = 16;
 
 /// Returns the method with a name such as `Registry/List`.
 pub(super) fn find_method(name: &str) -> Option<MethodDescriptor> {
@@ -79,7 +81,7 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
     if json.is_empty() {
         return Ok(json);
     }
-    let conversion = convert(json.len(), move || {
+    let conversion = run_conversion(json.len() * PARSING_COST_FACTOR, move || {
         let mut parser = serde_json::Deserializer::from_slice(&json);
         let mut track = serde_path_to_error::Track::new();
         let result = DynamicMessage::deserialize(
@@ -96,7 +98,7 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
             Error::invalid(truncate(&field), truncate(&error.to_string()))
         })?;
         parser.end().map_err(|error| Error::invalid("body", error))?;
-        Ok(message.encode_to_vec().into())
+        Ok(budget::hold_request(message.encode_to_vec())?)
     });
     conversion.await?
 }

@@ -58,7 +58,7 @@ use tracing::Instrument as _;
 use self::error::{Error, Result};
 use crate::{
     allowed_hosts::AllowedHosts,
-    metrics::counters::count_http_response,
+    metrics::http_responses,
     mount::Mounts,
     quota::Quota,
     service::{Api, Connection},
@@ -68,7 +68,7 @@ use crate::{
 const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
 /// A larger or compressed body is only read once the caller has been authenticated.
-const UNCHECKED_BODY_MAX_BYTES: u64 = 16 << 10;
+const UNCHECKED_BODY_MAX_BYTES: u64 = 1 << 10;
 
 /// Serves all requests on the client port. Clones share their state.
 #[derive(Clone)]
@@ -120,7 +120,7 @@ impl ClientPort {
             Error::into_response
         };
         let mut response = self.route(request).await.unwrap_or_else(render_error);
-        count_http_response(response.status());
+        http_responses::count(response.status());
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -5,15 +5,15 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`counters`] | a table of counters that any layer can increment |
+//! | [`http_responses`] | the counts of HTTP responses |
 //! | `requests` | the number and duration of calls, and the warning about slow calls |
 //! | `stages` | the breakdown of a call's duration |
 //! | `histogram` | a histogram of durations |
 //! | `page` | the text that Prometheus scrapes |
 //! | `process` | the process's use of CPU, memory and file descriptors |
 
-pub mod counters;
 mod histogram;
+pub mod http_responses;
 mod page;
 mod process;
 mod requests;

@@ -8,6 +8,7 @@ use std::{cell::Cell, collections::HashMap, sync::Arc, time::Duration};
 use foldhash::fast::FixedState;
 use futures_util::TryFutureExt as _;
 use http::Response;
+use roster_api::error::code_name;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -23,26 +24,7 @@ const METHOD_PATHS: &str = include_str!(concat!(env!("OUT_DIR"), "/method_paths.
 const HEALTH_PATHS: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
 /// The label of all other paths.
 const OTHER_METHOD: &str = "other";
-/// The names of gRPC's status codes, in numerical order.
-const CODES: [&str; 17] = [
-    "OK",
-    "CANCELLED",
-    "UNKNOWN",
-    "INVALID_ARGUMENT",
-    "DEADLINE_EXCEEDED",
-    "NOT_FOUND",
-    "ALREADY_EXISTS",
-    "PERMISSION_DENIED",
-    "RESOURCE_EXHAUSTED",
-    "FAILED_PRECONDITION",
-    "ABORTED",
-    "OUT_OF_RANGE",
-    "UNIMPLEMENTED",
-    "INTERNAL",
-    "UNAVAILABLE",
-    "DATA_LOSS",
-    "UNAUTHENTICATED",
-];
+const CODE_COUNT: usize = Code::Unauthenticated as usize + 1;
 
 tokio::task_local! {
     /// The call that the current task is serving.
@@ -63,7 +45,7 @@ pub struct RequestMetrics {
 #[derive(Debug, Default)]
 struct MethodMetrics {
     label: &'static str,
-    by_code: [Counter; CODES.len()],
+    by_code: [Counter; CODE_COUNT],
     durations: Histogram,
 }
 
@@ -104,7 +86,8 @@ impl RequestMetrics {
         let (mut counts, mut durations) = (Vec::new(), Vec::new());
         for method in &self.methods {
             let (label, sample) = (("method", method.label), method.durations.sample());
-            let by_code = CODES.into_iter().zip(method.by_code.iter().map(Counter::value));
+            let names = (0..).map(Code::from_i32).map(code_name);
+            let by_code = names.zip(method.by_code.iter().map(Counter::value));
             let by_code = by_code.filter(|(_, count)| *count > 0);
             counts.extend(by_code.map(|(code, count)| ([label, ("code", code)], count)));
             durations.extend((sample.count() > 0).then_some(([label], sample)));
@@ -153,7 +136,7 @@ impl Call {
             if metrics.slow_call_log.allow() {
                 tracing::warn!(
                     method = %method.label,
-                    code = %CODES[code as usize],
+                    code = %code_name(code),
                     duration_ms = duration.as_millis(),
                     stages = %self.stages.describe(duration),
                     slow_calls = metrics.slow_calls.value(),

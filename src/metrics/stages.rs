@@ -11,6 +11,8 @@ use super::requests::CALL;
 /// Something that a call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
+    /// A call's turn on an overloaded node.
+    Admission,
     /// A leader to be elected, or to regain its quorum.
     Election,
     /// The leader's response to a forwarded write.
@@ -31,6 +33,7 @@ pub enum Stage {
 
 /// The names of the stages, in the order of their declaration.
 const NAMES: [&str; Stage::Scan as usize + 1] = [
+    "admission",
     "election",
     "forward",
     "queue",

@@ -59,6 +59,24 @@ pub struct Selector {
 }
 
 impl Selector {
+    /// Estimates the memory that the selector's names and values take.
+    pub fn estimated_bytes(&self) -> usize {
+        const TEXT_OVERHEAD_BYTES: usize = 64;
+        let services = match &self.scope {
+            Scope::Services(names) => Some(names.iter().map(ServiceName::as_str)),
+            Scope::Prefix(_) | Scope::All => None,
+        };
+        let values = self.matches.iter().filter_map(|condition| match &condition.op {
+            MatchOp::In(values) | MatchOp::NotIn(values) => Some(values),
+            MatchOp::Exists => None,
+        });
+        let texts = services
+            .into_iter()
+            .flatten()
+            .chain(values.flatten().map(String::as_str));
+        texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum()
+    }
+
     /// Returns a selector for all instances in the namespace and scope.
     pub fn new(namespace: Option<Namespace>, scope: Scope) -> Self {
         Self {
@@ -80,6 +98,16 @@ impl Selector {
                 Scope::Prefix(prefix) => key.service.as_str().starts_with(prefix.as_str()),
                 Scope::All => true,
             }
+    }
+
+    /// Estimates the worst case of [`Self::selects`], in units of about 50 ns.
+    pub fn cost(&self) -> usize {
+        let cost = |condition: &Match| match condition.field {
+            MatchField::Tag => 16,
+            MatchField::Port => 4,
+            _ => 1,
+        };
+        1 + self.matches.iter().map(cost).sum::<usize>()
     }
 
     /// Returns true if the instance meets all conditions.

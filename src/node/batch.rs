@@ -20,8 +20,9 @@ use tokio_util::sync::CancellationToken;
 use super::error::Failure;
 use crate::raft::Leadership;
 
-/// After this much idle time, the next call starts a batch immediately.
-const IDLE_THRESHOLD: Duration = Duration::from_millis(20);
+/// After this much idle time, the next call starts a batch immediately. Callers that wait for their responses return
+/// sooner. Calls that arrive at a fixed rate don't, and would otherwise keep waiting for each other after one delay.
+const IDLE_THRESHOLD: Duration = Duration::from_millis(5);
 /// The delay before the calls of a failed batch are retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -67,6 +67,8 @@ use crate::{
 
 /// The timeout for each shutdown phase: transferring leadership and draining in-flight calls.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// A watch that resumes before more changes than this waits for its turn to scan them.
+const INLINE_RESUME_MAX_CHANGES: usize = 1_024;
 
 pub struct NodeParts {
     pub cluster_id: ClusterId,
@@ -195,6 +197,9 @@ impl Node {
             WatchStart::After(Position { revision, .. }) => {
                 if revision > self.revision() {
                     self.read_barrier(quorum_deadline(deadline)).await?;
+                }
+                if self.hub().history_len_after(revision) > INLINE_RESUME_MAX_CHANGES / selector.cost() {
+                    drop(self.hub().scan_turn().await);
                 }
                 Start::After(revision)
             }

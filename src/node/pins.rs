@@ -25,7 +25,6 @@ pub struct Pins(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    last_id: u64,
     /// The states retained for paginated lists, oldest first.
     pins: VecDeque<Pin>,
 }
@@ -38,12 +37,11 @@ struct Pin {
 }
 
 impl Pins {
-    /// Pins a state and returns the pin's id.
+    /// Pins a state and returns the pin's id, which other callers can't guess.
     pub fn pin(&self, state: State) -> u64 {
         let state = state.trim_for_listing();
         let mut inner = self.0.lock();
-        inner.last_id += 1;
-        let (id, expires_at) = (inner.last_id, Instant::now() + PIN_TIMEOUT);
+        let (id, expires_at) = (rand::random(), Instant::now() + PIN_TIMEOUT);
         inner.pins.push_back(Pin { id, state, expires_at });
         if inner.pins.len() > PINS_MAX {
             inner.pins.pop_front();

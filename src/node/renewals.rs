@@ -6,7 +6,10 @@
 
 use std::time::Duration;
 
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{OwnedSemaphorePermit, oneshot},
+    time::Instant,
+};
 
 use super::{
     Node, NodeError,
@@ -43,6 +46,7 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct ClientRenewals {
     ids: Vec<LeaseId>,
     reply: oneshot::Sender<RenewalResults>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Call for ClientRenewals {
@@ -87,10 +91,19 @@ impl Node {
     ///
     /// The [`RenewalMerger`] task passes the ids to [`Node::renew_on_leader`].
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
+        self.renew_with_permit(ids, None).await
+    }
+
+    /// Like [`Self::renew`], but holds a permit for as long as the renewals are queued, which may be after the timeout.
+    pub(crate) async fn renew_with_permit(
+        &self,
+        ids: Vec<LeaseId>,
+        _permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
         let count = ids.len() as u64;
         let deadline = Instant::now() + self.renewal_timeout(&ids);
         let (reply, response) = oneshot::channel();
-        let sent = self.0.renewals.send(ClientRenewals { ids, reply });
+        let sent = self.0.renewals.send(ClientRenewals { ids, reply, _permit });
         sent.map_err(|failure| failure.into_error("renewals", None))?;
         let (counts, _stage) = (self.renewal_counts(), Stage::Renewal.start());
         let mut pending = PendingRenewals { counts, count };

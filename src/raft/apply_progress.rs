@@ -13,7 +13,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RaftStats, leadership::TermStart};
+use super::{RaftStats, kept_log::KeptLog, leadership::TermStart};
 use crate::{
     model::{LeaseTime, LogIndex, Term},
     registry::{Registry, State},
@@ -27,10 +27,6 @@ const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
 /// The delay before retrying a snapshot that didn't fit on the disk.
 pub(super) const SNAPSHOT_NO_SPACE_BACKOFF: Duration = Duration::from_secs(5);
-/// The approximate size limit of the log behind a snapshot. openraft only limits the number of entries.
-const LOG_KEPT_MAX_BYTES: u64 = 1 << 30;
-/// The default number of kept entries exceeds that limit if they have this size.
-const LARGE_ENTRY_BYTES: u64 = LOG_KEPT_MAX_BYTES / super::LOG_KEPT_ENTRIES;
 const STATE_WAITERS_MAX: usize = 64;
 const NO_DEADLINE: u64 = u64::MAX;
 
@@ -52,8 +48,7 @@ pub(super) struct ApplyProgress {
 struct LogGrowth {
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     threshold_bytes: u64,
-    /// The size of the large entries since the log was last purged because of them.
-    large_entry_bytes: u64,
+    kept_log: KeptLog,
     current: GrowthCounters,
     /// The counters at the start of the snapshot in progress, if any.
     in_progress: Option<GrowthCounters>,
@@ -206,9 +201,7 @@ impl ApplyProgress {
     /// Accounts for an applied entry. `instances` is the instance count after applying it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
-        if log_bytes as u64 >= LARGE_ENTRY_BYTES {
-            growth.large_entry_bytes += log_bytes as u64;
-        }
+        growth.kept_log.push(log_bytes as u64);
         growth.current.entries += 1;
         growth.current.log_bytes += log_bytes as u64;
         growth.current.renewals += renewals as u64;
@@ -217,17 +210,9 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Returns the number of entries to keep, if so many large ones were applied that the log should be purged early.
-    /// The number is based on the average size of the entries since the last snapshot.
+    /// Returns the number of entries to keep, if they are so large that the log should be purged early.
     pub(super) fn take_entry_limit(&self) -> Option<u64> {
-        let mut growth = self.growth.lock();
-        let GrowthCounters { entries, log_bytes, .. } = growth.current;
-        let entry_bytes = log_bytes / entries.max(1);
-        if growth.large_entry_bytes < LOG_KEPT_MAX_BYTES / 4 || entry_bytes < LARGE_ENTRY_BYTES {
-            return None;
-        }
-        growth.large_entry_bytes = 0;
-        Some(LOG_KEPT_MAX_BYTES / entry_bytes)
+        self.growth.lock().kept_log.take_entry_limit()
     }
 
     /// Marks a snapshot as in progress and resets the growth counters.
@@ -315,17 +300,6 @@ mod tests {
 
     fn register_waiter(progress: &ApplyProgress, index: u64) -> Option<oneshot::Receiver<State>> {
         progress.state_at(LogIndex(index), || (LogIndex(0), State::default()))
-    }
-
-    #[test]
-    fn only_many_large_entries_shorten_the_kept_log() {
-        let progress = ApplyProgress::new(1 << 20);
-        let apply = |count, bytes| (0..count).for_each(|_| progress.record_growth(bytes, 0, 0));
-        apply(255, 1 << 20);
-        assert_eq!(progress.take_entry_limit(), None);
-        apply(1, 1 << 20);
-        assert_eq!(progress.take_entry_limit(), Some(1_024));
-        assert_eq!(progress.take_entry_limit(), None);
     }
 
     #[test]

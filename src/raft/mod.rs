@@ -41,6 +41,7 @@ mod entry_cache;
 mod failover;
 mod fatal;
 mod handle;
+mod kept_log;
 mod leadership;
 mod log;
 mod membership;

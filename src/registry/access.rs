@@ -143,6 +143,7 @@ impl Applier<'_> {
                 }
                 is_new
             }
+            // Even the last admin token may be revoked, because it may have been stolen. The admin socket still works.
             AccessChange::RevokeToken(name) => {
                 let token = rules.by_name.remove(name);
                 token.is_some_and(|token| rules.by_secret.remove(&token.secret_hash).is_some())

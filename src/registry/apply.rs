@@ -148,7 +148,7 @@ impl Applier<'_> {
             }
             let removals = self.state.lease_size(id).max(1);
             let is_first = budget == REMOVALS_PER_ENTRY;
-            if (removals > budget || self.verdicts.is_over_budget()) && !is_first {
+            if (removals > budget || self.verdicts.must_postpone(self.state, id)) && !is_first {
                 return;
             }
             if !self.keep_lease(id) {
@@ -202,6 +202,7 @@ impl Applier<'_> {
             LeaseMode::Permanent => TargetLease::Permanent,
         };
         self.state.check_capacity(&[before.as_deref()], target)?;
+        self.state.check_record_quota(spec, before.as_deref())?;
         self.state.check_namespace_quotas(std::slice::from_ref(&key))?;
         let revision = self.next_revision();
         let (instance, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
@@ -237,6 +238,9 @@ impl Applier<'_> {
         }
         let records: Vec<_> = before.iter().map(Option::as_deref).collect();
         self.state.check_capacity(&records, target)?;
+        for ((spec, _), record) in sorted.iter().zip(records) {
+            self.state.check_record_quota(spec, record)?;
+        }
         self.state.check_namespace_quotas(&keys)?;
         if let TargetLease::Shared { lease_id, ttl } = target {
             // Renew explicitly, so that even an empty batch renews the lease.
@@ -326,6 +330,7 @@ impl Applier<'_> {
         let changed = spec != before.spec;
         let instance = if changed {
             check_record_limits(&spec, command)?;
+            self.state.check_record_quota(&spec, Some(&before))?;
             self.state.revision = self.next_revision();
             Some(self.put(self.state.revision, spec, before.lease, before.marks, Some(&before)))
         } else {
@@ -602,7 +607,7 @@ impl State {
     }
 
     /// Returns the number of instances and stored keys that are attached to a lease.
-    pub(super) fn lease_size(&self, id: LeaseId) -> u32 {
+    pub fn lease_size(&self, id: LeaseId) -> u32 {
         self.leases.get(id).map_or(0, |lease| lease.instances) + self.keys.count_of_lease(id)
     }
 

@@ -1,6 +1,6 @@
 //! Drains, with which an operator overrides the status of an instance (ADR 27).
 //!
-//! A drain belongs to a key, not to a record. If the record is removed, the drain is *remembered* for
+//! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
 //! [`DRAIN_RETENTION`], and a new record with that key starts drained.
 
 use std::{ops::Bound::Unbounded, time::Duration};

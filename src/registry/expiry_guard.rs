@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 
 use super::{REMOVALS_PER_ENTRY, State, apply::Applier};
-use crate::model::{Instance, InstanceKey, LeaseId, LeaseTime, Namespace, ServiceKey, ServiceName, Ttl};
+use crate::model::{InstanceKey, LeaseId, LeaseTime, Namespace, ServiceKey, ServiceName, Ttl};
 
-/// Once an entry has examined services with this many instances, the remaining leases wait for the next entry.
+/// Once an entry has examined services with this many instances, it examines no further one.
 pub(super) const EXAMINED_INSTANCES_PER_ENTRY: usize = 50_000;
 
 /// The service that a guard applies to, or `None` for each service of the namespace without a guard of its own.
@@ -33,29 +33,34 @@ pub(super) struct Verdicts {
 }
 
 impl Verdicts {
-    pub(super) fn is_over_budget(&self) -> bool {
+    /// Returns true if a lease must wait for the next entry, because deciding about it would examine another service.
+    pub(super) fn must_postpone(&self, state: &State, id: LeaseId) -> bool {
+        let is_unexamined = |key: &InstanceKey| !self.by_service.contains_key(&key.service_key());
         self.examined_instances >= EXAMINED_INSTANCES_PER_ENTRY
+            && state.leases.kept_until(id).is_none()
+            && state.keep_limit(id).is_some()
+            && state.lease_instances(id, None).any(is_unexamined)
     }
 
     /// Returns true if too many instances in the service of `key` run out within half a TTL of `deadline`.
     ///
     /// Clients renew after a third of the TTL. So the deadlines of those that stop together are at most that far apart,
     /// and the deadlines of the others are at least two thirds of the TTL away. Instances that were kept earlier don't
-    /// count, or one mass expiry would prolong itself through all later crashes.
+    /// count at all: they would either prolong one mass expiry through all later crashes, or hide the next one.
     fn is_mass_expiry(&mut self, state: &State, key: &InstanceKey, deadline: LeaseTime) -> bool {
         *self.by_service.entry(key.service_key()).or_insert_with(|| {
-            let total = state.summaries.instances_of_service(key);
-            self.examined_instances += total;
-            let percent = state.expiry_guard(key).map_or(100, |guard| guard.max_percent);
-            let allowed = (total * percent as usize / 100).max(1);
-            let runs_out = |instance: &&Instance| {
+            let (mut total, mut running_out) = (0, 0);
+            for instance in state.service_instances(&key.namespace, &key.service) {
                 let lease = instance.lease_id().and_then(|id| state.leases.get(id));
-                lease.is_some_and(|lease| {
+                let runs_out = lease.is_some_and(|lease| {
                     lease.deadline.since(deadline).max(deadline.since(lease.deadline)) <= lease.ttl.as_duration() / 2
-                })
-            };
-            let instances = state.service_instances(&key.namespace, &key.service);
-            instances.map(AsRef::as_ref).filter(runs_out).nth(allowed).is_some()
+                });
+                self.examined_instances += 1;
+                running_out += usize::from(runs_out);
+                total += usize::from(runs_out || !instance.marks.kept);
+            }
+            let percent = state.expiry_guard(key).map_or(100, |guard| guard.max_percent);
+            running_out > (total * percent as usize / 100).max(1)
         })
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn own_lease(seconds: u64) -> LeaseMode {
     LeaseMode::Dedicated { ttl: ttl(seconds) }
 }
 
-pub(super) fn shared_lease(lease_id: LeaseId) -> LeaseMode {
+pub(crate) fn shared_lease(lease_id: LeaseId) -> LeaseMode {
     LeaseMode::Shared { lease_id }
 }
 
@@ -124,7 +124,7 @@ impl RegistryHarness {
         applied
     }
 
-    pub(super) fn run(&mut self, command: Command) -> Result<Outcome, Rejection> {
+    pub(crate) fn run(&mut self, command: Command) -> Result<Outcome, Rejection> {
         let mut applied = self.apply(&[], vec![command]);
         assert_eq!(applied.replies.len(), 1);
         assert_eq!(applied.replies[0].revision, applied.revision);
@@ -147,7 +147,7 @@ impl RegistryHarness {
         }
     }
 
-    pub(super) fn grant(&mut self, seconds: u64) -> LeaseId {
+    pub(crate) fn grant(&mut self, seconds: u64) -> LeaseId {
         let ttl = ttl(seconds);
         match self.run(Command::GrantLease { lease_id: None, ttl }) {
             Ok(Outcome::Granted(lease)) => lease.lease_id,

@@ -70,6 +70,12 @@ impl Keys {
         keys.filter_map(|key| self.get(key))
     }
 
+    /// Returns the first key of a lease that isn't less than `start`.
+    pub fn first_of_lease(&self, id: LeaseId, start: &[u8]) -> Option<&Arc<[u8]>> {
+        let bounds = (Bound::Included(start), Bound::Unbounded);
+        self.by_lease.get(&id)?.range::<_, [u8]>(bounds).next()
+    }
+
     pub(super) fn count_of_lease(&self, id: LeaseId) -> u32 {
         let count = self.by_lease.get(&id).map_or(0, OrdSet::len);
         count.try_into().unwrap_or(u32::MAX)

@@ -169,6 +169,15 @@ impl State {
         }
     }
 
+    /// Returns the first instance of a lease whose namespace and service don't sort before these.
+    pub fn first_lease_instance(&self, id: LeaseId, namespace: &str, service: &str) -> Option<&InstanceKey> {
+        let start: &dyn SortKey = &(namespace, service, "");
+        match self.leases.keys(id)? {
+            LeaseKeys::Dedicated(key) => Some(key).filter(|key| key.sort_key() >= start.sort_key()),
+            LeaseKeys::Shared(keys) => keys.range::<_, dyn SortKey + '_>((Included(start), Unbounded)).next(),
+        }
+    }
+
     /// Returns the changes from `older` to this state, in key order. Each change has this state's revision and no
     /// removal reason.
     ///

@@ -102,6 +102,8 @@ pub enum InvalidFieldReason {
     NoAdminToken,
     #[error("would result in {0} elements; at most {SETTING_SCOPES_MAX} are allowed")]
     TooManyScopes(u64),
+    #[error("may have at most {0} bytes, because the cluster's records take too much memory; remove large instances")]
+    RecordQuotaExceeded(u64),
 }
 
 fn describe_scope(lease_id: Option<LeaseId>) -> String {

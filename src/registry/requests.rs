@@ -9,7 +9,8 @@ use std::{
 use imbl::Vector;
 
 use super::{
-    Command, CommandReply, InvalidFieldReason, Outcome, RegisterEffect, Rejection, Request, State, apply::Applier,
+    BatchRegister, Command, CommandReply, InvalidFieldReason, Outcome, Register, RegisterEffect, Rejection, Request,
+    State, apply::Applier,
 };
 use crate::model::{Instance, LeaseId, LeaseMode, LeaseTime, Marks, RequestId, Revision, Ttl};
 
@@ -212,10 +213,15 @@ impl DedupEntry {
                     encoded: OnceLock::new(),
                 }),
             }),
-            (CachedOutcome::Updated { instance, changed }, Command::Update(update)) => Ok(Outcome::Updated {
-                instance: instance.as_ref().or_else(|| state.instance(&update.key)).cloned(),
-                changed: *changed,
-            }),
+            // The checksum can be forged, and the caller may only be allowed to read the instance that it names.
+            (CachedOutcome::Updated { instance, changed }, Command::Update(update))
+                if instance.as_ref().is_none_or(|it| *it.key() == update.key) =>
+            {
+                Ok(Outcome::Updated {
+                    instance: instance.as_ref().or_else(|| state.instance(&update.key)).cloned(),
+                    changed: *changed,
+                })
+            }
             (CachedOutcome::Registered { .. } | CachedOutcome::Updated { .. }, _) => return None,
         };
         Some(CommandReply {
@@ -264,15 +270,23 @@ impl Applier<'_> {
     /// Renews the lease of a retried command, if the lease still exists. The client measures the TTL from the time it
     /// sent the retry, so without this renewal the lease would expire earlier than the client expects.
     fn renew_on_retry(&mut self, command: &Command, first: &CommandReply) {
-        let lease_id = match (&first.result, command) {
-            (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
-            (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
-            (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.lease_mode {
+        let named = match command {
+            Command::Register(Register { lease_mode, .. })
+            | Command::BatchRegister(BatchRegister { lease_mode, .. }) => match *lease_mode {
                 LeaseMode::Shared { lease_id } => Some(lease_id),
                 LeaseMode::Dedicated { .. } | LeaseMode::Permanent => None,
             },
+            Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => *lease_id,
             _ => None,
         };
+        let lease_id = match &first.result {
+            Ok(Outcome::Registered { instance, .. }) => instance.lease_id(),
+            Ok(Outcome::Granted(lease)) => Some(lease.lease_id),
+            Ok(Outcome::BatchRegistered { .. }) => named,
+            _ => None,
+        };
+        // A chosen id may belong to somebody else by now, so only renew it if the retry was authorized for it.
+        let lease_id = lease_id.filter(|id| !id.is_caller_chosen() || named == Some(*id));
         self.state.leases.renew(lease_id.as_slice(), self.state.clock);
         self.stop_keeping(lease_id.as_slice());
     }
@@ -284,8 +298,8 @@ mod tests {
     use crate::{
         model::{Revision, limits::REMEMBERED_REQUESTS_MAX_DEFAULT},
         registry::{
-            Entry, Register, Registry, Update,
-            fixture::{RegistryHarness, deregister, key, own_lease, spec, update},
+            Entry, Registry, Update,
+            fixture::{RegistryHarness, deregister, key, own_lease, spec, ttl, update},
         },
     };
 
@@ -334,6 +348,28 @@ mod tests {
         // A retry that arrives after the lease has expired must not recreate the instance.
         harness.request(request("r1", register("api/a"))).result.unwrap();
         assert_eq!(harness.instance("api/a"), None);
+    }
+
+    #[test]
+    fn forged_checksum_reaches_no_other_instance_or_lease() {
+        let mut harness = RegistryHarness::default();
+        harness.register(spec("api/a"), own_lease(9)).unwrap();
+        harness
+            .request(request("r1", Command::Update(update("api/a"))))
+            .result
+            .unwrap();
+        harness
+            .request(request("r1", Command::Update(update("web/a"))))
+            .result
+            .unwrap_err();
+
+        let (lease_id, ttl) = (LeaseId::FIRST_CALLER_CHOSEN, ttl(5));
+        let grant = |lease_id| request("r2", Command::GrantLease { lease_id, ttl });
+        harness.request(grant(Some(lease_id))).result.unwrap();
+        harness.register(spec("web/b"), LeaseMode::Shared { lease_id }).unwrap();
+        harness.now_ms = 4_000;
+        harness.request(grant(None)).result.unwrap();
+        assert_eq!(harness.advance_to(5_001), [key("web/b")]);
     }
 
     #[test]

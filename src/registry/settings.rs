@@ -146,7 +146,7 @@ impl Applier<'_> {
         let state = &*self.state;
         let largest_lease = || {
             let leases = state.leases.iter_after(None);
-            let sizes = leases.map(|(id, _, lease)| lease.instances + state.keys.count_of_lease(id));
+            let sizes = leases.map(|(id, ..)| state.lease_size(id));
             sizes.max().unwrap_or_default().into()
         };
         let SettingsChange {

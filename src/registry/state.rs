@@ -5,13 +5,17 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    AccessRules, Format, Keys, Settings, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
-    tombstones::Tombstones,
+    AccessRules, Format, InvalidFieldReason, Keys, Rejection, Settings, drains::Drains, leases::Leases,
+    requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones,
 };
-use crate::model::{Instance, InstanceKey, LeaseId, LeaseOwner, LeaseTime, Revision};
+use crate::model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision};
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
+/// The estimated memory usage of all records, above which only small ones are accepted. These numbers and the estimate
+/// are part of the log's format.
+const RECORDS_MAX_BYTES: u64 = 4 << 30;
+const SMALL_RECORD_MAX_BYTES: usize = 2 << 10;
 
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
 #[derive(Clone, Debug, Default)]
@@ -136,11 +140,29 @@ impl State {
 
     /// Estimates the extra memory needed to keep this state alive alongside `newer`, a later state of the same node.
     pub fn unshared_bytes(&self, newer: &Self) -> u64 {
-        let replaced_bytes = newer.replaced_bytes.saturating_sub(self.replaced_bytes);
-        replaced_bytes.min(self.record_bytes)
+        newer.replaced_bytes_since(self).min(self.record_bytes)
     }
 
-    /// Drops the stored keys, the tombstones and the deduplication table, which list requests don't need.
+    /// Estimates the size of all records that have been overwritten or removed since an earlier state of the same node.
+    pub fn replaced_bytes_since(&self, older: &Self) -> u64 {
+        self.replaced_bytes.saturating_sub(older.replaced_bytes)
+    }
+
+    /// Rejects a large record if the records already take too much memory, unless it replaces one that is no smaller.
+    /// The limit on the number of instances bounds the others.
+    pub(super) fn check_record_quota(&self, spec: &InstanceSpec, before: Option<&Instance>) -> Result<(), Rejection> {
+        if self.record_bytes <= RECORDS_MAX_BYTES {
+            return Ok(());
+        }
+        let allowed = SMALL_RECORD_MAX_BYTES.max(before.map_or(0, |it| it.spec.encoded_bytes()));
+        if spec.encoded_bytes() <= allowed {
+            return Ok(());
+        }
+        let reason = InvalidFieldReason::RecordQuotaExceeded(allowed as u64);
+        Err(Rejection::invalid_field("instance", reason))
+    }
+
+    /// Drops the stored keys, the tombstones and the deduplication table, which lists and watches don't need.
     #[must_use]
     pub fn trim_for_listing(self) -> Self {
         Self {
@@ -156,4 +178,64 @@ impl State {
 /// cached encoding.
 fn estimated_bytes(record: &Instance) -> u64 {
     RECORD_OVERHEAD_BYTES + 2 * record.spec.encoded_bytes() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        model::LeaseMode,
+        registry::{
+            BatchRegister, Command, Entry, Register, Registry, Update,
+            fixture::{RegistryHarness, spec, update},
+        },
+    };
+
+    #[test]
+    fn full_registry_only_accepts_records_that_are_small_or_do_not_grow() {
+        let sized = |name, bytes| InstanceSpec {
+            version: "x".repeat(bytes).into(),
+            ..spec(name)
+        };
+        let lease_mode = LeaseMode::Permanent;
+        let register = |instance| {
+            Command::Register(Register {
+                instance,
+                lease_mode,
+                expected_mod_revision: None,
+            })
+        };
+        let mut harness = RegistryHarness::default();
+        harness.run(register(sized("api/large", 5_000))).unwrap();
+        let mut state = harness.registry.state().clone();
+        state.record_bytes += RECORDS_MAX_BYTES;
+        let mut registry = Registry::from_state(state);
+        let instances = vec![sized("api/a", 10), sized("api/b", 3_000)];
+        let version = Some("x".repeat(3_000));
+        for (command, is_accepted) in [
+            (register(sized("api/small", 1_000)), true),
+            (register(sized("api/large", 4_000)), true),
+            (register(sized("api/large", 4_001)), false),
+            (register(sized("api/new", 3_000)), false),
+            (Command::BatchRegister(BatchRegister { instances, lease_mode }), false),
+            (
+                Command::Update(Update {
+                    version,
+                    ..update("api/small")
+                }),
+                false,
+            ),
+        ] {
+            let requests = vec![command.into()];
+            let result = registry
+                .apply(&Entry {
+                    requests,
+                    ..Entry::default()
+                })
+                .replies
+                .remove(0)
+                .result;
+            assert_eq!(result.is_ok(), is_accepted, "{:?}", result.err());
+        }
+    }
 }

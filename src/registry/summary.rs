@@ -109,12 +109,6 @@ impl InstanceCounts {
             .map_or(0, |counts| counts.instances.into())
     }
 
-    /// Returns the number of instances in the service of `key`.
-    pub(super) fn instances_of_service(&self, key: &InstanceKey) -> usize {
-        let counts = self.services.get(&service_sort_key(key) as &dyn SortKey);
-        counts.map_or(0, |counts| counts.by_status.iter().sum::<u32>() as usize)
-    }
-
     /// Like [`Self::intern`], but skips the lookup if `previous` belongs to the same service. `previous` must be
     /// interned.
     pub(super) fn intern_with_hint(&self, key: &InstanceKey, previous: Option<&InstanceKey>) -> InstanceKey {

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::SystemTime};
 
 use super::{alarms::StateCheckCounts, listener::ClientQuotas, monitoring::is_ready, node_storage::NodeStorage};
 use crate::{
-    metrics::{Counter, Page, add_process_metrics, counters},
+    metrics::{Counter, Page, add_process_metrics, http_responses},
     model::Status,
     node::{AlarmKind, Node},
     raft::{DiskSpace, MemberProgress, Role},
@@ -114,7 +114,7 @@ fn add_serving(page: &mut Page, node: &Node, api: &Api, quotas: &ClientQuotas) {
     ]);
     page.gauge("uptime_seconds", "The time since this node started", node.uptime().as_secs_f64());
     api.request_metrics().add_to(page);
-    counters::add_to(page);
+    http_responses::add_to(page);
     page.counter("overload_rejections", "Calls that admission control has rejected", service::overload_rejections());
     page.counter("evicted_connections", "Connections closed for unread responses", service::evicted_connections());
     page.counter("log_lines_dropped", "Log lines that were dropped as stderr was blocked", telemetry::dropped_lines());

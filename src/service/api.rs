@@ -8,6 +8,7 @@ use std::{
     convert::Infallible,
     sync::{Arc, OnceLock},
     task::{Context, Poll},
+    time::Duration,
 };
 
 use axum::{BoxError, Router};
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
 use roster_api::{CLUSTER_ID_KEY, is_same_lineage};
+use tokio::time::Instant;
 use tonic::{Code, Status, body::Body, server::NamedService as _, service::Routes};
 use tonic_health::{
     ServingStatus::{NotServing, Serving},
@@ -25,8 +27,9 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use super::{
-    admission,
+    admission::{self, Lane},
     auth::AuthService,
+    call::{deduct_wait, time_left},
     call_kind::CallKind,
     caller::Caller,
     cluster::ClusterService,
@@ -36,6 +39,7 @@ use super::{
     read_timeout::with_read_timeout,
     registry::RegistryService,
     status, stream_body,
+    stream_limits::{reserve_public_stream, reserve_stream},
     xds::XdsService,
 };
 use crate::{
@@ -55,6 +59,8 @@ use crate::{
 
 /// The size limit for requests to the services that need no token. They only contain a name.
 const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
+/// A shorter wait before a call's handler isn't deducted from its timeout.
+const NEGLIGIBLE_WAIT: Duration = Duration::from_micros(100);
 
 const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
@@ -234,7 +240,10 @@ impl Api {
         B: http_body::Body<Data = Bytes, Error = BoxError> + Send + 'static,
     {
         let (mut head, body) = request.into_parts();
-        let uri = head.uri.clone();
+        head.headers
+            .extend(self.authorization.map(|value| (AUTHORIZATION, value)));
+        let (uri, arrived_at) = (head.uri.clone(), Instant::now());
+        let deadline = || arrived_at + time_left(&head.headers);
         let (service, method) = split_path(uri.path());
         let is_etcd = service.starts_with(etcd::PACKAGE);
         let services = self.shared.services.get();
@@ -251,28 +260,40 @@ impl Api {
             ]
             .contains(&service)
         {
-            // Health checks and reflection need no token.
+            // Health checks and reflection need no token, and are never rejected.
+            let _pending = admission::admit(Some(Lane::Public), &self.connection, deadline).await;
+            let stream = reserve_public_stream(uri.path(), &self.connection).map_err(|error| error.into_status())?;
             let Ok(response) = route(&self.shared.router, Request::from_parts(head, body)).await;
-            return Ok(add_error_details(response));
+            return Ok(stream.attach_to(add_error_details(response)));
         }
         let (services, kind) = (services.ok_or_else(not_ready)?, CallKind::of(method));
 
-        head.headers
-            .extend(self.authorization.map(|value| (AUTHORIZATION, value)));
-        let caller = Caller::identify(&services.node, &self.connection, kind, &head).await;
+        let caller = Caller::identify(&services.node, &self.connection, &head);
+        let lane = if caller.is_known() {
+            Lane::of(kind)
+        } else {
+            Some(Lane::Unauthenticated)
+        };
+        let _pending = admission::admit(lane, &self.connection, deadline)
+            .await
+            .map_err(|error| {
+                if is_etcd {
+                    etcd::overloaded(*error)
+                } else {
+                    error.into_status()
+                }
+            })?;
+        let caller = caller.catch_up(kind, &head, deadline).await;
         let caller = caller.map_err(|error| status::with_outcome(error.into(), WriteOutcome::NotApplied))?;
         if uri.path() != etcd::LOGIN_PATH {
             caller.authenticate()?;
         }
-        let admitted = admission::admit(kind, &self.connection).await;
-        admitted.map_err(|error| {
-            if is_etcd {
-                etcd::overloaded(*error)
-            } else {
-                error.into_status()
-            }
-        })?;
 
+        let waited = arrived_at.elapsed();
+        if waited > NEGLIGIBLE_WAIT {
+            deduct_wait(&mut head.headers, waited);
+        }
+        let stream = reserve_stream(uri.path()).map_err(|error| error.into_status())?;
         head.extensions.insert(caller.clone());
         let request = Request::from_parts(head, body);
         let Ok(mut response) = match service {
@@ -291,7 +312,7 @@ impl Api {
         }
         stream_body::replace_body(&mut response);
         // etcd's clients expect etcd's errors, without Roster's details.
-        Ok(if is_etcd { response } else { add_error_details(response) })
+        Ok(stream.attach_to(if is_etcd { response } else { add_error_details(response) }))
     }
 }
 

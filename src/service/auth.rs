@@ -80,10 +80,12 @@ impl Auth for AuthService {
         let mut others = node.raft().members();
         others.retain(|member| member.node_id != node.node_id());
         let call = || ClusterCall::AuthStatus(v1::GetAuthStatusRequest {});
-        let responses = join_all(others.iter().map(|member| members::query(node, member.node_id, call()))).await;
+        let may_ask = caller.has_recent_rules();
+        let ask = async |node_id| members::query(node, may_ask.then_some(node_id)?, call()).await.ok();
+        let responses = join_all(others.iter().map(|member| ask(member.node_id))).await;
         let mut total = own_auth_status(node);
         for (member, response) in others.iter().zip(responses) {
-            match response.ok().and_then(|response| response.auth_status) {
+            match response.and_then(|response| response.auth_status) {
                 Some(status) => {
                     total.anonymous_callers.extend(status.anonymous_callers);
                     total.tokens.extend(status.tokens);

@@ -7,6 +7,7 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+use http::HeaderMap;
 use prost::Message;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
@@ -29,20 +30,33 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum margin between the node's deadline and the caller's. Below this cap, the margin is 10% of the caller's
 /// timeout. The margin leaves time to send an error response before the caller gives up.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+const TIMEOUT_KEY: &str = "grpc-timeout";
 
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
 pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns the node's deadline for a call: shortly before the caller's, and at most [`CALL_TIMEOUT`] from now.
 pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
-    let timeout = metadata
-        .get("grpc-timeout")
-        .and_then(|text| text.to_str().ok())
-        .and_then(parse_timeout);
-    let time_left = timeout.map_or(CALL_TIMEOUT, |timeout| {
+    Instant::now() + time_left(metadata.as_ref())
+}
+
+/// Returns the time that the node has for a call with these headers.
+pub(super) fn time_left(headers: &HeaderMap) -> Duration {
+    let time_left = caller_timeout(headers).map_or(CALL_TIMEOUT, |timeout| {
         timeout - (timeout / 10).min(MAX_DEADLINE_MARGIN)
     });
-    Instant::now() + time_left.min(CALL_TIMEOUT)
+    time_left.min(CALL_TIMEOUT)
+}
+
+/// Deducts the time that a call has waited from its timeout, so that its [`deadline`] counts from its arrival.
+pub(super) fn deduct_wait(headers: &mut HeaderMap, waited: Duration) {
+    let timeout = caller_timeout(headers).map_or(CALL_TIMEOUT, |timeout| timeout.min(CALL_TIMEOUT));
+    let text = format!("{}u", timeout.saturating_sub(waited).as_micros());
+    headers.insert(TIMEOUT_KEY, text.try_into().expect("a timeout is a valid header"));
+}
+
+fn caller_timeout(headers: &HeaderMap) -> Option<Duration> {
+    parse_timeout(headers.get(TIMEOUT_KEY)?.to_str().ok()?)
 }
 
 /// Parses a gRPC timeout: up to eight digits and a unit. Returns `None` for an invalid timeout, which the node then
@@ -158,6 +172,19 @@ mod tests {
         assert_eq!(parse_timeout("7u"), Some(Duration::from_micros(7)));
         for text in ["", "m", "5", "5x", "-5m", "+5m", "123456789m", "5 m", "é"] {
             assert_eq!(parse_timeout(text), None, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn waiting_counts_towards_the_timeout() {
+        for (timeout, waited_ms, left_ms) in [(Some("3S"), 1_000, 1_900), (None, 2_000, 2_900), (Some("1S"), 2_000, 0)]
+        {
+            let mut headers = HeaderMap::new();
+            if let Some(text) = timeout {
+                headers.insert(TIMEOUT_KEY, text.parse().unwrap());
+            }
+            deduct_wait(&mut headers, Duration::from_millis(waited_ms));
+            assert_eq!(time_left(&headers).as_millis(), left_ms, "{timeout:?}");
         }
     }
 

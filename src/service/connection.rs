@@ -18,12 +18,13 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::read_timeout::has_request_stream;
+use super::{admission::Lane, read_timeout::has_request_stream, stream_limits::PUBLIC_STREAMS_MAX};
 
-/// The limit on the unread responses of all connections. Bursts may briefly reach twice as much.
+/// The limit on the unread responses and incomplete requests of all connections. Bursts may reach twice as much.
 pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
 /// Smaller frames aren't charged. Flow control and the limit on streams bound them.
 const CHARGED_FRAME_MIN_BYTES: usize = 4 << 10;
@@ -61,8 +62,9 @@ impl fmt::Display for Origin {
 #[derive(Debug)]
 pub struct Connection {
     pub(super) origin: Origin,
-    /// Held by the one call of this connection that may wait for admission.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Held by the one call of this connection that may wait in each lane.
+    pub(super) turns: [tokio::sync::Mutex<()>; Lane::COUNT],
+    pub(super) public_streams: Arc<Semaphore>,
     unread_bytes: AtomicUsize,
     eviction: CancellationToken,
 }
@@ -71,7 +73,8 @@ impl Connection {
     pub fn new(origin: Origin) -> Arc<Self> {
         let connection = Arc::new(Self {
             origin,
-            turn: tokio::sync::Mutex::default(),
+            turns: Default::default(),
+            public_streams: Arc::new(Semaphore::new(PUBLIC_STREAMS_MAX)),
             unread_bytes: AtomicUsize::new(0),
             eviction: CancellationToken::new(),
         });
@@ -199,7 +202,7 @@ impl AsRef<[u8]> for ChargedBytes {
     }
 }
 
-/// Returns the size of the unread responses of this process.
+/// Returns the size of the unread responses and incomplete requests of this process.
 pub fn unread_bytes() -> usize {
     UNREAD_BYTES.load(Relaxed)
 }
@@ -221,7 +224,7 @@ pub(super) fn evict_largest() {
             break;
         }
         if rank == 0 {
-            tracing::warn!(from = %connection.origin, bytes, total, "closing connections with unread responses");
+            tracing::warn!(from = %connection.origin, bytes, total, "closing connections with unread responses or incomplete requests");
         }
         connection.eviction.cancel();
         EVICTIONS.fetch_add(1, Relaxed);

@@ -8,10 +8,11 @@ use super::{
     caller::Caller,
     paging::{PAGE_MAX_BYTES, fill},
     status::read_error,
+    watch::reason_to_proto,
 };
 use crate::{
     model::{InstanceKey, Role},
-    registry::{Change, RemoveReason},
+    registry::Change,
     wire::{instance::instance_to_proto, request, time::timestamp_to_proto, v1},
 };
 
@@ -42,17 +43,11 @@ pub(super) async fn explain_instance(
 }
 
 fn event_to_proto(change: &Change) -> v1::InstanceEvent {
-    let reason = match change.reason {
-        None => v1::change::Reason::Unspecified,
-        Some(RemoveReason::Deregistered) => v1::change::Reason::Deregistered,
-        Some(RemoveReason::Expired) => v1::change::Reason::Expired,
-        Some(RemoveReason::Revoked) => v1::change::Reason::Revoked,
-    };
     v1::InstanceEvent {
         revision: change.revision.as_i64(),
         time: Some(timestamp_to_proto(change.wall_ms)),
         before: change.before.as_deref().map(instance_to_proto),
         after: change.after.as_deref().map(instance_to_proto),
-        reason: reason.into(),
+        reason: reason_to_proto(change.reason.map(Into::into)).into(),
     }
 }

@@ -10,7 +10,8 @@ use tonic::{Status, Streaming};
 
 use super::{
     call::{ResponseStream, encode, flatten_batches, header, reserve, spawn_stream},
-    caller::{Caller, Denied, Refusal},
+    caller::{CallError, Caller, Denied},
+    renewal_share,
     status::{invalid_write_error, map_stream_error, write_error},
 };
 use crate::{
@@ -33,7 +34,7 @@ const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
 
-/// The time for which a renewal waits to learn of a lease that this node doesn't know. It is then unconfirmed.
+/// The time for which a renewal waits for its token's share, or for this node to catch up. It is then unconfirmed.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One outcome for each valid lease id in a request, in request order. `None` if no renewal was confirmed.
@@ -45,7 +46,7 @@ pub(super) async fn renew(caller: &Caller, renew: Renew, deadline: Instant) -> R
     let (node, mut renew) = (caller.authorize_any(Role::Write)?, renew);
     let result = tokio::time::timeout_at(deadline, renew_valid_ids(caller, &mut renew.lease_ids)).await;
     let result = result.unwrap_or_else(|_| Ok((node.revision(), None)));
-    let (revision, outcomes) = result.map_err(|refusal| refusal.into_status(write_error))?;
+    let (revision, outcomes) = result.map_err(|error| error.into_status(write_error))?;
     Ok(response(node, &renew, revision, outcomes, &mut None))
 }
 
@@ -54,16 +55,30 @@ pub(super) async fn renew(caller: &Caller, renew: Renew, deadline: Instant) -> R
 pub(super) async fn renew_valid_ids(
     caller: &Caller,
     ids: &mut [Option<LeaseId>],
-) -> Result<(Revision, RenewalOutcomes), Refusal> {
+) -> Result<(Revision, RenewalOutcomes), CallError> {
     let (node, deadline) = (
         caller.authorize_any(Role::Write)?,
         Instant::now() + AUTHORIZATION_TIMEOUT,
     );
+    // A node that lags would otherwise let a revoked token renew its leases forever.
+    if !caller.has_recent_rules() && !caller.is_cluster_open() {
+        Box::pin(node.refresh_age(deadline)).await;
+        if !caller.has_recent_rules() {
+            return Ok((node.revision(), None));
+        }
+    }
+    let share = match caller.token().filter(|_| !caller.has_everything(Role::Write)) {
+        None => None,
+        Some(token) => match tokio::time::timeout_at(deadline, renewal_share::acquire(&token.name, ids.len())).await {
+            Ok(share) => Some(share),
+            Err(_) => return Ok((node.revision(), None)),
+        },
+    };
     let missing = match caller
         .authorize_leases(Role::Write, ids.iter().flatten(), deadline)
         .await
     {
-        Err(Refusal::Failed(_)) => return Ok((node.revision(), None)),
+        Err(CallError::Failed(_)) => return Ok((node.revision(), None)),
         result => result?,
     };
     // A stream only notices a revocation while its client reads.
@@ -76,7 +91,7 @@ pub(super) async fn renew_valid_ids(
     if valid.is_empty() {
         return Ok((node.revision(), None));
     }
-    Ok(node.renew(valid).await?)
+    Ok(node.renew_with_permit(valid, share).await?)
 }
 
 /// Caches the last encoded header, because most responses in a batch have identical headers.
@@ -152,10 +167,10 @@ async fn serve(
                     match result {
                         Ok((revision, outcomes)) => batch.push(response(node, &renew, revision, outcomes, &mut header)),
                         // Overload doesn't close the stream: the renewals are reported as unconfirmed.
-                        Err(Refusal::Failed(NodeError::Overloaded { .. })) => {
+                        Err(CallError::Failed(NodeError::Overloaded { .. })) => {
                             batch.push(response(node, &renew, node.revision(), None, &mut header));
                         }
-                        Err(refusal) => failure = Some(refusal.into_status(write_error)),
+                        Err(error) => failure = Some(error.into_status(write_error)),
                     }
                 }
                 // Backpressure: if the client stops reading responses, the node stops reading requests, and the

@@ -82,10 +82,10 @@ impl Leases for LeasesService {
         let missing = caller
             .authorize_leases(Role::Read, [&lease_id], deadline(request.metadata()))
             .await;
-        if !missing.map_err(|refusal| refusal.into_status(read_error))?.is_empty() {
+        if !missing.map_err(|error| error.into_status(read_error))?.is_empty() {
             return Err(not_found(Rejection::LeaseNotFound(lease_id), node.revision()));
         }
-        serve_page(node, GET_LEASE_METHOD, &request, page, |header, page| async move {
+        let response = serve_page(node, GET_LEASE_METHOD, &request, page, |header, page| async move {
             let Some(lease) = page.state.lease(lease_id) else {
                 return Err(not_found(Rejection::LeaseNotFound(lease_id), page.state.revision()));
             };
@@ -98,7 +98,9 @@ impl Leases for LeasesService {
                 next_page_token,
             })
         })
-        .await
+        .await?;
+        caller.authorize_lease_page(lease_id, &response.get_ref().instances)?;
+        Ok(response)
     }
 
     async fn list_leases(&self, request: Request<v1::ListLeasesRequest>) -> RpcResult<v1::ListLeasesResponse> {

@@ -18,7 +18,8 @@
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
 //! | `caller` | authentication, authorization and the audit log |
 //! | `call_kind`, `admission` | the kinds of methods, and which of them wait when the node is overloaded |
-//! | `connection` | the limit on the memory of unread responses |
+//! | `renewal_share`, `heavy_writes` | the limits on the pending renewals of a token, and on large writes |
+//! | `connection`, `stream_limits` | the limits on unread responses, on streams and on their subscriptions |
 //! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
@@ -45,14 +46,17 @@ mod drains;
 mod etcd;
 mod explain;
 mod forward_handler;
+mod heavy_writes;
 mod keep_alive;
 mod leases;
 mod members;
 mod paging;
 mod read_timeout;
 mod registry;
+mod renewal_share;
 mod status;
 mod stream_body;
+mod stream_limits;
 mod watch;
 mod watch_many;
 mod watch_services;

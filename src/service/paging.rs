@@ -14,12 +14,11 @@ use tonic::{Request, Response, Status};
 
 use super::{
     admission,
-    call::{RpcResult, deadline, header, read},
+    call::{self, RpcResult, deadline, header, read},
     caller::Caller,
     status::read_error,
 };
 use crate::{
-    blocking,
     model::{Instance, InstanceKey, Selector, limits::MESSAGE_MAX_BYTES},
     node::{Freshness, Node, NodeError},
     peer::PeerError,
@@ -40,12 +39,12 @@ const ENVELOPE_MAX_BYTES: usize = 8 << 10;
 pub(super) const PAGE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - ENVELOPE_MAX_BYTES;
 /// The maximum size of the tag and the length that precede an encoded element.
 const FIELD_OVERHEAD_BYTES: usize = 6;
-/// If the registry has more instances than this, filtered scans run on a blocking thread instead of an async worker.
-const INLINE_SCAN_MAX_INSTANCES: usize = 20_000;
+/// A filtered scan with a higher [cost](Selector::cost) waits for the other scans, and runs outside the async threads.
+const INLINE_SCAN_MAX_COST: usize = 10_000;
 
 /// A page with more instances or bytes than this waits for its turn, so that it doesn't delay renewals.
 const SMALL_PAGE_MAX_INSTANCES: usize = 256;
-const SMALL_PAGE_MAX_BYTES: usize = 64 << 10;
+pub(super) const SMALL_PAGE_MAX_BYTES: usize = 64 << 10;
 
 /// A request extension that marks requests from other nodes, which must not be forwarded again.
 #[derive(Clone)]
@@ -70,7 +69,7 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
         }
         Some(token) if token.node_id == node.node_id() => {
             let state = node.pins().get(token.pin_id).ok_or_else(page_expired)?;
-            // A token from before a restart may name a pin id that has since been reused, so check the revision too.
+            // Clients can edit their tokens.
             if state.revision() != token.revision {
                 return Err(page_expired());
             }
@@ -83,6 +82,8 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
             (header(node, state.revision(), freshness), state)
         }
         Some(_) if call.extensions().get::<AlreadyForwarded>().is_some() => return Err(page_expired()),
+        // The other node trusts this one, and its state may be newer than a revocation that this node has missed.
+        Some(_) if !Caller::of(call).has_recent_rules() => return Err(page_expired()),
         Some(token) => {
             let forward = ForwardPageRequest {
                 method: method.into(),
@@ -213,7 +214,7 @@ pub(super) async fn collect_instance_page(
         fill(records, count, max_bytes, |record| encoded(record).len())
     };
     let has_filter = selector.serving || !selector.matches.is_empty();
-    if !has_filter || state.instance_count() <= INLINE_SCAN_MAX_INSTANCES {
+    if !has_filter || is_cheap_to_filter(state, selector) {
         let (small_count, small_bytes) = (count.min(SMALL_PAGE_MAX_INSTANCES), max_bytes.min(SMALL_PAGE_MAX_BYTES));
         let page = scan(state, selector, small_count, small_bytes);
         if !page.has_more || page.elements.len() == count {
@@ -223,8 +224,14 @@ pub(super) async fn collect_instance_page(
         return Ok(scan(state, selector, count, max_bytes));
     }
     let (state, selector) = (state.clone(), selector.clone());
-    let page = blocking::run(move || scan(&state, &selector, count, max_bytes)).await;
+    let page = call::scan(move || scan(&state, &selector, count, max_bytes)).await;
     page.map_err(|_| NodeError::ShuttingDown)
+}
+
+fn is_cheap_to_filter(state: &State, selector: &Selector) -> bool {
+    let limit = INLINE_SCAN_MAX_COST / selector.cost();
+    let scope = || Selector::new(selector.namespace.clone(), selector.scope.clone());
+    state.instance_count() <= limit || state.select(&scope(), None).nth(limit).is_none()
 }
 
 #[cfg(test)]

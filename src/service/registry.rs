@@ -280,7 +280,7 @@ pub(super) fn validate_write(request: WriteRequest) -> Result<Write, Status> {
 
 async fn execute(caller: &Caller, write: Write, deadline: Instant) -> Result<(v1::Header, Outcome), Status> {
     let result = caller.write(write, deadline).await;
-    let (revision, outcome) = result.map_err(|refusal| refusal.into_status(write_error))?;
+    let (revision, outcome) = result.map_err(|error| error.into_status(write_error))?;
     let node = caller.authorize_any(Role::Write)?;
     Ok((header(node, revision, Freshness::Linearizable), outcome))
 }

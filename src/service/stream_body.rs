@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use bytes::{BufMut as _, Bytes};
+use bytes::Bytes;
 use futures_util::{
     FutureExt as _, StreamExt as _,
     future::BoxFuture,
@@ -39,8 +39,21 @@ pub(super) fn respond<T: Message + 'static>(
     caller: Caller,
     messages: ResponseStream<T>,
 ) -> tonic::Response<Streamed<T>> {
+    respond_with(caller, messages, |message, frame| {
+        frame.reserve(message.encoded_len());
+        message.encode_raw(frame);
+    })
+}
+
+/// Like [`respond`], for messages that `encode` turns into a `T`.
+pub(super) fn respond_with<T, M: 'static>(
+    caller: Caller,
+    messages: ResponseStream<M>,
+    encode: fn(M, &mut Vec<u8>),
+) -> tonic::Response<Streamed<T>> {
     let body = Body::new(StreamBody {
         messages: Some(messages),
+        encode,
         revoked: caller.revoked().boxed(),
         status: None,
     });
@@ -64,12 +77,13 @@ struct Replacement(Arc<Mutex<Body>>);
 struct StreamBody<T> {
     /// `None` once the stream has ended.
     messages: Option<ResponseStream<T>>,
+    encode: fn(T, &mut Vec<u8>),
     revoked: BoxFuture<'static, Denied>,
     /// The final status, until it has been sent.
     status: Option<Status>,
 }
 
-impl<T: Message> StreamBody<T> {
+impl<T> StreamBody<T> {
     /// Appends the messages that are ready to `frame`. Returns the final status if the stream has ended.
     fn fill(&mut self, frame: &mut Vec<u8>, cx: &mut Context<'_>) -> Option<Status> {
         let messages = self.messages.as_mut()?;
@@ -84,17 +98,17 @@ impl<T: Message> StreamBody<T> {
                 Some(Err(status)) => return Some(status),
                 None => return Some(Status::ok("")),
             };
-            let length = message.encoded_len();
-            frame.reserve(HEADER_BYTES + length);
-            frame.put_u8(0);
-            frame.put_u32(length.try_into().expect("handlers limit their messages to a few MiB"));
-            message.encode_raw(frame);
+            frame.extend([0; HEADER_BYTES]);
+            let start = frame.len();
+            (self.encode)(message, frame);
+            let length = u32::try_from(frame.len() - start).expect("handlers limit their messages to a few MiB");
+            frame[start - size_of::<u32>()..start].copy_from_slice(&length.to_be_bytes());
         }
         None
     }
 }
 
-impl<T: Message> http_body::Body for StreamBody<T> {
+impl<T> http_body::Body for StreamBody<T> {
     type Data = Bytes;
     type Error = Status;
 

@@ -23,7 +23,8 @@ use super::{
     call::{ResponseStream, deadline, encode, header, reserve, spawn_stream},
     caller::Caller,
     paging::{collect_instance_page, fill},
-    status::read_error,
+    status::{read_error, with_quota},
+    stream_limits::{self, Reservation},
 };
 use crate::{
     model::{Position, Revision, Role},
@@ -31,7 +32,7 @@ use crate::{
     registry::State,
     watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Watch, WatchChange},
     wire::{
-        ApiError, Path,
+        ApiError, Path, Reason,
         instance::{encoded_put, encoded_put_at, encoded_removal},
         member::position_to_proto,
         raw::{SharedWatchResponse, WatchResponse},
@@ -47,6 +48,10 @@ pub(super) const STREAM_BUFFER_LEN: usize = 4;
 const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
 /// The maximum number of changes in one message.
 const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
+/// A watch that waits for its client ends once records of this size have been replaced since the state that it keeps.
+/// This limits the old records of all watches together.
+const REPLACED_MAX_BYTES: u64 = 512 << 20;
+const REPLACED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between `max_age` checks.
 const MIN_AGE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -90,6 +95,7 @@ pub(super) struct RunningWatch {
     node: Node,
     watch_id: i64,
     watch: Watch,
+    _memory: Reservation,
     progress_interval: Duration,
     max_age: Option<Duration>,
     /// The header of the last message, reused to avoid allocations.
@@ -104,12 +110,14 @@ pub(super) struct RunningWatch {
 impl RunningWatch {
     /// Opens a watch. Fails if the node's state is older than `max_age` and can't be refreshed.
     pub(super) async fn open(node: Node, watch_id: i64, request: request::Watch, deadline: Instant) -> Result<Self> {
+        let _memory = stream_limits::reserve_memory(request.selector.estimated_bytes())?;
         ensure_recent(&node, request.max_age, deadline).await?;
         // Read the age before opening the watch, so that the age is an upper bound for the initial state.
         let (synced_at, age_at_sync) = (Instant::now(), node.age());
         let watch = node.watch(request.selector, request.start, deadline).await;
         Ok(Self {
             watch: watch.map_err(api_error)?,
+            _memory,
             header: header(&node, Revision(0), Freshness::Stale(None)),
             node,
             watch_id,
@@ -129,6 +137,9 @@ impl RunningWatch {
     }
 
     async fn serve(&mut self, tx: &Sender) -> Result<Infallible> {
+        if self.watch.is_lagged() {
+            drop(self.node.hub().scan_turn().await);
+        }
         // The first message is sent immediately, to tell the client that the watch is open.
         match self.watch.try_next() {
             Some(delivery) => self.deliver(tx, delivery).await?,
@@ -170,7 +181,7 @@ impl RunningWatch {
         let busy = is_busy(changes.len(), self.sent_at.elapsed());
         let mut next = 0;
         while next < changes.len() {
-            let permit = reserve(tx, "watch").await?;
+            let permit = self.reserve(tx).await?;
             let response = encode_changes(&changes, &mut next, self.node.position(revision));
             self.send(permit, revision, response);
         }
@@ -186,7 +197,7 @@ impl RunningWatch {
         let position = self.node.position(state.revision());
         let mut after = None;
         loop {
-            let permit = reserve(tx, "watch").await?;
+            let permit = self.reserve(tx).await?;
             let page = collect_instance_page(
                 state,
                 self.watch.selector(),
@@ -204,6 +215,29 @@ impl RunningWatch {
                 return Ok(());
             }
             after = page.elements.last().map(|instance| instance.key().clone());
+        }
+    }
+
+    /// Waits for space in the stream's buffer. Fails if the watch meanwhile keeps too many old records in memory.
+    async fn reserve<'a>(&self, tx: &'a Sender) -> Result<Permit<'a, SharedWatchResponse>> {
+        if let Ok(permit) = tx.try_reserve() {
+            return Ok(permit);
+        }
+        let too_far_behind = async {
+            while self.watch.replaced_bytes() <= REPLACED_MAX_BYTES {
+                tokio::time::sleep(REPLACED_CHECK_INTERVAL).await;
+            }
+            let message = "watch closed: the client reads too slowly for the rate at which instances change";
+            with_quota(
+                ApiError::new(Reason::Overloaded, message),
+                "watch",
+                "memory for old records",
+            )
+        };
+        tokio::select! {
+            biased;
+            permit = reserve(tx, "watch") => permit,
+            error = too_far_behind => Err(error.into()),
         }
     }
 
@@ -298,7 +332,7 @@ fn encode_change(change: &WatchChange) -> Bytes {
     }
 }
 
-fn reason_to_proto(reason: Option<RemovalReason>) -> v1::change::Reason {
+pub(super) fn reason_to_proto(reason: Option<RemovalReason>) -> v1::change::Reason {
     match reason {
         None => v1::change::Reason::Unspecified,
         Some(RemovalReason::Deregistered) => v1::change::Reason::Deregistered,

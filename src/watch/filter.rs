@@ -39,8 +39,13 @@ pub(super) fn to_watch_change(change: &Change, effect: Effect) -> WatchChange {
     }
 }
 
-/// Returns the net change of each selected instance, ordered by revision, then by key.
-pub(super) fn coalesce<'a>(selector: &Selector, changes: impl IntoIterator<Item = &'a Change>) -> Vec<WatchChange> {
+/// Returns the net change of each selected instance, ordered by revision, then by key. Returns `None` if more than
+/// `limit` instances in the selector's scope have changed.
+pub(super) fn coalesce<'a>(
+    selector: &Selector,
+    changes: impl IntoIterator<Item = &'a Change>,
+    limit: usize,
+) -> Option<Vec<WatchChange>> {
     let mut index_by_key = HashMap::new();
     let mut first_and_last = Vec::new();
     for change in changes.into_iter().filter(|change| selector.covers(change.key())) {
@@ -49,6 +54,9 @@ pub(super) fn coalesce<'a>(selector: &Selector, changes: impl IntoIterator<Item 
             first_and_last.len() - 1
         });
         first_and_last[index].1 = change;
+        if index >= limit {
+            return None;
+        }
     }
     first_and_last.sort_by_key(|(_, last)| (last.revision, last.key()));
     let net_change = |(first, last): (&Change, &Change)| {
@@ -61,7 +69,7 @@ pub(super) fn coalesce<'a>(selector: &Selector, changes: impl IntoIterator<Item 
         }
         Some(change)
     };
-    first_and_last.into_iter().filter_map(net_change).collect()
+    Some(first_and_last.into_iter().filter_map(net_change).collect())
 }
 
 #[cfg(test)]
@@ -72,6 +80,10 @@ mod tests {
         registry::RemoveReason,
         watch::fixture::{self, in_zone, put, removed, replaced, select_all},
     };
+
+    fn coalesce<'a>(selector: &Selector, changes: impl IntoIterator<Item = &'a Change>) -> Vec<WatchChange> {
+        super::coalesce(selector, changes, usize::MAX).unwrap()
+    }
 
     fn format_changes(changes: &[WatchChange]) -> Vec<String> {
         changes

@@ -6,7 +6,10 @@
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use slab::Slab;
@@ -33,6 +36,10 @@ pub(super) struct WatcherGroup {
     pub(super) selector: Arc<Selector>,
     /// Wakes the group's watchers when there are new changes.
     pub(super) notify: Arc<Notify>,
+    /// Set once any watcher has lagged. Until then, the watchers needn't take the hub's lock to find out if they have.
+    pub(super) has_lagged: Arc<AtomicBool>,
+    /// The [cost](Selector::cost) of the selector.
+    pub(super) cost: usize,
     watchers: Slab<Watcher>,
     cursors: BTreeMap<Offset, Cursor>,
     /// The matching changes that at least one watcher hasn't read yet. These changes are pinned in the history, so they
@@ -65,6 +72,17 @@ pub(super) struct ResumePoint {
     /// The state at `revision`, used as the base for a diff. Set only if the watcher's next unread change was caused by
     /// installing a Raft snapshot.
     pub(super) diff_base: Option<Arc<View>>,
+}
+
+impl ResumePoint {
+    /// Returns the point before a change. `diff_base` is the previous state if a Raft snapshot has caused the change.
+    pub(super) fn before(change: &Change, diff_base: Option<Arc<View>>) -> Self {
+        let revision = match &diff_base {
+            Some(view) => view.state.revision(),
+            None => Revision(change.revision.0.saturating_sub(1)),
+        };
+        Self { revision, diff_base }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -124,8 +142,10 @@ pub(super) struct Step {
 impl WatcherGroup {
     pub(super) fn new(selector: Arc<Selector>) -> Self {
         Self {
+            cost: selector.cost(),
             selector,
             notify: Arc::default(),
+            has_lagged: Arc::default(),
             watchers: Slab::new(),
             cursors: BTreeMap::new(),
             unread: VecDeque::new(),
@@ -226,14 +246,7 @@ impl WatcherGroup {
             WatcherState::Active(offset) => self.unread.get(self.index_of(*offset))?,
             WatcherState::Lagged(point) => return Some(point.clone()),
         };
-        let revision = match &next.diff_base {
-            Some(view) => view.state.revision(),
-            None => Revision(history.get(next.offset).revision.0.saturating_sub(1)),
-        };
-        Some(ResumePoint {
-            revision,
-            diff_base: next.diff_base.clone(),
-        })
+        Some(ResumePoint::before(history.get(next.offset), next.diff_base.clone()))
     }
 
     /// Adds a watcher. `backlog` lists all matching changes between the watcher's start and the end of the history.
@@ -261,12 +274,29 @@ impl WatcherGroup {
     }
 
     pub(super) fn set_state(&mut self, id: WatcherId, state: WatcherState, history: &mut History) {
-        if let WatcherState::Active(offset) = state {
-            self.cursors.entry(offset).or_default().watchers += 1;
+        match state {
+            WatcherState::Active(offset) => self.cursors.entry(offset).or_default().watchers += 1,
+            WatcherState::Lagged(_) => self.has_lagged.store(true, Ordering::Relaxed),
         }
         if let WatcherState::Active(offset) = std::mem::replace(&mut self.watchers[id].state, state) {
             self.release_cursor(offset, history);
         }
+    }
+
+    pub(super) fn is_lagged(&self, id: WatcherId) -> bool {
+        matches!(self.watchers[id].state, WatcherState::Lagged(_))
+    }
+
+    /// Marks all watchers as lagged. Those without unread changes resume from `point`. Returns the number of watchers
+    /// that were active.
+    pub(super) fn mark_all_lagged(&mut self, point: &ResumePoint, history: &mut History) -> u64 {
+        let active = self.watchers.iter().map(|(id, _)| id).filter(|id| !self.is_lagged(*id));
+        let active: Vec<_> = active.collect();
+        for &id in &active {
+            let point = self.resume_point(id, history).unwrap_or_else(|| point.clone());
+            self.set_state(id, WatcherState::Lagged(point), history);
+        }
+        active.len() as u64
     }
 
     pub(super) fn set_unsent_after(&mut self, id: WatcherId, position: Option<Revision>) {

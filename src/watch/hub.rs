@@ -4,7 +4,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -37,6 +37,11 @@ pub struct HubLimits {
     /// The maximum number of changes per delivery. This is a soft limit, because a revision is never split.
     pub step_changes: usize,
     pub watches: usize,
+    /// The maximum [cost](Selector::cost) of matching the changes of one publication. Further watchers that it concerns
+    /// are marked as lagged, because publishing delays Raft.
+    pub publish_cost: usize,
+    /// The maximum cost of matching the changes that one watcher has missed. Beyond it, the watcher gets a snapshot.
+    pub catch_up_cost: usize,
 }
 
 impl Default for HubLimits {
@@ -48,6 +53,8 @@ impl Default for HubLimits {
             queue_bytes: limits::WATCH_QUEUE_MAX_BYTES,
             step_changes: 1_000,
             watches: limits::WATCHES_PER_NODE_MAX,
+            publish_cost: 500_000,
+            catch_up_cost: 200_000,
         }
     }
 }
@@ -113,6 +120,7 @@ pub struct Hub {
     keys_changed_tx: tokio::sync::watch::Sender<()>,
     /// Signals changes of the access rules, before any watch is woken.
     access_changed_tx: tokio::sync::watch::Sender<()>,
+    scan_turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -237,6 +245,13 @@ impl Hub {
         self.keys_changed_tx.subscribe()
     }
 
+    /// Waits until a watch may scan the history. Watches take turns, and let the runtime do its other work in between.
+    pub async fn scan_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        let turn = self.scan_turn.lock().await;
+        tokio::task::yield_now().await;
+        turn
+    }
+
     /// Opens a watch. Fails if the node has reached its limit of watches, or hasn't reached the start revision.
     pub fn watch(self: &Arc<Self>, selector: Selector, start: Start) -> Result<Watch, WatchError> {
         let inner = self.lock_for_new_watch()?;
@@ -286,11 +301,16 @@ impl Hub {
     }
 
     /// Appends the matching changes in `range` to `backlog`. Returns `None` if the backlog exceeds the per-watcher
-    /// limit.
+    /// limit, or if matching costs too much.
     fn scan(&self, selector: &Selector, range: &HistoryRange, mut backlog: Vec<ChangeRef>) -> Option<Vec<ChangeRef>> {
-        for (offset, change) in range.iter().filter(|(_, change)| selector.covers(change.key())) {
+        let affordable = self.limits.catch_up_cost / selector.cost();
+        for (index, (offset, change)) in range
+            .iter()
+            .filter(|(_, change)| selector.covers(change.key()))
+            .enumerate()
+        {
             backlog.extend(ChangeRef::new(selector, offset, change, key_hash(change)));
-            if backlog.len() > self.limits.queue_changes {
+            if backlog.len() > self.limits.queue_changes || index >= affordable {
                 return None;
             }
         }
@@ -332,6 +352,7 @@ impl Hub {
             id,
             selector: Arc::clone(&group.selector),
             notify: Arc::clone(&group.notify),
+            group_has_lagged: Arc::clone(&group.has_lagged),
             position,
             initial_snapshot: None,
             diff_base: None,
@@ -431,15 +452,20 @@ impl Inner {
             return to_wake;
         }
         let history = &mut self.history;
-        let mut group_ids = Vec::new();
+        let (mut group_ids, mut cost) = (Vec::new(), 0);
         for offset in start..history.end {
             // Consecutive changes often belong to the same service, so the previous lookup can be reused.
             let key = history.get(offset).key();
             let previous = (offset > start).then(|| history.get(offset - 1).key());
             if previous.is_none_or(|previous| previous.service != key.service || previous.namespace != key.namespace) {
                 group_ids.clear();
-                let candidates = self.index.candidates(key);
+                let candidates = self.index.candidates(key).inspect(|_| cost += 1);
                 group_ids.extend(candidates.filter(|&id| self.groups[id].selector.covers(key)));
+            }
+            // If even the lookups cost too much, give up on all groups.
+            let gives_up = cost > 4 * limits.publish_cost;
+            if gives_up {
+                group_ids = self.groups.iter().map(|(id, _)| id).collect();
             }
             if group_ids.is_empty() {
                 continue;
@@ -447,9 +473,17 @@ impl Inner {
             let key_hash = key_hash(history.get(offset));
             for &id in &group_ids {
                 let group = &mut self.groups[id];
-                if group.has_active_watchers()
-                    && let Some(mut change) = ChangeRef::new(&group.selector, offset, history.get(offset), key_hash)
-                {
+                if !group.has_active_watchers() {
+                    continue;
+                }
+                if cost > limits.publish_cost {
+                    let point = ResumePoint::before(history.get(offset), diff_base.cloned());
+                    self.overflows += group.mark_all_lagged(&point, history);
+                    to_wake.push(Arc::clone(&group.notify));
+                    continue;
+                }
+                cost += group.cost;
+                if let Some(mut change) = ChangeRef::new(&group.selector, offset, history.get(offset), key_hash) {
                     if !group.has_changes_from(start) {
                         to_wake.push(Arc::clone(&group.notify));
                     }
@@ -457,6 +491,12 @@ impl Inner {
                     group.push(change, history);
                     self.overflows += group.enforce_limits(history, limits);
                 }
+            }
+            if gives_up {
+                break;
+            }
+            if cost > limits.publish_cost {
+                group_ids.retain(|&id| self.groups[id].has_active_watchers());
             }
         }
         to_wake
@@ -470,6 +510,7 @@ pub struct Watch {
     id: WatcherId,
     selector: Arc<Selector>,
     notify: Arc<Notify>,
+    group_has_lagged: Arc<AtomicBool>,
     /// The revision of the last delivery, or the start revision.
     position: Revision,
     initial_snapshot: Option<(Arc<View>, Option<ResetReason>)>,
@@ -515,6 +556,9 @@ impl Watch {
             // Subscribe before reading, so that no wakeup is lost.
             let notification = notify.notified();
             self.mark_sent();
+            if self.is_lagged() {
+                drop(Box::pin(self.hub.scan_turn()).await);
+            }
             if let Some(delivery) = self.try_next() {
                 return delivery;
             }
@@ -525,12 +569,17 @@ impl Watch {
         }
     }
 
+    /// Returns true if the next delivery has to catch up, which may take a while.
+    pub fn is_lagged(&self) -> bool {
+        self.group_has_lagged.load(Ordering::Relaxed) && self.hub.inner.lock().groups[self.group_id].is_lagged(self.id)
+    }
+
     /// Returns the next delivery if one is ready. Call this only after sending the previous delivery to the client.
     pub fn try_next(&mut self) -> Option<Delivery> {
         self.is_drained = false;
         if let Some((view, reset)) = self.initial_snapshot.take() {
             self.unsent_after = Some(Revision(0));
-            return Some(self.snapshot_delivery(view, reset));
+            return Some(self.snapshot_delivery(&view, reset));
         }
         let diff_base = self.diff_base.take();
         let result = {
@@ -574,25 +623,35 @@ impl Watch {
             groups[self.group_id].set_state(self.id, WatcherState::Active(history.end), history);
             (self.hub.view(), history.since(after))
         };
+        // Without conditions, a snapshot would cost more than any number of changes.
+        let (selector, has_conditions) = (&self.selector, !self.selector.matches.is_empty());
+        let limit = if has_conditions {
+            self.hub.limits.catch_up_cost / selector.cost()
+        } else {
+            usize::MAX
+        };
         let changes = match (range, diff_base) {
-            _ if !self.coalesces => return Some(self.snapshot_delivery(view, Some(ResetReason::Lagged))),
-            (Some(range), _) => filter::coalesce(&self.selector, range.iter().map(|(_, change)| change)),
-            (None, Some(base)) => filter::coalesce(&self.selector, &view.state.changes_since(&base.state)),
-            (None, None) => return Some(self.snapshot_delivery(view, Some(ResetReason::Lagged))),
+            _ if !self.coalesces => None,
+            (Some(range), _) => filter::coalesce(selector, range.iter().map(|(_, change)| change), limit),
+            (None, Some(base)) => filter::coalesce(selector, &view.state.changes_since(&base.state), limit),
+            (None, None) => None,
+        };
+        let Some(changes) = changes else {
+            return Some(self.snapshot_delivery(&view, Some(ResetReason::Lagged)));
         };
         self.position = view.state.revision();
         if changes.is_empty() {
             return None;
         }
         self.hub.inner.lock().delivered_changes += changes.len() as u64;
-        self.diff_base = Some(view);
+        self.pin(&view);
         Some(Delivery::Changes {
             changes: changes.into(),
             revision: self.position,
         })
     }
 
-    fn snapshot_delivery(&mut self, view: Arc<View>, reset: Option<ResetReason>) -> Delivery {
+    fn snapshot_delivery(&mut self, view: &View, reset: Option<ResetReason>) -> Delivery {
         if let Some(reason) = reset {
             let resets = &mut self.hub.inner.lock().resets;
             match reason {
@@ -601,10 +660,21 @@ impl Watch {
                 ResetReason::OtherCluster => resets.other_cluster += 1,
             }
         }
-        let state = view.state.clone();
+        let state = self.pin(view).clone();
         self.position = state.revision();
-        self.diff_base = Some(view);
         Delivery::Snapshot { state, reset }
+    }
+
+    /// Keeps the instances of a view until the next delivery.
+    fn pin(&mut self, view: &View) -> &State {
+        let (state, applied) = (view.state.clone().trim_for_listing(), view.applied);
+        &self.diff_base.insert(Arc::new(View { state, applied })).state
+    }
+
+    /// Returns the size of the records that have been replaced since the state that this watch keeps in memory.
+    pub fn replaced_bytes(&self) -> u64 {
+        let pinned = self.diff_base.as_ref();
+        pinned.map_or(0, |pinned| self.hub.view().state.replaced_bytes_since(&pinned.state))
     }
 
     /// Returns the revision up to which the watcher has received all matching changes, or 0 before its first snapshot.
@@ -696,6 +766,44 @@ mod tests {
         assert_eq!(reset, Some(ResetReason::Compacted));
     }
 
+    #[test]
+    fn expensive_matching_is_left_to_the_watchers() {
+        // The cost of each selector is 2, so publishing gives up in the middle of the second revision.
+        for (publish_cost, catch_up_cost, overflows, is_reset) in
+            [(99, 99, 0, false), (9, 99, 2, false), (9, 7, 2, true)]
+        {
+            let hub = Hub::new(HubLimits {
+                publish_cost,
+                catch_up_cost,
+                ..HubLimits::default()
+            });
+            let mut watches = ["z1", "z2"].map(|zone| hub.watch(in_zone(zone), Start::Now).unwrap());
+            let _unrelated = hub.watch(services(&["api"]), Start::Now).unwrap();
+            let changes = [(1, "a", "z1"), (2, "b", "z1"), (2, "c", "z1"), (2, "d", "z2")];
+            let changes = changes.map(|(revision, id, zone)| put(revision, "web", id, zone));
+            hub.publish(State::default(), LogIndex(0), changes.into(), &[]);
+            assert_eq!(hub.stats().overflows, overflows);
+            let lengths = watches.each_mut().map(|watch| match watch.try_next().unwrap() {
+                Delivery::Changes { changes, .. } => Some(changes.len()),
+                Delivery::Snapshot { .. } => None,
+            });
+            assert_eq!(lengths, [Some(3).filter(|_| !is_reset), Some(1)]);
+        }
+    }
+
+    #[test]
+    fn expensive_resume_resets_the_watch() {
+        let hub = Hub::new(HubLimits {
+            catch_up_cost: 5,
+            ..HubLimits::default()
+        });
+        let changes = ["a", "b", "c"].map(|id| put(1, "web", id, "z1"));
+        hub.publish(State::default(), LogIndex(0), changes.into(), &[]);
+        let mut watch = hub.watch(in_zone("z2"), Start::After(Revision(0))).unwrap();
+        assert!(watch.is_lagged());
+        assert!(matches!(watch.try_next(), Some(Delivery::Snapshot { .. })));
+    }
+
     /// Publishes a registration of `web/a` in zone `a` with this weight.
     fn publish_weight(hub: &Hub, registry: &mut Registry, weight: u32) {
         let register = Command::Register(Register {
@@ -764,7 +872,9 @@ mod tests {
         publish_weight(&hub, &mut registry, 1);
         publish_weight(&hub, &mut registry, 0);
         assert_eq!((count(&hub, 2), hub.stats().overflows), (Some((0, 1)), 1));
-        assert!(watch.next().now_or_never().is_none());
+        // The first poll only waits for the turn to catch up.
+        let mut next = std::pin::pin!(watch.next());
+        assert!(next.as_mut().now_or_never().is_none() && next.now_or_never().is_none());
         assert_eq!(count(&hub, 2), Some((1, 1)));
     }
 

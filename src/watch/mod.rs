@@ -12,6 +12,7 @@
 //! * Publishing never waits for a slow watcher. A watcher with too many unread changes is *lagged*: it loses its
 //!   cursor, and later catches up in one coalesced step. If the history has been compacted by then, the watcher is
 //!   reset with a new snapshot.
+//! * Publishing takes bounded time. If matching the changes would cost too much, the watchers are marked as lagged.
 //! * Resets don't loop. If the history is compacted again while a snapshot is being sent, the watcher receives a diff
 //!   between the snapshot and the current state.
 //!

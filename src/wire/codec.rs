@@ -19,7 +19,10 @@ use tonic::{
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use super::{ApiError, Reason, WriteOutcome, element_count, etcd::TxnRequest, message_descriptor};
+use super::{
+    ApiError, FieldErrors, Path, Reason, WriteOutcome, element_count, etcd::TxnRequest, message_descriptor,
+    xds::DiscoveryRequest,
+};
 
 /// The initial buffer size, large enough for most requests and responses.
 const INITIAL_BUFFER_BYTES: usize = 1024;
@@ -148,6 +151,11 @@ impl<T, U: Message + Default + 'static> Decoder for ForeignCodec<T, U> {
             return Err(Status::invalid_argument(
                 "etcdserver: too many operations in txn request",
             ));
+        }
+        if TypeId::of::<U>() == TypeId::of::<DiscoveryRequest>() && element_count::has_excessive_xds_metadata(&bytes) {
+            let description = format!("must be at most {} bytes", element_count::XDS_METADATA_MAX_BYTES);
+            let errors = FieldErrors::single(&Path::Root.field("node.metadata"), description);
+            return Err(ApiError::from(errors).into_status());
         }
         U::decode(bytes)
             .map(Some)

@@ -15,6 +15,7 @@ pub(super) const UNCOUNTED_MAX_BYTES: usize = 32 << 10;
 /// These limits are far above those of validation, which has better errors.
 const MESSAGES_PER_PARENT_MAX: usize = 16_000;
 const MESSAGES_MAX: usize = 200_000;
+pub(super) const XDS_METADATA_MAX_BYTES: usize = 128 << 10;
 /// prost rejects deeper messages.
 const DEPTH_MAX: usize = 100;
 
@@ -59,6 +60,17 @@ fn count_messages(
     Ok(())
 }
 
+/// Returns true if the client's metadata in an xDS request is too large. Each of its values is a message.
+pub(super) fn has_excessive_xds_metadata(request: &[u8]) -> bool {
+    const NODE: u32 = 2;
+    const METADATA: u32 = 3;
+    let nodes = delimited_fields(request).filter(|field| field.0 == NODE);
+    let metadata = nodes
+        .flat_map(|(_, node)| delimited_fields(node))
+        .filter(|field| field.0 == METADATA);
+    metadata.map(|(_, bytes)| bytes.len()).sum::<usize>() > XDS_METADATA_MAX_BYTES
+}
+
 /// Returns true if one of etcd's transactions has far too many comparisons and operations, including nested ones.
 pub(super) fn is_excessive_txn(bytes: &[u8]) -> bool {
     const BRANCHES: [u32; 2] = [2, 3];
@@ -88,7 +100,7 @@ mod tests {
     use super::*;
     use crate::wire::{
         etcd::{RequestOp, TxnRequest, request_op::Request},
-        message_descriptor, v1,
+        message_descriptor, v1, xds,
     };
 
     #[test]
@@ -112,6 +124,23 @@ mod tests {
         assert!(batch(1, 20_000).is_err() && batch(30, 10_000).is_err());
         let empty_instances = b"\x0a\x00".repeat(20_000);
         assert!(check(&message_descriptor::<v1::BatchRegisterRequest>(), &empty_instances).is_err());
+    }
+
+    #[test]
+    fn xds_metadata_has_a_size_limit() {
+        for (bytes, is_excessive) in [(1_000, false), (XDS_METADATA_MAX_BYTES, true)] {
+            let fields = [("x".repeat(bytes), prost_types::Value::default())].into();
+            let node = Some(xds::Node {
+                id: "x".repeat(XDS_METADATA_MAX_BYTES),
+                metadata: Some(prost_types::Struct { fields }),
+                locality: None,
+            });
+            let request = xds::DiscoveryRequest {
+                node,
+                ..Default::default()
+            };
+            assert_eq!(has_excessive_xds_metadata(&request.encode_to_vec()), is_excessive);
+        }
     }
 
     #[test]

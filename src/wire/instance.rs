@@ -5,15 +5,13 @@
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
-use bytes::{BufMut as _, Bytes};
-use prost::{
-    Message as _,
-    encoding::{WireType, decode_varint, encode_key, encode_varint},
-};
+use bytes::Bytes;
+use prost::{Message as _, encoding::decode_varint};
 
 use super::{
     DecodeError, FieldErrors,
     field::{Path, Validator, text_violation},
+    field_writer::FieldWriter,
     time::{duration_to_proto, timestamp_from_proto, timestamp_to_proto},
     v1,
 };
@@ -349,58 +347,7 @@ fn metadata_key_violation(key: &str) -> Option<String> {
     }
 }
 
-/// Appends fields to a buffer. Callers must write the fields in field number order.
-struct FieldWriter<'a>(&'a mut Vec<u8>);
-
 impl FieldWriter<'_> {
-    /// Writes a varint field, unless its value is 0.
-    fn write_varint(&mut self, tag: u32, value: u64) {
-        if value != 0 {
-            self.write_optional_varint(tag, value);
-        }
-    }
-
-    /// Writes a varint field even if its value is 0, as `optional` fields require.
-    fn write_optional_varint(&mut self, tag: u32, value: u64) {
-        encode_key(tag, WireType::Varint, self.0);
-        encode_varint(value, self.0);
-    }
-
-    /// Writes a string, unless it is empty.
-    fn write_text(&mut self, tag: u32, text: &str) {
-        if !text.is_empty() {
-            self.write_bytes(tag, text.as_bytes());
-        }
-    }
-
-    /// Writes a length-delimited field, even if it is empty.
-    fn write_bytes(&mut self, tag: u32, bytes: &[u8]) {
-        encode_key(tag, WireType::LengthDelimited, self.0);
-        encode_varint(bytes.len() as u64, self.0);
-        self.0.put_slice(bytes);
-    }
-
-    fn write_message(&mut self, tag: u32, write: impl FnOnce(&mut Self)) {
-        encode_key(tag, WireType::LengthDelimited, self.0);
-        // Reserve one byte for the length, which is usually enough. A longer prefix is spliced in afterwards.
-        let start = self.0.len();
-        self.0.push(0);
-        write(self);
-        let length = self.0.len() - start - 1;
-        match u8::try_from(length) {
-            Ok(byte @ 0..0x80) => self.0[start] = byte,
-            _ => {
-                let mut prefix = Vec::with_capacity(10);
-                encode_varint(length as u64, &mut prefix);
-                self.0.splice(start..=start, prefix);
-            }
-        }
-    }
-
-    fn write_enum_value(&mut self, tag: u32, value: i32) {
-        self.write_varint(tag, i64::from(value).cast_unsigned());
-    }
-
     /// Writes the client-settable fields of a `roster.v1.Instance`, with `status` in place of the spec's.
     fn write_spec(&mut self, spec: &InstanceSpec, status: Status) {
         let InstanceSpec {

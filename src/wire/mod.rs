@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`request`] | validation of read, watch and renewal requests |
 //! | [`field`] | field validation and field paths |
+//! | [`field_writer`] | encoding without a generated message type |
 //! | `decode` | strict decoding of replicated data, and decode errors |
 //! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | conversions of the model types |
 //! | [`codec`], `element_count` | the server's gRPC codecs, and their limit on nested messages |
@@ -27,6 +28,7 @@ mod decode;
 pub mod deltas;
 mod element_count;
 pub mod field;
+pub mod field_writer;
 pub mod instance;
 pub mod json;
 pub mod lease;

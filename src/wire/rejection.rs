@@ -109,6 +109,7 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
         InvalidFieldReason::TooManyKeysExamined => (Problem::TooManyKeysExamined, 0),
         InvalidFieldReason::EntryBusy => (Problem::EntryBusy, 0),
         InvalidFieldReason::TooManyScopes(count) => (Problem::TooManyScopes, count),
+        InvalidFieldReason::RecordQuotaExceeded(limit) => (Problem::RecordQuotaExceeded, limit),
     }
 }
 
@@ -133,6 +134,7 @@ fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReaso
         Ok(Problem::TooManyKeysExamined) => InvalidFieldReason::TooManyKeysExamined,
         Ok(Problem::EntryBusy) => InvalidFieldReason::EntryBusy,
         Ok(Problem::TooManyScopes) => InvalidFieldReason::TooManyScopes(value),
+        Ok(Problem::RecordQuotaExceeded) => InvalidFieldReason::RecordQuotaExceeded(value),
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })
 }

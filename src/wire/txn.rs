@@ -157,11 +157,26 @@ impl Validator {
         })
     }
 
-    fn bytes(&mut self, path: &Path<'_>, bytes: Vec<u8>, limit: usize) -> Option<Vec<u8>> {
+    fn bytes(&mut self, path: &Path<'_>, mut bytes: Vec<u8>, limit: usize) -> Option<Vec<u8>> {
+        // If a request repeats a field, the buffer has the size of the largest value. No limit would count that memory.
+        bytes.shrink_to_fit();
         let length = bytes.len();
         self.enforce_limit(path, || {
             (length > limit).then(|| format!("has {length} bytes; at most {limit} are allowed"))
         })?;
         Some(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_keeps_no_spare_capacity() {
+        let mut value = Vec::with_capacity(2 << 20);
+        value.push(7);
+        let value = Validator::run(|validator| validator.bytes(&Path::Root, value, VALUE_MAX_BYTES));
+        assert_eq!(value.unwrap().capacity(), 1);
     }
 }

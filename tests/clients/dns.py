@@ -70,6 +70,7 @@ def names_select_serving_instances(harness):
     add_instance(cluster, "named/a", "db.example.com")
     add_instance(cluster, "green.web/a", "10.0.3.1")
     add_instance(cluster, "web/c", "10.0.0.11", tags=["green"])
+    add_instance(cluster, "pink.Web/a", "10.0.3.2")
     add_instance(cluster, "Mixed/a", "10.0.4.1")
     add_instance(cluster, "Both/a", "10.0.5.1")
     add_instance(cluster, "both/a", "10.0.5.2")
@@ -91,6 +92,7 @@ def names_select_serving_instances(harness):
         "named.service.consul SRV": ["1 65535 8080 db.example.com."],
         # A service whose name has a dot comes before a tag, and a name in lower case before other spellings.
         "green.web.service.consul A": ["10.0.3.1"],
+        "pink.Web.service.consul A": ["10.0.3.2"],
         "mIXED.Default.SVC.roster A": ["10.0.4.1"],
         "Both.service.consul A": ["10.0.5.2"],
         "web.default.svc.roster TXT": [],

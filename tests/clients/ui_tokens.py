@@ -161,6 +161,26 @@ def deregistering_needs_a_grant_and_a_confirmation(harness):
         poll("the instance is gone", lambda: not exists(), 5)
 
 
+@check("tokens-drain", expected_logs=REJECTED_CALL_LOGS)
+def buttons_drain_and_undrain(harness):
+    cluster = closed_cluster(harness)
+    server = cluster["n1"]
+    register(server.node, new_instance("web", "c", "prod"), permanent=True)
+
+    def is_drained():
+        return list_all(server.node, select_services("web", namespace="prod"))[1]["prod", "web", "c"].HasField("drain")
+
+    with new_page(harness, requests_may_fail=True, bypass_csp=True) as page:
+        open_with_token(page, server, "/services/prod/web/c", cluster.create_token("operator", *GRANTS))
+        page.get_by_role("button", name="Drain", exact=True).click()
+        expect(page.locator("main")).to_contain_text("An operator has drained this instance. Its owner reports UP.")
+        require(is_drained(), "the page shows a drain that the node doesn't have")
+        page.get_by_role("button", name="Undrain", exact=True).click()
+        expect(page.locator("main")).to_contain_text("This instance can receive traffic")
+        require(not is_drained(), "the node still has the drain")
+    cluster.cli("deregister", "web/c", "--namespace", "prod")
+
+
 @check("tokens-open-cluster", expected_logs=REJECTED_CALL_LOGS)
 def open_cluster_has_buttons_only_with_a_token(harness):
     cluster = harness.new_cluster("open", size=1).start()

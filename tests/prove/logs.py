@@ -26,7 +26,7 @@ REJECTED_CALL_LOGS = {"audit: call rejected": "the check makes calls that aren't
 # For the checks that add TLS to a cluster without tokens.
 OPEN_CLUSTER_LOGS = {"callers without a token control the cluster": "the check uses TLS without tokens"}
 # For the checks that leave more than 256 MiB of responses unread.
-EVICTION_MESSAGE = "closing connections with unread responses"
+EVICTION_MESSAGE = "closing connections with unread responses or incomplete requests"
 EVICTION_LOGS = {EVICTION_MESSAGE: "the check doesn't read its responses"}
 # For the checks that remove a running node.
 REMOVAL_LOGS = {"this node was removed from its cluster": "the check removes a running node"}

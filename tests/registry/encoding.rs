@@ -289,6 +289,7 @@ fn invalid_field_reason() -> impl Strategy<Value = InvalidFieldReason> {
         any::<u64>().prop_map(InvalidFieldReason::BelowFormatInUse),
         any::<u64>().prop_map(InvalidFieldReason::KeyQuotaExceeded),
         any::<u64>().prop_map(InvalidFieldReason::TooManyScopes),
+        any::<u64>().prop_map(InvalidFieldReason::RecordQuotaExceeded),
     ]
 }
 

@@ -194,6 +194,63 @@ async fn unread_responses_are_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn burst_of_large_reads_takes_bounded_memory() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.check_logs = false;
+    let mut client = connect(&cluster, 0).await;
+    for number in 0..30 {
+        client
+            .put(format!("large/{number}"), vec![0; 500_000], None)
+            .await
+            .unwrap();
+    }
+    let endpoint = Endpoint::from_shared(cluster.nodes[0].url()).unwrap();
+    let channel = endpoint.initial_stream_window_size(0).connect().await.unwrap();
+    let read = async |_| {
+        let request = Request::new(RangeRequest {
+            key: "large/".into(),
+            range_end: "large0".into(),
+            serializable: true,
+            ..Default::default()
+        });
+        let (mut grpc, path) = (Grpc::new(channel.clone()), "/etcdserverpb.KV/Range".parse().unwrap());
+        grpc.ready().await.unwrap();
+        grpc.server_streaming(request, path, ProstCodec::<_, RangeResponse>::default())
+            .await
+    };
+    let results = timeout(TIMEOUT, join_all((0..100).map(read))).await.unwrap();
+    let built = results.iter().flatten().count();
+    assert!(built < 25, "the node has built {built} responses of 15 MB");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
+    let peak = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+    assert!(peak.unwrap().parse::<u64>().unwrap() < 800 << 10, "{peak:?} KiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_revocations_get_an_entry_each() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    let mut leases = Vec::new();
+    for number in 0..4 {
+        let lease = client.lease_grant(600, None).await.unwrap().id();
+        let put = |key| TxnOp::put(format!("{number}/{key}"), "", Some(PutOptions::new().with_lease(lease)));
+        for start in (0..5_100).step_by(100) {
+            client
+                .txn(Txn::new().and_then(Vec::from_iter((start..start + 100).map(put))))
+                .await
+                .unwrap();
+        }
+        leases.push(lease);
+    }
+    let before = client.status().await.unwrap().raft_index();
+    let revoke = async |lease| client.clone().lease_revoke(lease).await;
+    try_join_all(leases.into_iter().map(revoke)).await.unwrap();
+    assert!(client.status().await.unwrap().raft_index() >= before + 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn live_watch_overtakes_replays() {
     let cluster = Cluster::start(1).await;
     let mut client = connect(&cluster, 0).await;

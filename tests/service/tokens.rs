@@ -358,6 +358,95 @@ async fn leases_of_others_are_not_allowed() {
     assert_eq!(successor.revoke_lease(lease_id).await.unwrap().removed, 1);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn guessing_a_chosen_lease_id_gives_no_access_to_its_instances() {
+    let secured = Secured::start(1).await;
+    let squatter = secured.client(&secured.token("squatter", &["--write=other"]));
+    let lease_id = 1 << 62;
+    let grant = v1::GrantLeaseRequest {
+        lease_id,
+        ttl: Some(proto_duration(Duration::from_secs(600))),
+        ..Default::default()
+    };
+    let read = |page_token| v1::GetLeaseRequest {
+        lease_id,
+        page_size: 1,
+        page_token,
+        ..Default::default()
+    };
+    squatter.grant_lease(grant.clone()).await.unwrap();
+    squatter.renew(vec![lease_id]).await.unwrap();
+    secured
+        .admin
+        .batch_register(batch(&["db", "web"], lease_id))
+        .await
+        .unwrap();
+    assert_not_allowed(squatter.renew(vec![lease_id]).await);
+    assert_not_allowed(squatter.revoke_lease(lease_id).await);
+    assert_not_allowed(squatter.lease(read(String::new())).await);
+
+    // A page token refers to a state in which the lease had these instances.
+    let page_token = secured.admin.lease(read(String::new())).await.unwrap().next_page_token;
+    secured.admin.revoke_lease(lease_id).await.unwrap();
+    squatter.grant_lease(grant).await.unwrap();
+    assert_not_allowed(squatter.lease(read(page_token)).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joining_node_passes_on_no_write_without_a_token() {
+    let mut secured = Secured::start(1).await;
+    let node = secured.cluster.add_node("n2");
+    node.start();
+    let mut auth = v1::auth_client::AuthClient::new(Endpoint::from_shared(node.url()).unwrap().connect_lazy());
+    let request = v1::SetAnonymousAccessRequest {
+        role: Role::Admin.into(),
+        ..Default::default()
+    };
+    // The node only lacks the rules for a few milliseconds, so don't pause between the attempts.
+    let attack = async {
+        while auth.set_anonymous_access(request.clone()).await.unwrap_err().code() != Code::Unauthenticated {}
+    };
+    timeout(TIMEOUT, attack).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_old_rules_does_not_ask_other_nodes() {
+    let mut secured = Secured::start(1).await;
+    let lease_id = grant(&secured.admin).await;
+    secured
+        .admin
+        .batch_register(batch(&["a", "b", "c"], lease_id))
+        .await
+        .unwrap();
+    for name in ["n2", "n3"] {
+        let learner = secured.cluster.add_node(name);
+        learner.start();
+        learner.wait_ready().await;
+    }
+    let (secured, secret) = (&secured, &secured.admin_secret);
+    let page = async |node, page_token| {
+        let request = v1::GetLeaseRequest {
+            lease_id,
+            page_size: 1,
+            page_token,
+            ..Default::default()
+        };
+        let responses =
+            secured.open::<v1::GetLeaseResponse>(node, secret, "/roster.v1.Leases/GetLease", request, false);
+        responses.await?.message().await
+    };
+    let token = page(1, String::new()).await.unwrap().unwrap().next_page_token;
+    page(2, token.clone()).await.unwrap();
+    secured.cluster.nodes[0].pause();
+    let status = eventually("n3 stops forwarding", async || page(2, token.clone()).await.err()).await;
+    assert_eq!(error_detail(&status).reason, Reason::PageExpired);
+    page(1, token).await.unwrap();
+    let responses = secured.open::<v1::GetAuthStatusResponse>(2, secret, "/roster.v1.Auth/GetAuthStatus", (), false);
+    let status = responses.await.unwrap().message().await.unwrap().unwrap();
+    assert_eq!(status.unreachable_members, ["n1", "n2"]);
+    secured.cluster.nodes[0].resume();
+}
+
 /// Reads a stream to its end, and returns the reason of its error.
 async fn final_reason(mut stream: Streaming<()>) -> Reason {
     let read = async {
@@ -418,28 +507,39 @@ async fn revocation_ends_open_streams() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_held_back_until_after_a_revocation_fails() {
+    let create = v1::CreateTokenRequest {
+        name: "backdoor".into(),
+        ..Default::default()
+    };
+    // An empty message is a transaction without writes.
+    for status in [
+        call_after_revocation("/roster.v1.Auth/CreateToken", create).await,
+        call_after_revocation("/etcdserverpb.KV/Txn", ()).await,
+        call_after_revocation("/etcdserverpb.KV/Compact", ()).await,
+    ] {
+        assert_eq!(error_detail(&status).reason, Reason::TokenInvalid);
+    }
+}
+
+/// Sends the headers of a call, revokes its token, and then sends the message. Returns the call's error.
+async fn call_after_revocation<T: Message + 'static>(path: &str, message: T) -> Status {
     let secured = Secured::start(1).await;
-    let token = Token::new(&secured.token("stolen", &["--admin"])).unwrap();
+    let token = Token::new(&secured.token("stolen", &["--admin"])).expect("a valid secret");
     let (body_tx, body) = tokio::sync::oneshot::channel();
-    let mut request = Request::new(stream::once(async { body.await.unwrap() }));
+    let mut request = Request::new(stream::once(async { body.await.expect("the message is sent") }));
     token.add_to(request.metadata_mut());
     let mut grpc = Grpc::new(secured.cluster.nodes[0].channel().await);
-    grpc.ready().await.unwrap();
-    let codec = ProstCodec::<v1::CreateTokenRequest, ()>::default();
-    let call = grpc.client_streaming(request, "/roster.v1.Auth/CreateToken".parse().unwrap(), codec);
+    grpc.ready().await.expect("the node is reachable");
+    let codec = ProstCodec::<T, ()>::default();
+    let call = grpc.client_streaming(request, path.parse().expect("a valid path"), codec);
     let revoke = async {
-        let has_called = async || secured.admin.auth_status().await.unwrap().tokens[1].since_last_call;
+        let has_called =
+            async || secured.admin.auth_status().await.expect("the call is allowed").tokens[1].since_last_call;
         eventually("the headers have arrived", has_called).await;
-        secured.admin.revoke_token("stolen").await.unwrap();
-        let name = "backdoor".into();
-        let sent = body_tx.send(v1::CreateTokenRequest {
-            name,
-            ..Default::default()
-        });
-        sent.unwrap();
+        secured.admin.revoke_token("stolen").await.expect("the token exists");
+        assert!(body_tx.send(message).is_ok());
     };
-    let (result, ()) = tokio::join!(call, revoke);
-    assert_eq!(error_detail(&result.unwrap_err()).reason, Reason::TokenInvalid);
+    tokio::join!(call, revoke).0.expect_err("the token is revoked")
 }
 
 #[tokio::test(flavor = "multi_thread")]

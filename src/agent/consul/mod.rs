@@ -25,6 +25,7 @@ use super::{
     connection::{Connection, EvictionGuard, READ_TIMEOUT, REQUEST_MAX_BYTES},
     error::{Error, Result},
     local::{CheckStatus, ExistingChecks, remote_host, unknown_id_error},
+    memory,
 };
 use crate::{
     allowed_hosts::requested_host,
@@ -86,7 +87,14 @@ pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::
     let service = service_fn(move |request: Request<Incoming>| {
         let span = tracing::debug_span!("consul", method = %request.method(), path = request.uri().path());
         let caller = Arc::clone(&caller);
-        async move { Ok::<_, Infallible>(caller.respond(request).await) }.instrument(span)
+        let respond = async move {
+            let (head, body) = caller.respond(request).await.into_parts();
+            Ok::<_, Infallible>(match memory::hold_response(body) {
+                Ok(body) => Response::from_parts(head, Body::from(body)),
+                Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).map(Body::from),
+            })
+        };
+        respond.instrument(span)
     });
     let mut builder = http1::Builder::new();
     builder

@@ -277,19 +277,20 @@ impl Responder<'_> {
 
 /// Finds the first service that exists. DNS ignores case, so a name in lower case is preferred but not required.
 fn find_service<'a, 'b>(snapshot: &'a Snapshot, lookups: &'b [Lookup]) -> Option<(&'b Lookup, &'a ServiceKey)> {
-    let exact = lookups.iter().find_map(|lookup| {
+    let exact = lookups.iter().enumerate().find_map(|(index, lookup)| {
         let key = (lookup.namespace.parse().ok()?, lookup.service.parse().ok()?);
-        Some((lookup, snapshot.services.get_key_value(&key)?.0))
+        Some((index, snapshot.services.get_key_value(&key)?.0))
     });
-    exact.or_else(|| {
-        snapshot.services.keys().find_map(|key @ (namespace, service)| {
-            let is_same = |lookup: &&Lookup| {
-                service.as_str().eq_ignore_ascii_case(&lookup.service)
-                    && namespace.as_str().eq_ignore_ascii_case(&lookup.namespace)
-            };
-            Some((lookups.iter().find(is_same)?, key))
-        })
-    })
+    // An earlier reading wins in any spelling, or `greeter` could take over the name of `helloworld.Greeter`.
+    let earlier = &lookups[..exact.map_or(lookups.len(), |(index, _)| index)];
+    let in_other_case = earlier.iter().find_map(|lookup| {
+        let is_same = |(namespace, service): &&ServiceKey| {
+            service.as_str().eq_ignore_ascii_case(&lookup.service)
+                && namespace.as_str().eq_ignore_ascii_case(&lookup.namespace)
+        };
+        Some((lookup, snapshot.services.keys().find(is_same)?))
+    });
+    in_other_case.or_else(|| exact.map(|(index, key)| (&lookups[index], key)))
 }
 
 /// Returns true if the name is the end of a service's name, as `Greeter` is for `helloworld.Greeter`.

@@ -6,6 +6,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use roster_client::Client;
 use tokio::time::sleep;
 
 use super::{
@@ -52,15 +53,9 @@ impl LocalState {
             let lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
                 Some(service.lease_if_owner(snapshot.instance(key)?)?.as_i64())
             });
-            let error = if lease_ids.is_empty() {
-                None
-            } else {
-                match client.renew(lease_ids).await {
-                    Ok(response) => (response.results.iter())
-                        .any(|result| result.outcome() == Outcome::Unconfirmed)
-                        .then(|| "no quorum has confirmed the renewals".into()),
-                    Err(error) => Some(error.to_string()),
-                }
+            let error = match renew(&client, lease_ids).await {
+                Ok(is_confirmed) => (!is_confirmed).then(|| "no quorum has confirmed the renewals".into()),
+                Err(error) => Some(error.to_string()),
             };
             if let Some(error) = error.as_ref().filter(|_| warnings.allow()) {
                 tracing::warn!(error, "cannot renew leases");
@@ -180,4 +175,29 @@ impl LocalState {
         };
         self.backend.retry_on_conflict(attempt).await
     }
+}
+
+/// Renews leases. Returns false if any renewal is unconfirmed.
+///
+/// A service's owner can move its record to a lease that the agent may not renew. That fails the whole call, so the
+/// agent then looks for such leases, and leaves them to their owners.
+async fn renew(client: &Client, lease_ids: Vec<i64>) -> Result<bool, roster_client::Error> {
+    let (mut groups, mut is_confirmed) = (vec![lease_ids.as_slice()], true);
+    let (mut denial, mut any_allowed) = (None, false);
+    while let Some(group) = groups.pop().filter(|group| !group.is_empty()) {
+        match client.renew(group.to_vec()).await {
+            Ok(response) => {
+                is_confirmed &= response.results.iter().all(|it| it.outcome() != Outcome::Unconfirmed);
+                any_allowed = true;
+            }
+            Err(error) if error.reason() == Some(Reason::NotAllowed) => {
+                denial = Some(error);
+                if group.len() > 1 {
+                    groups.extend(group.chunks(group.len().div_ceil(2)));
+                }
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    denial.filter(|_| !any_allowed).map_or(Ok(is_confirmed), Err)
 }

@@ -1,13 +1,19 @@
 //! The watches of a connection.
 
-use std::{collections::BTreeMap, iter};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    iter,
+};
 
 use super::{
     tree::Tree,
     wire::{ErrorCode, Event, RestoredWatch, WatchKind},
 };
 use crate::{
-    agent::snapshot::{PathChange, Snapshot},
+    agent::{
+        memory::{Reservation, reserve_watch},
+        snapshot::{PathChange, Snapshot},
+    },
     mount::{Adapter, PATH_MAX_BYTES},
 };
 
@@ -15,7 +21,7 @@ const WATCHED_PATHS_MAX: usize = 10_000;
 
 #[derive(Default)]
 pub(super) struct Watches {
-    kinds: BTreeMap<String, Vec<WatchKind>>,
+    kinds: BTreeMap<String, (Vec<WatchKind>, Reservation)>,
     /// The events that have fired, but haven't been sent.
     pub(super) events: Vec<(Event, String)>,
 }
@@ -29,7 +35,13 @@ impl Watches {
         if path.len() > PATH_MAX_BYTES || (self.kinds.len() >= WATCHED_PATHS_MAX && !self.kinds.contains_key(path)) {
             return Err(ErrorCode::BadArguments);
         }
-        let kinds = self.kinds.entry(path.into()).or_default();
+        let count = self.kinds.len();
+        let (kinds, _) = match self.kinds.entry(path.into()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert((Vec::new(), reserve_watch(path, count).ok_or(ErrorCode::BadArguments)?))
+            }
+        };
         if !kinds.contains(&kind) {
             kinds.push(kind);
         }
@@ -38,7 +50,7 @@ impl Watches {
 
     /// Removes the watches of these kinds. Returns true if there was one.
     pub(super) fn remove(&mut self, removed: &[WatchKind], path: &str) -> bool {
-        let Some(kinds) = self.kinds.get_mut(path) else {
+        let Some((kinds, _)) = self.kinds.get_mut(path) else {
             return false;
         };
         let existed = kinds.extract_if(.., |kind| removed.contains(kind)).count() > 0;
@@ -49,7 +61,7 @@ impl Watches {
     }
 
     fn has(&self, kind: WatchKind, path: &str) -> bool {
-        self.kinds.get(path).is_some_and(|kinds| kinds.contains(&kind))
+        self.kinds.get(path).is_some_and(|(kinds, _)| kinds.contains(&kind))
     }
 
     /// Restores a watch after a reconnect, or fires it if its node has changed since `zxid`.

@@ -52,7 +52,7 @@ pub(super) fn one_key(key: &[u8]) -> KeyRange {
 }
 
 /// Returns a linearizable read of keys and their values.
-pub(super) fn read_values(keys: &KeyRange) -> RangeRequest {
+pub(super) fn range_request(keys: &KeyRange) -> RangeRequest {
     RangeRequest {
         key: keys.start.clone(),
         range_end: keys.end.clone(),
@@ -61,10 +61,10 @@ pub(super) fn read_values(keys: &KeyRange) -> RangeRequest {
 }
 
 /// Returns a linearizable read of one key without its value.
-pub(super) fn read_key(key: &[u8]) -> RangeRequest {
+pub(super) fn key_only_request(key: &[u8]) -> RangeRequest {
     RangeRequest {
         keys_only: true,
-        ..read_values(&one_key(key))
+        ..range_request(&one_key(key))
     }
 }
 
@@ -119,7 +119,7 @@ pub(super) async fn write<Q: Clone, R, F: Future<Output = Result<Response<R>, St
     send: impl Fn(KvClient<Channel>, Request<Q>) -> F,
 ) -> Result<R, Error> {
     // The write can't be retried after a timeout, so first let a read find a node that responds and has a quorum.
-    let probe = range(client, read_key(key)).await;
+    let probe = range(client, key_only_request(key)).await;
     probe.map_err(|error| error.with_outcome(WriteOutcome::NotApplied))?;
     let call = client.call_once(message, |channel, request| with_reason(send(kv_stub(channel), request)));
     call.await.map_err(|error| match error.code() {

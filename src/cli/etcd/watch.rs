@@ -15,7 +15,7 @@ use tonic::{
     transport::Channel,
 };
 
-use super::{DECODE_MAX_BYTES, kv_stub, read_key, revision_of, with_reason};
+use super::{DECODE_MAX_BYTES, key_only_request, kv_stub, revision_of, with_reason};
 use crate::{
     cli::failure::Failure,
     model::KeyRange,
@@ -159,7 +159,7 @@ impl Stream {
                     .map(Response::new)
             })
         };
-        client.call_idempotent(read_key(&create.key), attempt).await
+        client.call_idempotent(key_only_request(&create.key), attempt).await
     }
 
     async fn open_after(

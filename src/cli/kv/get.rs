@@ -63,7 +63,7 @@ impl GetArgs {
             revision: self.rev.unwrap_or(0),
             serializable: self.stale,
             keys_only: self.keys_only,
-            ..etcd::read_values(&self.keys.keys()?)
+            ..etcd::range_request(&self.keys.keys()?)
         };
         let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
         let listing = read_pages(&session.client, request, limit).await?;

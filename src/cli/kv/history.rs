@@ -54,7 +54,7 @@ struct History {
 impl HistoryArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let keys = etcd::one_key(nonempty_key(&self.key)?);
-        let mut current = etcd::range(&session.client, etcd::read_values(&keys)).await?;
+        let mut current = etcd::range(&session.client, etcd::range_request(&keys)).await?;
         let revision = etcd::revision_of(&current);
         let mut history = self.replay(&session.client, &keys, revision).await?;
         if history.changes.is_empty() {

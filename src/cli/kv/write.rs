@@ -22,7 +22,7 @@ use crate::{
         etcd::{self, created_at, etcd_lease_id, operation},
         failure::Failure,
         lease::grant_lease,
-        lock::{KEY_VARIABLE, TOKEN_VARIABLE},
+        lock::{FENCING_TOKEN_VARIABLE, KEY_VARIABLE},
         session::Session,
         values::{parse_duration, parse_lease_id},
     },
@@ -206,11 +206,13 @@ impl ConditionArgs {
             ..Default::default()
         }));
         if self.fenced {
-            let token = env::var(TOKEN_VARIABLE).ok().and_then(|token| token.parse().ok());
+            let token = env::var(FENCING_TOKEN_VARIABLE)
+                .ok()
+                .and_then(|token| token.parse().ok());
             let (Some(lock_key), Some(token @ 1..)) = (env::var_os(KEY_VARIABLE), token) else {
                 return Err(Failure::Usage(format!(
-                    "--fenced needs {KEY_VARIABLE} and {TOKEN_VARIABLE}: run this command under `roster lock` or \
-                     `roster elect`"
+                    "--fenced needs {KEY_VARIABLE} and {FENCING_TOKEN_VARIABLE}: run this command under \
+                     `roster lock` or `roster elect`"
                 )));
             };
             compares.push(created_at(lock_key.as_bytes(), token));
@@ -226,7 +228,7 @@ impl ConditionArgs {
         compare: Vec<Compare>,
         write: Request,
     ) -> Result<TxnResponse, Failure> {
-        let read = |_| operation(Request::RequestRange(etcd::read_key(key)));
+        let read = |_| operation(Request::RequestRange(etcd::key_only_request(key)));
         let request = TxnRequest {
             compare,
             success: vec![operation(write)],

@@ -33,7 +33,7 @@ type Status = Result<ClockInstant, String>;
 
 pub(super) struct Candidate {
     client: Client,
-    line: KeyRange,
+    queue: KeyRange,
     ttl: Duration,
     pub(super) key: String,
     /// The `create_revision` of the key.
@@ -65,7 +65,7 @@ impl Candidate {
         let monitor = tokio::spawn(monitor(client.clone(), renewals, key.clone(), token, sender));
         Ok(Self {
             client: client.clone(),
-            line: KeyRange::with_prefix(format!("{name}/").as_bytes()),
+            queue: KeyRange::with_prefix(format!("{name}/").as_bytes()),
             ttl,
             key,
             token,
@@ -93,7 +93,7 @@ impl Candidate {
             sort_order: SortOrder::Descend.into(),
             limit: 2,
             keys_only: true,
-            ..etcd::read_values(&self.line)
+            ..etcd::range_request(&self.queue)
         };
         let mut kvs = etcd::range(&self.client, request).await?.kvs.into_iter();
         match kvs.next() {
@@ -129,7 +129,7 @@ impl Candidate {
 async fn create(client: &Client, put: PutRequest) -> Result<i64, Failure> {
     let request = TxnRequest {
         compare: vec![created_at(&put.key, 0)],
-        failure: vec![operation(Request::RequestRange(etcd::read_key(&put.key)))],
+        failure: vec![operation(Request::RequestRange(etcd::key_only_request(&put.key)))],
         success: vec![operation(Request::RequestPut(put))],
     };
     let mut response =
@@ -179,7 +179,7 @@ async fn monitor(client: Client, mut renewals: KeepAlive, key: String, token: i6
 async fn wait_for_deletion(client: &Client, key: &[u8], create_revision: i64) -> Result<(), Failure> {
     let keys = &etcd::one_key(key);
     loop {
-        let read = retry(|| async { Ok(etcd::range(client, etcd::read_key(key)).await?) }).await?;
+        let read = retry(|| async { Ok(etcd::range(client, etcd::key_only_request(key)).await?) }).await?;
         if read.kvs.first().is_none_or(|kv| kv.create_revision != create_revision) {
             return Ok(());
         }

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tokio::{process::Child, time::sleep};
 
 use super::{
-    KEY_VARIABLE, TOKEN_VARIABLE,
+    FENCING_TOKEN_VARIABLE, KEY_VARIABLE,
     candidate::Candidate,
     starter::Starter,
     watchdog::{CLOCK_POLL_INTERVAL, Watchdog},
@@ -37,7 +37,7 @@ pub(super) async fn run(
             .map_err(cannot_start)?
             .process_group(watchdog.group().as_raw_pid())
             .env(KEY_VARIABLE, &holder.key)
-            .env(TOKEN_VARIABLE, holder.token.to_string())
+            .env(FENCING_TOKEN_VARIABLE, holder.token.to_string())
             .spawn()
             .map_err(cannot_start)?;
         let pid = process::pid(&child).expect("the process hasn't been waited for");

@@ -29,7 +29,7 @@ use super::{
 /// The environment variable with the key of the holder.
 pub(super) const KEY_VARIABLE: &str = "ROSTER_LOCK_KEY";
 /// The environment variable with the `create_revision` of that key.
-pub(super) const TOKEN_VARIABLE: &str = "ROSTER_FENCING_TOKEN";
+pub(super) const FENCING_TOKEN_VARIABLE: &str = "ROSTER_FENCING_TOKEN";
 /// The timeout for revoking the lease. It is short because a supervisor can't restart the command until then.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const INTERRUPTED_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -182,15 +182,17 @@ impl HolderArgs {
         };
         let mut held_key = None;
         let result = tokio::select! {
-                   result = self.acquire(session, lease_id, &subject, wait) => match result {
-                       Ok(candidate) => {
-        held_key = Some(candidate.key.clone());
-        command::run(&self.command, candidate, self.grace(), signals).await }
-                       Err(failure) => Err(failure),
-                   },
-                   signal = signals.next_termination_signal() => Ok(process::signal_exit_code(signal)),
-               };
-        // After another signal, exit soon and let the lease expire. It may also be the one that has ended the command.
+            result = self.acquire(session, lease_id, &subject, wait) => match result {
+                Ok(candidate) => {
+                    held_key = Some(candidate.key.clone());
+                    command::run(&self.command, candidate, self.grace(), signals).await
+                }
+                Err(failure) => Err(failure),
+            },
+            signal = signals.next_termination_signal() => Ok(process::signal_exit_code(signal)),
+        };
+        // A termination signal cuts the release short, and the lease then expires by itself. It may be the same signal
+        // that ended the command.
         let interrupted = async {
             signals.next_termination_signal().await;
             tokio::time::sleep(INTERRUPTED_RELEASE_TIMEOUT).await;
@@ -217,7 +219,7 @@ impl HolderArgs {
         let value = self.value.clone().unwrap_or_else(default_value);
         let mut candidate = Candidate::join(&session.client, &self.name, value, lease_id, self.ttl()).await?;
         if candidate.predecessor().await?.is_none() {
-            // Only a renewal and a read are missing, so the time that the user allows for other holders doesn't apply.
+            // No other candidate is ahead, so `--wait` doesn't apply. The call timeout limits the renewal and the read.
             let limit = wait.map_or(Duration::MAX, |_| session.client.options().timeout);
             let result = timeout(limit, candidate.wait_for_turn()).await;
             result

@@ -167,7 +167,9 @@ impl Watchdog {
     /// Kills all processes of the group, and waits until they have released their files and ports.
     pub(super) async fn kill_group(mut self) {
         let has_terminal = tcgetpgrp(io::stdout()) == Ok(self.group);
-        if has_terminal && self.send(0).is_ok() {
+        // An expired deadline makes the watchdog return the terminal before it kills the group.
+        let expired_deadline = 0;
+        if has_terminal && self.send(expired_deadline).is_ok() {
             self.exits_soon().await;
         }
         self.signal_group(Signal::KILL);

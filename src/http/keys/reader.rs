@@ -176,7 +176,8 @@ pub(super) fn with_reason(status: Status) -> Error {
     let (reason, advice) = match status.code() {
         _ if ApiError::from_status(&status).is_some() => return status.into(),
         Code::Unavailable => (Reason::NoQuorum, "try another node, or a stale read"),
-        Code::ResourceExhausted => (Reason::Overloaded, "try again"),
+        // A response that is too large has the same code, but none of etcd's texts.
+        Code::ResourceExhausted if status.message().starts_with("etcdserver:") => (Reason::Overloaded, "try again"),
         Code::OutOfRange => (Reason::PageExpired, "try again"),
         _ => return status.into(),
     };

@@ -1,7 +1,7 @@
 //! Tests of the expiry guard's limits. The scripts in `tests/golden/leases` show its behaviour over time.
 
 use super::*;
-use crate::model::LeaseMode;
+use crate::model::{Instance, LeaseMode};
 use crate::registry::{
     BatchRegister, Command, Entry, KeyWrite, PutKey, Register, Rejection, SettingsChange, Txn,
     fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
@@ -63,6 +63,19 @@ fn only_more_than_the_share_is_kept() {
 }
 
 #[test]
+fn kept_instances_do_not_hide_a_second_mass_expiry() {
+    let mut harness = guarded(&[(None, 30)]);
+    for number in 0..10 {
+        let lease = own_lease(if number < 7 { 1 } else { 9 });
+        harness.register(spec(&format!("api/{number}")), lease).unwrap();
+    }
+    harness.advance_to(1_001);
+    assert_eq!(counts(&harness), (10, 7));
+    harness.advance_to(9_001);
+    assert_eq!(counts(&harness), (10, 10));
+}
+
+#[test]
 fn guard_of_a_service_overrides_its_namespace() {
     let mut harness = guarded(&[(None, 30), (Some("batch"), 100)]);
     for name in ["api/1", "api/2", "batch/1", "batch/2", "other/api/1", "other/api/2"] {
@@ -104,7 +117,7 @@ fn guard_never_prolongs_a_stored_key() {
 #[test]
 fn entry_examines_a_limited_number_of_instances() {
     let mut harness = guarded(&[(None, 30)]);
-    for name in ["large/a", "small/a"] {
+    for name in ["large/a", "large/b", "other/unguarded/a", "small/a"] {
         harness.register(spec(name), own_lease(1)).unwrap();
     }
     // The harness would check the invariants after each entry, which is slow with this many instances.
@@ -128,7 +141,7 @@ fn entry_examines_a_limited_number_of_instances() {
         0,
         vec![Command::BatchRegister(BatchRegister { instances, lease_mode }).into()],
     );
-    assert_eq!([apply(2, Vec::new()), apply(2, Vec::new())], [1, 1]);
+    assert_eq!([apply(2, Vec::new()), apply(2, Vec::new())], [3, 1]);
 }
 
 #[test]

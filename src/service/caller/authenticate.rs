@@ -55,53 +55,69 @@ impl Credential {
 }
 
 impl Caller {
-    /// Identifies the caller of a request. Fails if the node's access rules are too old for that, and can't be updated.
-    pub(in crate::service) async fn identify(
-        node: &Node,
-        connection: &Arc<Connection>,
-        kind: CallKind,
-        head: &Parts,
-    ) -> Result<Self, NodeError> {
-        let identify = || {
-            let view = node.hub().view();
-            let rules = view.state.access();
-            let credential = Credential::find(&head.headers, rules);
-            let identity = match (connection.origin, credential) {
-                (Origin::AdminSocket | Origin::Node, _) => return (Identity::Trusted, false, false),
-                (Origin::Client(_), None) => Identity::Anonymous(rules.anonymous()),
-                (Origin::Client(_), Some(Credential { hash, .. })) => {
-                    let token = rules.token(&hash).cloned();
-                    token.map_or(Identity::UnknownToken, Identity::Token)
-                }
-            };
-            // A node that has just joined or restarted may not know yet that tokens are required.
-            let may_have_rules = !rules.is_unused() || node.peers().uses_tls();
-            let is_too_old = || node.age().is_none_or(|age| age > RULES_MAX_AGE);
-            let must_catch_up =
-                matches!(identity, Identity::UnknownToken) || (kind.is_write() && may_have_rules && is_too_old());
-            (
-                identity,
-                credential.is_some_and(|it| it.is_from_etcd_client),
-                must_catch_up,
-            )
+    /// Identifies the caller of a request with this node's access rules, which may be outdated.
+    pub(in crate::service) fn identify(node: &Node, connection: &Arc<Connection>, head: &Parts) -> Self {
+        let view = node.hub().view();
+        let rules = view.state.access();
+        let credential = Credential::find(&head.headers, rules);
+        let identity = match (connection.origin, credential) {
+            (Origin::AdminSocket | Origin::Node, _) => Identity::Trusted,
+            (Origin::Client(_), None) => Identity::Anonymous(rules.anonymous()),
+            (Origin::Client(_), Some(Credential { hash, .. })) => {
+                let token = rules.token(&hash).cloned();
+                token.map_or(Identity::UnknownToken, Identity::Token)
+            }
         };
-        let (mut identity, mut is_etcd_client, must_catch_up) = identify();
-        if must_catch_up {
-            Box::pin(node.read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT)).await?;
-            (identity, is_etcd_client, _) = identify();
-        }
         let caller = Self(Arc::new(Inner {
             node: node.clone(),
             connection: Arc::clone(connection),
             identity,
             method: head.uri.clone(),
-            is_etcd_client,
+            is_etcd_client: credential.is_some_and(|it| it.is_from_etcd_client),
             record: Mutex::default(),
         }));
         if let Some(user) = caller.user() {
             node.usage().record_call(user);
         }
-        Ok(caller)
+        caller
+    }
+
+    /// Returns false if the caller's token is unknown, or if it lacks a required one.
+    pub(in crate::service) fn is_known(&self) -> bool {
+        !matches!(self.0.identity, Identity::Anonymous(None) | Identity::UnknownToken)
+    }
+
+    /// Returns true if the rules that identified the caller are recent enough for it to reach other nodes.
+    pub(in crate::service) fn has_recent_rules(&self) -> bool {
+        // A node that has just joined or restarted may not know yet that tokens are required.
+        let is_recent = |age| age <= RULES_MAX_AGE || self.is_cluster_open();
+        matches!(self.0.identity, Identity::Trusted) || self.0.node.age().is_some_and(is_recent)
+    }
+
+    /// Returns true if the cluster has neither TLS nor tokens, as far as this node knows.
+    pub(in crate::service) fn is_cluster_open(&self) -> bool {
+        let node = &self.0.node;
+        node.hub().view().state.access().is_unused() && !node.peers().uses_tls()
+    }
+
+    /// Identifies the caller again if the access rules were too old for this call. Fails if they can't be updated.
+    pub(in crate::service) async fn catch_up(
+        self,
+        kind: CallKind,
+        head: &Parts,
+        deadline: impl FnOnce() -> Instant,
+    ) -> Result<Self, NodeError> {
+        let node = &self.0.node;
+        let must_catch_up = match self.0.identity {
+            Identity::Trusted => false,
+            Identity::UnknownToken => true,
+            Identity::Anonymous(_) | Identity::Token(_) => kind.is_write() && !self.has_recent_rules(),
+        };
+        if !must_catch_up {
+            return Ok(self);
+        }
+        Box::pin(node.read(ReadOptions::default(), deadline())).await?;
+        Ok(Self::identify(node, &self.0.connection, head))
     }
 
     /// Rejects a caller that may do nothing at all.

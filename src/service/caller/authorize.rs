@@ -1,6 +1,7 @@
 //! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole, and never filtered.
 //!
-//! A lease may be used by the token that has granted it, and by any caller whose grants cover all that it holds.
+//! A lease may be used by any caller whose grants cover all that it holds, and by the token that has granted it. If that
+//! token has chosen the id, it is only allowed while the lease is empty: it may have guessed an id that others use.
 
 use std::{collections::BTreeSet, fmt::Display};
 
@@ -15,6 +16,7 @@ use crate::{
     },
     node::{Node, NodeError},
     registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, Txn},
+    service::heavy_writes,
     wire::{
         Reason,
         command::{Write, WriteRequest},
@@ -25,13 +27,13 @@ use crate::{
     },
 };
 
-/// The reason why a call on leases didn't succeed.
-pub(in crate::service) enum Refusal {
+/// The caller lacks a permission, or the node has returned an error.
+pub(in crate::service) enum CallError {
     Denied(Denied),
     Failed(NodeError),
 }
 
-impl Refusal {
+impl CallError {
     pub(in crate::service) fn into_status(self, convert: impl FnOnce(NodeError) -> Status) -> Status {
         match self {
             Self::Denied(denied) => denied.into(),
@@ -40,13 +42,13 @@ impl Refusal {
     }
 }
 
-impl From<Denied> for Refusal {
+impl From<Denied> for CallError {
     fn from(denied: Denied) -> Self {
         Self::Denied(denied)
     }
 }
 
-impl From<NodeError> for Refusal {
+impl From<NodeError> for CallError {
     fn from(error: NodeError) -> Self {
         Self::Failed(error)
     }
@@ -77,22 +79,73 @@ impl Caller {
         self.has_services(role, |pattern| pattern.covers_service(namespace, service))
     }
 
-    fn has_everything(&self, role: Role) -> bool {
+    pub(in crate::service) fn has_everything(&self, role: Role) -> bool {
         self.has_services(role, |it| *it == ServicePattern::All) && self.has_keys(role, |it| *it == Pattern::ALL)
     }
 
     fn has_lease(&self, role: Role, state: &State, id: LeaseId) -> bool {
         let owner = state.lease_owner(id);
-        if self.token().is_some_and(|token| owner == Some(token.as_lease_owner())) {
+        let is_owner = self.token().is_some_and(|token| owner == Some(token.as_lease_owner()));
+        if is_owner && !id.is_caller_chosen() {
             return true;
         }
-        let instances = state.lease_instances(id, None);
-        let instances = instances.map(|key| self.has_service(role, Some(&key.namespace), &key.service));
-        let keys = state.keys().of_lease(id);
-        let keys = keys.map(|stored| self.has_keys(role, |pattern| pattern.matches(&stored.key)));
-        let mut results = instances.chain(keys).peekable();
-        results.peek().is_some() && results.all(|is_covered| is_covered)
+        let is_empty =
+            state.first_lease_instance(id, "", "").is_none() && state.keys().first_of_lease(id, &[]).is_none();
+        if is_empty {
+            return is_owner;
+        }
+        let grants = self.grants();
+        grants.contains(&Grant::Admin)
+            || (covers_instances(grants, role, state, id) && covers_keys(grants, role, state, id))
     }
+}
+
+/// Returns true if the grants cover all instances of a lease. Each renewal needs this, so it skips the instances that a
+/// grant covers instead of visiting them.
+fn covers_instances(grants: &[Grant], role: Role, state: &State, id: LeaseId) -> bool {
+    let mut next = state.first_lease_instance(id, "", "");
+    while let Some(key) = next {
+        let pattern = grants
+            .iter()
+            .filter(|grant| grant.role() >= role)
+            .find_map(|grant| match grant {
+                Grant::Services(_, pattern) if pattern.covers_service(Some(&key.namespace), &key.service) => {
+                    Some(pattern)
+                }
+                _ => None,
+            });
+        // These characters sort before and after all that names may contain.
+        let end = match pattern {
+            None => return false,
+            Some(ServicePattern::All) => return true,
+            Some(ServicePattern::Within(_, Pattern::Exact(name))) => format!("{name}\0"),
+            Some(ServicePattern::Within(_, Pattern::Prefix(prefix))) => format!("{prefix}\x7f"),
+        };
+        next = state.first_lease_instance(id, key.namespace.as_str(), &end);
+    }
+    true
+}
+
+/// Like [`covers_instances`], for the stored keys of a lease.
+fn covers_keys(grants: &[Grant], role: Role, state: &State, id: LeaseId) -> bool {
+    let mut next = state.keys().first_of_lease(id, &[]);
+    while let Some(key) = next {
+        let pattern = grants
+            .iter()
+            .filter(|grant| grant.role() >= role)
+            .find_map(|grant| match grant {
+                Grant::Keys(_, pattern) if pattern.matches(key) => Some(pattern),
+                _ => None,
+            });
+        let end = match pattern {
+            None => return false,
+            Some(Pattern::Prefix(prefix)) if prefix.is_empty() => return true,
+            Some(Pattern::Prefix(prefix)) => KeyRange::with_prefix(prefix.as_bytes()).end,
+            Some(Pattern::Exact(key)) => [key.as_bytes(), &[0]].concat(),
+        };
+        next = state.keys().first_of_lease(id, &end);
+    }
+    true
 }
 
 impl Caller {
@@ -208,7 +261,7 @@ impl Caller {
         role: Role,
         ids: impl IntoIterator<Item = &LeaseId>,
         deadline: Instant,
-    ) -> Result<BTreeSet<LeaseId>, Refusal> {
+    ) -> Result<BTreeSet<LeaseId>, CallError> {
         let node = self.authorize_any(role)?;
         if self.has_everything(role) {
             return Ok(BTreeSet::new());
@@ -220,11 +273,27 @@ impl Caller {
         }
         // The lease may have been granted or filled through another node a moment ago.
         let (state, _) = Box::pin(node.read(ReadOptions::default(), deadline)).await?;
-        ids.retain(|id| !self.has_lease(role, &state, *id));
-        if let Some(id) = ids.iter().find(|id| state.lease(**id).is_some()) {
-            self.decide(false, role, || format!("lease {id}"))?;
+        for id in &ids {
+            self.authorize_lease_in(role, &state, *id)?;
         }
+        ids.retain(|id| state.lease(*id).is_none());
         Ok(ids)
+    }
+
+    /// Authorizes a call on a lease as it is in `state`, if it exists there.
+    pub(in crate::service) fn authorize_lease_in(&self, role: Role, state: &State, id: LeaseId) -> Result<(), Denied> {
+        let is_allowed = self.has_everything(role) || state.lease(id).is_none() || self.has_lease(role, state, id);
+        self.decide(is_allowed, role, || format!("lease {id}")).map(drop)
+    }
+
+    /// Authorizes a page of the instances that a lease holds. It may be from a time when the lease was somebody else's.
+    pub(in crate::service) fn authorize_lease_page(&self, id: LeaseId, keys: &[v1::InstanceKey]) -> Result<(), Denied> {
+        let is_readable = |key: &v1::InstanceKey| match (key.namespace.parse(), key.service.parse()) {
+            (Ok(namespace), Ok(service)) => self.has_service(Role::Read, Some(&namespace), &service),
+            _ => false,
+        };
+        self.decide(keys.iter().all(is_readable), Role::Read, || format!("lease {id}"))
+            .map(drop)
     }
 
     /// Returns the write that grants a lease to this caller.
@@ -243,9 +312,16 @@ impl Caller {
         &self,
         write: Write,
         deadline: Instant,
-    ) -> Result<(Revision, Outcome), Refusal> {
+    ) -> Result<(Revision, Outcome), CallError> {
         let (node, command) = (&self.0.node, &write.request.command);
         let leases = self.authorize_command(command)?;
+        let _permit = heavy_writes::admit(node, &write, deadline).await?;
+        if matches!(command, Command::RevokeLease { lease_id } if lease_id.is_caller_chosen())
+            && !self.has_everything(Role::Write)
+        {
+            // The caller may have given up the id, and somebody else may have chosen it since.
+            Box::pin(node.read(ReadOptions::default(), deadline)).await?;
+        }
         let missing = self.authorize_leases(Role::Write, &leases, deadline).await?;
         // A client can hold back the body of a request until after its token has been revoked.
         self.check_not_revoked()?;
@@ -257,7 +333,7 @@ impl Caller {
                 let (existed, removed) = (false, 0);
                 Ok((node.revision(), Outcome::Revoked { existed, removed }))
             }
-            (Some(id), _) => Err(Refusal::Failed(NodeError::Rejected {
+            (Some(id), _) => Err(CallError::Failed(NodeError::Rejected {
                 rejection: Rejection::LeaseNotFound(*id),
                 revision: node.revision(),
             })),
@@ -318,5 +394,65 @@ impl Caller {
             }
         }
         Ok(leases)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::{
+        PutKey,
+        fixture::{RegistryHarness, shared_lease, spec},
+    };
+
+    #[test]
+    fn every_element_of_a_lease_needs_a_grant() {
+        let names = ["a", "a-1", "a.b", "ab", "b", "b_1", "c"];
+        let patterns = ["a", "a*", "a-*", "ab", "b", "b*", "c", "*"];
+        let subset = |items: &[&'static str], mask: usize| -> Vec<_> {
+            let chosen = items.iter().enumerate().filter(|(index, _)| mask >> index & 1 == 1);
+            chosen.map(|(_, item)| *item).collect()
+        };
+        for names in (0..1 << names.len()).map(|mask| subset(&names, mask)) {
+            let mut harness = RegistryHarness::default();
+            let id = harness.grant(9);
+            for name in &names {
+                harness.register(spec(&format!("{name}/1")), shared_lease(id)).unwrap();
+                let put = PutKey {
+                    key: name.as_bytes().into(),
+                    value: Some("".into()),
+                    lease_id: Some(Some(id)),
+                };
+                let success = vec![KeyWrite::Put(put)];
+                harness
+                    .run(Command::Txn(Txn {
+                        success,
+                        ..Txn::default()
+                    }))
+                    .unwrap();
+            }
+            for texts in (0..1 << patterns.len()).map(|mask| subset(&patterns, mask)) {
+                let patterns = Vec::from_iter(texts.iter().map(|text| Pattern::parse(text).unwrap()));
+                let expected = names
+                    .iter()
+                    .all(|name| patterns.iter().any(|it| it.matches(name.as_bytes())));
+                let services = texts
+                    .iter()
+                    .map(|text| Grant::Services(Role::Write, ServicePattern::parse(text).unwrap()));
+                let grants =
+                    Vec::from_iter(services.chain(patterns.into_iter().map(|it| Grant::Keys(Role::Write, it))));
+                let state = harness.registry.state();
+                assert_eq!(
+                    covers_instances(&grants, Role::Write, state, id),
+                    expected,
+                    "{names:?} {texts:?}"
+                );
+                assert_eq!(
+                    covers_keys(&grants, Role::Write, state, id),
+                    expected,
+                    "{names:?} {texts:?}"
+                );
+            }
+        }
     }
 }

@@ -19,7 +19,7 @@ use http::Uri;
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-pub(super) use self::authorize::Refusal;
+pub(super) use self::authorize::CallError;
 use super::connection::{Connection, Origin};
 use crate::{
     model::{Grant, Role, Token},

@@ -5,18 +5,14 @@ use std::sync::Arc;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{
-    INLINE_KEYS_MAX, error,
-    range::{RESPONSE_MAX_BYTES, stored_key_value},
-};
+use super::{INLINE_KEYS_MAX, encoded_events::EncodedEvents, error, range::RESPONSE_MAX_BYTES};
 use crate::{
     blocking::SerialQueue,
     model::{KeyRange, Revision},
     mount::etcd::revision_of,
     node::{Node, NodeError},
-    registry::KeyChange,
     watch::KeyCursor,
-    wire::etcd::{Event, KeyValue, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
+    wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
 
 /// The size of a response, unless a single revision is larger.
@@ -28,13 +24,15 @@ const LIVE_CHANGES_MAX: usize = 4_096;
 
 /// The events for one response, and the revision that they lead to. If the history has been compacted, or a revision is
 /// too large for a response, the error is the revision after which the watch could continue.
-pub(super) type Step = Result<(Vec<Event>, Revision), Revision>;
+pub(super) type Step<E = EncodedEvents> = Result<(E, Revision), Revision>;
 
 /// The events that a watch has asked for.
 pub(super) struct EventFilter {
     pub(super) range: KeyRange,
     /// False if the range is inside a mount.
     pub(super) may_have_stored_keys: bool,
+    /// False if the range can only have stored keys.
+    pub(super) overlaps_mount: bool,
     with_previous: bool,
     with_puts: bool,
     with_deletes: bool,
@@ -45,6 +43,7 @@ impl EventFilter {
         let range = KeyRange::new(&request.key, &request.range_end);
         Self {
             may_have_stored_keys: !range.is_inside_mount(node.mounts()),
+            overlaps_mount: range.overlaps_mount(node.mounts()),
             range,
             with_previous: request.prev_kv,
             with_puts: !request.filters.contains(&FilterType::Noput.into()),
@@ -85,17 +84,37 @@ impl EventFilter {
     }
 
     fn merged_events(&self, node: &Node, after: Revision, end: Revision, mounted_after: Option<Revision>) -> Step {
-        let (mut events, mut reached) = match mounted_after {
+        let (mounted, mut reached) = match mounted_after {
             Some(after) => self.mounted_events(node, after)?,
             None => (Vec::new(), end),
         };
+        let (mut mounted, mut events) = (mounted.iter().peekable(), EncodedEvents::default());
+        let mut push_mounted_until = |events: &mut EncodedEvents, revision: Revision| {
+            while let Some(event) = mounted.next_if(|event| revision_of(event) <= revision.as_i64()) {
+                events.push(event);
+            }
+        };
         if self.may_have_stored_keys {
-            let stored;
-            (stored, reached) = self.stored_events(node, after, reached)?;
-            events.retain(|event| revision_of(event) <= reached.as_i64());
-            events.extend(stored);
-            events.sort_by_key(revision_of);
+            let (history, mut last) = (node.hub().key_history(), after);
+            for change in history.changes_near(KeyCursor::after(after), &self.range)? {
+                if change.revision > reached {
+                    break;
+                }
+                if change.revision > last && events.as_bytes().len() > RESPONSE_TARGET_BYTES {
+                    reached = last;
+                    break;
+                }
+                last = change.revision;
+                push_mounted_until(&mut events, last);
+                if self.wants(change.after.is_some()) && self.has_stored_key(node, change.key()) {
+                    events.push_change(change, self.with_previous);
+                }
+                if events.as_bytes().len() > RESPONSE_MAX_BYTES {
+                    return Err(last);
+                }
+            }
         }
+        push_mounted_until(&mut events, reached);
         Ok((events, reached))
     }
 
@@ -103,52 +122,12 @@ impl EventFilter {
         if is_put { self.with_puts } else { self.with_deletes }
     }
 
-    fn stored_events(&self, node: &Node, after: Revision, end: Revision) -> Step {
-        let history = node.hub().key_history();
-        let changes = history.changes_near(KeyCursor::after(after), &self.range)?;
-        let (mut events, mut bytes, mut last) = (Vec::new(), 0, after);
-        for change in changes.take_while(|change| change.revision <= end) {
-            if change.revision > last && bytes > RESPONSE_TARGET_BYTES {
-                return Ok((events, last));
-            }
-            last = change.revision;
-            let key = change.key();
-            if self.wants(change.after.is_some()) && self.range.contains(key) && !node.mounts().is_mounted_key(key) {
-                let event = self.stored_event(change);
-                bytes += event.encoded_len();
-                events.push(event);
-            }
-            if bytes > RESPONSE_MAX_BYTES {
-                return Err(last);
-            }
-        }
-        Ok((events, end))
+    fn has_stored_key(&self, node: &Node, key: &[u8]) -> bool {
+        // A key may have been stored before its mount was configured.
+        self.range.contains(key) && !(self.overlaps_mount && node.mounts().is_mounted_key(key))
     }
 
-    fn stored_event(&self, change: &KeyChange) -> Event {
-        let (kind, kv) = match &change.after {
-            Some(after) => (EventType::Put, stored_key_value(after)),
-            None => {
-                let kv = KeyValue {
-                    key: change.key().to_vec(),
-                    mod_revision: change.revision.as_i64(),
-                    ..KeyValue::default()
-                };
-                (EventType::Delete, kv)
-            }
-        };
-        Event {
-            r#type: kind.into(),
-            kv: Some(kv),
-            prev_kv: change
-                .before
-                .as_deref()
-                .filter(|_| self.with_previous)
-                .map(stored_key_value),
-        }
-    }
-
-    fn mounted_events(&self, node: &Node, after: Revision) -> Step {
+    fn mounted_events(&self, node: &Node, after: Revision) -> Step<Vec<Event>> {
         let range = &self.range;
         let (changes, state) = node.hub().changes_after(after, &range.selector(node.mounts()))?;
         let has_key = range.key_filter(node.mounts());

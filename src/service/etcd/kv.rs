@@ -12,14 +12,19 @@ use super::{
 use crate::{
     model::{KeyRange, Revision, Role, limits::TXN_OPERATIONS_MAX},
     service::{
+        admission::admit_large_page,
         call::{RpcResult, deadline, scan},
+        paging::SMALL_PAGE_MAX_BYTES,
         registry::unexpected_outcome,
     },
     wire::{
         etcd::{
-            CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-            RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, kv_server::Kv,
-            request_op::Request as Operation, response_op::Response as OpResponse,
+            CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest,
+            PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+            compare::{CompareResult, CompareTarget},
+            kv_server::Kv,
+            request_op::Request as Operation,
+            response_op::Response as OpResponse,
         },
         request::{Consistency, ReadOptions},
     },
@@ -43,7 +48,9 @@ impl Kv for EtcdApi {
             min_revision: Some(Revision::from_i64(request.revision)),
         };
         let (state, _) = service.node.read(options, deadline).await.map_err(error::from_node)?;
-        service.read_range(state, request).await.map(Response::new)
+        let response = service.read_range(state, request).await?;
+        service.admit_response(response.kvs.iter()).await;
+        Ok(Response::new(response))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
@@ -74,6 +81,9 @@ impl Kv for EtcdApi {
         } else {
             service.run_stored_txn(request, deadline).await?
         };
+        service
+            .admit_response(response.responses.iter().flat_map(key_values))
+            .await;
         let shapes = if response.succeeded { success } else { failure };
         response.responses = nest(&shapes, &mut response.responses.into_iter(), response.header);
         Ok(Response::new(response))
@@ -103,6 +113,11 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
     if lengths.iter().any(|length| *length > TXN_OPERATIONS_MAX) {
         return Err(error::too_many_operations());
     }
+    for compare in &request.compare {
+        let unknown = |field| Status::invalid_argument(format!("invalid compare.{field}: unknown value"));
+        CompareResult::try_from(compare.result).map_err(|_| unknown("result"))?;
+        CompareTarget::try_from(compare.target).map_err(|_| unknown("target"))?;
+    }
     let compares = request.compare.iter();
     let mut ranges: Vec<_> = compares
         .map(|it| (Role::Read, KeyRange::new(&it.key, &it.range_end)))
@@ -129,6 +144,15 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
     Ok(ranges)
 }
 
+fn key_values(operation: &ResponseOp) -> &[KeyValue] {
+    match &operation.response {
+        Some(OpResponse::ResponseRange(range)) => &range.kvs,
+        Some(OpResponse::ResponsePut(put)) => put.prev_kv.as_slice(),
+        Some(OpResponse::ResponseDeleteRange(delete)) => &delete.prev_kvs,
+        Some(OpResponse::ResponseTxn(_)) | None => &[],
+    }
+}
+
 fn has_delete(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
     operations.any(|operation| matches!(operation.request, Some(Operation::RequestDeleteRange(_))))
@@ -148,6 +172,24 @@ impl EtcdApi {
 }
 
 impl EtcdService {
+    /// Makes a large response wait for its turn. The values of stored keys are only copied once it is encoded, so a
+    /// burst of small requests could otherwise take any amount of memory.
+    async fn admit_response(&self, kvs: impl Iterator<Item = &KeyValue>) {
+        let (mut copied_bytes, mut shared_bytes) = (0, 0);
+        for kv in kvs {
+            copied_bytes += size_of::<KeyValue>() + kv.key.len();
+            if kv.value.is_unique() {
+                copied_bytes += kv.value.len();
+            } else {
+                shared_bytes += kv.value.len();
+            }
+        }
+        if copied_bytes + shared_bytes > SMALL_PAGE_MAX_BYTES {
+            let _charge = self.caller.connection().charge(copied_bytes);
+            drop(admit_large_page().await);
+        }
+    }
+
     /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that
     /// could have both kinds counts as those that it has now.
     async fn uses_mounts(&self, ranges: Vec<KeyRange>, has_delete: bool, deadline: Instant) -> Result<bool, Status> {

@@ -130,11 +130,11 @@ impl Lease for EtcdApi {
         let service = self.authorize_any(&request, Role::Read)?;
         let deadline = deadline(request.metadata());
         let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
-        let lease_id = lease_from_etcd(id);
-        let missing = service.caller.authorize_leases(Role::Read, &lease_id, deadline).await;
-        let missing = missing.map_err(|refusal| refusal.into_status(error::from_node))?;
         let state = service.read(deadline).await?;
-        let lease = lease_id.filter(|_| missing.is_empty()).and_then(|id| state.lease(id));
+        let lease = lease_from_etcd(id).and_then(|id| state.lease(id));
+        if let Some(lease) = lease {
+            service.caller.authorize_lease_in(Role::Read, &state, lease.lease_id)?;
+        }
         let (header, mounts) = (service.header(state.revision()), service.node.mounts().clone());
         let keys = match lease.filter(|_| with_keys) {
             Some(lease) => {
@@ -192,7 +192,7 @@ impl EtcdService {
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let mut ids = [lease_from_etcd(id)];
         let result = renew_valid_ids(&self.caller, &mut ids).await;
-        let (revision, outcomes) = result.map_err(|refusal| refusal.into_status(|_| error::timed_out()))?;
+        let (revision, outcomes) = result.map_err(|error| error.into_status(|_| error::timed_out()))?;
         let outcomes = if ids == [None] { Some(Vec::new()) } else { outcomes };
         let ttl = match outcomes.ok_or_else(error::timed_out)?.first() {
             Some(RenewalOutcome::Renewed { ttl, .. }) => to_seconds(ttl.as_duration()),

@@ -2,6 +2,7 @@
 //!
 //! `docs/coordination.md` and `docs/mounts.md` are the guides for users.
 
+mod encoded_events;
 mod error;
 mod events;
 mod kv;
@@ -21,7 +22,7 @@ use tonic::{Request, Response, Status, service::Routes};
 
 use super::{
     call::{RpcResult, scan},
-    caller::{Caller, Denied, Refusal},
+    caller::{CallError, Caller, Denied},
     registry::validate_write,
 };
 use crate::{
@@ -97,6 +98,8 @@ impl EtcdApi {
         check: impl for<'a> FnOnce(&'a Caller) -> Result<&'a Node, Denied>,
     ) -> Result<EtcdService, Denied> {
         let caller = Caller::of(request);
+        // A client can hold back the body of a request until after its token has been revoked.
+        caller.check_not_revoked()?;
         Ok(self.service(check(&caller)?.clone(), caller))
     }
 
@@ -137,8 +140,8 @@ impl EtcdService {
     ) -> Result<Result<(Revision, Outcome), NodeError>, Status> {
         match self.caller.write(validate_write(request)?, deadline).await {
             Ok(result) => Ok(Ok(result)),
-            Err(Refusal::Failed(error)) => Ok(Err(error)),
-            Err(Refusal::Denied(denied)) => Err(denied.into()),
+            Err(CallError::Failed(error)) => Ok(Err(error)),
+            Err(CallError::Denied(denied)) => Err(denied.into()),
         }
     }
 }

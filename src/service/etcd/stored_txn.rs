@@ -212,11 +212,7 @@ impl EtcdService {
 /// Moves the comparisons and writes out of a request, and validates them. The request keeps what its response needs.
 fn take_write(request: &mut TxnRequest) -> Result<Write, Status> {
     let txn = internal::Txn {
-        compares: request
-            .compare
-            .drain(..)
-            .map(compare_to_proto)
-            .collect::<Result<_, _>>()?,
+        compares: request.compare.drain(..).map(compare_to_proto).collect(),
         success: take_branch(&mut request.success),
         failure: take_branch(&mut request.failure),
     };
@@ -259,11 +255,10 @@ fn lease_id_for_log(id: i64) -> u64 {
     }
 }
 
-fn compare_to_proto(compare: Compare) -> Result<internal::Compare, Status> {
-    let unknown = |field| Status::invalid_argument(format!("invalid compare.{field}: unknown value"));
-    let result = CompareResult::try_from(compare.result).map_err(|_| unknown("result"))?;
+fn compare_to_proto(compare: Compare) -> internal::Compare {
+    let result = compare.result();
     let unsigned = |number: i64| u64::try_from(number).unwrap_or(UNREACHABLE);
-    let (operand, target) = match CompareTarget::try_from(compare.target).map_err(|_| unknown("target"))? {
+    let (operand, target) = match compare.target() {
         CompareTarget::Version => (compare.version, Target::Version(unsigned(compare.version))),
         CompareTarget::Create => (
             compare.create_revision,
@@ -283,9 +278,9 @@ fn compare_to_proto(compare: Compare) -> Result<internal::Compare, Status> {
         (CompareResult::Greater, false) | (CompareResult::Less, true) => Relation::Greater,
         (CompareResult::Less, false) | (CompareResult::Greater, true) => Relation::Less,
     };
-    Ok(internal::Compare {
+    internal::Compare {
         range: Some(range_to_proto(compare.key, compare.range_end)),
         relation: relation.into(),
         target: Some(target),
-    })
+    }
 }

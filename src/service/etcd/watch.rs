@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, future::select_all};
+use futures_util::future::select_all;
 use prost::Message as _;
 use tokio::{
     sync::mpsc::Sender,
@@ -14,7 +14,7 @@ use tokio::{
 };
 use tonic::{Request, Status, Streaming};
 
-use super::{EtcdApi, EtcdService, error, events::EventFilter};
+use super::{EtcdApi, EtcdService, encoded_events::EncodedEvents, error, events::EventFilter};
 use crate::{
     model::{
         KeyRange, Revision, Role,
@@ -25,13 +25,11 @@ use crate::{
         admission,
         call::{RpcResult, reserve, spawn_stream},
         connection::Charge,
-        stream_body::{Streamed, respond},
+        stream_body::{Streamed, respond_with},
         watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
     },
     watch::{self, Delivery},
-    wire::etcd::{
-        Event, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch,
-    },
+    wire::etcd::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch},
 };
 
 /// The time for which a new watch waits for a quorum before it starts from the last known state.
@@ -43,7 +41,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream lets other tasks run after it has built a response of this size.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
-/// A response of this size waits for its turn, because encoding it takes a while.
+/// A response of this size waits for its turn, because sending it takes a while.
 const LARGE_RESPONSE_MIN_BYTES: usize = 1 << 20;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -73,20 +71,15 @@ impl Watch for EtcdApi {
                 .await;
             result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
         });
-        Ok(respond(
-            caller,
-            responses.map_ok(|(response, _charge)| response).boxed(),
-        ))
+        Ok(respond_with(caller, responses, QueuedResponse::encode))
     }
 }
 
-struct KeyWatch {
+struct Watcher {
     filter: Arc<EventFilter>,
     wants_progress: bool,
     /// Signals changes of the instances in the range, and counts towards the node's limit of watches.
     wakeups: watch::Watch,
-    /// False if the range can only have stored keys.
-    overlaps_mount: bool,
     /// The revision up to which the client has all events.
     position: Revision,
     /// The changes of instances that have been signalled are after this revision.
@@ -95,7 +88,7 @@ struct KeyWatch {
     signalled_until: Revision,
 }
 
-impl KeyWatch {
+impl Watcher {
     /// Records which revisions a delivery has changes in.
     fn record_delivery(&mut self, delivery: &Delivery) {
         let (after, until) = match delivery {
@@ -114,7 +107,7 @@ impl KeyWatch {
         if self.mounted_after().is_none() {
             self.wakeups.mark_sent();
         }
-        while self.overlaps_mount
+        while self.filter.overlaps_mount
             && self.signalled_until <= end
             && let Some(delivery) = self.wakeups.try_next()
         {
@@ -125,15 +118,29 @@ impl KeyWatch {
     /// Returns the revision after which the instances have changes that the client lacks, if there are any.
     fn mounted_after(&self) -> Option<Revision> {
         let (after, until) = (self.signalled_after, self.signalled_until);
-        (self.overlaps_mount && until > self.position).then_some(after.max(self.position))
+        (self.filter.overlaps_mount && until > self.position).then_some(after.max(self.position))
+    }
+}
+
+struct QueuedResponse {
+    without_events: WatchResponse,
+    events: EncodedEvents,
+    /// Responses aren't shared with other watches, so the connection is charged for them while they are queued.
+    _charge: Charge,
+}
+
+impl QueuedResponse {
+    fn encode(self, frame: &mut Vec<u8>) {
+        frame.reserve(self.without_events.encoded_len() + self.events.as_bytes().len());
+        self.without_events.encode_raw(frame);
+        frame.extend_from_slice(self.events.as_bytes());
     }
 }
 
 struct WatchStream {
     service: EtcdService,
-    /// The responses aren't shared with other watches, so the connection is charged for them while they are queued.
-    tx: Sender<(WatchResponse, Charge)>,
-    watches: BTreeMap<i64, KeyWatch>,
+    tx: Sender<QueuedResponse>,
+    watches: BTreeMap<i64, Watcher>,
     next_id: i64,
     delivered_at: Instant,
     /// The greatest number of events in one response of the current delivery.
@@ -235,8 +242,7 @@ impl WatchStream {
             start @ 1.. => Revision::from_i64(start - 1),
             _ => revision,
         };
-        let watch = KeyWatch {
-            overlaps_mount: filter.range.overlaps_mount(node.mounts()),
+        let watch = Watcher {
             filter,
             wants_progress: request.progress_notify,
             wakeups,
@@ -299,22 +305,19 @@ impl WatchStream {
                 Ok(step) => step,
                 Err(compacted) => return self.cancel_compacted(id, compacted.next()).await,
             };
-            if events.is_empty() {
+            if events.count() == 0 {
                 watch.position = reached;
                 consume_budget().await;
                 continue;
             }
-            let bytes: usize = events.iter().map(Event::encoded_len).sum();
+            let bytes = events.as_bytes().len();
             watch.position = reached;
-            self.most_events = self.most_events.max(events.len());
+            self.most_events = self.most_events.max(events.count());
             if bytes > LARGE_RESPONSE_MIN_BYTES {
                 drop(admission::admit_large_page().await);
             }
-            let response = WatchResponse {
-                events,
-                ..Default::default()
-            };
-            self.send(reached, id, response).await?;
+            self.send_with_events(reached, id, WatchResponse::default(), events)
+                .await?;
             // A stream may have many watches, and the thread also serves renewals.
             if bytes > YIELD_AFTER_BYTES {
                 yield_now().await;
@@ -335,32 +338,48 @@ impl WatchStream {
     }
 
     async fn send(&self, revision: Revision, watch_id: i64, response: WatchResponse) -> Result<(), Status> {
-        let charge = self.service.caller.connection().charge(response.encoded_len());
+        self.send_with_events(revision, watch_id, response, EncodedEvents::default())
+            .await
+    }
+
+    async fn send_with_events(
+        &self,
+        revision: Revision,
+        watch_id: i64,
+        response: WatchResponse,
+        events: EncodedEvents,
+    ) -> Result<(), Status> {
+        let _charge = self.service.caller.connection().charge(events.as_bytes().len());
         let permit = reserve(&self.tx, "watch").await.map_err(|error| error.into_status())?;
         let header = self.service.header(revision);
-        permit.send((
-            WatchResponse {
-                header,
-                watch_id,
-                ..response
-            },
-            charge,
-        ));
+        let without_events = WatchResponse {
+            header,
+            watch_id,
+            ..response
+        };
+        permit.send(QueuedResponse {
+            without_events,
+            events,
+            _charge,
+        });
         Ok(())
     }
 }
 
 /// Waits until the instances of any watch have changed. Cancel-safe.
-async fn next_wakeup(watches: &mut BTreeMap<i64, KeyWatch>) {
-    let wakeups = watches.values_mut().filter(|watch| watch.overlaps_mount).map(|watch| {
-        Box::pin(async move {
-            // An earlier call may have read the signal for a revision that it didn't reach.
-            if watch.mounted_after().is_none() {
-                let delivery = watch.wakeups.next().await;
-                watch.record_delivery(&delivery);
-            }
-        })
-    });
+async fn next_wakeup(watches: &mut BTreeMap<i64, Watcher>) {
+    let wakeups = watches
+        .values_mut()
+        .filter(|watch| watch.filter.overlaps_mount)
+        .map(|watch| {
+            Box::pin(async move {
+                // An earlier call may have read the signal for a revision that it didn't reach.
+                if watch.mounted_after().is_none() {
+                    let delivery = watch.wakeups.next().await;
+                    watch.record_delivery(&delivery);
+                }
+            })
+        });
     let wakeups: Vec<_> = wakeups.collect();
     if wakeups.is_empty() {
         return future::pending().await;

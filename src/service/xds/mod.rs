@@ -16,6 +16,7 @@ mod tests;
 use std::{collections::BTreeSet, future, iter, time::Duration};
 
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::{sync::mpsc::Sender, time::Instant};
 use tonic::{Request, Status, Streaming};
 
@@ -25,6 +26,7 @@ use super::{
     caller::{Caller, Denied},
     status::{map_stream_error, read_error},
     stream_body::{Streamed, respond},
+    stream_limits::{self, Reservation},
 };
 use crate::{
     blocking::SerialQueue,
@@ -93,7 +95,7 @@ async fn serve(
         .await
         .is_ok();
     let mut session = Session::default();
-    let mut watch = None;
+    let (mut watch, mut memory) = (None, None);
     loop {
         let changed = tokio::select! {
             request = requests.message() => {
@@ -105,6 +107,7 @@ async fn serve(
                     continue;
                 }
                 authorize(caller, &session)?;
+                reserve_memory(&mut memory, session.estimated_bytes())?;
                 // Open the new watch before draining the old one, so that no change is missed.
                 let opened = session.selector().map(|selector| node.watch_from_now(selector));
                 let mut old = std::mem::replace(&mut watch, opened.transpose().map_err(read_error)?);
@@ -113,15 +116,31 @@ async fn serve(
             delivery = next_delivery(&mut watch) => changed_services(iter::once(delivery).chain(unread(&mut watch))),
         };
         let node = node.clone();
-        let build = BUILDS.run(move || (session.responses(&node.state(), &changed), session));
-        let responses;
-        (responses, session) = build.await.map_err(|_| read_error(NodeError::ShuttingDown))?;
+        let build = BUILDS.run(move || {
+            (
+                session.responses(&node.state(), &changed),
+                session.estimated_bytes(),
+                session,
+            )
+        });
+        let (responses, bytes);
+        (responses, bytes, session) = build.await.map_err(|_| read_error(NodeError::ShuttingDown))?;
+        reserve_memory(&mut memory, bytes)?;
+        let _unsent = caller
+            .connection()
+            .charge(responses.iter().map(Message::encoded_len).sum());
         for response in responses {
             let permit = reserve(tx, "xDS stream").await;
             permit.map_err(|error| error.into_status())?.send(response);
         }
         tokio::time::sleep(UPDATE_PAUSE).await;
     }
+}
+
+fn reserve_memory(memory: &mut Option<Reservation>, bytes: usize) -> Result<(), Status> {
+    *memory = None;
+    *memory = Some(stream_limits::reserve_memory(bytes).map_err(|error| error.into_status())?);
+    Ok(())
 }
 
 /// Checks that the caller may read all that the session has subscribed to.

@@ -25,6 +25,7 @@ const NAMES_MAX: usize = 10_000;
 const NAMES_PER_SERVICE_MAX: usize = 32;
 /// Endpoints and routes are split into responses of about this size. gRPC clients accept up to 4 MiB.
 const RESPONSE_TARGET_BYTES: usize = 1 << 20;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 const WILDCARD: &str = "*";
 /// The key in `node.metadata` with which a client asks for endpoints in its own zone.
 const PREFER_ZONE_KEY: &str = "roster_prefer_zone";
@@ -112,6 +113,20 @@ impl Session {
         let subscriptions = self.subscriptions.values();
         let targets = subscriptions.flat_map(|subscription| subscription.names.values().flatten());
         targets.map(|target| &target.service)
+    }
+
+    /// Estimates the memory that the session takes.
+    pub(super) fn estimated_bytes(&self) -> usize {
+        let subscriptions = || self.subscriptions.values();
+        // A name is stored with its target, and in the selector of the stream's watch.
+        let names = subscriptions()
+            .flat_map(|it| it.names.keys())
+            .map(|name| 3 * name.len());
+        let sent = subscriptions()
+            .flat_map(|it| &it.sent)
+            .map(|(name, sent)| name.len() + sent.len());
+        let entries = names.chain(sent).map(|bytes| bytes + ENTRY_OVERHEAD_BYTES);
+        self.client_id.capacity() + self.preferred_zone.as_ref().map_or(0, String::len) + entries.sum::<usize>()
     }
 
     pub(super) fn client_id(&self) -> &str {

@@ -7,7 +7,7 @@ from contextlib import closing
 import redis
 from kazoo.exceptions import NoAuthError
 from prove.checks import assert_equal, poll, require
-from prove.client import new_instance, register
+from prove.client import grant_lease, new_instance, register
 
 from ..agent import AGENT_OUTAGE_LOGS, Agent
 from ..consul import support as consul
@@ -86,3 +86,18 @@ def agent_serves_old_data_until_it_gets_a_token(harness, cluster):
         token_file(cluster, "agent-4", *GRANTS, replacing=file)
         poll("the agent catches up", lambda: "later" in consul.passing(agent, "app-revoked"), TIMEOUT_S)
         consul.register(agent, "app-new")
+
+
+@token_check("agent-foreign-lease", {})
+def foreign_lease_stops_no_other_renewal(harness, cluster):
+    file = token_file(cluster, "agent-5", *GRANTS)
+    with consul.own_agent(harness, cluster, "--token-file", file, name="shared") as agent:
+        for name in ("app-moved", "app-bystander"):
+            consul.register(agent, name)
+        node = cluster.nodes[0]
+        lease = grant_lease(node, 15).lease.lease_id
+        register(node, new_instance("private", "a"), lease=lease)
+        register(node, *records(cluster, "app-moved").values(), lease=lease)
+        before = records(cluster, "app-bystander")
+        poll("more than a TTL passes", lambda: not records(cluster, "private"), 30)
+        assert_equal(records(cluster, "app-bystander"), before, "the other service")

@@ -153,6 +153,13 @@ fn small_limits() -> impl Strategy<Value = HubLimits> {
             queue_bytes,
             step_changes,
             watches: WATCHERS_MAX,
+            // Half of the runs often exceed this budget.
+            publish_cost: if step_changes % 2 == 0 {
+                queue_bytes / 100
+            } else {
+                1 << 20
+            },
+            ..HubLimits::default()
         },
     )
 }

@@ -1,0 +1,68 @@
+//! Limits the size of the log that is kept behind a snapshot. openraft only limits the number of entries.
+
+use std::collections::VecDeque;
+
+use super::LOG_KEPT_ENTRIES;
+
+const SEGMENT_BYTES: u64 = 64 << 20;
+/// The number of segments to keep, which makes 1 GiB.
+const SEGMENTS_KEPT: usize = 16;
+
+/// The numbers of entries in the newest segments of the log. It starts empty, so after a restart, the older entries are
+/// purged once enough new ones exist.
+#[derive(Debug, Default)]
+pub(super) struct KeptLog {
+    full_segments: VecDeque<u64>,
+    newest_entries: u64,
+    newest_bytes: u64,
+    has_excess: bool,
+}
+
+impl KeptLog {
+    pub(super) fn push(&mut self, entry_bytes: u64) {
+        self.newest_entries += 1;
+        self.newest_bytes += entry_bytes;
+        if self.newest_bytes < SEGMENT_BYTES {
+            return;
+        }
+        self.full_segments.push_back(self.newest_entries);
+        (self.newest_entries, self.newest_bytes) = (0, 0);
+        if self.full_segments.len() > SEGMENTS_KEPT {
+            self.full_segments.pop_front();
+            self.has_excess = true;
+        }
+    }
+
+    /// Returns the number of entries to keep, if that has changed and is less than openraft would keep by default.
+    pub(super) fn take_entry_limit(&mut self) -> Option<u64> {
+        let entries = self.full_segments.iter().sum::<u64>() + self.newest_entries;
+        (std::mem::take(&mut self.has_excess) && entries < LOG_KEPT_ENTRIES).then_some(entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_mix_of_entries_keeps_about_one_gib() {
+        for sizes in [vec![1 << 20], [vec![2 << 20; 120], vec![11_000; 2_000]].concat()] {
+            let (mut log, mut kept) = (KeptLog::default(), VecDeque::new());
+            for bytes in sizes.into_iter().cycle().take(20_000) {
+                log.push(bytes);
+                kept.push_back(bytes);
+                if let Some(limit) = log.take_entry_limit() {
+                    kept.drain(..kept.len() - usize::try_from(limit).unwrap());
+                }
+            }
+            assert!((1_024..1_130).contains(&(kept.iter().sum::<u64>() >> 20)));
+        }
+    }
+
+    #[test]
+    fn small_entries_are_left_to_openraft() {
+        let mut log = KeptLog::default();
+        (0..500_000).for_each(|_| log.push(5_000));
+        assert_eq!(log.take_entry_limit(), None);
+    }
+}

@@ -1,0 +1,201 @@
+//! Adapts the rate at which an overloaded node starts calls.
+//!
+//! A late timer lowers the limit by a large step, and a punctual one raises it by a small step. The limit therefore
+//! settles at a rate at which about 3 % of the timers are late.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// With this many pending calls for each thread, the node is flooded. Fewer can't delay a renewal by much, unless they
+/// are expensive.
+const FLOOD_CALLS: u32 = 128;
+/// During a flood, a timer counts as late after this delay.
+const FLOOD_DELAY: Duration = Duration::from_millis(2);
+/// After this delay, a timer always counts as late.
+pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(50);
+/// The lowest limit for each thread, in calls per second. Short delays may have other causes than the calls, such as
+/// watches or other processes, and must not bring the node to a halt.
+const RATE_MIN: f64 = 1_000.0;
+/// The lowest limit after repeated severe delays.
+const SEVERE_RATE_MIN: f64 = 50.0;
+const DECREASE: f64 = 0.7;
+const INCREASE: f64 = 1.01;
+/// The weight of one probe in the average rate.
+const PROBE_WEIGHT: f64 = 0.2;
+/// The limit is lifted once no timer has been late for this long, and the callers use less than half of it.
+const HOLD_PERIOD: Duration = Duration::from_secs(2);
+/// Timers are too coarse to start one call at a time, so calls may use the slots of this much past time.
+const BURST: Duration = Duration::from_millis(2);
+
+/// One measurement of the runtime.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Probe {
+    pub(super) now: Instant,
+    /// The time by which the timer fired late.
+    pub(super) delay: Duration,
+    /// The rate at which calls have started since the previous probe.
+    pub(super) calls_per_second: f64,
+    pub(super) pending_calls: u32,
+    pub(super) threads: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct RateLimit {
+    average_rate: f64,
+    limit: Option<Limit>,
+}
+
+#[derive(Debug)]
+struct Limit {
+    calls_per_second: f64,
+    next_slot: Instant,
+    last_late_at: Instant,
+}
+
+impl RateLimit {
+    pub(super) const fn new() -> Self {
+        Self {
+            average_rate: 0.0,
+            limit: None,
+        }
+    }
+
+    /// Adapts the limit to a probe. Returns true if there is a limit.
+    pub(super) fn update(&mut self, probe: &Probe) -> bool {
+        self.average_rate += PROBE_WEIGHT * (probe.calls_per_second - self.average_rate);
+        let is_severe = probe.delay > SEVERE_DELAY;
+        let is_flooded = probe.pending_calls / probe.threads >= FLOOD_CALLS;
+        let is_late = is_severe || (is_flooded && probe.delay > FLOOD_DELAY);
+        let rate_min = RATE_MIN * f64::from(probe.threads);
+        match &mut self.limit {
+            // One severe delay may be a pause of the process, so it doesn't go below the usual minimum.
+            None if is_late => {
+                self.limit = Some(Limit {
+                    calls_per_second: (self.average_rate / 2.0).max(rate_min),
+                    next_slot: probe.now,
+                    last_late_at: probe.now,
+                });
+            }
+            None => {}
+            Some(limit) if is_late => {
+                let rate = limit.calls_per_second;
+                // The limit may have grown far beyond the rate that the callers use.
+                let lowered = rate.min((2.0 * self.average_rate).max(rate_min)) * DECREASE;
+                let lowest = if is_severe { SEVERE_RATE_MIN } else { rate_min.min(rate) };
+                (limit.calls_per_second, limit.last_late_at) = (lowered.max(lowest), probe.now);
+            }
+            Some(limit) => {
+                limit.calls_per_second *= INCREASE;
+                if probe.now - limit.last_late_at > HOLD_PERIOD && self.average_rate < limit.calls_per_second / 2.0 {
+                    self.limit = None;
+                }
+            }
+        }
+        self.limit.is_some()
+    }
+
+    /// Returns the time at which the next call may start, unless that has come already.
+    pub(super) fn next_slot(&self, now: Instant) -> Option<Instant> {
+        Some(self.limit.as_ref()?.next_slot).filter(|slot| *slot > now)
+    }
+
+    /// Records that `cost` calls start now.
+    pub(super) fn take_slots(&mut self, cost: u32, now: Instant) {
+        if let Some(limit) = &mut self.limit {
+            let duration = Duration::from_secs_f64(f64::from(cost) / limit.calls_per_second);
+            limit.next_slot = limit.next_slot.max(now - BURST) + duration;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node with one thread, whose callers would start `demand` calls per second.
+    struct Model {
+        limit: RateLimit,
+        now: Instant,
+        demand: f64,
+        pending_calls: u32,
+    }
+
+    impl Model {
+        fn new(demand: f64, pending_calls: u32) -> Self {
+            let (limit, now) = (RateLimit::new(), Instant::now());
+            Self {
+                limit,
+                now,
+                demand,
+                pending_calls,
+            }
+        }
+
+        fn limit(&self) -> Option<f64> {
+            self.limit.limit.as_ref().map(|limit| limit.calls_per_second)
+        }
+
+        /// Runs probes whose delay depends on the rate of calls. Returns the delays in milliseconds.
+        fn run(&mut self, probes: usize, delay_ms: impl Fn(f64) -> u64) -> Vec<u64> {
+            let probe = |_| {
+                let calls_per_second = self.demand.min(self.limit().unwrap_or(f64::MAX));
+                let delay = Duration::from_millis(delay_ms(calls_per_second));
+                self.now += Duration::from_millis(10) + delay;
+                let (now, pending_calls) = (self.now, self.pending_calls);
+                self.limit.update(&Probe {
+                    now,
+                    delay,
+                    calls_per_second,
+                    pending_calls,
+                    threads: 1,
+                });
+                delay_ms(calls_per_second)
+            };
+            (0..probes).map(probe).collect()
+        }
+    }
+
+    #[test]
+    fn flood_is_limited_to_the_capacity_until_it_ends() {
+        let mut model = Model::new(50_000.0, 600);
+        let delay_ms = |rate| if rate > 8_000.0 { 20 } else { 1 };
+        let late = model.run(2_000, delay_ms).iter().filter(|delay| **delay > 1).count();
+        assert!((1..80).contains(&late), "{late} timers were late");
+        assert!((5_000.0..8_100.0).contains(&model.limit().unwrap()));
+        model.demand = 100.0;
+        model.run(210, delay_ms);
+        assert_eq!(model.limit(), None);
+    }
+
+    #[test]
+    fn few_callers_may_use_the_whole_node_even_after_a_pause() {
+        let mut model = Model::new(20_000.0, FLOOD_CALLS - 1);
+        model.run(100, |_| 10);
+        assert_eq!(model.limit(), None);
+        model.run(1, |_| 5_000);
+        assert!(model.limit().unwrap() > 9_000.0);
+        model.run(200, |_| 10);
+        assert_eq!(model.limit(), None);
+    }
+
+    #[test]
+    fn only_severe_delays_go_below_the_minimum() {
+        let mut model = Model::new(50_000.0, 600);
+        model.run(100, |_| 10);
+        assert_eq!(model.limit(), Some(RATE_MIN));
+        model.run(100, |_| 100);
+        assert_eq!(model.limit(), Some(SEVERE_RATE_MIN));
+    }
+
+    #[test]
+    fn slots_follow_the_limit() {
+        let mut model = Model::new(0.0, 0);
+        model.limit.take_slots(1_000, model.now);
+        model.run(1, |_| 100);
+        assert_eq!(model.limit.next_slot(model.now), None);
+        model.limit.take_slots(16, model.now);
+        let slot = model.limit.next_slot(model.now).unwrap();
+        assert_eq!((slot - model.now).as_millis(), 16);
+    }
+}
