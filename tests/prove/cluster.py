@@ -152,7 +152,9 @@ class Server(Process):
     def metric(self, name: str) -> int:
         """Returns the value of an integer metric."""
         with http_get(f"http://{self.client_address}/metrics") as page:
-            return int(re.search(rf"^{name} (\d+)$", page.read().decode(), re.MULTILINE).group(1))
+            match = re.search(rf"^{name} (\d+)$", page.read().decode(), re.MULTILINE)
+        require(match, f"{self.name} doesn't report {name}")
+        return int(match.group(1))
 
     def command(self, **overrides) -> list:
         """Returns the command line. `overrides` replaces flags by name (`data_dir=…`); a value of None removes the

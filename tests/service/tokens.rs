@@ -418,10 +418,15 @@ async fn node_with_old_rules_does_not_ask_other_nodes() {
         .batch_register(batch(&["a", "b", "c"], lease_id))
         .await
         .unwrap();
-    for name in ["n2", "n3"] {
+    for (index, name) in [(1, "n2"), (2, "n3")] {
         let learner = secured.cluster.add_node(name);
         learner.start();
-        learner.wait_ready().await;
+        learner.wait_for_log("joined the cluster").await;
+        let read = || secured.code(index, &secured.admin_secret, "Registry/ListNamespaces", "{}");
+        eventually("the learner serves reads", async || {
+            (read().await == Code::Ok).then_some(())
+        })
+        .await;
     }
     let (secured, secret) = (&secured, &secured.admin_secret);
     let page = async |node, page_token| {

@@ -14,11 +14,9 @@ const FLOOD_CALLS: u32 = 128;
 const FLOOD_DELAY: Duration = Duration::from_millis(2);
 /// After this delay, a timer always counts as late.
 pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(50);
-/// The lowest limit for each thread, in calls per second. Short delays may have other causes than the calls, such as
+/// The lowest limit for each thread, in calls per second. Delays may have other causes than the calls, such as
 /// watches or other processes, and must not bring the node to a halt.
 const RATE_MIN: f64 = 1_000.0;
-/// The lowest limit after repeated severe delays.
-const SEVERE_RATE_MIN: f64 = 50.0;
 const DECREASE: f64 = 0.7;
 const INCREASE: f64 = 1.01;
 /// The weight of one probe in the average rate.
@@ -69,7 +67,6 @@ impl RateLimit {
         let is_late = is_severe || (is_flooded && probe.delay > FLOOD_DELAY);
         let rate_min = RATE_MIN * f64::from(probe.threads);
         match &mut self.limit {
-            // One severe delay may be a pause of the process, so it doesn't go below the usual minimum.
             None if is_late => {
                 self.limit = Some(Limit {
                     calls_per_second: (self.average_rate / 2.0).max(rate_min),
@@ -79,11 +76,9 @@ impl RateLimit {
             }
             None => {}
             Some(limit) if is_late => {
-                let rate = limit.calls_per_second;
                 // The limit may have grown far beyond the rate that the callers use.
-                let lowered = rate.min((2.0 * self.average_rate).max(rate_min)) * DECREASE;
-                let lowest = if is_severe { SEVERE_RATE_MIN } else { rate_min.min(rate) };
-                (limit.calls_per_second, limit.last_late_at) = (lowered.max(lowest), probe.now);
+                let lowered = limit.calls_per_second.min(2.0 * self.average_rate) * DECREASE;
+                (limit.calls_per_second, limit.last_late_at) = (lowered.max(rate_min), probe.now);
             }
             Some(limit) => {
                 limit.calls_per_second *= INCREASE;
@@ -180,12 +175,12 @@ mod tests {
     }
 
     #[test]
-    fn only_severe_delays_go_below_the_minimum() {
+    fn limit_stays_above_the_minimum() {
         let mut model = Model::new(50_000.0, 600);
         model.run(100, |_| 10);
         assert_eq!(model.limit(), Some(RATE_MIN));
         model.run(100, |_| 100);
-        assert_eq!(model.limit(), Some(SEVERE_RATE_MIN));
+        assert_eq!(model.limit(), Some(RATE_MIN));
     }
 
     #[test]

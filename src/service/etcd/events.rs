@@ -11,12 +11,15 @@ use crate::{
     model::{KeyRange, Revision},
     mount::etcd::revision_of,
     node::{Node, NodeError},
+    service::admission::admit_large_page,
     watch::KeyCursor,
     wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
 
 /// The size of a response, unless a single revision is larger.
 const RESPONSE_TARGET_BYTES: usize = 256 << 10;
+/// A larger response waits for its turn.
+const SMALL_RESPONSE_MAX_BYTES: usize = 1 << 20;
 /// An estimate of the bytes that an event needs besides its record.
 const EVENT_OVERHEAD_BYTES: usize = 512;
 /// A watch that is more changes behind than this is replaying the history.
@@ -60,6 +63,26 @@ impl EventFilter {
         end: Revision,
         mounted_after: Option<Revision>,
     ) -> Result<Step, Status> {
+        if let Ok(step) = self
+            .limited_step(node, after, end, mounted_after, SMALL_RESPONSE_MAX_BYTES)
+            .await?
+        {
+            return Ok(Ok(step));
+        }
+        // Encoding copies the values, so a large response must wait for its turn before that.
+        let _turn = admit_large_page().await;
+        self.limited_step(node, after, end, mounted_after, RESPONSE_MAX_BYTES)
+            .await
+    }
+
+    async fn limited_step(
+        self: &Arc<Self>,
+        node: &Node,
+        after: Revision,
+        end: Revision,
+        mounted_after: Option<Revision>,
+        max_bytes: usize,
+    ) -> Result<Step, Status> {
         // Even one revision may have many instances, so their events are never built on the async threads. Replays have
         // their own queue, so that they can't delay live watches.
         static LIVE: SerialQueue = SerialQueue::new();
@@ -71,7 +94,7 @@ impl EventFilter {
         };
         let queue = match mounted_after {
             None if !has_more_key_changes_than(INLINE_KEYS_MAX) => {
-                return Ok(self.merged_events(node, after, end, None));
+                return Ok(self.merged_events(node, after, end, None, max_bytes));
             }
             Some(after) if node.hub().history_len_after(after) > LIVE_CHANGES_MAX => &REPLAYS,
             _ if has_more_key_changes_than(LIVE_CHANGES_MAX) => &REPLAYS,
@@ -79,13 +102,20 @@ impl EventFilter {
         };
         drop(history);
         let (filter, node) = (Arc::clone(self), node.clone());
-        let step = queue.run(move || filter.merged_events(&node, after, end, mounted_after));
+        let step = queue.run(move || filter.merged_events(&node, after, end, mounted_after, max_bytes));
         step.await.map_err(|_| error::from_node(NodeError::ShuttingDown))
     }
 
-    fn merged_events(&self, node: &Node, after: Revision, end: Revision, mounted_after: Option<Revision>) -> Step {
+    fn merged_events(
+        &self,
+        node: &Node,
+        after: Revision,
+        end: Revision,
+        mounted_after: Option<Revision>,
+        max_bytes: usize,
+    ) -> Step {
         let (mounted, mut reached) = match mounted_after {
-            Some(after) => self.mounted_events(node, after)?,
+            Some(after) => self.mounted_events(node, after, max_bytes)?,
             None => (Vec::new(), end),
         };
         let (mut mounted, mut events) = (mounted.iter().peekable(), EncodedEvents::default());
@@ -109,7 +139,7 @@ impl EventFilter {
                 if self.wants(change.after.is_some()) && self.has_stored_key(node, change.key()) {
                     events.push_change(change, self.with_previous);
                 }
-                if events.as_bytes().len() > RESPONSE_MAX_BYTES {
+                if events.as_bytes().len() > max_bytes {
                     return Err(last);
                 }
             }
@@ -127,7 +157,7 @@ impl EventFilter {
         self.range.contains(key) && !(self.overlaps_mount && node.mounts().is_mounted_key(key))
     }
 
-    fn mounted_events(&self, node: &Node, after: Revision) -> Step<Vec<Event>> {
+    fn mounted_events(&self, node: &Node, after: Revision, max_bytes: usize) -> Step<Vec<Event>> {
         let range = &self.range;
         let (changes, state) = node.hub().changes_after(after, &range.selector(node.mounts()))?;
         let has_key = range.key_filter(node.mounts());
@@ -153,7 +183,7 @@ impl EventFilter {
         } else {
             state.revision()
         };
-        if events.iter().map(Event::encoded_len).sum::<usize>() > RESPONSE_MAX_BYTES {
+        if events.iter().map(Event::encoded_len).sum::<usize>() > max_bytes {
             return Err(reached);
         }
         Ok((events, reached))

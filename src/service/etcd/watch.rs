@@ -22,7 +22,6 @@ use crate::{
     },
     node::NodeError,
     service::{
-        admission,
         call::{RpcResult, reserve, spawn_stream},
         connection::Charge,
         stream_body::{Streamed, respond_with},
@@ -41,8 +40,6 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream lets other tasks run after it has built a response of this size.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
-/// A response of this size waits for its turn, because sending it takes a while.
-const LARGE_RESPONSE_MIN_BYTES: usize = 1 << 20;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
 
@@ -313,9 +310,6 @@ impl WatchStream {
             let bytes = events.as_bytes().len();
             watch.position = reached;
             self.most_events = self.most_events.max(events.count());
-            if bytes > LARGE_RESPONSE_MIN_BYTES {
-                drop(admission::admit_large_page().await);
-            }
             self.send_with_events(reached, id, WatchResponse::default(), events)
                 .await?;
             // A stream may have many watches, and the thread also serves renewals.
