@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 /// With this many pending calls for each thread, the node is flooded. Fewer can't delay a renewal by much, unless they
 /// are expensive.
-const FLOOD_CALLS: u32 = 128;
+const FLOOD_CALLS: u32 = 512;
 /// During a flood, a timer counts as late after this delay.
 const FLOOD_DELAY: Duration = Duration::from_millis(2);
 /// After this delay, a timer always counts as late.
-pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(50);
+pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(200);
 /// The lowest limit for each thread, in calls per second. Delays may have other causes than the calls, such as
 /// watches or other processes, and must not bring the node to a halt.
 const RATE_MIN: f64 = 1_000.0;
@@ -179,7 +179,7 @@ mod tests {
         let mut model = Model::new(50_000.0, 600);
         model.run(100, |_| 10);
         assert_eq!(model.limit(), Some(RATE_MIN));
-        model.run(100, |_| 100);
+        model.run(100, |_| 500);
         assert_eq!(model.limit(), Some(RATE_MIN));
     }
 
@@ -187,7 +187,7 @@ mod tests {
     fn slots_follow_the_limit() {
         let mut model = Model::new(0.0, 0);
         model.limit.take_slots(1_000, model.now);
-        model.run(1, |_| 100);
+        model.run(1, |_| 500);
         assert_eq!(model.limit.next_slot(model.now), None);
         model.limit.take_slots(16, model.now);
         let slot = model.limit.next_slot(model.now).unwrap();
