@@ -130,8 +130,8 @@ impl State {
     /// The old cluster went on after the backup. Revisions and lease ids skip ahead, so that its clients can't mistake
     /// new ones for those that they know. Every lease gets its full TTL, so that its owner has time to reconnect.
     ///
-    /// The next lease id is at least the wall clock in microseconds, `wall_us`. Otherwise, restoring the same backup
-    /// twice would reuse ids.
+    /// The revision and the next lease id are at least the wall clock in microseconds, `wall_us`. Otherwise, restoring
+    /// the same backup twice would reuse fencing tokens and lease ids.
     pub fn for_new_cluster(&self, wall_us: u64) -> Result<Self, InvalidSnapshot> {
         Self::from_items(self.items().map(|mut item| {
             match &mut item {
@@ -140,7 +140,7 @@ impl State {
                     next_lease_id,
                     ..
                 } => {
-                    revision.0 += RESTORE_GAP;
+                    revision.0 = (revision.0 + RESTORE_GAP).max(wall_us);
                     next_lease_id.0 = (next_lease_id.0 + RESTORE_GAP).max(wall_us);
                 }
                 SnapshotItem::Lease {

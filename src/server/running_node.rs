@@ -367,10 +367,10 @@ fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &No
         return Ok(());
     };
     let (from_cluster, revision) = (backup.cluster_id, backup.state.revision());
-    let instances = backup.state.instance_count();
+    let (instances, keys) = (backup.state.instance_count(), backup.state.keys().count());
     let result = backup.into_initial_state().and_then(store);
     result.map_err(ServerError::system("cannot store the restored state"))?;
-    tracing::info!(%from_cluster, %revision, instances, "backup restored");
+    tracing::info!(%from_cluster, %revision, instances, keys, "backup restored");
     Ok(())
 }
 

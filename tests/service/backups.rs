@@ -1,6 +1,12 @@
 //! Tests of backups: the stream, the file and the offline copy. `tests/prove` restores them under load.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use roster::wire::{
     Reason,
@@ -87,10 +93,15 @@ async fn damaged_backup_is_never_restored() {
         fs::remove_file(&node.log_path).expect("the log exists");
     }
     fs::write(&file, intact).expect("the file is writable");
+    let wall_us = UNIX_EPOCH.elapsed().expect("the clock is set").as_micros();
     node.start();
     node.wait_ready().await;
     let response = put(&mut node.registry().await, new_instance("web", "new", 0)).await;
-    assert_eq!(response.header.unwrap_or_default().revision, 1_000_000_021);
+    let revision = response.header.unwrap_or_default().revision;
+    assert!(
+        u128::from(revision.unsigned_abs()) > wall_us,
+        "another restore may have used revision {revision}"
+    );
 
     // The option is ignored from now on, even without the file.
     fs::remove_file(&file).expect("the file exists");
