@@ -118,9 +118,10 @@ impl Node {
         &self.0.renewal_counts
     }
 
-    fn renewal_timeout(&self, ids: &[LeaseId]) -> Duration {
+    /// Returns the time after which a renewal of these leases is reported as unconfirmed.
+    pub(crate) fn renewal_timeout<'a>(&self, ids: impl IntoIterator<Item = &'a LeaseId>) -> Duration {
         let view = self.hub().view();
-        ids.iter()
+        ids.into_iter()
             .map(|id| view.state.lease(*id))
             .map(|lease| lease.map_or(UNKNOWN_LEASE_RENEWAL_TIMEOUT, |lease| lease.ttl.as_duration() / 4))
             .fold(RENEWAL_TIMEOUT_MAX, Duration::min)

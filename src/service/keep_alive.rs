@@ -62,7 +62,8 @@ pub(super) async fn renew_valid_ids(
     );
     // A node that lags would otherwise let a revoked token renew its leases forever.
     if !caller.has_recent_rules() && !caller.is_cluster_open() {
-        Box::pin(node.refresh_age(deadline)).await;
+        let unconfirmed_at = Instant::now() + node.renewal_timeout(ids.iter().flatten());
+        Box::pin(node.refresh_age(deadline.min(unconfirmed_at))).await;
         if !caller.has_recent_rules() {
             return Ok((node.revision(), None));
         }

@@ -9,8 +9,9 @@ use roster::wire::{
     Reason, descriptor_pool,
     v1::{self, batch_register_request::Hold, grant::Role, renew_result::Outcome},
 };
+use roster_api::time::duration_from_proto;
 use roster_client::{Client, Options, Registration, Token, WatchEvent, Watcher};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Endpoint};
 use tonic_prost::ProstCodec;
@@ -449,6 +450,42 @@ async fn node_with_old_rules_does_not_ask_other_nodes() {
     let responses = secured.open::<v1::GetAuthStatusResponse>(2, secret, "/roster.v1.Auth/GetAuthStatus", (), false);
     let status = responses.await.unwrap().message().await.unwrap().unwrap();
     assert_eq!(status.unreachable_members, ["n1", "n2"]);
+    secured.cluster.nodes[0].resume();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_old_rules_reports_unconfirmed_renewals_in_time() {
+    let mut secured = Secured::start(1).await;
+    let learner = secured.cluster.add_node("n2");
+    learner.start();
+    learner.wait_for_log("joined the cluster").await;
+    let (secured, secret) = (&secured, &secured.admin_secret);
+    let request = v1::GrantLeaseRequest {
+        ttl: Some(proto_duration(Duration::from_secs(2))),
+        ..Default::default()
+    };
+    let lease_id = eventually("the learner knows a lease", async || {
+        let lease_id = secured.admin.grant_lease(request.clone()).await.ok()?.lease?.lease_id;
+        let json = format!(r#"{{"leaseId": "{lease_id}"}}"#);
+        (secured.code(1, secret, "Leases/GetLease", &json).await == Code::Ok).then_some(lease_id)
+    })
+    .await;
+    secured.cluster.nodes[0].pause();
+    let renew = async || {
+        let (started_at, lease_ids) = (Instant::now(), vec![lease_id]);
+        let request = v1::RenewRequest { seq: 1, lease_ids };
+        let responses = secured.open::<v1::RenewResponse>(1, secret, "/roster.v1.Leases/Renew", request, false);
+        let response = responses.await.unwrap().message().await.unwrap().unwrap();
+        assert_eq!(response.results[0].outcome(), Outcome::Unconfirmed);
+        let age = duration_from_proto(response.header.unwrap().age.unwrap()).unwrap();
+        (age, started_at.elapsed())
+    };
+    // A quarter of the TTL is 500 ms. A node that waits for new rules instead takes a second.
+    eventually("a renewal with old rules is answered in time", async || {
+        let (age, latency) = renew().await;
+        (age > Duration::from_secs(7) && latency < Duration::from_millis(900)).then_some(())
+    })
+    .await;
     secured.cluster.nodes[0].resume();
 }
 
