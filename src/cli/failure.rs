@@ -63,6 +63,19 @@ impl Failure {
         }
     }
 
+    /// Returns true if the request was rejected or never sent, as opposed to left without an answer.
+    pub(super) fn is_definite(&self) -> bool {
+        match self {
+            Self::Call(error) => {
+                error.outcome() != Some(WriteOutcome::Unknown)
+                    && error.reason() != Some(Reason::OutcomeUnknown)
+                    && !matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
+            }
+            Self::Other(_) => true,
+            _ => false,
+        }
+    }
+
     /// Returns the message as one line. Control characters are replaced, because the text may come from a server.
     pub(super) fn message(&self) -> String {
         let line = self.to_string().replace(['\n', '\r', '\t'], " ");

@@ -59,9 +59,13 @@ Examples:
         id: i64,
     },
     /// Lists leases
+    ///
+    /// A lease without instances may still hold stored keys, such as that of a lock.
     #[command(after_help = "Examples:\n  roster lease list")]
     List(ReadArgs),
     /// Shows a lease and its instances
+    ///
+    /// A lease may also hold stored keys, such as that of a lock. `roster kv get -o wide` shows the lease of a key.
     #[command(after_help = "Examples:\n  roster lease show 17")]
     Show {
         /// Id of the lease

@@ -125,6 +125,14 @@ impl Output {
         }
     }
 
+    /// Like [`Output::print_note`], but drops the note if standard error is blocked, such as by a full pipe.
+    pub(super) fn try_print_note(&mut self, text: &str) {
+        let stderr = io::stderr();
+        if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&Timespec::default())) != Ok(0) {
+            self.print_note(text);
+        }
+    }
+
     /// Prints a non-fatal error. `consequence` tells the user what happens next, for example "trying again".
     pub(super) fn print_recoverable_error(&mut self, consequence: &str, error: &Error) {
         if self.is_json() {

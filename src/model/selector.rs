@@ -100,6 +100,11 @@ impl Selector {
             }
     }
 
+    /// Returns true if the scope is empty.
+    pub fn covers_nothing(&self) -> bool {
+        matches!(&self.scope, Scope::Services(names) if names.is_empty())
+    }
+
     /// Estimates the worst case of [`Self::selects`], in units of about 50 ns.
     pub fn cost(&self) -> usize {
         let cost = |condition: &Match| match condition.field {

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use super::{InvalidFieldReason, KeyChange, Keys, Outcome, Rejection, State, apply::Applier};
 use crate::model::{KeyRange, LeaseId, Revision, StoredKey};
 
-/// The maximum number of keys that the ranges of one transaction may visit. Renewals and heartbeats wait meanwhile.
+/// The maximum number of keys that the ranges of one transaction may examine. Renewals and heartbeats wait meanwhile.
 pub const EXAMINED_KEYS_MAX: usize = 100_000;
-/// The lower limit that applies once the transactions of an entry have visited [`EXAMINED_KEYS_MAX`] keys together.
+/// The lower limit that applies once the transactions of an entry have examined [`EXAMINED_KEYS_MAX`] keys together.
 const EXAMINED_KEYS_IN_BUSY_ENTRY_MAX: usize = 16;
-/// Comparing a key with this many bytes of bounds and values counts as visiting one more key.
+/// Comparing a key with this many bytes of bounds and values counts as examining one more key.
 const COMPARED_BYTES_PER_KEY: usize = 1 << 10;
 
 /// A transaction. Within a branch, a key that is put must not be put again or deleted.
@@ -90,7 +90,7 @@ impl Txn {
                 return Ok(false);
             }
             for stored in found {
-                scan_limit.visit(&compare.range, compare.value_len())?;
+                scan_limit.examine(&compare.range, compare.value_len())?;
                 if !compare.holds_for(Some(stored)) {
                     return Ok(false);
                 }
@@ -128,31 +128,31 @@ impl Compare {
     }
 }
 
-/// Limits the keys that the ranges of a transaction visit.
+/// Limits the keys that the ranges of a transaction examine.
 struct ScanLimit {
-    spent: usize,
+    examined: usize,
     is_entry_busy: bool,
 }
 
 impl ScanLimit {
-    fn new(spent_by_entry: usize) -> Self {
+    fn new(examined_by_entry: usize) -> Self {
         Self {
-            spent: 0,
-            is_entry_busy: spent_by_entry >= EXAMINED_KEYS_MAX,
+            examined: 0,
+            is_entry_busy: examined_by_entry >= EXAMINED_KEYS_MAX,
         }
     }
 
     /// Accounts for one key of a range. Single keys are free, because their cost is proportional to the request's size.
-    fn visit(&mut self, range: &KeyRange, value_len: usize) -> Result<(), Rejection> {
+    fn examine(&mut self, range: &KeyRange, value_len: usize) -> Result<(), Rejection> {
         if range.is_single_key() {
             return Ok(());
         }
-        self.spent += 1 + (range.start.len() + range.end.len() + value_len) / COMPARED_BYTES_PER_KEY;
+        self.examined += 1 + (range.start.len() + range.end.len() + value_len) / COMPARED_BYTES_PER_KEY;
         let (limit, reason) = match self.is_entry_busy {
             true => (EXAMINED_KEYS_IN_BUSY_ENTRY_MAX, InvalidFieldReason::EntryBusy),
             false => (EXAMINED_KEYS_MAX, InvalidFieldReason::TooManyKeysExamined),
         };
-        if self.spent > limit {
+        if self.examined > limit {
             return Err(Rejection::invalid_field("range_end", reason));
         }
         Ok(())
@@ -164,7 +164,7 @@ impl Applier<'_> {
     pub(super) fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
         let (revision, mut scan_limit) = (self.next_revision(), ScanLimit::new(self.examined_keys));
         let plan = self.state.plan_txn(txn, revision, &mut scan_limit);
-        self.examined_keys += scan_limit.spent;
+        self.examined_keys += scan_limit.examined;
         let (succeeded, puts) = plan?;
         let (mut puts, mut deleted, first_change) = (puts.into_iter(), Vec::new(), self.key_changes.len());
         for write in txn.branch(succeeded) {
@@ -218,7 +218,7 @@ impl State {
         for write in txn.branch(succeeded) {
             match write {
                 KeyWrite::Put(put) => puts.push(self.plan_put(put, revision)?),
-                KeyWrite::Delete(range) => self.keys.range(range).try_for_each(|_| scan_limit.visit(range, 0))?,
+                KeyWrite::Delete(range) => self.keys.range(range).try_for_each(|_| scan_limit.examine(range, 0))?,
             }
         }
         self.check_key_limits(&puts)?;
@@ -229,7 +229,7 @@ impl State {
         let before = self.keys.get(&put.key);
         let existing = || before.ok_or_else(|| Rejection::invalid_field("key", InvalidFieldReason::KeyNotFound));
         let lease_id = match put.lease_id {
-            // The lease has run out, and the expiry guard must not prolong a key.
+            // The lease has expired, but the expiry guard retains it. The guard protects instances, not keys.
             Some(Some(id)) if self.leases.kept_until(id).is_some() => return Err(Rejection::LeaseNotFound(id)),
             Some(Some(id)) => self.shared_lease_ttl(id).map(|_| Some(id))?,
             Some(None) => None,

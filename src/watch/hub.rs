@@ -24,6 +24,10 @@ use crate::{
     registry::{AccessRules, Change, KeyChange, State},
 };
 
+/// A watcher that has fallen behind during a snapshot or a catch-up may exceed [`HubLimits::catch_up_cost`] by this
+/// factor, so that it isn't reset in a loop. With one tag condition, that covers a full history.
+const REPEATED_CATCH_UP_FACTOR: usize = 10;
+
 /// The limits on a node's history and watches. Sizes refer to encoded records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubLimits {
@@ -354,6 +358,7 @@ impl Hub {
             notify: Arc::clone(&group.notify),
             group_has_lagged: Arc::clone(&group.has_lagged),
             position,
+            lagged_after: Revision(0),
             initial_snapshot: None,
             diff_base: None,
             is_drained: false,
@@ -465,7 +470,9 @@ impl Inner {
             // If even the lookups cost too much, give up on all groups.
             let gives_up = cost > 4 * limits.publish_cost;
             if gives_up {
-                group_ids = self.groups.iter().map(|(id, _)| id).collect();
+                // A watch that only follows stored keys never catches up, and would keep its resume point forever.
+                let groups = self.groups.iter().filter(|(_, group)| !group.selector.covers_nothing());
+                group_ids = groups.map(|(id, _)| id).collect();
             }
             if group_ids.is_empty() {
                 continue;
@@ -513,6 +520,7 @@ pub struct Watch {
     group_has_lagged: Arc<AtomicBool>,
     /// The revision of the last delivery, or the start revision.
     position: Revision,
+    lagged_after: Revision,
     initial_snapshot: Option<(Arc<View>, Option<ResetReason>)>,
     /// The state that the last snapshot or catch-up was built from. If the history is compacted while that delivery is
     /// being sent, the watcher receives a diff against this state instead of another snapshot.
@@ -626,10 +634,12 @@ impl Watch {
         // Without conditions, a snapshot would cost more than any number of changes.
         let (selector, has_conditions) = (&self.selector, !self.selector.matches.is_empty());
         let limit = if has_conditions {
-            self.hub.limits.catch_up_cost / selector.cost()
+            let factor = diff_base.as_ref().map_or(1, |_| REPEATED_CATCH_UP_FACTOR);
+            self.hub.limits.catch_up_cost.saturating_mul(factor) / selector.cost()
         } else {
             usize::MAX
         };
+        self.lagged_after = after;
         let changes = match (range, diff_base) {
             _ if !self.coalesces => None,
             (Some(range), _) => filter::coalesce(selector, range.iter().map(|(_, change)| change), limit),
@@ -694,6 +704,11 @@ impl Watch {
         let current = self.hub.revision();
         // Fast path: the cached position can be checked without taking the hub's lock.
         self.position >= current || self.position() >= current
+    }
+
+    /// Returns the revision up to which the watcher had received all matching changes when it last lagged, or 0.
+    pub fn lagged_after(&self) -> Revision {
+        self.lagged_after
     }
 
     /// Returns true if no unread changes remained after the last delivery. Always false after a snapshot or a catch-up.
@@ -802,6 +817,25 @@ mod tests {
         let mut watch = hub.watch(in_zone("z2"), Start::After(Revision(0))).unwrap();
         assert!(watch.is_lagged());
         assert!(matches!(watch.try_next(), Some(Delivery::Snapshot { .. })));
+    }
+
+    #[test]
+    fn expensive_catch_up_after_a_reset_is_no_reset() {
+        let hub = Hub::new(HubLimits {
+            publish_cost: 0,
+            catch_up_cost: 5,
+            ..HubLimits::default()
+        });
+        let publish = |revision| {
+            let changes = ["a", "b", "c"].map(|id| put(revision, "web", id, "z1"));
+            hub.publish(State::default(), LogIndex(0), changes.into(), &[]);
+        };
+        let mut watch = hub.watch(in_zone("z1"), Start::Now).unwrap();
+        publish(7);
+        assert!(matches!(watch.try_next(), Some(Delivery::Snapshot { .. })));
+        assert_eq!(watch.lagged_after(), Revision(6));
+        publish(8);
+        assert!(matches!(watch.try_next(), Some(Delivery::Changes { .. })));
     }
 
     /// Publishes a registration of `web/a` in zone `a` with this weight.

@@ -111,9 +111,11 @@ impl KeyHistory {
         Ok(self.changes.range(cursor..).map(|(_, entry)| &entry.change))
     }
 
-    /// Like [`Self::changes_from`], but returns only the first change of a revision whose keys are all on one side of
-    /// `range`. One large delete would otherwise occupy every watcher.
-    pub fn changes_near<'a>(
+    /// Returns a superset of the changes in `range`, which the caller must filter. Fails like [`Self::changes_from`].
+    ///
+    /// A revision whose keys all lie before or after the range yields only its first change. One large delete would
+    /// otherwise occupy every watcher.
+    pub fn candidate_changes<'a>(
         &'a self,
         cursor: KeyCursor,
         range: &'a KeyRange,
@@ -146,7 +148,7 @@ impl KeyHistory {
     ) -> Result<Vec<Arc<StoredKey>>, Revision> {
         let mut originals = BTreeMap::new();
         for change in self
-            .changes_near(cursor, range)?
+            .candidate_changes(cursor, range)?
             .filter(|change| range.contains(change.key()))
         {
             originals.entry(change.key()).or_insert(&change.before);
@@ -270,7 +272,7 @@ mod tests {
         );
         for (start, end, count) in [("a", "b", 2), ("e", "", 2), ("c", "", 4), ("a", "c", 4), ("d", "\0", 4)] {
             let range = KeyRange::new(start.as_bytes(), end.as_bytes());
-            let changes = history.changes_near(KeyCursor::after(Revision(0)), &range);
+            let changes = history.candidate_changes(KeyCursor::after(Revision(0)), &range);
             assert_eq!(changes.unwrap().count(), count, "{start}");
         }
     }

@@ -20,8 +20,8 @@ use tonic::{
 };
 
 use super::{
-    ApiError, FieldErrors, Path, Reason, WriteOutcome, element_count, etcd::TxnRequest, message_descriptor,
-    xds::DiscoveryRequest,
+    ApiError, FieldErrors, Path, Reason, WriteOutcome, element_count, etcd::TxnRequest, etcd_errors,
+    message_descriptor, xds::DiscoveryRequest,
 };
 
 /// The initial buffer size, large enough for most requests and responses.
@@ -148,9 +148,7 @@ impl<T, U: Message + Default + 'static> Decoder for ForeignCodec<T, U> {
         let is_large_txn =
             bytes.len() > element_count::UNCOUNTED_MAX_BYTES && TypeId::of::<U>() == TypeId::of::<TxnRequest>();
         if is_large_txn && element_count::is_excessive_txn(&bytes) {
-            return Err(Status::invalid_argument(
-                "etcdserver: too many operations in txn request",
-            ));
+            return Err(Status::invalid_argument(etcd_errors::TOO_MANY_OPERATIONS));
         }
         if TypeId::of::<U>() == TypeId::of::<DiscoveryRequest>() && element_count::has_excessive_xds_metadata(&bytes) {
             let description = format!("must be at most {} bytes", element_count::XDS_METADATA_MAX_BYTES);

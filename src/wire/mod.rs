@@ -27,6 +27,7 @@ pub mod command;
 mod decode;
 pub mod deltas;
 mod element_count;
+pub mod etcd_errors;
 pub mod field;
 pub mod field_writer;
 pub mod instance;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    field::{Path, Validator},
+    field::{FieldErrors, Path, Validator},
     internal::{self, compare::Target, key_write::Write},
 };
 use crate::{
@@ -15,7 +15,13 @@ use crate::{
 };
 
 /// The violation of a branch that puts a key twice, or puts and deletes it.
-pub const DUPLICATE_KEY: &str = "puts a key that another write of the branch puts or deletes";
+const DUPLICATE_KEY: &str = "duplicate key: another write in this branch puts or deletes it";
+
+/// Returns true if a transaction was rejected because a branch writes a key twice.
+pub fn has_duplicate_key(errors: &FieldErrors) -> bool {
+    let mut violations = errors.violations().iter();
+    violations.any(|violation| violation.description == DUPLICATE_KEY)
+}
 
 pub fn range_to_proto(start: Vec<u8>, end: Vec<u8>) -> internal::KeyRange {
     let unbounded = end == KeyRange::UNBOUNDED;

@@ -10,11 +10,14 @@ pub(super) use self::watch::{KeyWatch, Update};
 use crate::{
     model::{KeyRange, LeaseId},
     mount::etcd::lease_to_etcd,
-    wire::etcd::{
-        Compare, RangeRequest, RangeResponse, RequestOp,
-        compare::{CompareResult, CompareTarget},
-        kv_client::KvClient,
-        request_op,
+    wire::{
+        etcd::{
+            Compare, RangeRequest, RangeResponse, RequestOp,
+            compare::{CompareResult, CompareTarget},
+            kv_client::KvClient,
+            request_op,
+        },
+        etcd_errors,
     },
 };
 
@@ -22,27 +25,25 @@ pub(super) const NO_NAMESPACE: &str =
     "keys and locks have no namespace: remove --namespace, and use a prefix such as prod/";
 /// The size limit for a response. It is above the largest one that a node sends.
 const DECODE_MAX_BYTES: usize = 64 << 20;
-/// The start of the messages of etcd's own errors. Only their texts tell them apart.
-const ERROR_PREFIX: &str = "etcdserver: ";
 /// etcd's errors after which a write hasn't been applied, with the equivalent reasons.
 const DEFINITE_ERRORS: [(&str, Reason); 4] = [
-    ("server stopped", Reason::ShuttingDown),
-    ("no leader", Reason::NoLeader),
-    ("too many requests", Reason::Overloaded),
-    ("requested lease not found", Reason::LeaseNotFound),
+    (etcd_errors::SERVER_STOPPED, Reason::ShuttingDown),
+    (etcd_errors::NO_LEADER, Reason::NoLeader),
+    (etcd_errors::TOO_MANY_REQUESTS, Reason::Overloaded),
+    (etcd_errors::LEASE_NOT_FOUND, Reason::LeaseNotFound),
 ];
 /// The starts of etcd's other errors, with advice.
 const ADVICE: [(&str, &str); 3] = [
     (
-        "mvcc: database space exceeded",
+        etcd_errors::NO_SPACE,
         "delete keys, increase total-key-bytes with `roster cluster settings`, or free up disk space on the nodes",
     ),
     (
-        "mvcc: required revision has been compacted",
+        etcd_errors::COMPACTED,
         "`roster kv history KEY` shows where the node's history starts",
     ),
     (
-        "request timed out",
+        etcd_errors::TIMED_OUT,
         "`roster cluster status` shows which nodes are down",
     ),
 ];
@@ -107,7 +108,9 @@ pub(super) async fn idempotent<Q: Clone, R, F: Future<Output = Result<Response<R
     message: Q,
     send: impl Fn(KvClient<Channel>, Request<Q>) -> F,
 ) -> Result<R, Error> {
-    let call = client.call_idempotent(message, |channel, request| with_reason(send(kv_stub(channel), request)));
+    let call = client.call_idempotent(message, |channel, request| {
+        mark_definite_errors(send(kv_stub(channel), request))
+    });
     Ok(call.await?.0)
 }
 
@@ -121,7 +124,9 @@ pub(super) async fn write<Q: Clone, R, F: Future<Output = Result<Response<R>, St
     // The write can't be retried after a timeout, so first let a read find a node that responds and has a quorum.
     let probe = range(client, key_only_request(key)).await;
     probe.map_err(|error| error.with_outcome(WriteOutcome::NotApplied))?;
-    let call = client.call_once(message, |channel, request| with_reason(send(kv_stub(channel), request)));
+    let call = client.call_once(message, |channel, request| {
+        mark_definite_errors(send(kv_stub(channel), request))
+    });
     call.await.map_err(|error| match error.code() {
         // These are the codes of rejections.
         Code::ResourceExhausted | Code::FailedPrecondition | Code::Aborted => {
@@ -133,8 +138,7 @@ pub(super) async fn write<Q: Clone, R, F: Future<Output = Result<Response<R>, St
 
 /// Returns the advice for an error of etcd's API, if there is any.
 pub(super) fn advice(message: &str) -> Option<&'static str> {
-    let text = message.strip_prefix(ERROR_PREFIX)?;
-    let found = ADVICE.iter().find(|(start, _)| text.starts_with(start));
+    let found = ADVICE.iter().find(|(start, _)| message.starts_with(start));
     found.map(|(_, advice)| *advice)
 }
 
@@ -143,13 +147,12 @@ fn kv_stub(channel: Channel) -> KvClient<Channel> {
 }
 
 /// Adds Roster's reason to an error of etcd that has one, so that the client library knows whether it may retry.
-async fn with_reason<R>(call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
+async fn mark_definite_errors<R>(call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
     call.await.map_err(|status| {
-        let text = status.message().strip_prefix(ERROR_PREFIX);
-        let Some(&(text, reason)) = DEFINITE_ERRORS.iter().find(|(known, _)| text == Some(*known)) else {
+        let Some(&(text, reason)) = DEFINITE_ERRORS.iter().find(|(known, _)| status.message() == *known) else {
             return status;
         };
-        let mut error = ApiError::new(reason, text);
+        let mut error = ApiError::new(reason, text.trim_start_matches(etcd_errors::PREFIX));
         error.outcome = Some(WriteOutcome::NotApplied);
         error.into_status()
     })

@@ -15,7 +15,7 @@ use tonic::{
     transport::Channel,
 };
 
-use super::{DECODE_MAX_BYTES, key_only_request, kv_stub, revision_of, with_reason};
+use super::{DECODE_MAX_BYTES, key_only_request, kv_stub, mark_definite_errors, revision_of};
 use crate::{
     cli::failure::Failure,
     model::KeyRange,
@@ -149,7 +149,7 @@ struct Stream {
 impl Stream {
     async fn open(client: &Client, create: &WatchCreateRequest) -> Result<(Self, Endpoint), Error> {
         let attempt = |channel: Channel, probe: Request<RangeRequest>| {
-            with_reason(async move {
+            mark_definite_errors(async move {
                 // The read fails on a node without a quorum, which would accept the watch and then send nothing.
                 let mut metadata = probe.metadata().clone();
                 metadata.remove("grpc-timeout");
@@ -190,7 +190,7 @@ impl Stream {
 
     async fn receive(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            if let Ok(message) = timeout(PROGRESS_INTERVAL, with_reason(self.responses.message())).await {
+            if let Ok(message) = timeout(PROGRESS_INTERVAL, mark_definite_errors(self.responses.message())).await {
                 return message?.ok_or_else(|| Status::from_error("the node closed the stream".into()));
             }
             if let Err(error) = self.requests.try_send(wrap(progress_request())) {

@@ -30,7 +30,7 @@ pub(super) fn text(bytes: &[u8]) -> String {
 }
 
 /// Returns a line of a table, followed by a value. Values aren't cells, because they may be very long.
-pub(super) fn with_value(line: &str, width: usize, value: &[u8], is_wide: bool) -> String {
+pub(super) fn append_value_column(line: &str, width: usize, value: &[u8], is_wide: bool) -> String {
     let mut value = text(value);
     if let Some((end, _)) = value.char_indices().nth(CELL_MAX_CHARS).filter(|_| !is_wide) {
         value.replace_range(end.., "…");
@@ -42,7 +42,7 @@ pub(super) fn with_value(line: &str, width: usize, value: &[u8], is_wide: bool) 
 pub(super) fn with_values<'a>(lines: &[String], values: impl Iterator<Item = &'a [u8]>, is_wide: bool) -> Vec<String> {
     let width = lines.iter().map(|line| line.chars().count()).max().unwrap_or(0);
     let rows = lines.iter().zip([&b"VALUE"[..]].into_iter().chain(values));
-    rows.map(|(line, value)| with_value(line, width, value, is_wide))
+    rows.map(|(line, value)| append_value_column(line, width, value, is_wide))
         .collect()
 }
 
@@ -114,7 +114,10 @@ mod tests {
     #[test]
     fn only_wide_tables_show_long_values() {
         let value = "ä".repeat(CELL_MAX_CHARS + 1);
-        assert!(with_value("k", 1, value.as_bytes(), false).ends_with("ä…"));
-        assert_eq!(with_value("k", 2, value.as_bytes(), true), format!("k   {value}"));
+        assert!(append_value_column("k", 1, value.as_bytes(), false).ends_with("ä…"));
+        assert_eq!(
+            append_value_column("k", 2, value.as_bytes(), true),
+            format!("k   {value}")
+        );
     }
 }

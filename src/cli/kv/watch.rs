@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::{
     KeysArgs,
-    format::{Change, text, with_value},
+    format::{Change, append_value_column, text},
 };
 use crate::cli::{
     etcd::{KeyWatch, Update},
@@ -91,5 +91,5 @@ fn format_change(change: &Change, is_json: bool) -> String {
     }
     let Change { kind, kv } = change;
     let line = format!("{}  {:6}  {}", kv.mod_revision, kind.as_str_name(), text(&kv.key));
-    with_value(&line, 0, &kv.value, true)
+    append_value_column(&line, 0, &kv.value, true)
 }

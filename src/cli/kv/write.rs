@@ -37,8 +37,8 @@ use crate::{
 
 /// Sets the value of a key
 ///
-/// The key keeps no earlier lease. Exits with 1 if a condition doesn't hold. A write that may have been applied is
-/// never repeated: the exit code is then 4.
+/// Detaches the key from its previous lease, unless it is $ROSTER_LOCK_KEY. Exits with 1 if a condition doesn't hold.
+/// A write that may have been applied is never repeated: the exit code is then 4.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -75,6 +75,8 @@ impl PutArgs {
             key: key.into(),
             value,
             lease: lease.map_or(0, etcd_lease_id),
+            // Without its lease, the key of a lock would outlive a holder that crashes.
+            ignore_lease: lease.is_none() && env::var_os(KEY_VARIABLE).is_some_and(|lock| lock.as_bytes() == key),
             ..Default::default()
         };
         let result = self
@@ -82,7 +84,7 @@ impl PutArgs {
             .write(client, key, compares, Request::RequestPut(request))
             .await;
         if let (Err(failure), Some(id)) = (&result, new_lease)
-            && failure.exit_code() == 1
+            && failure.is_definite()
             && let Err(error) = client.revoke_lease(id).await
         {
             session

@@ -25,8 +25,9 @@ pub(super) async fn run(
     grace: Duration,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
-    // If SIGCHLD were still ignored, as the parent may have left it, the kernel would discard the exit status.
-    Signals::listen(&[Signal::CHILD])?;
+    // If SIGCHLD were still ignored, as the parent may have left it, the kernel would discard the exit status. SIGTTIN
+    // would stop the renewals if another process of this group read from the terminal.
+    Signals::listen(&[Signal::CHILD, Signal::TTIN])?;
     let mut watchdog = Watchdog::start(holder.valid_until()?).await?;
     let result = async {
         let deadline = extend(&mut holder, &mut watchdog, grace)?;
@@ -96,6 +97,8 @@ impl RunningCommand<'_> {
                 () = sleep_until_left(self.deadline, self.grace) => return Err(Failure::LockLost(NOT_RENEWED.into())),
                 () = self.watchdog.exited() => return Err(Failure::LockLost("its watchdog process has exited".into())),
                 signal = signals.next() => self.forward(signal),
+                // A shell doesn't signal a running job when it moves it to the foreground.
+                () = sleep(CLOCK_POLL_INTERVAL), if self.watchdog.awaits_terminal() => self.watchdog.pass_terminal(),
             }
         }
     }

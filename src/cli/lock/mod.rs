@@ -218,26 +218,33 @@ impl HolderArgs {
         let default_value = || format!("{}:{}", host.nodename().to_string_lossy(), std::process::id());
         let value = self.value.clone().unwrap_or_else(default_value);
         let mut candidate = Candidate::join(&session.client, &self.name, value, lease_id, self.ttl()).await?;
-        if candidate.predecessor().await?.is_none() {
+        let Some(predecessor) = candidate.predecessor().await? else {
             // No other candidate is ahead, so `--wait` doesn't apply. The call timeout limits the renewal and the read.
             let limit = wait.map_or(Duration::MAX, |_| session.client.options().timeout);
             let result = timeout(limit, candidate.wait_for_turn()).await;
             result
                 .map_err(|_| Failure::Unavailable(format!("cannot acquire {subject}: no response from a quorum")))??;
             return Ok(candidate);
-        }
-        let name = &self.name;
-        let busy = Failure::LockBusy(format!(
-            "{subject} is held by another process; `roster kv get --prefix {name}/` shows which"
-        ));
+        };
+        let (name, key) = (&self.name, predecessor.key.escape_ascii());
+        let (reason, waiting) = if predecessor.lease == 0 {
+            let reason =
+                format!("{subject} is blocked by the key {key}, which has no lease; delete it, or use another name");
+            (reason.clone(), reason)
+        } else {
+            let reason = format!("{subject} is held by another process; `roster kv get --prefix {name}/` shows which");
+            (reason, format!("waiting for {subject}"))
+        };
+        let busy = Failure::LockBusy(reason);
         if wait == Some(Duration::ZERO) {
             return Err(busy);
         }
-        session.output.print_note(&format!("waiting for {subject}"));
+        // The lease is being renewed, so a blocked write would hold up all later candidates.
+        session.output.try_print_note(&waiting);
         let result = timeout(wait.unwrap_or(Duration::MAX), candidate.wait_for_turn()).await;
         result.map_err(|_| busy)??;
         let note = format!("acquired {subject} (fencing token {})", candidate.token);
-        session.output.print_note(&note);
+        session.output.try_print_note(&note);
         Ok(candidate)
     }
 

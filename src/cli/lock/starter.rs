@@ -13,6 +13,8 @@ use std::{
     process::{Command, ExitCode},
 };
 
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+
 use crate::cli::{
     failure::Failure,
     output::{Format, Output},
@@ -26,6 +28,8 @@ pub(super) struct Starter(PipeReader, PipeWriter);
 
 impl Starter {
     pub(super) fn new() -> io::Result<Self> {
+        // If the binary has file capabilities or isn't readable, `/proc` would deny the starter access to the pipe.
+        set_dumpable_behavior(DumpableBehavior::Dumpable)?;
         io::pipe().map(|(reader, writer)| Self(reader, writer))
     }
 

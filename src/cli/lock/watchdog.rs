@@ -23,7 +23,7 @@ use std::{
 use roster_client::ClockInstant;
 use rustix::{
     process::{Pid, Signal, getpgrp, getpid, getppid, kill_current_process_group, kill_process, kill_process_group},
-    termios::{tcgetpgrp, tcsetpgrp},
+    termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcsetattr, tcsetpgrp},
     time::{ClockId, clock_gettime},
 };
 use tokio::{
@@ -48,6 +48,12 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest wait for killed processes. They run no more code, but may be stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+const RESUME_DELAYS: [Duration; 4] = [
+    Duration::ZERO,
+    Duration::from_millis(100),
+    Duration::from_secs(1),
+    Duration::from_secs(5),
+];
 /// Marks a message that has the process id of the command instead of a deadline.
 const COMMAND_FLAG: u64 = 1 << 63;
 
@@ -59,6 +65,16 @@ pub(super) struct Watchdog {
     /// The process id of the command, which is also the id of its own group if it creates one.
     command: Option<Pid>,
     socket: tokio::net::UnixStream,
+    terminal: Terminal,
+}
+
+enum Terminal {
+    /// Standard input or standard output isn't the controlling terminal.
+    Missing,
+    /// `roster` hasn't been in the foreground yet.
+    InBackground,
+    /// The command's group has been given the terminal, which had these modes.
+    Passed(Termios),
 }
 
 impl Watchdog {
@@ -73,7 +89,7 @@ impl Watchdog {
         let (socket, other_end) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         let mut socket = tokio::net::UnixStream::from_std(socket)?;
-        let has_terminal = io::stdin().is_terminal() && tcgetpgrp(io::stdout()) == Ok(getpgrp());
+        let has_terminal = io::stdin().is_terminal() && tcgetpgrp(io::stdout()).is_ok();
         // This path works even if the binary has been replaced.
         let process = Command::new("/proc/self/exe")
             .arg0(NAME)
@@ -83,15 +99,36 @@ impl Watchdog {
             .spawn()?;
         let group = process::pid(&process).expect("the process hasn't been waited for");
         socket.read_u8().await?;
-        if has_terminal {
-            tcsetpgrp(io::stdout(), group)?;
-        }
-        Ok(Self {
+        let mut watchdog = Self {
             process,
             group,
             command: None,
             socket,
-        })
+            terminal: if has_terminal {
+                Terminal::InBackground
+            } else {
+                Terminal::Missing
+            },
+        };
+        watchdog.pass_terminal();
+        Ok(watchdog)
+    }
+
+    pub(super) fn awaits_terminal(&self) -> bool {
+        matches!(self.terminal, Terminal::InBackground)
+    }
+
+    /// Gives the terminal to the command's group, if `roster` has it for the first time.
+    pub(super) fn pass_terminal(&mut self) {
+        if self.awaits_terminal()
+            && tcgetpgrp(io::stdout()) == Ok(getpgrp())
+            && let Ok(modes) = tcgetattr(io::stdout())
+            && tcsetpgrp(io::stdout(), self.group).is_ok()
+        {
+            self.terminal = Terminal::Passed(modes);
+            // The command is stopped if it has already tried to read.
+            self.signal_group(Signal::CONT);
+        }
     }
 
     pub(super) fn group(&self) -> Pid {
@@ -176,6 +213,13 @@ impl Watchdog {
         if timeout(KILL_TIMEOUT, self.wait_for_processes()).await.is_err() {
             tracing::debug!("a killed process has not exited yet");
         }
+        // A killed command can't restore the modes, and the shell doesn't know that it was killed.
+        if let Terminal::Passed(modes) = &self.terminal
+            && tcgetpgrp(io::stdout()) == Ok(getpgrp())
+            && let Err(error) = tcsetattr(io::stdout(), OptionalActions::Now, modes)
+        {
+            tracing::debug!(%error, "cannot restore the modes of the terminal");
+        }
         if let Err(error) = self.process.wait().await {
             tracing::debug!(%error, "cannot wait for the watchdog");
         }
@@ -186,11 +230,17 @@ impl Watchdog {
 /// group is 0, but that of a kernel thread is.
 fn group_if_running(pid: Pid) -> Option<Pid> {
     let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    // The name is in parentheses, and may contain any character. The state, the parent and the group follow it.
+    // The name is in parentheses, and may contain any character.
     let stat = String::from_utf8_lossy(&stat);
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    fields.next().filter(|state| !["Z", "X"].contains(state))?;
-    Pid::from_raw(fields.nth(1)?.parse().ok().filter(|group| *group > 0)?)
+    let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+    let [state, _parent, group, .., threads] = *fields.get(..18)? else {
+        return None;
+    };
+    // The state is that of the main thread, which may exit before the others.
+    if ["Z", "X"].contains(&state) && ["0", "1"].contains(&threads) {
+        return None;
+    }
+    Pid::from_raw(group.parse().ok().filter(|group| *group > 0)?)
 }
 
 pub(super) fn is_this_process() -> bool {
@@ -227,11 +277,19 @@ async fn handle_signals(mut signals: Signals, command: Arc<OnceLock<Pid>>) {
     loop {
         match (signals.next().await, command.get()) {
             // The shell only knows `roster`, so it wouldn't take the terminal back after Ctrl-Z.
-            (Signal::TSTP, _) => _ = kill_current_process_group(Signal::CONT),
+            (Signal::TSTP, _) => _ = tokio::spawn(resume_group()),
             // The terminal only knows this group. Most commands have no group of their own, so this usually fails.
             (signal @ (Signal::INT | Signal::QUIT), Some(group)) => _ = kill_process_group(*group, signal),
             _ => {}
         }
+    }
+}
+
+/// Continues the stopped processes of this group for a while. A command may clean up before it stops itself.
+async fn resume_group() {
+    for delay in RESUME_DELAYS {
+        sleep(delay).await;
+        kill_current_process_group(Signal::CONT).ok();
     }
 }
 

@@ -9,7 +9,7 @@ use super::{
     invalid_page_token,
     messages::KeyHistory,
     page_size,
-    reader::{Reader, decode, with_reason},
+    reader::{Reader, decode, to_http_error},
     required_key, respond,
     text::with_value,
 };
@@ -87,8 +87,8 @@ async fn replay(call: &Call, key: &[u8], start: i64, page: &mut Page) -> Result<
         request_union: Some(request),
     });
     let stream = grpc::open_stream(&call.api, call.action.rpc, &requests).await;
-    let mut stream = stream.map_err(|error| with_reason(error.into_status()))?;
-    while let Some(encoded) = stream.message().await.map_err(with_reason)? {
+    let mut stream = stream.map_err(|error| to_http_error(error.into_status()))?;
+    while let Some(encoded) = stream.message().await.map_err(to_http_error)? {
         let response: WatchResponse = decode(encoded).await?;
         if response.compact_revision > 0 {
             return Ok(Some(response.compact_revision));

@@ -19,6 +19,7 @@ use crate::{
             KeyValue, RangeRequest, RangeResponse,
             range_request::{SortOrder, SortTarget},
         },
+        etcd_errors,
     },
 };
 
@@ -50,12 +51,12 @@ impl Cursor {
         }
     }
 
-    /// Moves behind all keys with `prefix`.
+    /// Moves past all keys with `prefix`.
     pub(super) fn skip(&mut self, prefix: &[u8]) {
         self.start = prefix_end(prefix);
     }
 
-    /// Returns the next range that contains no mount, and moves behind it.
+    /// Returns the next range that contains no mount, and moves past it.
     fn next_range(&mut self, mounts: &[Vec<u8>]) -> Option<RangeRequest> {
         let mut start = self.start.take()?;
         while let Some(mount) = mounts.iter().find(|mount| start.starts_with(mount)) {
@@ -162,7 +163,7 @@ where
     R: Message + Default + 'static,
 {
     let response = grpc::call_encoded(api, name, request.encode_to_vec().into(), None).await;
-    decode(response.map_err(|error| with_reason(error.into_status()))?).await
+    decode(response.map_err(|error| to_http_error(error.into_status()))?).await
 }
 
 pub(super) async fn decode<R: Message + Default + 'static>(encoded: Bytes) -> Result<R> {
@@ -172,12 +173,14 @@ pub(super) async fn decode<R: Message + Default + 'static>(encoded: Bytes) -> Re
 }
 
 /// Gives an error of etcd's API the reason that all errors of the HTTP API have.
-pub(super) fn with_reason(status: Status) -> Error {
+pub(super) fn to_http_error(status: Status) -> Error {
     let (reason, advice) = match status.code() {
         _ if ApiError::from_status(&status).is_some() => return status.into(),
         Code::Unavailable => (Reason::NoQuorum, "try another node, or a stale read"),
         // A response that is too large has the same code, but none of etcd's texts.
-        Code::ResourceExhausted if status.message().starts_with("etcdserver:") => (Reason::Overloaded, "try again"),
+        Code::ResourceExhausted if status.message().starts_with(etcd_errors::PREFIX) => {
+            (Reason::Overloaded, "try again")
+        }
         Code::OutOfRange => (Reason::PageExpired, "try again"),
         _ => return status.into(),
     };

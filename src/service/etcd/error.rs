@@ -5,7 +5,7 @@ use tonic::Status;
 use crate::{
     node::NodeError,
     registry::{InvalidFieldReason, Rejection},
-    wire::ApiError,
+    wire::{ApiError, etcd_errors},
 };
 
 pub(super) fn from_node(error: NodeError) -> Status {
@@ -19,7 +19,7 @@ pub(super) fn from_node(error: NodeError) -> Status {
         | NodeError::QuorumLost
         | NodeError::Behind
         | NodeError::TooStale { .. } => timed_out(),
-        NodeError::ShuttingDown => Status::unavailable("etcdserver: server stopped"),
+        NodeError::ShuttingDown => Status::unavailable(etcd_errors::SERVER_STOPPED),
         NodeError::Overloaded { .. } => too_many_requests(),
         NodeError::DiskFull => no_space(),
         NodeError::RevisionInFuture { .. } => future_revision(),
@@ -48,11 +48,11 @@ pub(super) fn from_rejection(rejection: &Rejection) -> Status {
 }
 
 pub(super) fn too_many_requests() -> Status {
-    Status::resource_exhausted("etcdserver: too many requests")
+    Status::resource_exhausted(etcd_errors::TOO_MANY_REQUESTS)
 }
 
 fn no_space() -> Status {
-    Status::resource_exhausted("etcdserver: mvcc: database space exceeded")
+    Status::resource_exhausted(etcd_errors::NO_SPACE)
 }
 
 pub(super) fn future_revision() -> Status {
@@ -60,19 +60,19 @@ pub(super) fn future_revision() -> Status {
 }
 
 pub(super) fn no_leader() -> Status {
-    Status::unavailable("etcdserver: no leader")
+    Status::unavailable(etcd_errors::NO_LEADER)
 }
 
 pub(super) fn timed_out() -> Status {
-    Status::unavailable("etcdserver: request timed out")
+    Status::unavailable(etcd_errors::TIMED_OUT)
 }
 
 pub(super) fn compacted() -> Status {
-    Status::out_of_range("etcdserver: mvcc: required revision has been compacted")
+    Status::out_of_range(etcd_errors::COMPACTED)
 }
 
 pub(super) fn lease_not_found() -> Status {
-    Status::not_found("etcdserver: requested lease not found")
+    Status::not_found(etcd_errors::LEASE_NOT_FOUND)
 }
 
 pub(super) fn lease_exists() -> Status {
@@ -80,11 +80,11 @@ pub(super) fn lease_exists() -> Status {
 }
 
 pub(super) fn invalid(message: &str) -> Status {
-    Status::invalid_argument(format!("etcdserver: {message}"))
+    Status::invalid_argument(format!("{}{message}", etcd_errors::PREFIX))
 }
 
 pub(super) fn too_many_operations() -> Status {
-    invalid("too many operations in txn request")
+    Status::invalid_argument(etcd_errors::TOO_MANY_OPERATIONS)
 }
 
 pub(super) fn response_too_large(limit: usize) -> Status {

@@ -25,9 +25,26 @@ const EVENT_OVERHEAD_BYTES: usize = 512;
 /// A watch that is more changes behind than this is replaying the history.
 const LIVE_CHANGES_MAX: usize = 4_096;
 
-/// The events for one response, and the revision that they lead to. If the history has been compacted, or a revision is
-/// too large for a response, the error is the revision after which the watch could continue.
-pub(super) type Step<E = EncodedEvents> = Result<(E, Revision), Revision>;
+/// The events for one response, and the revision that they lead to.
+pub(super) type Step<E = EncodedEvents> = Result<(E, Revision), StepError>;
+
+/// The reason why a watch can't be sent all events up to a revision.
+pub(super) enum StepError {
+    Compacted { until: Revision },
+    TooLarge { until: Revision },
+}
+
+impl StepError {
+    fn compacted(until: Revision) -> Self {
+        Self::Compacted { until }
+    }
+
+    /// Returns the first revision from which a new watch can start.
+    pub(super) fn first_available(&self) -> Revision {
+        let (Self::Compacted { until } | Self::TooLarge { until }) = self;
+        until.next()
+    }
+}
 
 /// The events that a watch has asked for.
 pub(super) struct EventFilter {
@@ -63,11 +80,11 @@ impl EventFilter {
         end: Revision,
         mounted_after: Option<Revision>,
     ) -> Result<Step, Status> {
-        if let Ok(step) = self
+        let step = self
             .limited_step(node, after, end, mounted_after, SMALL_RESPONSE_MAX_BYTES)
-            .await?
-        {
-            return Ok(Ok(step));
+            .await?;
+        if !matches!(step, Err(StepError::TooLarge { .. })) {
+            return Ok(step);
         }
         // Encoding copies the values, so a large response must wait for its turn before that.
         let _turn = admit_large_page().await;
@@ -89,7 +106,7 @@ impl EventFilter {
         static REPLAYS: SerialQueue = SerialQueue::new();
         let history = node.hub().key_history();
         let has_more_key_changes_than = |count| {
-            let changes = history.changes_near(KeyCursor::after(after), &self.range);
+            let changes = history.candidate_changes(KeyCursor::after(after), &self.range);
             self.may_have_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
         };
         let queue = match mounted_after {
@@ -126,7 +143,8 @@ impl EventFilter {
         };
         if self.may_have_stored_keys {
             let (history, mut last) = (node.hub().key_history(), after);
-            for change in history.changes_near(KeyCursor::after(after), &self.range)? {
+            let changes = history.candidate_changes(KeyCursor::after(after), &self.range);
+            for change in changes.map_err(StepError::compacted)? {
                 if change.revision > reached {
                     break;
                 }
@@ -140,7 +158,7 @@ impl EventFilter {
                     events.push_change(change, self.with_previous);
                 }
                 if events.as_bytes().len() > max_bytes {
-                    return Err(last);
+                    return Err(StepError::TooLarge { until: last });
                 }
             }
         }
@@ -159,7 +177,8 @@ impl EventFilter {
 
     fn mounted_events(&self, node: &Node, after: Revision, max_bytes: usize) -> Step<Vec<Event>> {
         let range = &self.range;
-        let (changes, state) = node.hub().changes_after(after, &range.selector(node.mounts()))?;
+        let history = node.hub().changes_after(after, &range.selector(node.mounts()));
+        let (changes, state) = history.map_err(StepError::compacted)?;
         let has_key = range.key_filter(node.mounts());
         let (mut count, mut bytes) = (0, 0);
         for revision in changes.chunk_by(|a, b| a.revision == b.revision) {
@@ -184,7 +203,7 @@ impl EventFilter {
             state.revision()
         };
         if events.iter().map(Event::encoded_len).sum::<usize>() > max_bytes {
-            return Err(reached);
+            return Err(StepError::TooLarge { until: reached });
         }
         Ok((events, reached))
     }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    EtcdApi, EtcdService, error,
+    AuthorizedCall, EtcdApi, error,
     nested::{flatten, nest},
 };
 use crate::{
@@ -37,7 +37,7 @@ const WIDE_RANGES_MAX: usize = 8;
 impl Kv for EtcdApi {
     async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let range = KeyRange::new(&request.get_ref().key, &request.get_ref().range_end);
-        let service = self.authorize(&request, |caller| caller.authorize_range(Role::Read, &range))?;
+        let call = self.authorize(&request, |caller| caller.authorize_range(Role::Read, &range))?;
         let (deadline, request) = (deadline(request.metadata()), request.into_inner());
         let options = ReadOptions {
             consistency: if request.serializable {
@@ -47,9 +47,9 @@ impl Kv for EtcdApi {
             },
             min_revision: Some(Revision::from_i64(request.revision)),
         };
-        let (state, _) = service.node.read(options, deadline).await.map_err(error::from_node)?;
-        let response = service.read_range(state, request).await?;
-        service.admit_response(response.kvs.iter()).await;
+        let (state, _) = call.node.read(options, deadline).await.map_err(error::from_node)?;
+        let response = call.read_range(state, request).await?;
+        call.admit_response(response.kvs.iter()).await;
         Ok(Response::new(response))
     }
 
@@ -68,21 +68,19 @@ impl Kv for EtcdApi {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
-        let service = self.authorize_any(&request, Role::Read)?;
+        let call = self.authorize_any(&request, Role::Read)?;
         let (deadline, mut request) = (deadline(request.metadata()), request.into_inner());
         let (success, failure) = (flatten(&mut request.success)?, flatten(&mut request.failure)?);
         let ranges = validate(&request)?;
         for (role, range) in &ranges {
-            service.caller.authorize_range(*role, range)?;
+            call.caller.authorize_range(*role, range)?;
         }
         let ranges = ranges.into_iter().map(|(_, range)| range).collect();
-        let mut response = if service.uses_mounts(ranges, has_delete(&request), deadline).await? {
-            service.run_mounted_txn(&request, deadline).await?
-        } else {
-            service.run_stored_txn(request, deadline).await?
+        let mut response = match call.classify_txn(ranges, has_delete(&request), deadline).await? {
+            TxnTarget::Mounts => call.run_mounted_txn(&request, deadline).await?,
+            TxnTarget::StoredKeys => call.run_stored_txn(request, deadline).await?,
         };
-        service
-            .admit_response(response.responses.iter().flat_map(key_values))
+        call.admit_response(response.responses.iter().flat_map(key_values))
             .await;
         let shapes = if response.succeeded { success } else { failure };
         response.responses = nest(&shapes, &mut response.responses.into_iter(), response.header);
@@ -92,8 +90,8 @@ impl Kv for EtcdApi {
     /// Hides older revisions from the clients of this node. It frees nothing, because the histories limit themselves.
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         let all_keys = KeyRange::with_prefix(b"");
-        let service = self.authorize(&request, |caller| caller.authorize_range(Role::Write, &all_keys))?;
-        let current = service.read(deadline(request.metadata())).await?.revision();
+        let call = self.authorize(&request, |caller| caller.authorize_range(Role::Write, &all_keys))?;
+        let current = call.linearizable_state(deadline(request.metadata())).await?.revision();
         let requested = Revision::from_i64(request.get_ref().revision);
         if requested > current {
             return Err(error::future_revision());
@@ -101,7 +99,7 @@ impl Kv for EtcdApi {
         if self.compact_revision.fetch_max(requested.0, Ordering::Relaxed) >= requested.0.max(1) {
             return Err(error::compacted());
         }
-        let header = service.header(current);
+        let header = call.header(current);
         Ok(Response::new(CompactionResponse { header }))
     }
 }
@@ -171,7 +169,12 @@ impl EtcdApi {
     }
 }
 
-impl EtcdService {
+enum TxnTarget {
+    Mounts,
+    StoredKeys,
+}
+
+impl AuthorizedCall {
     /// Makes a large response wait for its turn. The values of stored keys are only copied once it is encoded, so a
     /// burst of small requests could otherwise take any amount of memory.
     async fn admit_response(&self, kvs: impl Iterator<Item = &KeyValue>) {
@@ -190,9 +193,14 @@ impl EtcdService {
         }
     }
 
-    /// Returns true if a transaction on these ranges is on mounts, and false if it is on stored keys. A range that
-    /// could have both kinds counts as those that it has now.
-    async fn uses_mounts(&self, ranges: Vec<KeyRange>, has_delete: bool, deadline: Instant) -> Result<bool, Status> {
+    /// Classifies a transaction by its ranges, and fails if they cover both kinds of keys. A range that is wider than a
+    /// mount is classified by its current contents, which takes a linearizable read.
+    async fn classify_txn(
+        &self,
+        ranges: Vec<KeyRange>,
+        has_delete: bool,
+        deadline: Instant,
+    ) -> Result<TxnTarget, Status> {
         let mounts = self.node.mounts();
         let (inside, outside): (Vec<_>, Vec<_>) = ranges.into_iter().partition(|range| range.is_inside_mount(mounts));
         let (wide, stored): (Vec<_>, Vec<_>) = outside.into_iter().partition(|range| range.overlaps_mount(mounts));
@@ -203,7 +211,7 @@ impl EtcdService {
             return Err(Status::invalid_argument(message));
         }
         if !wide.is_empty() {
-            let (state, mounts) = (self.read(deadline).await?, mounts.clone());
+            let (state, mounts) = (self.linearizable_state(deadline).await?, mounts.clone());
             let find = move || {
                 let has_records = |range: &KeyRange| !range.entries(&mounts, &state, &[]).is_empty();
                 let has_keys = |range| {
@@ -224,11 +232,12 @@ impl EtcdService {
             uses_mounts |= has_records;
             uses_stored |= has_keys;
         }
-        if uses_mounts && uses_stored {
-            return Err(Status::invalid_argument(
+        match (uses_mounts, uses_stored) {
+            (true, true) => Err(Status::invalid_argument(
                 "the request covers both stored keys and the keys of a mount: use separate requests, or a longer prefix",
-            ));
+            )),
+            (true, false) => Ok(TxnTarget::Mounts),
+            (false, _) => Ok(TxnTarget::StoredKeys),
         }
-        Ok(uses_mounts)
     }
 }

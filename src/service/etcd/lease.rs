@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use roster_api::time::duration_to_proto;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{EtcdApi, EtcdService, error, range::RESPONSE_MAX_BYTES};
+use super::{AuthorizedCall, EtcdApi, error, range::RESPONSE_MAX_BYTES};
 use crate::{
     model::{
         Role,
@@ -45,13 +45,15 @@ fn to_seconds(duration: Duration) -> i64 {
 #[tonic::async_trait]
 impl Lease for EtcdApi {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
-        let service = self.authorize_any(&request, Role::Write)?;
+        let call = self.authorize_any(&request, Role::Write)?;
         let (deadline, LeaseGrantRequest { ttl, id }) = (deadline(request.metadata()), request.into_inner());
         let chosen = lease_from_etcd(id).filter(|id| id.is_caller_chosen());
         match chosen {
             None if id != 0 => return Err(Status::invalid_argument("invalid lease id: expected 1 to 2^62 - 1")),
             // Roster would renew the lease, but etcd's clients expect an error.
-            Some(id) if service.read(deadline).await?.lease(id).is_some() => return Err(error::lease_exists()),
+            Some(id) if call.linearizable_state(deadline).await?.lease(id).is_some() => {
+                return Err(error::lease_exists());
+            }
             _ => {}
         }
         let ttl_ms = u64::try_from(ttl)
@@ -63,19 +65,19 @@ impl Lease for EtcdApi {
             ttl: Some(duration_to_proto(Duration::from_millis(ttl_ms))),
             request_id: roster_client::request_id(),
         };
-        let result = service.write(service.caller.grant_request(request), deadline).await?;
+        let result = call.write(call.caller.grant_request(request), deadline).await?;
         let (revision, Outcome::Granted(lease)) = result.map_err(error::from_node)? else {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(LeaseGrantResponse {
-            header: service.header(revision),
+            header: call.header(revision),
             id: lease_to_etcd(lease.lease_id),
             ttl: to_seconds(lease.ttl.as_duration()),
         }))
     }
 
     async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> RpcResult<LeaseRevokeResponse> {
-        let service = self.authorize_any(&request, Role::Write)?;
+        let call = self.authorize_any(&request, Role::Write)?;
         let deadline = deadline(request.metadata());
         let request = v1::RevokeLeaseRequest {
             lease_id: lease_from_etcd(request.get_ref().id)
@@ -83,13 +85,13 @@ impl Lease for EtcdApi {
                 .as_i64(),
             request_id: roster_client::request_id(),
         };
-        match service
+        match call
             .write(WriteRequest::RevokeLease(request), deadline)
             .await?
             .map_err(error::from_node)?
         {
             (revision, Outcome::Revoked { existed: true, .. }) => {
-                let header = service.header(revision);
+                let header = call.header(revision);
                 Ok(Response::new(LeaseRevokeResponse { header }))
             }
             _ => Err(error::lease_not_found()),
@@ -102,14 +104,14 @@ impl Lease for EtcdApi {
         &self,
         requests: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
-        let service = self.authorize_any(&requests, Role::Write)?;
-        let stop = service.node.stopping();
+        let call = self.authorize_any(&requests, Role::Write)?;
+        let stop = call.node.stopping();
         Ok(respond(
-            service.caller.clone(),
+            call.caller.clone(),
             spawn_stream(RENEWALS_IN_FLIGHT_MAX, |tx| async move {
                 let renewals = requests
                     .into_inner()
-                    .map(|request| async { service.renew(request?.id).await });
+                    .map(|request| async { call.renew(request?.id).await });
                 let mut responses = renewals.buffered(RENEWALS_IN_FLIGHT_MAX);
                 let serve = async {
                     while let Some(response) = responses.next().await {
@@ -127,15 +129,15 @@ impl Lease for EtcdApi {
     }
 
     async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> RpcResult<LeaseTimeToLiveResponse> {
-        let service = self.authorize_any(&request, Role::Read)?;
+        let call = self.authorize_any(&request, Role::Read)?;
         let deadline = deadline(request.metadata());
         let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
-        let state = service.read(deadline).await?;
+        let state = call.linearizable_state(deadline).await?;
         let lease = lease_from_etcd(id).and_then(|id| state.lease(id));
         if let Some(lease) = lease {
-            service.caller.authorize_lease_in(Role::Read, &state, lease.lease_id)?;
+            call.caller.authorize_lease_in(Role::Read, &state, lease.lease_id)?;
         }
-        let (header, mounts) = (service.header(state.revision()), service.node.mounts().clone());
+        let (header, mounts) = (call.header(state.revision()), call.node.mounts().clone());
         let keys = match lease.filter(|_| with_keys) {
             Some(lease) => {
                 scan(move || {
@@ -169,9 +171,9 @@ impl Lease for EtcdApi {
     }
 
     async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> RpcResult<LeaseLeasesResponse> {
-        let service = self.authorize(&request, |caller| caller.authorize_namespace(Role::Read, None))?;
-        let state = service.read(deadline(request.metadata())).await?;
-        let header = service.header(state.revision());
+        let call = self.authorize(&request, |caller| caller.authorize_namespace(Role::Read, None))?;
+        let state = call.linearizable_state(deadline(request.metadata())).await?;
+        let header = call.header(state.revision());
         let list = move || {
             state
                 .leases(None)
@@ -187,7 +189,7 @@ impl Lease for EtcdApi {
     }
 }
 
-impl EtcdService {
+impl AuthorizedCall {
     /// Renews a lease. The TTL of an unknown lease is 0. An error ends the stream, so that the client asks another node.
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let mut ids = [lease_from_etcd(id)];

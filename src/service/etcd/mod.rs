@@ -59,14 +59,14 @@ const INLINE_RECORD_MAX_BYTES: usize = 1 << 10;
 /// Work on more stored keys or changes than this runs outside the async threads.
 const INLINE_KEYS_MAX: usize = 256;
 
-/// The services. Each call continues in an [`EtcdService`], once it has been authorized.
+/// Implements etcd's gRPC services. Each handler starts by creating an [`AuthorizedCall`].
 #[derive(Clone, Default)]
 pub(super) struct EtcdApi {
     compact_revision: Arc<AtomicU64>,
 }
 
 #[derive(Clone)]
-struct EtcdService {
+struct AuthorizedCall {
     node: Node,
     caller: Caller,
     /// The revision of the last `Compact` on this node. Reads and new watches before it fail.
@@ -96,20 +96,20 @@ impl EtcdApi {
         &self,
         request: &Request<T>,
         check: impl for<'a> FnOnce(&'a Caller) -> Result<&'a Node, Denied>,
-    ) -> Result<EtcdService, Denied> {
+    ) -> Result<AuthorizedCall, Denied> {
         let caller = Caller::of(request);
         // A client can hold back the body of a request until after its token has been revoked.
         caller.check_not_revoked()?;
-        Ok(self.service(check(&caller)?.clone(), caller))
+        Ok(self.start_call(check(&caller)?.clone(), caller))
     }
 
     /// Authorizes a call that needs a role for anything at all, or whose parts are checked later.
-    fn authorize_any<T>(&self, request: &Request<T>, role: Role) -> Result<EtcdService, Denied> {
+    fn authorize_any<T>(&self, request: &Request<T>, role: Role) -> Result<AuthorizedCall, Denied> {
         self.authorize(request, |caller| caller.authorize_any(role))
     }
 
-    fn service(&self, node: Node, caller: Caller) -> EtcdService {
-        EtcdService {
+    fn start_call(&self, node: Node, caller: Caller) -> AuthorizedCall {
+        AuthorizedCall {
             node,
             caller,
             compact_revision: Arc::clone(&self.compact_revision),
@@ -117,7 +117,7 @@ impl EtcdApi {
     }
 }
 
-impl EtcdService {
+impl AuthorizedCall {
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.node.cluster_id().as_u64(),
@@ -127,7 +127,7 @@ impl EtcdService {
         })
     }
 
-    async fn read(&self, deadline: Instant) -> Result<State, Status> {
+    async fn linearizable_state(&self, deadline: Instant) -> Result<State, Status> {
         let result = self.node.read(ReadOptions::default(), deadline).await;
         result.map(|(state, _)| state).map_err(error::from_node)
     }
@@ -172,13 +172,9 @@ fn count_to_i64(count: usize) -> i64 {
 #[tonic::async_trait]
 impl Cluster for EtcdApi {
     async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
-        let service = self.authorize_any(&request, Role::Read)?;
-        let scheme = if service.node.peers().uses_tls() {
-            "https"
-        } else {
-            "http"
-        };
-        let members = service.node.raft().members().into_iter().map(|member| Member {
+        let call = self.authorize_any(&request, Role::Read)?;
+        let scheme = if call.node.peers().uses_tls() { "https" } else { "http" };
+        let members = call.node.raft().members().into_iter().map(|member| Member {
             id: member.node_id.0,
             name: member.name.to_string(),
             peer_urls: vec![format!("{scheme}://{}", member.peer_address)],
@@ -186,7 +182,7 @@ impl Cluster for EtcdApi {
             is_learner: !member.voter,
         });
         Ok(Response::new(MemberListResponse {
-            header: service.header(service.node.revision()),
+            header: call.header(call.node.revision()),
             members: members.collect(),
         }))
     }
@@ -196,39 +192,40 @@ impl Cluster for EtcdApi {
 impl Maintenance for EtcdApi {
     /// Lists no alarms, because Roster has none of etcd's. `etcdctl endpoint health` asks for them.
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
-        let service = self.authorize_any(&request, Role::Read)?;
+        let call = self.authorize_any(&request, Role::Read)?;
         if request.get_ref().action != 0 {
             return Err(Status::unimplemented("alarms can only be listed"));
         }
-        let header = service.header(service.node.revision());
+        let header = call.header(call.node.revision());
         Ok(Response::new(AlarmResponse { header }))
     }
 
     /// Returns the start of the hash of this node's state. Equal states have equal hashes.
     async fn hash(&self, request: Request<HashRequest>) -> RpcResult<HashResponse> {
-        let service = self.authorize_any(&request, Role::Admin)?;
-        let state = service.node.state();
-        let header = service.header(state.revision());
+        let call = self.authorize_any(&request, Role::Admin)?;
+        let state = call.node.state();
+        let header = call.header(state.revision());
         let [a, b, c, d, ..] = scan(move || state_hash(&state)).await?;
         let hash = u32::from_be_bytes([a, b, c, d]);
         Ok(Response::new(HashResponse { header, hash }))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusResponse> {
-        let service = self.authorize_any(&request, Role::Read)?;
-        let (status, members) = (service.node.status(), service.node.raft().members());
+        let call = self.authorize_any(&request, Role::Read)?;
+        let (status, members) = (call.node.status(), call.node.raft().members());
         let leader = status.leader.map(|leader| leader.node_id.0);
         Ok(Response::new(StatusResponse {
-            header: service.header(service.node.revision()),
+            header: call.header(call.node.revision()),
             version: VERSION.into(),
+            db_size: call.node.state().keys().size_bytes().cast_signed(),
             leader: leader.unwrap_or(0),
             raft_index: status.log_index.0,
-            raft_term: service.node.term().0,
+            raft_term: call.node.term().0,
             raft_applied_index: status.applied_index.0,
             errors: Vec::from_iter(leader.is_none().then(|| error::no_leader().message().into())),
             is_learner: members
                 .iter()
-                .any(|member| member.node_id == service.node.node_id() && !member.voter),
+                .any(|member| member.node_id == call.node.node_id() && !member.voter),
         }))
     }
 }
@@ -242,9 +239,9 @@ impl Auth for EtcdApi {
             .log_in(&request.get_ref().password)
             .await
             .map_err(error::from_node)??;
-        let service = self.service(node.clone(), caller);
+        let call = self.start_call(node.clone(), caller);
         Ok(Response::new(AuthenticateResponse {
-            header: service.header(service.node.revision()),
+            header: call.header(call.node.revision()),
             token: request.into_inner().password,
         }))
     }

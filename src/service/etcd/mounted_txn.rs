@@ -9,7 +9,7 @@ use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{EtcdService, error, mounted_write::Abort, range::RESPONSE_MAX_BYTES};
+use super::{AuthorizedCall, error, mounted_write::Abort, range::RESPONSE_MAX_BYTES};
 use crate::{
     model::{KeyRange, Revision},
     registry::State,
@@ -66,7 +66,7 @@ fn validate(request: &TxnRequest) -> Result<(), Status> {
     Ok(())
 }
 
-impl EtcdService {
+impl AuthorizedCall {
     pub(super) async fn run_mounted_txn(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, Status> {
         validate(request)?;
         while Instant::now() < deadline {
@@ -80,7 +80,7 @@ impl EtcdService {
     }
 
     async fn attempt(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, Abort> {
-        let state = self.read(deadline).await?;
+        let state = self.linearizable_state(deadline).await?;
         let mut succeeded = true;
         for compare in &request.compare {
             succeeded &= evaluate(compare, self.read_key(&state, &compare.key).await?);

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
-    EtcdService, count_to_i64, error, has_few_instances,
+    AuthorizedCall, count_to_i64, error, has_few_instances,
     range::{Row, build_response},
     run_inline_or_scan,
 };
@@ -55,7 +55,7 @@ impl From<NodeError> for Abort {
     }
 }
 
-impl EtcdService {
+impl AuthorizedCall {
     /// Returns the revision after the write, and the response.
     pub(super) async fn write_put(
         &self,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{EtcdService, INLINE_KEYS_MAX, count_to_i64, error, has_few_instances, run_inline_or_scan};
+use super::{AuthorizedCall, INLINE_KEYS_MAX, count_to_i64, error, has_few_instances, run_inline_or_scan};
 use crate::{
     model::{Instance, KeyRange, Revision, StoredKey},
     mount::{
@@ -28,7 +28,7 @@ pub(super) const RESPONSE_MAX_BYTES: usize = 16 << 20;
 
 type MountedEntries<'a> = BTreeMap<String, (&'a Mount, PathRecords)>;
 
-impl EtcdService {
+impl AuthorizedCall {
     pub(super) async fn read_key(&self, state: &State, key: &[u8]) -> Result<Option<KeyValue>, Status> {
         let request = RangeRequest {
             key: key.into(),
@@ -46,22 +46,23 @@ impl EtcdService {
             .requested_revision(&request, current)?
             .filter(|revision| *revision < current);
         let range = KeyRange::new(&request.key, &request.range_end);
-        let (has_mounted, has_stored) = (range.overlaps_mount(mounts), !range.is_inside_mount(mounts));
+        let (overlaps_mount, may_have_stored_keys) = (range.overlaps_mount(mounts), !range.is_inside_mount(mounts));
         // The revision also advances with instances and leases, which don't affect stored keys.
-        let past = past.filter(|revision| has_mounted || !self.node.hub().key_history().is_unchanged_after(*revision));
+        let past =
+            past.filter(|revision| overlaps_mount || !self.node.hub().key_history().is_unchanged_after(*revision));
         let is_small = past.is_none()
             && !sorts_by_value(&request)
-            && (!has_stored || has_few_keys(&state, &range))
-            && (!has_mounted || has_few_instances(&state, &range.selector(mounts)));
-        if has_mounted {
+            && (!may_have_stored_keys || has_few_keys(&state, &range))
+            && (!overlaps_mount || has_few_instances(&state, &range.selector(mounts)));
+        if overlaps_mount {
             // Rendering records is slow enough that the reads of a transaction must not run back to back.
             tokio::task::yield_now().await;
         }
-        let service = self.clone();
+        let call = self.clone();
         let read = move || {
-            let (hub, mounts) = (service.node.hub(), service.node.mounts());
+            let (hub, mounts) = (call.node.hub(), call.node.mounts());
             let mounted = match past {
-                _ if !has_mounted => BTreeMap::new(),
+                _ if !overlaps_mount => BTreeMap::new(),
                 None => range.entries(mounts, &state, &[]),
                 Some(revision) => {
                     let history = hub.changes_after(revision, &range.selector(mounts));
@@ -70,13 +71,13 @@ impl EtcdService {
                 }
             };
             let mut omitted = 0;
-            let needed = if has_mounted {
+            let needed = if overlaps_mount {
                 usize::MAX
             } else {
                 leading_rows_needed(&request)
             };
             let stored = match past {
-                _ if !has_stored => Vec::new(),
+                _ if !may_have_stored_keys => Vec::new(),
                 None => {
                     let mut keys = state.keys().range(&range);
                     let leading = keys.by_ref().take(needed).cloned().collect();
@@ -91,7 +92,7 @@ impl EtcdService {
                     found.map_err(|_| error::compacted())?
                 }
             };
-            let mut response = service.respond_to_range(&request, current, &stored, &mounted)?;
+            let mut response = call.respond_to_range(&request, current, &stored, &mounted)?;
             response.count += count_to_i64(omitted);
             Ok(response)
         };
@@ -117,10 +118,10 @@ impl EtcdService {
             KeyRange::new(&request.key, &request.range_end),
         );
         let is_small = !sorts_by_value(&request) && history.is_short(cursor, &range, INLINE_KEYS_MAX);
-        let service = self.clone();
+        let call = self.clone();
         let read = move || {
             let stored = history.range_at(cursor, &range).map_err(|_| missing_history())?;
-            service.respond_to_range(&request, revision, &stored, &BTreeMap::new())
+            call.respond_to_range(&request, revision, &stored, &BTreeMap::new())
         };
         tokio::task::consume_budget().await;
         run_inline_or_scan(is_small, read).await?

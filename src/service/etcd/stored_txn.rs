@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{
-    EtcdService, INLINE_KEYS_MAX, error,
+    AuthorizedCall, INLINE_KEYS_MAX, error,
     range::{RESPONSE_MAX_BYTES, stored_key_value},
     run_inline_or_scan,
 };
@@ -30,7 +30,7 @@ use crate::{
             response_op::Response as OpResponse,
         },
         internal::{self, Relation, compare::Target, key_write},
-        txn::{DUPLICATE_KEY, range_to_proto},
+        txn::{has_duplicate_key, range_to_proto},
     },
 };
 
@@ -44,7 +44,7 @@ struct TxnOutcome {
     deleted: Vec<u32>,
 }
 
-impl EtcdService {
+impl AuthorizedCall {
     pub(super) async fn run_stored_txn(
         &self,
         mut request: TxnRequest,
@@ -108,7 +108,7 @@ impl EtcdService {
             };
             let requested = Revision::from_i64(read.revision);
             if requested > self.node.revision() {
-                self.read(deadline).await?;
+                self.linearizable_state(deadline).await?;
             }
             self.requested_revision(read, self.node.revision())?;
             if self
@@ -126,7 +126,7 @@ impl EtcdService {
 
     /// Evaluates the comparisons of a transaction without writes, which needs no log entry.
     async fn evaluate(&self, txn: Txn, deadline: Instant) -> Result<TxnOutcome, Status> {
-        let state = self.read(deadline).await?;
+        let state = self.linearizable_state(deadline).await?;
         let revision = state.revision();
         let is_small = txn.compares.iter().all(|compare| compare.range.is_single_key());
         let result = run_inline_or_scan(is_small, move || txn.evaluate(state.keys())).await?;
@@ -218,11 +218,7 @@ fn take_write(request: &mut TxnRequest) -> Result<Write, Status> {
     };
     let no_id = || unreachable!("a transaction has no instances");
     Write::new(WriteRequest::Txn(txn), no_id).map_err(|errors| {
-        if errors
-            .violations()
-            .iter()
-            .any(|violation| violation.description == DUPLICATE_KEY)
-        {
+        if has_duplicate_key(&errors) {
             return error::invalid("duplicate key given in txn request");
         }
         Status::invalid_argument(errors.to_string())
@@ -271,7 +267,7 @@ fn compare_to_proto(compare: Compare) -> internal::Compare {
         CompareTarget::Lease => (compare.lease, Target::LeaseId(lease_id_for_log(compare.lease))),
         CompareTarget::Value => (0, Target::Value(compare.value)),
     };
-    // The log has no negative numbers. Every field is greater than a negative number, and less than `UNREACHABLE`.
+    // The log is unsigned, so a negative operand has become `UNREACHABLE`. Swapping < and > preserves the result.
     let relation = match (result, operand < 0) {
         (CompareResult::Equal, _) => Relation::Equal,
         (CompareResult::NotEqual, _) => Relation::NotEqual,

@@ -1,7 +1,8 @@
 //! etcd's Watch service.
 //!
 //! A watch is a position in the node's histories. The hub only signals that there are new revisions. If a history no
-//! longer has them, the watch is canceled as compacted, and the client reads the keys again.
+//! longer has them, the watch is canceled as compacted, and the client reads the keys again. The same happens if the
+//! events of one revision are too large for a response.
 
 use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 
@@ -14,7 +15,7 @@ use tokio::{
 };
 use tonic::{Request, Status, Streaming};
 
-use super::{EtcdApi, EtcdService, encoded_events::EncodedEvents, error, events::EventFilter};
+use super::{AuthorizedCall, EtcdApi, encoded_events::EncodedEvents, error, events::EventFilter};
 use crate::{
     model::{
         KeyRange, Revision, Role,
@@ -52,11 +53,11 @@ impl Watch for EtcdApi {
             .metadata()
             .get("hasleader")
             .is_some_and(|value| value == "true");
-        let service = self.authorize_any(&requests, Role::Read)?;
-        let (caller, stop) = (service.caller.clone(), service.node.stopping());
+        let call = self.authorize_any(&requests, Role::Read)?;
+        let (caller, stop) = (call.caller.clone(), call.node.stopping());
         let responses = spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
             let stream = WatchStream {
-                service,
+                call,
                 tx,
                 watches: BTreeMap::new(),
                 next_id: 0,
@@ -76,7 +77,7 @@ struct Watcher {
     filter: Arc<EventFilter>,
     wants_progress: bool,
     /// Signals changes of the instances in the range, and counts towards the node's limit of watches.
-    wakeups: watch::Watch,
+    mount_signals: watch::Watch,
     /// The revision up to which the client has all events.
     position: Revision,
     /// The changes of instances that have been signalled are after this revision.
@@ -93,20 +94,21 @@ impl Watcher {
                 let first = changes.first().map_or(0, |change| change.revision.0);
                 (Revision(first.saturating_sub(1)), *revision)
             }
-            Delivery::Snapshot { state, .. } => (self.position, state.revision()),
+            // On a quiet mount, `position` may be older than the history, although the client has missed nothing.
+            Delivery::Snapshot { state, .. } => (self.mount_signals.lagged_after(), state.revision()),
         };
         self.signalled_after = self.mounted_after().map_or(after, |earlier| earlier.min(after));
         self.signalled_until = until.max(self.signalled_until);
     }
 
     /// Reads the signals for all revisions up to `end`.
-    fn drain_wakeups(&mut self, end: Revision) {
+    fn drain_mount_signals(&mut self, end: Revision) {
         if self.mounted_after().is_none() {
-            self.wakeups.mark_sent();
+            self.mount_signals.mark_sent();
         }
         while self.filter.overlaps_mount
             && self.signalled_until <= end
-            && let Some(delivery) = self.wakeups.try_next()
+            && let Some(delivery) = self.mount_signals.try_next()
         {
             self.record_delivery(&delivery);
         }
@@ -135,7 +137,7 @@ impl QueuedResponse {
 }
 
 struct WatchStream {
-    service: EtcdService,
+    call: AuthorizedCall,
     tx: Sender<QueuedResponse>,
     watches: BTreeMap<i64, Watcher>,
     next_id: i64,
@@ -146,7 +148,7 @@ struct WatchStream {
 
 impl WatchStream {
     async fn serve(mut self, mut requests: Streaming<WatchRequest>, requires_leader: bool) -> Result<(), Status> {
-        let node = self.service.node.clone();
+        let node = self.call.node.clone();
         let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         let mut leader_checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
         let mut key_changes = node.hub().subscribe_to_keys();
@@ -172,7 +174,7 @@ impl WatchStream {
                     let result = ensure_recent(&node, Some(LEADERLESS_MAX), Instant::now() + CATCH_UP_TIMEOUT).await;
                     result.map_err(|_| error::no_leader())?;
                 }
-                () = next_wakeup(&mut self.watches) => self.deliver().await?,
+                () = next_mount_change(&mut self.watches) => self.deliver().await?,
                 Ok(()) = key_changes.changed(), if may_have_stored_keys => self.deliver().await?,
             }
         }
@@ -185,7 +187,7 @@ impl WatchStream {
         self.catch_up_all().await?;
         let busy = is_busy(self.most_events, self.delivered_at.elapsed());
         self.delivered_at = Instant::now();
-        let window = batching_window(self.service.node.hub().watch_count(), busy);
+        let window = batching_window(self.call.node.hub().watch_count(), busy);
         if window >= MIN_BATCH_WINDOW {
             sleep(window).await;
         }
@@ -200,8 +202,7 @@ impl WatchStream {
                     canceled: true,
                     ..Default::default()
                 };
-                self.send(self.service.node.revision(), request.watch_id, response)
-                    .await
+                self.send(self.call.node.revision(), request.watch_id, response).await
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 let revision = self.catch_up_all().await?;
@@ -216,7 +217,7 @@ impl WatchStream {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        let node = self.service.node.clone();
+        let node = self.call.node.clone();
         if request.start_revision <= 0 {
             // "From now" must not repeat changes that the client has already seen through another node.
             node.refresh_age(Instant::now() + CATCH_UP_TIMEOUT).await;
@@ -228,7 +229,7 @@ impl WatchStream {
             created: true,
             ..Default::default()
         };
-        let (id, wakeups) = match opened {
+        let (id, mount_signals) = match opened {
             Ok(opened) => opened,
             Err(reason) => {
                 (response.canceled, response.cancel_reason) = (true, reason);
@@ -242,7 +243,7 @@ impl WatchStream {
         let watch = Watcher {
             filter,
             wants_progress: request.progress_notify,
-            wakeups,
+            mount_signals,
             position,
             signalled_after: position,
             signalled_until: revision,
@@ -250,7 +251,7 @@ impl WatchStream {
         self.watches.insert(id, watch);
         // Clients resume from this revision, inclusive. They would take the 0 of a new cluster to mean "from now".
         self.send(revision.max(Revision(1)), id, response).await?;
-        let oldest = self.service.compact_revision();
+        let oldest = self.call.compact_revision();
         if position.next() < oldest {
             return self.cancel_compacted(id, oldest).await;
         }
@@ -268,23 +269,23 @@ impl WatchStream {
         if range.start.len().max(range.end.len()) > KEY_MAX_BYTES + 1 {
             return Err(format!("key too long: at most {KEY_MAX_BYTES} bytes"));
         }
-        let allowed = self.service.caller.authorize_range(Role::Read, range);
+        let allowed = self.call.caller.authorize_range(Role::Read, range);
         let node = allowed.map_err(|denied| Status::from(denied).message().to_owned())?;
         let selector = range.selector(node.mounts());
-        let wakeups = node.watch_from_now(selector).map_err(|error| error.to_string())?;
+        let mount_signals = node.watch_from_now(selector).map_err(|error| error.to_string())?;
         if chosen_id > 0 {
-            return Ok((chosen_id, wakeups));
+            return Ok((chosen_id, mount_signals));
         }
         while self.watches.contains_key(&self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
-        Ok((self.next_id - 1, wakeups))
+        Ok((self.next_id - 1, mount_signals))
     }
 
     /// Sends the events of all watches up to the current revision, and returns that revision.
     async fn catch_up_all(&mut self) -> Result<Revision, Status> {
-        let revision = self.service.node.revision();
+        let revision = self.call.node.revision();
         for id in self.watches.keys().copied().collect::<Vec<_>>() {
             self.catch_up(id, revision).await?;
         }
@@ -294,13 +295,13 @@ impl WatchStream {
     /// Sends the events of a watch up to a published revision, and possibly beyond it.
     async fn catch_up(&mut self, id: i64, end: Revision) -> Result<(), Status> {
         while let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.position < end) {
-            watch.drain_wakeups(end);
+            watch.drain_mount_signals(end);
             let step = watch
                 .filter
-                .next_step(&self.service.node, watch.position, end, watch.mounted_after());
+                .next_step(&self.call.node, watch.position, end, watch.mounted_after());
             let (events, reached) = match step.await? {
                 Ok(step) => step,
-                Err(compacted) => return self.cancel_compacted(id, compacted.next()).await,
+                Err(error) => return self.cancel_compacted(id, error.first_available()).await,
             };
             if events.count() == 0 {
                 watch.position = reached;
@@ -325,10 +326,10 @@ impl WatchStream {
         self.watches.remove(&id);
         let response = WatchResponse {
             canceled: true,
-            compact_revision: oldest.max(self.service.compact_revision()).as_i64(),
+            compact_revision: oldest.max(self.call.compact_revision()).as_i64(),
             ..Default::default()
         };
-        self.send(self.service.node.revision(), id, response).await
+        self.send(self.call.node.revision(), id, response).await
     }
 
     async fn send(&self, revision: Revision, watch_id: i64, response: WatchResponse) -> Result<(), Status> {
@@ -343,9 +344,9 @@ impl WatchStream {
         response: WatchResponse,
         events: EncodedEvents,
     ) -> Result<(), Status> {
-        let _charge = self.service.caller.connection().charge(events.as_bytes().len());
+        let _charge = self.call.caller.connection().charge(events.as_bytes().len());
         let permit = reserve(&self.tx, "watch").await.map_err(|error| error.into_status())?;
-        let header = self.service.header(revision);
+        let header = self.call.header(revision);
         let without_events = WatchResponse {
             header,
             watch_id,
@@ -361,22 +362,22 @@ impl WatchStream {
 }
 
 /// Waits until the instances of any watch have changed. Cancel-safe.
-async fn next_wakeup(watches: &mut BTreeMap<i64, Watcher>) {
-    let wakeups = watches
+async fn next_mount_change(watches: &mut BTreeMap<i64, Watcher>) {
+    let mount_signals = watches
         .values_mut()
         .filter(|watch| watch.filter.overlaps_mount)
         .map(|watch| {
             Box::pin(async move {
                 // An earlier call may have read the signal for a revision that it didn't reach.
                 if watch.mounted_after().is_none() {
-                    let delivery = watch.wakeups.next().await;
+                    let delivery = watch.mount_signals.next().await;
                     watch.record_delivery(&delivery);
                 }
             })
         });
-    let wakeups: Vec<_> = wakeups.collect();
-    if wakeups.is_empty() {
+    let mount_signals: Vec<_> = mount_signals.collect();
+    if mount_signals.is_empty() {
         return future::pending().await;
     }
-    select_all(wakeups).await;
+    select_all(mount_signals).await;
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import pty
 import select
@@ -30,6 +31,7 @@ from .support import (
     wait_for_text,
 )
 
+CTRL_C, CTRL_Z = b"\x03", b"\x1a"
 SHORT_TTL = ("--ttl", "4s")
 # With this TTL, nothing that a check waits for can be the result of an expiry or a renewal.
 LONG_TTL = ("--ttl", "5m", "--grace", "500ms")
@@ -193,13 +195,11 @@ def deposed_leader_rejoins(harness):
     leader.finish()
 
 
-@check("lock-terminal")
-def command_can_use_the_terminal(harness):
-    cluster, (terminal, device) = harness.healthy_cluster(), pty.openpty()
-    command = "echo ready; read a; echo got $a; read b; echo got $b; exec sleep 300"
-    script = f"roster lock terminal -- sh -c '{command}'; echo code $?; read c; echo got $c"
+def converse(cluster, script: str, *steps: tuple[bytes, bytes]) -> None:
+    """Runs a shell script on a terminal. Each step types some keys, and waits until the terminal shows a text."""
+    terminal, device = pty.openpty()
     shell = subprocess.Popen(
-        ["sh", "-c", script],
+        ["bash", "-c", script],
         stdin=device,
         stdout=device,
         stderr=device,
@@ -215,20 +215,68 @@ def command_can_use_the_terminal(harness):
         return True
 
     try:
-        # \x1a is Ctrl-Z, and \x03 is Ctrl-C.
-        for typed, text in [
-            (b"", b"ready"),
-            (b"1\n", b"got 1"),
-            (b"\x1a2\n", b"got 2"),
-            (b"\x03", b"code 130"),
-            (b"3\n", b"got 3"),
-        ]:
+        for typed, text in steps:
             os.write(terminal, typed)
             poll(f"{text!r} appears", lambda: shows(text), TIMEOUT_S)  # noqa: B023 - called at once
     finally:
         os.killpg(shell.pid, signal.SIGKILL)
         shell.wait()
         os.close(terminal), os.close(device)
+
+
+@check("lock-terminal")
+def command_can_use_the_terminal(harness):
+    command = "echo ready; read a; echo got $a; read b; echo got $b; exec sleep 300"
+    converse(
+        harness.healthy_cluster(),
+        f"roster lock terminal -- sh -c '{command}'; echo code $?; read c; echo got $c",
+        (b"", b"ready"),
+        (b"1\n", b"got 1"),
+        (CTRL_Z + b"2\n", b"got 2"),
+        (CTRL_C, b"code 130"),
+        (b"3\n", b"got 3"),
+    )
+
+
+@check("lock-terminal-stays-usable")
+def terminal_survives_stops_and_kills(harness):
+    cluster = harness.healthy_cluster()
+    stops_late = 'trap "sleep 0.05; kill -STOP $$; echo resumed; exit" TSTP; echo ready; while :; do sleep 0.1; done'
+    converse(cluster, f"roster lock late -- sh -c '{stops_late}'; read", (b"", b"ready"), (CTRL_Z, b"resumed"))
+    dies_in_raw_mode = "stty raw -echo; kill -TERM $$"
+    converse(cluster, f"roster lock raw -- sh -c '{dies_in_raw_mode}'; stty -a; read", (b"", b" echo "))
+    in_background = "roster lock fg -- sh -c 'echo ready; read a; echo got $a' &"
+    converse(cluster, f"set -m; {in_background} read; fg; read", (b"", b"ready"), (b"\n1\n", b"got 1"))
+
+
+@check("lock-blocked-output")
+def waiter_with_full_pipe_takes_its_turn(harness):
+    cluster, (reader, writer) = harness.healthy_cluster(), os.pipe()
+    os.write(writer, bytes(fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ)))
+    holder = Holder(harness, cluster, "blocked", *LONG_TTL)
+    holder.wait_for_start()
+    waiter = subprocess.Popen(["roster", "lock", "blocked", "--", "true"], stderr=writer, env=environment(cluster))
+    try:
+        wait_for_line(cluster, "blocked", 2)
+        holder.finish()
+        assert_equal(waiter.wait(TIMEOUT_S), 0, "exit code")
+    finally:
+        waiter.kill()
+        os.close(reader), os.close(writer)
+
+
+@check("lock-blocked-by-plain-key")
+def error_names_the_key_without_a_lease(harness):
+    cluster = harness.healthy_cluster()
+    kv(cluster, "put", "plain/version", "1")
+    fails(cluster, BUSY, "key plain/version, which has no lease", "lock", "plain", "--no-wait", "--", "true")
+
+
+@check("lock-key-keeps-lease")
+def command_can_write_its_own_key(harness):
+    script = 'roster kv put "$ROSTER_LOCK_KEY" ready --fenced >&2; roster kv get --prefix own/ -o json'
+    (key,) = json.loads(run(harness.healthy_cluster(), "roster", "lock", "own", "--", "sh", "-c", script).stdout)["keys"]
+    require(key["value"] == "ready" and key["leaseId"], f"want the new value and a lease: {key}")
 
 
 @check("lock-own-group")
@@ -259,7 +307,7 @@ def next_holder_finds_nothing_left(harness):
     run(cluster, *lock, "flock", file, sys.executable, "-c", large)
     run(cluster, *lock, "flock", "--nonblock", file, "true")
     # This takes the key away from its lease.
-    run(cluster, *lock, "sh", "-c", 'roster kv put "$ROSTER_LOCK_KEY" ready --fenced')
+    run(cluster, *lock, "sh", "-c", 'etcdctl put "$ROSTER_LOCK_KEY" ready')
     # systemd sends SIGTERM to all processes of a unit.
     for _ in range(5):
         run(cluster, *lock, "sh", "-c", "kill -TERM $PPID $$", code=128 + signal.SIGTERM)
