@@ -66,6 +66,13 @@ impl PutArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let (key, value) = (nonempty_key(&self.key)?, self.value()?);
         let (client, compares) = (&session.client, self.conditions.compares(key)?);
+        // Without the holder's lease, the key of a lock would disappear too early, or outlive a holder that crashes.
+        let is_lock_key = env::var_os(KEY_VARIABLE).is_some_and(|lock_key| lock_key == self.key);
+        if is_lock_key && (self.ttl.is_some() || self.lease.is_some()) {
+            return Err(Failure::Usage(
+                "the key of a lock must keep its lease: remove --ttl or --lease".into(),
+            ));
+        }
         let new_lease = match self.ttl {
             Some(ttl) => Some(grant_lease(client, ttl).await?),
             None => None,
@@ -75,8 +82,7 @@ impl PutArgs {
             key: key.into(),
             value,
             lease: lease.map_or(0, etcd_lease_id),
-            // Without its lease, the key of a lock would outlive a holder that crashes.
-            ignore_lease: lease.is_none() && env::var_os(KEY_VARIABLE).is_some_and(|lock| lock.as_bytes() == key),
+            ignore_lease: is_lock_key,
             ..Default::default()
         };
         let result = self

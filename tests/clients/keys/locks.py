@@ -275,8 +275,10 @@ def error_names_the_key_without_a_lease(harness):
 @check("lock-key-keeps-lease")
 def command_can_write_its_own_key(harness):
     script = 'roster kv put "$ROSTER_LOCK_KEY" ready --fenced >&2; roster kv get --prefix own/ -o json'
-    (key,) = json.loads(run(harness.healthy_cluster(), "roster", "lock", "own", "--", "sh", "-c", script).stdout)["keys"]
+    cluster, lock = harness.healthy_cluster(), ["lock", "own", "--", "sh", "-c"]
+    (key,) = json.loads(run(cluster, "roster", *lock, script).stdout)["keys"]
     require(key["value"] == "ready" and key["leaseId"], f"want the new value and a lease: {key}")
+    fails(cluster, 2, "must keep its lease", *lock, 'roster kv put "$ROSTER_LOCK_KEY" ready --ttl 1s')
 
 
 @check("lock-own-group")
