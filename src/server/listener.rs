@@ -27,7 +27,7 @@ use crate::{
     quota::{AddressQuota, Quota},
     service::{self, Origin},
     throttle::Throttle,
-    transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, Tls},
+    transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, SettingsLimit, Tls},
 };
 
 /// The maximum number of client connections. The file descriptor limit may lower it.
@@ -204,7 +204,8 @@ where
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let connection = builder.serve_connection(TokioIo::new(connection), TowerToHyperService::new(service));
+    let connection = TokioIo::new(SettingsLimit::new(connection));
+    let connection = builder.serve_connection(connection, TowerToHyperService::new(service));
     tokio::pin!(connection);
     let result = tokio::select! {
         result = connection.as_mut() => result,

@@ -7,6 +7,7 @@
 //! | `config`, `tls` | a node's certificates, which are reloaded while it runs |
 //! | `credentials` | reads certificates and keys, and builds TLS configurations |
 //! | `reverified` | closes connections between nodes whose certificates are no longer valid |
+//! | `settings_limit` | closes client connections that flood a node with SETTINGS frames |
 //! | `issue` | creates a CA and certificates for nodes |
 //!
 //! ADR 22 gives the rationale.
@@ -17,6 +18,7 @@ mod credentials;
 mod handshake;
 mod issue;
 mod reverified;
+mod settings_limit;
 mod tls;
 
 pub(crate) use accept::{Acceptor, Connection, Port};
@@ -24,4 +26,5 @@ pub use config::TlsConfig;
 pub(crate) use credentials::CA_FILE;
 pub(crate) use handshake::{PLAIN_TEXT_REFUSED, peer_connector};
 pub(crate) use issue::{Authority, NODE_VALIDITY};
+pub(crate) use settings_limit::SettingsLimit;
 pub use tls::{Tls, TlsError};

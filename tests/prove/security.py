@@ -137,6 +137,32 @@ def unfinished_handshakes(harness):
     return f"another client was served after {served_s * 1000:.0f} ms; all closed after {closed_s:.1f} s"
 
 
+@check("security-settings-flood")
+def settings_flood(harness):
+    """S21. The node closes 20 connections that have 1,000 streams each, and keep changing the windows of all."""
+    with closing(harness.new_cluster("settings-flood", size=1).start()) as cluster, ExitStack() as stack:
+        server = cluster["n1"]
+        path, initial_window = "/roster.v1.Leases/KeepAlive", 4
+        streams = b"".join(http2.grpc_call(2 * number + 1, path, b"", ends=False) for number in range(1_000))
+        sizes = [struct.pack(">HI", initial_window, size) for size in (1_000, 2_000)]
+        flood = b"".join(http2.frame(http2.SETTINGS, 0, 0, size) for size in sizes) * 1_000
+        connections = [stack.enter_context(http2.connect(server.client_port)) for _ in range(20)]
+        for connection in connections:
+            connection.sendall(streams)
+            http2.wait_for_response(connection)
+        for connection in connections:
+            with suppress(ConnectionError):
+                connection.sendall(flood)
+        started_at = time.monotonic()
+        server.node.status(timeout=20)
+        served_s = time.monotonic() - started_at
+        require(all(map(http2.wait_for_close, connections)), "a connection is still open")
+        closed_s = time.monotonic() - started_at
+        # After 10 s, the node would also close them for not answering its pings.
+        require(closed_s < 8, f"the connections were closed after {closed_s:.1f} s")
+    return f"another client was served after {served_s * 1000:.0f} ms; all closed after {closed_s:.1f} s"
+
+
 @check("security-unread-lists", expected_logs=EVICTION_LOGS)
 def unread_lists(harness):
     """S22. 500 clients ask for a page of 1.5 MiB, and never read it. Together, they get much less than 750 MiB."""

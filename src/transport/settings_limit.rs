@@ -1,0 +1,188 @@
+//! Closes HTTP/2 connections that flood a node with SETTINGS frames.
+//!
+//! For each frame that changes the initial window, h2 visits all streams of the connection. It has no limit for that,
+//! and does it before admission control sees anything. So 15 bytes from a caller without a token can cost as much time
+//! as a call.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use roster_api::transport::ByteStream;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    time::Instant,
+};
+
+/// The most SETTINGS frames in one [`PERIOD`]. gRPC's libraries send up to ten a second while they adapt their windows,
+/// and a stalled node reads those of several seconds at once.
+const SETTINGS_MAX: u32 = 200;
+const PERIOD: Duration = Duration::from_secs(10);
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEADER_BYTES: usize = 9;
+const SETTINGS_TYPE: u8 = 4;
+
+/// A stream whose reads fail once the client has sent too many SETTINGS frames. HTTP/1 passes unchanged.
+pub(crate) struct SettingsLimit<S> {
+    stream: S,
+    frames: FrameScanner,
+    period_start: Instant,
+    settings_in_period: u32,
+}
+
+impl<S> SettingsLimit<S> {
+    pub(crate) fn new(stream: S) -> Self {
+        Self {
+            stream,
+            frames: FrameScanner::Preface { received: 0 },
+            period_start: Instant::now(),
+            settings_in_period: 0,
+        }
+    }
+
+    fn inspect(&mut self, data: &[u8]) -> io::Result<()> {
+        let settings = self.frames.count_settings(data);
+        if settings > 0 && self.period_start.elapsed() >= PERIOD {
+            (self.period_start, self.settings_in_period) = (Instant::now(), 0);
+        }
+        self.settings_in_period = self.settings_in_period.saturating_add(settings);
+        if self.settings_in_period > SETTINGS_MAX {
+            return Err(io::Error::other("too many SETTINGS frames"));
+        }
+        Ok(())
+    }
+}
+
+/// Follows the framing of HTTP/2, across any boundaries between reads.
+enum FrameScanner {
+    Preface {
+        received: usize,
+    },
+    Header {
+        bytes: [u8; FRAME_HEADER_BYTES],
+        received: usize,
+    },
+    Payload {
+        remaining: usize,
+    },
+    OtherProtocol,
+}
+
+impl FrameScanner {
+    const FRAME_START: Self = Self::Header {
+        bytes: [0; FRAME_HEADER_BYTES],
+        received: 0,
+    };
+
+    /// Consumes the next bytes of the connection, and returns the number of SETTINGS headers that end in them.
+    fn count_settings(&mut self, mut data: &[u8]) -> u32 {
+        let mut settings = 0;
+        while !data.is_empty() {
+            let mut take = |max: usize| data.split_off(..max.min(data.len())).unwrap_or_default();
+            match self {
+                Self::Preface { received } => {
+                    let rest = &PREFACE[*received..];
+                    let part = take(rest.len());
+                    *received += part.len();
+                    if !rest.starts_with(part) {
+                        *self = Self::OtherProtocol;
+                    } else if *received == PREFACE.len() {
+                        *self = Self::FRAME_START;
+                    }
+                }
+                Self::Header { bytes, received } => {
+                    let part = take(FRAME_HEADER_BYTES - *received);
+                    bytes[*received..][..part.len()].copy_from_slice(part);
+                    *received += part.len();
+                    if *received == FRAME_HEADER_BYTES {
+                        let [high, middle, low, kind, ..] = *bytes;
+                        settings += u32::from(kind == SETTINGS_TYPE);
+                        let remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
+                        *self = Self::Payload { remaining };
+                    }
+                }
+                Self::Payload { remaining } => {
+                    *remaining -= take(*remaining).len();
+                    if *remaining == 0 {
+                        *self = Self::FRAME_START;
+                    }
+                }
+                Self::OtherProtocol => break,
+            }
+        }
+        settings
+    }
+}
+
+impl<S: ByteStream> AsyncRead for SettingsLimit<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let start = buf.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        let result = self.inspect(&buf.filled()[start..]);
+        // A failed read must not return data.
+        Poll::Ready(result.inspect_err(|_| buf.set_filled(start)))
+    }
+}
+
+impl<S: ByteStream> AsyncWrite for SettingsLimit<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, data)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, SETTINGS_TYPE, 0, 0, 0, 0, 0];
+
+    #[test]
+    fn settings_are_counted_across_reads_but_not_in_payloads() {
+        let data_frame = [&[0, 0, 9, 0, 0, 0, 0, 0, 1], &EMPTY_SETTINGS[..]].concat();
+        let connection = [PREFACE, &EMPTY_SETTINGS, &data_frame, &EMPTY_SETTINGS].concat();
+        for read_bytes in 1..=connection.len() {
+            let mut scanner = FrameScanner::Preface { received: 0 };
+            let counts = connection.chunks(read_bytes).map(|read| scanner.count_settings(read));
+            assert_eq!(counts.sum::<u32>(), 2, "reads of {read_bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn http1_has_no_limit() {
+        let request = [b"PUT /v1/keys/a HTTP/1.1\r\n\r\n", &EMPTY_SETTINGS.repeat(1_000)[..]].concat();
+        SettingsLimit::new(()).inspect(&request).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_applies_to_each_period() {
+        let (mut limit, allowed) = (SettingsLimit::new(()), EMPTY_SETTINGS.repeat(SETTINGS_MAX as usize));
+        limit.inspect(&[PREFACE, &allowed].concat()).unwrap();
+        tokio::time::advance(PERIOD).await;
+        limit.inspect(&allowed).unwrap();
+        limit.inspect(&EMPTY_SETTINGS).unwrap_err();
+    }
+}
