@@ -28,16 +28,13 @@ pub enum Start {
 
 /// A snapshot or a set of changes for a watcher. The watcher's view is consistent after each delivery.
 #[derive(Clone, Debug)]
-#[allow(
-    clippy::large_enum_variant,
-    reason = "deliveries are short-lived, so a box would cost more than the copy"
-)]
 pub enum Delivery {
     /// A snapshot. The matching instances in `state` replace the watcher's view.
     Snapshot {
         /// The state to send. The watch continues after this state's revision. The caller must send all matching
-        /// instances before calling [`Watch::next`](super::Watch::next) again.
-        state: State,
+        /// instances before calling [`Watch::next`](super::Watch::next) again. It is boxed, so that deliveries of
+        /// changes are cheap to move.
+        state: Box<State>,
         /// The reason for resetting the watcher's view, or `None` for the initial snapshot.
         reset: Option<ResetReason>,
     },

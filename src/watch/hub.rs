@@ -670,7 +670,7 @@ impl Watch {
                 ResetReason::OtherCluster => resets.other_cluster += 1,
             }
         }
-        let state = self.pin(view).clone();
+        let state = Box::new(self.pin(view).clone());
         self.position = state.revision();
         Delivery::Snapshot { state, reset }
     }
