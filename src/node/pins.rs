@@ -1,14 +1,15 @@
 //! Pins the registry's state for paginated lists.
 //!
 //! A page token contains the id of a pin. Later pages are read from the pinned state, so all pages show the same
-//! revision. Unused pins expire. When a limit is exceeded, the oldest pin is dropped.
+//! revision. Unused pins expire. If there are too many, the token with the most loses its oldest one. If they take too
+//! much memory, the oldest are dropped.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{cmp::Reverse, collections::VecDeque, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::registry::State;
+use crate::{model::SecretHash, registry::State};
 
 const PINS_MAX: usize = 64;
 /// The time for which a state is retained for a paginated list. Reading a page restarts the timeout.
@@ -32,19 +33,27 @@ struct Inner {
 #[derive(Debug)]
 struct Pin {
     id: u64,
+    owner: Option<SecretHash>,
     state: State,
     expires_at: Instant,
 }
 
 impl Pins {
-    /// Pins a state and returns the pin's id, which other callers can't guess.
-    pub fn pin(&self, state: State) -> u64 {
+    /// Pins a state and returns the pin's id, which other callers can't guess. `owner` identifies the caller's token.
+    pub fn pin(&self, state: State, owner: Option<SecretHash>) -> u64 {
         let state = state.trim_for_listing();
         let mut inner = self.0.lock();
         let (id, expires_at) = (rand::random(), Instant::now() + PIN_TIMEOUT);
-        inner.pins.push_back(Pin { id, state, expires_at });
+        inner.pins.push_back(Pin {
+            id,
+            owner,
+            state,
+            expires_at,
+        });
         if inner.pins.len() > PINS_MAX {
-            inner.pins.pop_front();
+            let count = |owner| inner.pins.iter().filter(|pin| pin.owner == owner).count();
+            let evicted = (0..PINS_MAX).min_by_key(|index| Reverse(count(inner.pins[*index].owner)));
+            inner.pins.remove(evicted.expect("there are pins"));
         }
         id
     }
@@ -116,7 +125,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unused_pins_expire() {
         let pins = Pins::default();
-        let (first, second) = (pins.pin(State::default()), pins.pin(State::default()));
+        let (first, second) = (pins.pin(State::default(), None), pins.pin(State::default(), None));
         assert_eq!(run_eviction(&pins, PIN_TIMEOUT / 2, &State::default()).await, 2);
         assert!(pins.get(second).is_some(), "reading a page restarts the timeout");
         assert_eq!(
@@ -127,13 +136,23 @@ mod tests {
         assert_eq!(run_eviction(&pins, PIN_TIMEOUT, &State::default()).await, 0);
     }
 
+    #[test]
+    fn token_with_many_lists_only_evicts_its_own() {
+        let pins = Pins::default();
+        let pin = |secret: &str| pins.pin(State::default(), Some(SecretHash::of(secret.as_bytes())));
+        let (quiet, flood) = (pin("quiet"), Vec::from_iter((0..2 * PINS_MAX).map(|_| pin("flooder"))));
+        assert!(pins.get(quiet).is_some());
+        let kept = flood.iter().position(|id| pins.get(*id).is_some());
+        assert_eq!(kept, Some(PINS_MAX + 1));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn oldest_pin_is_evicted_above_memory_limit() {
         let (pins, mut harness) = (Pins::default(), RegistryHarness::default());
-        let oldest = pins.pin(write_records(&mut harness, 200, 1));
+        let oldest = pins.pin(write_records(&mut harness, 200, 1), None);
         let state = write_records(&mut harness, 200, 2);
-        pins.pin(state.clone());
-        pins.pin(state.clone());
+        pins.pin(state.clone(), None);
+        pins.pin(state.clone(), None);
         assert_eq!(run_eviction(&pins, 2 * EVICT_INTERVAL, &state).await, 3);
 
         let state = write_records(&mut harness, 200, 3);
@@ -144,7 +163,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_pinned_state_survives_many_writes() {
         let (pins, mut harness) = (Pins::default(), RegistryHarness::default());
-        pins.pin(write_records(&mut harness, 10, 1));
+        pins.pin(write_records(&mut harness, 10, 1), None);
         for weight in 2..50 {
             write_records(&mut harness, 10, weight);
         }
@@ -160,7 +179,7 @@ mod tests {
         let pinned = write_records(&mut RegistryHarness::default(), 300, 1);
         let mut restored = write_records(&mut RegistryHarness::default(), 300, 1);
         restored.account_for_replaced_state(&pinned);
-        pins.pin(pinned);
+        pins.pin(pinned, None);
         assert_eq!(run_eviction(&pins, 2 * EVICT_INTERVAL, &restored).await, 0);
     }
 }

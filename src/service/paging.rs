@@ -19,7 +19,7 @@ use super::{
     status::read_error,
 };
 use crate::{
-    model::{Instance, InstanceKey, Selector, limits::MESSAGE_MAX_BYTES},
+    model::{Instance, InstanceKey, SecretHash, Selector, limits::MESSAGE_MAX_BYTES},
     node::{Freshness, Node, NodeError},
     peer::PeerError,
     registry::State,
@@ -101,7 +101,14 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
             };
         }
     };
-    respond(header, Page { node, request, state }).await.map(Response::new)
+    let owner = Caller::of(call).token().map(|token| token.secret_hash);
+    let page = Page {
+        node,
+        owner,
+        request,
+        state,
+    };
+    respond(header, page).await.map(Response::new)
 }
 
 /// Decodes a request that another node has forwarded, passes it to its handler, and encodes the response.
@@ -119,6 +126,7 @@ pub(super) async fn dispatch_page_request<Q: Message + Default, R: Message, F: F
 /// A page request and the state that it is served from.
 pub(super) struct Page<'a, C> {
     node: &'a Node,
+    owner: Option<SecretHash>,
     request: PageRequest<C>,
     pub(super) state: State,
 }
@@ -156,7 +164,7 @@ impl<C: Cursor> Page<'_, C> {
         let token = PageToken {
             cluster_id: self.node.cluster_id(),
             node_id: self.node.node_id(),
-            pin_id: pin_id.unwrap_or_else(|| self.node.pins().pin(self.state.clone())),
+            pin_id: pin_id.unwrap_or_else(|| self.node.pins().pin(self.state.clone(), self.owner)),
             revision: self.state.revision(),
             request_hash: self.request.request_hash,
             after,

@@ -445,7 +445,7 @@ fn list_pages_have_one_revision(dir: &Path) -> TestResult {
             single_node.register(term, number).await?;
         }
         let first = node.state();
-        let pin = node.pins().pin(first.clone());
+        let pin = node.pins().pin(first.clone(), None);
         for number in INITIAL_WRITES..INITIAL_WRITES + WRITES_BETWEEN_PAGES {
             single_node.register(term, number).await?;
         }
