@@ -196,6 +196,21 @@ def blocked_log_output(harness):
         expect_cleared(server, "LOG_OUTPUT_BLOCKED", log=reader().text)
 
 
+@alarm_check("for-limits", "LIMIT_ALMOST_REACHED")
+def limits(harness):
+    with closing(harness.new_cluster("limits").start()) as cluster:
+        server, kind = cluster.follower(), "LIMIT_ALMOST_REACHED"
+        cluster.cli("cluster", "settings", "instances=1", f"total-key-bytes={1 << 20}")
+        for key in range(10):
+            cluster.cli("kv", "put", str(key), "x" * 100_000)
+        expect_raised(server, kind, "90 % of total-key-bytes=1048576")
+        register(server.node, new_instance("web", "a"), permanent=True)
+        expect_raised(server, kind, "90 % of instances=1 and total-key-bytes=1048576")
+        cluster.cli("cluster", "settings", "instances=2")
+        cluster.cli("kv", "delete", "0")
+        expect_cleared(server, kind)
+
+
 CERTIFICATE_LOGS = {
     "a certificate expires soon": "the check issues a certificate for a day",
     "cannot reload the certificates": "the check damages a key",
