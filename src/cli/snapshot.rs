@@ -50,7 +50,7 @@ Examples:
         /// Backup file or data directory
         #[arg(value_name = "FILE|DIR")]
         path: PathBuf,
-        /// List the instances instead
+        /// List the instances instead; stored keys aren't listed
         #[arg(long)]
         list: bool,
     },

@@ -16,7 +16,7 @@ mod watch;
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use axum::Router;
+use axum::{Router, routing::any};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, service::Routes};
 
@@ -82,7 +82,10 @@ pub(super) fn services() -> (KvServer<EtcdApi>, Router) {
         .add_service(ClusterServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(MaintenanceServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(AuthServer::new(api).max_decoding_message_size(MESSAGE_MAX_BYTES));
-    (kv, routes.prepare().into_axum_router())
+    let advice = "etcd's snapshots are not supported: use `roster snapshot save`, which includes the keys";
+    let snapshot = any(async move || Status::unimplemented(advice).into_http::<axum::body::Body>());
+    let router = routes.prepare().into_axum_router();
+    (kv, router.route("/etcdserverpb.Maintenance/Snapshot", snapshot))
 }
 
 /// Returns the error for a call that wasn't admitted.

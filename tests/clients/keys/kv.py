@@ -183,6 +183,13 @@ def full_store_rejects_puts_until_a_delete(harness):
         put(cluster, "b", input=bytes(VALUE_MAX_BYTES))
 
 
+@check("etcd-snapshot")
+def etcdctl_snapshot_names_the_alternative(harness):
+    cluster, file = harness.healthy_cluster(), harness.new_dir("snapshot") / "etcd.db"
+    result = run(cluster, "etcdctl", "snapshot", "save", file, endpoints=cluster["n1"].client_address, code=4)
+    require(b"use `roster snapshot save`" in result.stderr and not file.exists(), f"etcdctl prints {result.stderr!r}")
+
+
 @check("kv-tls", expected_logs=OPEN_CLUSTER_LOGS)
 def commands_work_with_tls(harness):
     cluster, flags = start_tls_cluster(harness)
