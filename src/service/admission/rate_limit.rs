@@ -1,7 +1,7 @@
 //! Adapts the rate at which an overloaded node starts calls.
 //!
-//! A late timer lowers the limit by a large step, and a punctual one raises it by a small step. The limit therefore
-//! settles at a rate at which about 3 % of the timers are late.
+//! A late timer lowers the limit by a large step, and a punctual one raises it by a small step. During a flood, the
+//! limit therefore settles at a rate at which fewer than 1 % of the timers are late.
 
 use std::time::Duration;
 
@@ -19,9 +19,11 @@ pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(200);
 const RATE_MIN: f64 = 1_000.0;
 const DECREASE: f64 = 0.7;
 const INCREASE: f64 = 1.01;
+const FLOOD_INCREASE: f64 = 1.002;
 /// The weight of one probe in the average rate.
 const PROBE_WEIGHT: f64 = 0.2;
-/// The limit is lifted once no timer has been late for this long, and the callers use less than half of it.
+/// A flood is over once there have been fewer pending calls for this long. The limit is lifted once no timer has been
+/// late for this long, and the callers use less than half of it.
 const HOLD_PERIOD: Duration = Duration::from_secs(2);
 /// Timers are too coarse to start one call at a time, so calls may use the slots of this much past time.
 const BURST: Duration = Duration::from_millis(2);
@@ -41,6 +43,8 @@ pub(super) struct Probe {
 #[derive(Debug)]
 pub(super) struct RateLimit {
     average_rate: f64,
+    /// The last time with a flood's number of pending calls. That number drops whenever the callers are slow.
+    flooded_at: Option<Instant>,
     limit: Option<Limit>,
 }
 
@@ -55,6 +59,7 @@ impl RateLimit {
     pub(super) const fn new() -> Self {
         Self {
             average_rate: 0.0,
+            flooded_at: None,
             limit: None,
         }
     }
@@ -63,7 +68,10 @@ impl RateLimit {
     pub(super) fn update(&mut self, probe: &Probe) -> bool {
         self.average_rate += PROBE_WEIGHT * (probe.calls_per_second - self.average_rate);
         let is_severe = probe.delay > SEVERE_DELAY;
-        let is_flooded = probe.pending_calls / probe.threads >= FLOOD_CALLS;
+        if probe.pending_calls / probe.threads >= FLOOD_CALLS {
+            self.flooded_at = Some(probe.now);
+        }
+        let is_flooded = self.flooded_at.is_some_and(|time| probe.now - time < HOLD_PERIOD);
         let is_late = is_severe || (is_flooded && probe.delay > FLOOD_DELAY);
         let rate_min = RATE_MIN * f64::from(probe.threads);
         match &mut self.limit {
@@ -81,7 +89,7 @@ impl RateLimit {
                 (limit.calls_per_second, limit.last_late_at) = (lowered.max(rate_min), probe.now);
             }
             Some(limit) => {
-                limit.calls_per_second *= INCREASE;
+                limit.calls_per_second *= if is_flooded { FLOOD_INCREASE } else { INCREASE };
                 if probe.now - limit.last_late_at > HOLD_PERIOD && self.average_rate < limit.calls_per_second / 2.0 {
                     self.limit = None;
                 }
@@ -156,11 +164,24 @@ mod tests {
         let mut model = Model::new(50_000.0, 600);
         let delay_ms = |rate| if rate > 8_000.0 { 20 } else { 1 };
         let late = model.run(2_000, delay_ms).iter().filter(|delay| **delay > 1).count();
-        assert!((1..80).contains(&late), "{late} timers were late");
+        assert!((1..20).contains(&late), "{late} timers were late");
         assert!((5_000.0..8_100.0).contains(&model.limit().unwrap()));
         model.demand = 100.0;
         model.run(210, delay_ms);
         assert_eq!(model.limit(), None);
+    }
+
+    #[test]
+    fn limit_holds_while_the_pending_calls_drop_briefly() {
+        let mut model = Model::new(50_000.0, 0);
+        let delay_ms = |rate| if rate > 8_000.0 { 20 } else { 1 };
+        for _ in 0..20 {
+            for (pending_calls, probes) in [(FLOOD_CALLS, 10), (100, 100)] {
+                model.pending_calls = pending_calls;
+                model.run(probes, delay_ms);
+            }
+            assert!(model.limit().unwrap() < 8_100.0);
+        }
     }
 
     #[test]
