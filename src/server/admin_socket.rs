@@ -16,7 +16,13 @@ use tokio::net::UnixListener;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::listener::serve_api;
-use crate::{http::ClientPort, model::ADMIN_SOCKET_FILE, quota::Quota, service::Origin, storage::DataDir};
+use crate::{
+    http::ClientPort,
+    model::ADMIN_SOCKET_FILE,
+    quota::Quota,
+    service::{Connection, Origin},
+    storage::DataDir,
+};
 
 const CONNECTIONS_MAX: usize = 32;
 /// The backoff after a failed accept, typically caused by running out of file descriptors.
@@ -39,7 +45,7 @@ pub(super) async fn serve(data_dir: DataDir, service: ClientPort, stop: Cancella
         };
         let (service, stop) = (service.clone(), stop.child_token());
         tasks.spawn(async move {
-            serve_api(stream, Origin::AdminSocket, &service, stop).await;
+            serve_api(stream, Connection::new(Origin::AdminSocket), &service, stop).await;
             drop(permit);
         });
     }

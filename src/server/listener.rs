@@ -4,7 +4,7 @@
 
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt as _, TryFutureExt as _};
+use futures_util::TryFutureExt as _;
 use http::{Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::{
@@ -18,16 +18,16 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Status, body::Body};
 use tower::{Service, service_fn};
 
-use super::ServerError;
+use super::{ServerError, read_turns::ReadTurns};
 use crate::{
     config::PortConfig,
     file_limit,
     http::ClientPort,
     listen::listen,
     quota::{AddressQuota, Quota},
-    service::{self, Origin},
+    service::{self, EvictionQueue, Origin},
     throttle::Throttle,
-    transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, SettingsLimit, Tls},
+    transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, SettingsLimit, Tls},
 };
 
 /// The maximum number of client connections. The file descriptor limit may lower it.
@@ -112,7 +112,18 @@ pub(super) async fn serve(
     let mut acceptor = Acceptor::new(listener, Port::Client, connections.clone(), tls);
     let tasks = TaskTracker::new();
     let rejection_log = Throttle::new(REJECTION_LOG_INTERVAL);
-    while let Some(connection) = stop.run_until_cancelled(acceptor.accept()).await {
+    let mut unauthenticated = EvictionQueue::default();
+    loop {
+        let evict = || {
+            let origin = unauthenticated.evict_oldest();
+            if let Some(from) = origin.filter(|_| rejection_log.allow()) {
+                tracing::warn!(%from, "client limit reached: closing connections that have made no authenticated call");
+            }
+            origin.is_some()
+        };
+        let Some(connection) = stop.run_until_cancelled(acceptor.accept(evict)).await else {
+            break;
+        };
         let Some(connection) = connection else {
             if rejection_log.allow() {
                 tracing::warn!(
@@ -123,9 +134,17 @@ pub(super) async fn serve(
             continue;
         };
         if let Some(permit) = per_address.try_acquire(connection.address) {
+            let client = service::Connection::new(Origin::Client(connection.address));
+            unauthenticated.push(&client);
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
-            let serve = serve_client(connection, service.clone(), stop.child_token());
-            tasks.spawn(serve.map(move |()| drop(permit)));
+            let (service, stop) = (service.clone(), stop.child_token());
+            tasks.spawn(async move {
+                tokio::select! {
+                    () = serve_client(connection, &client, &service, stop) => {}
+                    () = client.evicted() => {}
+                }
+                drop(permit);
+            });
         } else if rejection_log.allow() {
             tracing::warn!(
                 from = %connection.address,
@@ -139,14 +158,17 @@ pub(super) async fn serve(
     tasks.wait().await;
 }
 
-async fn serve_client(mut connection: Connection, service: ClientPort, stop: CancellationToken) {
+async fn serve_client(
+    mut connection: Connection,
+    client: &Arc<service::Connection>,
+    service: &ClientPort,
+    stop: CancellationToken,
+) {
     match stop.run_until_cancelled(connection.is_refused()).await {
-        Some(Ok(false)) => {
-            let origin = Origin::Client(connection.address);
-            serve_api(connection, origin, &service, stop).await;
-        }
+        Some(Ok(false)) => serve_api(connection, Arc::clone(client), service, stop).await,
         Some(Ok(true)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
+            let connection = ReadTurns::new(Arc::clone(client)).wrap(connection);
             // The connection is of no use, so don't let the client keep it open.
             let _ = tokio::time::timeout(HEADER_TIMEOUT, serve_connection(connection, refuse, stop)).await;
         }
@@ -165,21 +187,21 @@ fn refuse_plain_text(request: &Request<Incoming>) -> Response<Body> {
     response
 }
 
-/// Serves the API on a connection, until it closes, is evicted, or `stop` is cancelled.
-pub(super) async fn serve_api(stream: impl ByteStream, origin: Origin, service: &ClientPort, stop: CancellationToken) {
-    let connection = service::Connection::new(origin);
-    let (mut service, charged) = (service.on_connection(Arc::clone(&connection)), Arc::clone(&connection));
+/// Serves the API on a connection, until it closes or `stop` is cancelled.
+pub(super) async fn serve_api(
+    stream: impl ByteStream,
+    connection: Arc<service::Connection>,
+    service: &ClientPort,
+    stop: CancellationToken,
+) {
+    let stream = ReadTurns::new(Arc::clone(&connection)).wrap(stream);
+    let mut service = service.on_connection(Arc::clone(&connection));
     let service = service_fn(move |request| {
-        let (response, charged) = (
-            service.call(Arc::clone(&charged).charge_request(request)),
-            Arc::clone(&charged),
-        );
+        let charged = Arc::clone(&connection);
+        let response = service.call(Arc::clone(&connection).charge_request(request));
         response.map_ok(|response| response.map(|body| charged.charge_frames(body)))
     });
-    tokio::select! {
-        () = serve_connection(stream, service, stop) => {}
-        () = connection.evicted() => {}
-    }
+    serve_connection(stream, service, stop).await;
 }
 
 /// Serves HTTP/1 or HTTP/2 on a connection, until it closes or `stop` is cancelled.
@@ -204,7 +226,7 @@ where
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let connection = TokioIo::new(SettingsLimit::new(connection));
+    let connection = TokioIo::new(SettingsLimit::new().wrap(connection));
     let connection = builder.serve_connection(connection, TowerToHyperService::new(service));
     tokio::pin!(connection);
     let result = tokio::select! {

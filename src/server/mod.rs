@@ -11,6 +11,7 @@ mod listener;
 mod metrics;
 mod monitoring;
 mod node_storage;
+mod read_turns;
 mod running_node;
 mod watchdog;
 

@@ -36,7 +36,7 @@ use super::{
     connection::{Connection, Origin},
     etcd::{self, EtcdApi},
     leases::LeasesService,
-    read_timeout::with_read_timeout,
+    read_timeout::{Admission, TimeoutBody},
     registry::RegistryService,
     status, stream_body,
     stream_limits::{reserve_public_stream, reserve_stream},
@@ -68,6 +68,14 @@ const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
 const AUTH_SERVICE: &str = AuthServer::<AuthService>::NAME;
 const ETCD_KV_SERVICE: &str = KvServer::<EtcdApi>::NAME;
 const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
+/// The services that check tokens, apart from etcd's.
+const AUTHENTICATED_SERVICES: [&str; 5] = [
+    REGISTRY_SERVICE,
+    LEASES_SERVICE,
+    CLUSTER_SERVICE,
+    AUTH_SERVICE,
+    XDS_SERVICE,
+];
 
 /// The node's readiness, as reported by the health service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -224,7 +232,6 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let span = tracing::debug_span!("call", path = request.uri().path());
         let call = self.shared.requests.start(request.uri().path());
-        let request = with_read_timeout(request);
         let api = self.clone();
         let response = api
             .serve(request)
@@ -237,7 +244,7 @@ impl Api {
     /// Authenticates and admits a call, and passes it to its service.
     async fn serve<B>(self, request: Request<B>) -> Result<Response<Body>, Status>
     where
-        B: http_body::Body<Data = Bytes, Error = BoxError> + Send + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
     {
         let (mut head, body) = request.into_parts();
         head.headers
@@ -250,39 +257,38 @@ impl Api {
         if let Some(services) = services.filter(|services| is_for_other_cluster(&head.headers, &services.cluster_id)) {
             return Err(wrong_cluster(&services.cluster_id));
         }
-        if !is_etcd
-            && ![
-                REGISTRY_SERVICE,
-                LEASES_SERVICE,
-                CLUSTER_SERVICE,
-                AUTH_SERVICE,
-                XDS_SERVICE,
-            ]
-            .contains(&service)
-        {
+        let to_status = if is_etcd {
+            etcd::overloaded
+        } else {
+            ApiError::into_status
+        };
+        let limit_body = |body, lane: Option<Lane>| {
+            let admission = lane.map(|lane| Admission {
+                lane,
+                connection: Arc::clone(&self.connection),
+                to_status,
+            });
+            TimeoutBody::new(body, uri.path(), admission)
+        };
+        if !is_etcd && !AUTHENTICATED_SERVICES.contains(&service) {
             // Health checks and reflection need no token, and are never rejected.
             let _pending = admission::admit(Some(Lane::Public), &self.connection, deadline).await;
             let stream = reserve_public_stream(uri.path(), &self.connection).map_err(|error| error.into_status())?;
-            let Ok(response) = route(&self.shared.router, Request::from_parts(head, body)).await;
+            let request = Request::from_parts(head, limit_body(body, Some(Lane::Public)));
+            let Ok(response) = route(&self.shared.router, request).await;
             return Ok(stream.attach_to(add_error_details(response)));
         }
         let (services, kind) = (services.ok_or_else(not_ready)?, CallKind::of(method));
 
         let caller = Caller::identify(&services.node, &self.connection, &head);
         let lane = if caller.is_known() {
+            self.connection.set_authenticated();
             Lane::of(kind)
         } else {
             Some(Lane::Unauthenticated)
         };
-        let _pending = admission::admit(lane, &self.connection, deadline)
-            .await
-            .map_err(|error| {
-                if is_etcd {
-                    etcd::overloaded(*error)
-                } else {
-                    error.into_status()
-                }
-            })?;
+        let admitted = admission::admit(lane, &self.connection, deadline).await;
+        let _pending = admitted.map_err(|error| to_status(*error))?;
         let caller = caller.catch_up(kind, &head, deadline).await;
         let caller = caller.map_err(|error| status::with_outcome(error.into(), WriteOutcome::NotApplied))?;
         if uri.path() != etcd::LOGIN_PATH {
@@ -295,7 +301,7 @@ impl Api {
         }
         let stream = reserve_stream(uri.path()).map_err(|error| error.into_status())?;
         head.extensions.insert(caller.clone());
-        let request = Request::from_parts(head, body);
+        let request = Request::from_parts(head, limit_body(body, lane));
         let Ok(mut response) = match service {
             REGISTRY_SERVICE => services.registry.clone().call(request),
             LEASES_SERVICE => services.leases.clone().call(request),

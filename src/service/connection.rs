@@ -6,11 +6,12 @@
 
 use std::{
     cmp::Reverse,
+    collections::VecDeque,
     fmt,
     net::{IpAddr, Ipv4Addr},
     sync::{
         Arc, Weak,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
 
@@ -64,7 +65,10 @@ pub struct Connection {
     pub(super) origin: Origin,
     /// Held by the one call of this connection that may wait in each lane.
     pub(super) turns: [tokio::sync::Mutex<()>; Lane::COUNT],
+    /// Held by the one call of this connection that may wait to start in spite of the rate limit.
+    pub(super) overdue_turn: tokio::sync::Mutex<()>,
     pub(super) public_streams: Arc<Semaphore>,
+    is_authenticated: AtomicBool,
     unread_bytes: AtomicUsize,
     eviction: CancellationToken,
 }
@@ -74,7 +78,9 @@ impl Connection {
         let connection = Arc::new(Self {
             origin,
             turns: Default::default(),
+            overdue_turn: tokio::sync::Mutex::default(),
             public_streams: Arc::new(Semaphore::new(PUBLIC_STREAMS_MAX)),
+            is_authenticated: AtomicBool::new(!matches!(origin, Origin::Client(_))),
             unread_bytes: AtomicUsize::new(0),
             eviction: CancellationToken::new(),
         });
@@ -90,7 +96,16 @@ impl Connection {
         connection
     }
 
-    /// Waits until the connection must be closed, because its client has left too much unread.
+    /// Returns true once a call on this connection has had a valid token, or has needed none to use the registry.
+    pub fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Relaxed)
+    }
+
+    pub(super) fn set_authenticated(&self) {
+        self.is_authenticated.store(true, Relaxed);
+    }
+
+    /// Waits until the connection must be closed, because its client has left too much unread, or to make room.
     pub async fn evicted(&self) {
         self.eviction.cancelled().await;
     }
@@ -138,6 +153,33 @@ impl Connection {
             Bytes::from_owner(ChargedBytes { data, _charge })
         };
         Body::new(body.map_frame(move |frame| frame.map_data(&charge)))
+    }
+}
+
+/// The connections that may not have made an authenticated call yet, oldest first. They make room for new connections,
+/// so that callers without a token can't lock others out.
+#[derive(Default)]
+pub struct EvictionQueue(VecDeque<Weak<Connection>>);
+
+impl EvictionQueue {
+    pub fn push(&mut self, connection: &Arc<Connection>) {
+        if self.0.len() == self.0.capacity() {
+            self.0
+                .retain(|connection| Self::if_unauthenticated(connection).is_some());
+            self.0.reserve(self.0.len());
+        }
+        self.0.push_back(Arc::downgrade(connection));
+    }
+
+    /// Closes the oldest connection without an authenticated call, and returns its origin.
+    pub fn evict_oldest(&mut self) -> Option<Origin> {
+        let oldest = std::iter::from_fn(|| self.0.pop_front()).find_map(|it| Self::if_unauthenticated(&it))?;
+        oldest.eviction.cancel();
+        Some(oldest.origin)
+    }
+
+    fn if_unauthenticated(connection: &Weak<Connection>) -> Option<Arc<Connection>> {
+        connection.upgrade().filter(|connection| !connection.is_authenticated())
     }
 }
 

@@ -31,7 +31,7 @@
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call`, `stream_body` | deadlines, response headers, response streams |
 //! | `forward_handler` | requests that other nodes forward to this one |
-//! | `read_timeout` | the timeout for receiving a request message |
+//! | `read_timeout` | the timeout for receiving a request message, and the admission of late ones |
 
 mod admission;
 mod api;
@@ -64,7 +64,7 @@ mod xds;
 
 pub(crate) use self::read_timeout::READ_TIMEOUT;
 pub use self::{
-    admission::{is_overloaded, monitor_load, overload_rejections},
+    admission::{Turns, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
     api::{Api, Readiness, claims_token},
-    connection::{Connection, Origin, evicted_connections, unread_bytes},
+    connection::{Connection, EvictionQueue, Origin, evicted_connections, unread_bytes},
 };

@@ -3,20 +3,30 @@
 //! The handler of a unary call doesn't run until the whole message has arrived. Without a timeout, a client that sends
 //! the message byte by byte could tie up a stream and its buffer indefinitely. Streaming requests have no timeout,
 //! because their handlers limit the memory of each stream.
+//!
+//! A call whose message arrives after its headers passes admission control again. Otherwise, a client could collect
+//! admitted calls, and then start them all at once.
 
 use std::{
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use axum::BoxError;
 use bytes::Bytes;
-use http::Request;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use http_body::{Body, Frame, SizeHint};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
+use tonic::Status;
 
-use super::status::malformed_request;
+use super::{
+    admission::{Lane, must_wait, wait_in_lane},
+    connection::Connection,
+    status::malformed_request,
+};
+use crate::{node::CALL_TIMEOUT, wire::ApiError};
 
 /// The timeout for receiving a complete request message. It starts the first time that a read has to wait for data.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,31 +46,42 @@ pub(super) fn has_request_stream(path: &str) -> bool {
     STREAMING_METHODS.contains(&path)
 }
 
-/// Adds the timeout to a request. If a unary call's message isn't complete in time, reading it returns an error.
-pub(super) fn with_read_timeout<B>(request: Request<B>) -> Request<TimeoutBody<B>> {
-    let is_stream = has_request_stream(request.uri().path());
-    request.map(|body| TimeoutBody {
-        body,
-        is_stream,
-        timer: None,
-    })
+/// The admission that a call has passed when its headers arrived.
+pub(super) struct Admission {
+    pub(super) lane: Lane,
+    pub(super) connection: Arc<Connection>,
+    pub(super) to_status: fn(ApiError) -> Status,
 }
 
+impl Admission {
+    async fn repeat(self) -> Result<(), Status> {
+        let result = wait_in_lane(self.lane, &self.connection, Instant::now() + CALL_TIMEOUT).await;
+        result.map_err(|error| (self.to_status)(*error))
+    }
+}
+
+/// The body of a request. Reading a unary call's message fails if it isn't complete in time, or isn't admitted.
 pub(super) struct TimeoutBody<B> {
     body: B,
     is_stream: bool,
     /// Started lazily on the first pending poll, because most messages are available immediately.
     timer: Option<Pin<Box<Sleep>>>,
+    admission: Option<Admission>,
+    second_admission: Option<BoxFuture<'static, Result<(), Status>>>,
 }
 
-impl<B> Body for TimeoutBody<B>
-where
-    B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
-{
-    type Data = Bytes;
-    type Error = BoxError;
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> TimeoutBody<B> {
+    pub(super) fn new(body: B, path: &str, admission: Option<Admission>) -> Self {
+        Self {
+            body,
+            is_stream: has_request_stream(path),
+            timer: None,
+            admission,
+            second_admission: None,
+        }
+    }
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_in_time(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         // Check the deadline first, because bytes that trickle in must not extend the timeout.
         if !self.timer.as_ref().is_some_and(|timer| timer.is_elapsed()) {
             let frame = Pin::new(&mut self.body).poll_frame(cx).map_err(Into::into);
@@ -72,6 +93,29 @@ where
         }
         let description = format!("not fully received within {} s", READ_TIMEOUT.as_secs());
         Poll::Ready(Some(Err(malformed_request(&description).into())))
+    }
+}
+
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for TimeoutBody<B> {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.second_admission.is_none() {
+            // Trailers also end a message. No handler reads them.
+            let frame = ready!(self.poll_in_time(cx)).filter(|frame| !frame.as_ref().is_ok_and(Frame::is_trailers));
+            if frame.is_some() || self.timer.is_none() {
+                return Poll::Ready(frame);
+            }
+            let admission = self.admission.take().filter(|it| must_wait(&it.connection));
+            self.second_admission = admission.map(|admission| admission.repeat().boxed());
+        }
+        let Some(admission) = &mut self.second_admission else {
+            return Poll::Ready(None);
+        };
+        let result = ready!(admission.poll_unpin(cx));
+        self.second_admission = None;
+        Poll::Ready(result.err().map(|status| Err(status.into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -89,15 +133,15 @@ mod tests {
 
     use axum::body::Body;
     use futures_util::{StreamExt as _, stream};
+    use http::Request;
     use prost_reflect::DescriptorPool;
-    use tokio::time::Instant;
-    use tonic::{Code, Status};
+    use tonic::Code;
     use tower::ServiceExt as _;
 
     use super::*;
     use crate::{
         service::Api,
-        wire::{ApiError, DESCRIPTOR_SET, Reason},
+        wire::{DESCRIPTOR_SET, Reason},
     };
 
     fn slow_body() -> Body {
@@ -126,8 +170,7 @@ mod tests {
             ("/roster.v1.Registry/List", true),
             ("/roster.v1.Leases/KeepAlive", false),
         ] {
-            let request = Request::post(path).body(slow_body()).unwrap();
-            let mut frames = Body::new(with_read_timeout(request).into_body()).into_data_stream();
+            let mut frames = Body::new(TimeoutBody::new(slow_body(), path, None)).into_data_stream();
             let mut count = 0;
             while count < 100 && frames.next().await.is_some_and(|frame| frame.is_ok()) {
                 count += 1;

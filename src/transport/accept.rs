@@ -44,7 +44,8 @@ const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
-    /// At the limit, new connections are closed immediately, so that their clients fail over to another node.
+    /// At the limit, new connections are closed immediately, so that their clients fail over to another node, unless
+    /// the caller of [`Acceptor::accept`] makes room.
     Client,
     /// At the limit, a new connection evicts the oldest pending one, so that strangers can't lock the members out.
     Peer,
@@ -84,12 +85,13 @@ impl Acceptor {
 
     /// Returns the accepted connections as an infinite stream.
     pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> + Send {
-        let accept = |mut acceptor: Self| async move { Some((acceptor.accept().await.map(Ok), acceptor)) };
+        let accept = |mut acceptor: Self| async move { Some((acceptor.accept(|| false).await.map(Ok), acceptor)) };
         stream::unfold(self, accept).filter_map(future::ready)
     }
 
-    /// Accepts the next connection. If it exceeds the limit, closes it and returns `None`.
-    pub(crate) async fn accept(&mut self) -> Option<Connection> {
+    /// Accepts the next connection. At the limit, `evict` may close another one and return true. If there is no room,
+    /// this closes the new connection and returns `None`.
+    pub(crate) async fn accept(&mut self, evict: impl FnOnce() -> bool) -> Option<Connection> {
         let (stream, address) = loop {
             match self.listener.accept().await {
                 Ok(accepted) => break accepted,
@@ -103,7 +105,7 @@ impl Acceptor {
                 }
             }
         };
-        let permit = self.acquire_permit().await?;
+        let permit = self.acquire_permit(evict).await?;
         // Ignore errors: if the connection is already broken, the first read will fail.
         let _ = stream.set_nodelay(true);
         let close_signal = Arc::new(Notify::new());
@@ -124,13 +126,14 @@ impl Acceptor {
     }
 
     /// Returns a permit for a connection. If there is none, tries to evict the oldest pending connection.
-    async fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_permit(&mut self, evict: impl FnOnce() -> bool) -> Option<OwnedSemaphorePermit> {
         if let Some(permit) = self.connections.try_acquire() {
             return Some(permit);
         }
-        let oldest =
-            std::iter::from_fn(|| self.close_signals.pop_front()).find_map(|close_signal| close_signal.upgrade())?;
-        oldest.notify_one();
+        match std::iter::from_fn(|| self.close_signals.pop_front()).find_map(|close_signal| close_signal.upgrade()) {
+            Some(oldest) => oldest.notify_one(),
+            None => evict().then_some(())?,
+        }
         let permit = self.connections.acquire();
         tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()
     }

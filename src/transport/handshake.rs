@@ -14,7 +14,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{Port, Tls, reverified::ReverifiedStream};
+use super::{Port, ReadFilter as _, Tls, reverified::Reverified};
 use crate::throttle::Throttle;
 
 pub(crate) const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
@@ -77,7 +77,7 @@ async fn accept_tls(stream: TcpStream, port: Port, tls: Tls) -> io::Result<Box<d
         Port::Client => Box::new(stream),
         Port::Peer => {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            Box::new(ReverifiedStream::new(stream, tls, chain))
+            Box::new(Reverified::new(tls, chain).wrap(stream))
         }
     })
 }
@@ -132,5 +132,5 @@ async fn start_tls(stream: TcpStream, uri: &Uri, tls: Tls) -> io::Result<Box<dyn
     // settings, so that a rejection counts as a failure to connect, which has no effect and is retried with a backoff.
     stream.fill_buf().await.map_err(explain_handshake_error)?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    Ok(Box::new(ReverifiedStream::new(stream, tls, chain)))
+    Ok(Box::new(Reverified::new(tls, chain).wrap(stream)))
 }

@@ -6,6 +6,7 @@
 //! | `handshake` | tells TLS from plain text, and performs the handshake in both directions |
 //! | `config`, `tls` | a node's certificates, which are reloaded while it runs |
 //! | `credentials` | reads certificates and keys, and builds TLS configurations |
+//! | `filtered` | streams whose reads pass through a filter, such as the next two |
 //! | `reverified` | closes connections between nodes whose certificates are no longer valid |
 //! | `settings_limit` | closes client connections that flood a node with SETTINGS frames |
 //! | `issue` | creates a CA and certificates for nodes |
@@ -15,6 +16,7 @@
 mod accept;
 mod config;
 mod credentials;
+mod filtered;
 mod handshake;
 mod issue;
 mod reverified;
@@ -24,6 +26,7 @@ mod tls;
 pub(crate) use accept::{Acceptor, Connection, Port};
 pub use config::TlsConfig;
 pub(crate) use credentials::CA_FILE;
+pub(crate) use filtered::ReadFilter;
 pub(crate) use handshake::{PLAIN_TEXT_REFUSED, peer_connector};
 pub(crate) use issue::{Authority, NODE_VALIDITY};
 pub(crate) use settings_limit::SettingsLimit;

@@ -5,17 +5,18 @@
 //! as a call.
 
 use std::{
-    io::{self, IoSlice},
+    io,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use roster_api::transport::ByteStream;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, ReadBuf},
     time::Instant,
 };
+
+use super::ReadFilter;
 
 /// The most SETTINGS frames in one [`PERIOD`]. gRPC's libraries send up to ten a second while they adapt their windows,
 /// and a stalled node reads those of several seconds at once.
@@ -26,18 +27,16 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 const SETTINGS_TYPE: u8 = 4;
 
-/// A stream whose reads fail once the client has sent too many SETTINGS frames. HTTP/1 passes unchanged.
-pub(crate) struct SettingsLimit<S> {
-    stream: S,
+/// Fails all reads once the client has sent too many SETTINGS frames. HTTP/1 passes unchanged.
+pub(crate) struct SettingsLimit {
     frames: FrameScanner,
     period_start: Instant,
     settings_in_period: u32,
 }
 
-impl<S> SettingsLimit<S> {
-    pub(crate) fn new(stream: S) -> Self {
+impl SettingsLimit {
+    pub(crate) fn new() -> Self {
         Self {
-            stream,
             frames: FrameScanner::Preface { received: 0 },
             period_start: Instant::now(),
             settings_in_period: 0,
@@ -118,39 +117,18 @@ impl FrameScanner {
     }
 }
 
-impl<S: ByteStream> AsyncRead for SettingsLimit<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let start = buf.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
-        let result = self.inspect(&buf.filled()[start..]);
-        // A failed read must not return data.
-        Poll::Ready(result.inspect_err(|_| buf.set_filled(start)))
-    }
-}
-
-impl<S: ByteStream> AsyncWrite for SettingsLimit<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, data)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+impl ReadFilter for SettingsLimit {
+    fn poll_read(
+        &mut self,
+        stream: Pin<&mut impl AsyncRead>,
         cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let start = buffer.filled().len();
+        ready!(stream.poll_read(cx, buffer))?;
+        let result = self.inspect(&buffer.filled()[start..]);
+        // A failed read must not return data.
+        Poll::Ready(result.inspect_err(|_| buffer.set_filled(start)))
     }
 }
 
@@ -174,12 +152,12 @@ mod tests {
     #[test]
     fn http1_has_no_limit() {
         let request = [b"PUT /v1/keys/a HTTP/1.1\r\n\r\n", &EMPTY_SETTINGS.repeat(1_000)[..]].concat();
-        SettingsLimit::new(()).inspect(&request).unwrap();
+        SettingsLimit::new().inspect(&request).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn limit_applies_to_each_period() {
-        let (mut limit, allowed) = (SettingsLimit::new(()), EMPTY_SETTINGS.repeat(SETTINGS_MAX as usize));
+        let (mut limit, allowed) = (SettingsLimit::new(), EMPTY_SETTINGS.repeat(SETTINGS_MAX as usize));
         limit.inspect(&[PREFACE, &allowed].concat()).unwrap();
         tokio::time::advance(PERIOD).await;
         limit.inspect(&allowed).unwrap();

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import selectors
 import socket
 import struct
+import time
 from contextlib import suppress
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -19,6 +21,8 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 def connect(port: int) -> socket.socket:
     """Opens a connection, and starts HTTP/2 with the default settings."""
     connection = socket.create_connection(("127.0.0.1", port), timeout=10)
+    # Otherwise, the kernel buffers megabytes of each flood.
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 128 << 10)
     connection.sendall(PREFACE + frame(SETTINGS, 0, 0, b""))
     return connection
 
@@ -28,13 +32,17 @@ def grpc_message(message) -> bytes:
     return struct.pack(">BI", 0, len(encoded)) + encoded
 
 
-def grpc_call(stream: int, path: str, body: bytes, ends: bool = True) -> bytes:
+def header(name: str, value: str) -> bytes:
+    """Returns a literal of HPACK. Its name and value must be shorter than 127 bytes."""
+    return f"\0{chr(len(name))}{name}{chr(len(value))}{value}".encode()
+
+
+def grpc_call(stream: int, path: str, body: bytes, ends: bool = True, headers: bytes = b"") -> bytes:
     """Returns the frames of a call. Unless it `ends`, the node waits for more of the body."""
     fields = {":method": "POST", ":scheme": "http", ":authority": "localhost", ":path": path}
     fields |= {"content-type": "application/grpc", "te": "trailers"}
-    # Each field is a literal of HPACK, whose name and value are shorter than 127 bytes.
-    block = "".join(f"\0{chr(len(name))}{name}{chr(len(value))}{value}" for name, value in fields.items())
-    frames = [frame(HEADERS, END_HEADERS, stream, block.encode())]
+    block = b"".join(header(name, value) for name, value in fields.items())
+    frames = [frame(HEADERS, END_HEADERS, stream, block + headers)]
     frames += [frame(DATA, 0, stream, body[i : i + FRAME_MAX_BYTES]) for i in range(0, len(body), FRAME_MAX_BYTES)]
     return b"".join(frames) + (frame(DATA, END_STREAM, stream, b"") if ends else b"")
 
@@ -42,8 +50,8 @@ def grpc_call(stream: int, path: str, body: bytes, ends: bool = True) -> bytes:
 def wait_for_response(connection: socket.socket) -> None:
     """Discards frames until a response starts or the connection ends. The node gets no credit to send more."""
     with connection.makefile("rb") as frames, suppress(ConnectionError):
-        while (header := frames.read(9)) and header[3] != HEADERS:
-            frames.read(int.from_bytes(header[:3], "big"))
+        while (start := frames.read(9)) and start[3] != HEADERS:
+            frames.read(int.from_bytes(start[:3], "big"))
 
 
 def wait_for_close(connection: socket.socket) -> bool:
@@ -56,3 +64,29 @@ def wait_for_close(connection: socket.socket) -> bool:
     except ConnectionError:
         pass  # The node has closed the connection with unread input.
     return True
+
+
+def flood(open_connection, count: int, frames: bytes, seconds: float) -> None:
+    """Sends `frames` on `count` connections, and discards all input. Replaces each connection that has sent them all,
+    or that the node has closed."""
+    with selectors.DefaultSelector() as selector:
+
+        def add() -> None:
+            connection = open_connection()
+            connection.setblocking(False)
+            selector.register(connection, selectors.EVENT_READ | selectors.EVENT_WRITE, [memoryview(frames)])
+
+        for _ in range(count):
+            add()
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            for key, events in selector.select(0.1):
+                with suppress(ConnectionError):
+                    if events & selectors.EVENT_WRITE:
+                        key.data[0] = key.data[0][key.fileobj.send(key.data[0]) :]
+                    if key.data[0] and (not events & selectors.EVENT_READ or key.fileobj.recv(1 << 20)):
+                        continue
+                selector.unregister(key.fileobj).fileobj.close()
+                add()
+        for key in list(selector.get_map().values()):
+            key.fileobj.close()

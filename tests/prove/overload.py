@@ -1,7 +1,8 @@
-"""Checks that floods of lists and registrations neither end leases nor delay renewals much.
+"""Checks that floods of calls and of frames neither end leases nor delay renewals much.
 
 The limit on the renewals' latency is generous, because the flood and the nodes share a machine with other tests. With
-ROSTER_OVERLOAD_STRICT=1, the p99 must also stay below 3 times its idle value. That needs spare cores.
+ROSTER_OVERLOAD_STRICT=1, each flood lasts a minute, and the p99 must also stay below 3 times its idle value. That needs
+an idle machine and the release build.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ import os
 import threading
 import time
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import grpc
 
+from . import http2
 from .checks import assert_equal, check, poll, require
-from .client import parse_error, to_duration
+from .client import batch_register, new_instance, parse_error, select_services, to_duration
 from .stubs import pb
 
 LEASES = 10_000
@@ -25,8 +27,8 @@ TTL_S = 2
 # The leases are renewed in this many groups, one after the other, so each lease is renewed twice a second.
 GROUPS = 50
 CALL_INTERVAL_S = 0.01
-IDLE_CALLS = 400
-FLOOD_S = 6
+IS_STRICT = bool(os.environ.get("ROSTER_OVERLOAD_STRICT"))
+IDLE_CALLS, FLOOD_S = (2_000, 60) if IS_STRICT else (400, 6)
 FLOODS = {
     "lists": ["list", "--instances", 5_000, "--clients", 200],
     "registrations": ["register", "--clients", 2_000, "--ttl", "10m"],
@@ -47,10 +49,10 @@ class Renewer(threading.Thread):
         self.problems: Counter = Counter()
         self._stopped = threading.Event()
 
-    def grant_leases(self) -> None:
+    def grant_leases(self, count: int) -> None:
         request = pb.GrantLeaseRequest(ttl=to_duration(TTL_S))
         for node, group in zip(itertools.cycle(self.nodes), self.groups):
-            while missing := LEASES // GROUPS - len(group):
+            while missing := count // GROUPS - len(group):
                 for grant in [node.leases.GrantLease.future(request) for _ in range(missing)]:
                     # On a busy machine, even these calls may be rejected.
                     if grant.code() != grpc.StatusCode.RESOURCE_EXHAUSTED:
@@ -78,7 +80,7 @@ class Renewer(threading.Thread):
 
     def wait_for_calls(self, count: int) -> None:
         target = len(self.calls) + count
-        poll(f"{count} renewals complete", lambda: len(self.calls) >= target, 30)
+        poll(f"{count} renewals complete", lambda: len(self.calls) >= target, 60)
 
     def p99(self, since: float) -> float:
         """Returns the p99 of the calls between `since` and now, once the slow ones among them have completed too."""
@@ -95,7 +97,7 @@ class Renewer(threading.Thread):
 
 def flood(harness, cluster, renewer: Renewer, workload: list) -> tuple:
     """Runs a workload of `roster bench` on 200 connections. Returns its report, and the p99 of the renewals."""
-    process = harness.new_process("flood")
+    process, started_at = harness.new_process("flood"), time.monotonic()
     flags = ["--connections", 200, "--seconds", FLOOD_S, "--warmup", 0, "--timeout", "30s", "-o", "json"]
     process.spawn([harness.binary, "bench", *workload, *flags, "--endpoints", cluster.endpoints])
 
@@ -106,23 +108,23 @@ def flood(harness, cluster, renewer: Renewer, workload: list) -> tuple:
         return reports and json.loads(reports[0])
 
     try:
-        result = poll("the flood ends", report, 90)
+        result = poll("the flood ends", report, FLOOD_S + 90)
         # The report is printed as soon as the flood ends, and before the cleanup.
-        p99 = renewer.p99(since=time.monotonic() - FLOOD_S)
-        process.wait(30)
+        p99 = renewer.p99(since=started_at)
+        process.wait(FLOOD_S + 30)
     finally:
         process.kill()
     require(result["operations"] > 0, f"no call of the flood succeeded: {result['errors_by_reason']}")
     return result, p99
 
 
-@check("overload-spares-renewals", timeout_s=240)
+@check("overload-spares-renewals", timeout_s=240 + 3 * FLOOD_S)
 def overload_spares_renewals(harness):
     """10,000 leases of 2 s live through a flood of lists of 5,000 instances, and through one of registrations. No
     renewal is rejected or left unconfirmed."""
     with closing(harness.new_cluster("overload").start()) as cluster, closing(Renewer(cluster.nodes)) as renewer:
         renewer.start()
-        renewer.grant_leases()
+        renewer.grant_leases(LEASES)
         idle_since = time.monotonic()
         renewer.wait_for_calls(IDLE_CALLS)
         idle_p99 = renewer.p99(idle_since)
@@ -135,6 +137,75 @@ def overload_spares_renewals(harness):
         summary += f"; {p99 * 1000:.1f} ms ({p99 / idle_p99:.1f} times) beside {report['per_second']:.0f} {name}/s"
         summary += f" and the errors {errors}" if errors else ""
     assert_equal(problems, {}, f"{summary}; failed renewals")
-    limit = min(P99_MAX_S, STRICT_FACTOR * idle_p99) if os.environ.get("ROSTER_OVERLOAD_STRICT") else P99_MAX_S
+    limit = min(P99_MAX_S, STRICT_FACTOR * idle_p99) if IS_STRICT else P99_MAX_S
     require(all(p99 < limit for _, p99 in results.values()), f"{summary}; want less than {limit * 1000:.1f} ms")
     return f"0 of {LEASES} leases expired; {summary}"
+
+
+ATTACK_CONNECTIONS = 100
+ATTACK_S = 3
+HEALTH_CHECK, GET_CALLER = "/grpc.health.v1.Health/Check", "/roster.v1.Auth/GetCaller"
+EMPTY_MESSAGE = bytes(5)
+# Each byte refers to a field in HPACK's static table.
+MANY_HEADERS = b"\x90" * 250
+
+
+def calls(count: int, path: str, body: bytes = EMPTY_MESSAGE, **options) -> bytes:
+    """Returns the frames of calls, whose streams start at 3."""
+    return b"".join(http2.grpc_call(2 * number + 3, path, body, **options) for number in range(count))
+
+
+def flood_without_a_token(server) -> None:
+    frames = calls(20_000, HEALTH_CHECK, headers=MANY_HEADERS)
+    http2.flood(lambda: http2.connect(server.client_port), ATTACK_CONNECTIONS, frames, ATTACK_S)
+
+
+def flood_with_access(server, path: str, headers: bytes) -> None:
+    frames = http2.grpc_call(1, GET_CALLER, EMPTY_MESSAGE) + calls(20_000, path, headers=headers)
+    http2.flood(lambda: http2.connect(server.client_port), ATTACK_CONNECTIONS, frames, ATTACK_S)
+
+
+def hold_back_messages(server) -> None:
+    """Starts 50,000 lists of 100 instances, and then completes all their requests at once."""
+    batch_register(server.node, [new_instance("held", str(number)) for number in range(100)])
+    streams, request = 500, http2.grpc_message(pb.ListRequest(selector=select_services("held")))
+    starts = calls(streams, "/roster.v1.Registry/List", request, ends=False)
+    ends = b"".join(http2.frame(http2.DATA, http2.END_STREAM, 2 * number + 3, b"") for number in range(streams))
+    with ExitStack() as stack:
+        connections = [stack.enter_context(http2.connect(server.client_port)) for _ in range(ATTACK_CONNECTIONS)]
+        for connection in connections:
+            connection.sendall(starts)
+        for connection in connections:
+            connection.sendall(http2.grpc_call(2 * streams + 3, GET_CALLER, EMPTY_MESSAGE))
+            http2.wait_for_response(connection)
+        for connection in connections:
+            connection.sendall(ends)
+        for connection in connections:
+            http2.wait_for_response(connection)
+
+
+ATTACKS = {
+    "headers without a token": flood_without_a_token,
+    "headers": lambda server: flood_with_access(server, GET_CALLER, MANY_HEADERS),
+    "short timeouts": lambda server: flood_with_access(
+        server, "/roster.v1.Cluster/GetNodeStatus", http2.header("grpc-timeout", "1u")
+    ),
+    "held-back messages": hold_back_messages,
+}
+
+
+@check("overload-cannot-bypass-admission", timeout_s=240)
+def overload_cannot_bypass_admission(harness):
+    """Leases of 2 s live through floods that are built to get around admission control."""
+    results = {}
+    for name, attack in ATTACKS.items():
+        cluster = harness.new_cluster(f"attack-{len(results)}", size=1)
+        with closing(cluster.start()), closing(Renewer(cluster.nodes)) as renewer:
+            renewer.start()
+            renewer.grant_leases(GROUPS)
+            attack(cluster["n1"])
+            renewer.wait_for_calls(4 * GROUPS)
+            results[name] = max(latency for _, latency in list(renewer.calls)), dict(renewer.problems)
+    summary = "slowest renewal beside " + ", ".join(f"{name}: {it[0] * 1000:.0f} ms" for name, it in results.items())
+    assert_equal({name: it[1] for name, it in results.items() if it[1]}, {}, f"{summary}; failed renewals")
+    return summary

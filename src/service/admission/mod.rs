@@ -48,6 +48,10 @@ const LARGE_PAGE_COST: u32 = 16;
 const UNREAD_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// There is no grace period for this long after an eviction, because large pages wait during each one.
 const STRICT_PERIOD: Duration = Duration::from_secs(30);
+/// The number of tasks that tokio moves to its shared queue when the queue of a thread is full.
+const BACKLOG_TASKS: usize = 128;
+/// Limits the wait for a turn, because a backlog may have other causes and never end.
+const YIELDS_MAX: usize = 16;
 
 static RATE_LIMIT: Mutex<RateLimit> = Mutex::new(RateLimit::new());
 /// Lets calls skip the lock while there is no limit.
@@ -60,6 +64,32 @@ static PROBE_OVERDUE_AT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 static REJECTIONS: AtomicU64 = AtomicU64::new(0);
 static LANES: [Turn<()>; Lane::COUNT] = [const { Turn::const_new(()) }; Lane::COUNT];
 static PAGES: Turn<()> = Turn::const_new(());
+
+/// A queue that lets one waiter pass each time that the runtime has done its other work.
+#[derive(Default)]
+pub struct Turns(Turn<()>);
+
+impl Turns {
+    pub const fn new() -> Self {
+        Self(Turn::const_new(()))
+    }
+
+    pub async fn wait(&self) {
+        let _first = self.0.lock().await;
+        // tokio resumes a task that yields once it has polled the sockets, which it also does while other tasks wait.
+        for _ in 0..YIELDS_MAX {
+            yield_now().await;
+            if !has_backlog() {
+                break;
+            }
+        }
+    }
+}
+
+/// Returns true while more tasks are ready to run than a thread's own queue holds.
+pub fn has_backlog() -> bool {
+    Handle::current().metrics().global_queue_depth() >= BACKLOG_TASKS
+}
 
 /// A queue of calls. The lanes share the rate equally, so that a flood of one kind doesn't block the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +115,7 @@ impl Lane {
         }
     }
 
-    /// Returns true if a call that has waited too long fails. In the other lanes, it starts anyway.
+    /// Returns true if a call that has waited too long fails. In the other lanes, it ignores the rate limit.
     fn may_reject(self) -> bool {
         !matches!(self, Self::Public | Self::Others)
     }
@@ -116,12 +146,17 @@ pub(super) async fn admit(
 ) -> Result<Option<Pending>, Box<ApiError>> {
     let pending = lane.map(|_| Pending::new(1));
     match lane {
-        Some(lane) if (is_overloaded() || is_probe_overdue()) && matches!(connection.origin, Origin::Client(_)) => {
+        Some(lane) if must_wait(connection) => {
             Box::pin(wait_in_lane(lane, connection, deadline())).await?;
         }
         _ => drop(STARTED.fetch_add(1, Relaxed)),
     }
     Ok(pending)
+}
+
+/// Returns true while the calls of a connection have to wait for admission.
+pub fn must_wait(connection: &Connection) -> bool {
+    (is_overloaded() || is_probe_overdue()) && matches!(connection.origin, Origin::Client(_))
 }
 
 /// Returns true during a burst of calls that has begun since the last probe. The next probe waits behind these calls.
@@ -135,7 +170,8 @@ fn uptime_ms() -> u64 {
     STARTED_AT.elapsed().as_millis().try_into().unwrap_or(u64::MAX)
 }
 
-async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: Instant) -> Result<(), Box<ApiError>> {
+pub(super) async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: Instant) -> Result<(), Box<ApiError>> {
+    static OVERDUE: Turns = Turns::new();
     let (now, _stage) = (Instant::now(), Stage::Admission.start());
     let wait = async {
         let _first_of_connection = connection.turns[lane as usize].lock().await;
@@ -143,7 +179,14 @@ async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: Instant) ->
         wait_for_slot(1).await;
     };
     let result = timeout_at(now + WAIT_TIMEOUT.min((deadline - now) / 2), wait).await;
-    if result.is_ok() || !lane.may_reject() {
+    if result.is_ok() {
+        return Ok(());
+    }
+    if !lane.may_reject() {
+        // Otherwise, a flood of calls with very short timeouts would start all at once.
+        let _first_of_connection = connection.overdue_turn.lock().await;
+        OVERDUE.wait().await;
+        STARTED.fetch_add(1, Relaxed);
         return Ok(());
     }
     REJECTIONS.fetch_add(1, Relaxed);
@@ -167,7 +210,6 @@ async fn wait_for_slot(cost: u32) {
     // Only take the slots now, so that canceled calls can't push those of others into the future.
     RATE_LIMIT.lock().take_slots(cost, Instant::now());
     drop(turn);
-    // tokio resumes a task that yields only after it has run the other tasks and polled the sockets.
     yield_now().await;
     STARTED.fetch_add(cost, Relaxed);
 }
@@ -189,7 +231,7 @@ pub fn overload_rejections() -> u64 {
     REJECTIONS.load(Relaxed)
 }
 
-/// Returns true while calls have to wait for admission.
+/// Returns true while there is a rate limit.
 pub fn is_overloaded() -> bool {
     IS_LIMITED.load(Relaxed)
 }

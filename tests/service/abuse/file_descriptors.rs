@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::TcpStream,
     time::Instant,
 };
@@ -147,4 +147,25 @@ async fn event_streams_leave_connections_for_probes() {
             "a closed stream still counts towards the limit"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_without_calls_make_room_for_clients() {
+    let mut cluster = Cluster::stopped(1);
+    cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
+    cluster.nodes[0].wait_ready().await;
+    let address = cluster.nodes[0].addresses.client;
+    let (status, mut client) = http_get(address, "/v1/services/web", "text/event-stream").await;
+    assert_eq!(status, "HTTP/1.1 200 OK");
+
+    let mut strangers = Vec::new();
+    for _ in 0..FILE_DESCRIPTOR_LIMIT {
+        let (status, stream) = http_get(address, "/livez", "*/*").await;
+        assert_eq!(status, "HTTP/1.1 200 OK", "connection {}", strangers.len());
+        strangers.push(stream);
+    }
+    assert_eq!(http_get(address, "/v1/services/web", "*/*").await.0, "HTTP/1.1 200 OK");
+    // The node would have closed this connection first, because it is the oldest.
+    let is_open = tokio::time::timeout(Duration::from_millis(200), client.read_to_end(&mut Vec::new())).await;
+    assert!(is_open.is_err(), "the node has closed an authenticated connection");
 }

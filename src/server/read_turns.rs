@@ -1,0 +1,142 @@
+//! Makes client connections take turns with their input, so that floods of frames can't delay renewals (ADR 25).
+//!
+//! HTTP parses a connection's input before admission control sees a call, and some frames never become a call. So the
+//! input itself waits in a queue, which passes on one chunk each time that the runtime has done its other work.
+//!
+//! - A connection without an authenticated call waits for all of its input, except for the first chunk.
+//! - Other connections only wait while the node is overloaded or has a backlog of tasks, and only if more than one
+//!   chunk has arrived at once. They have their own queue.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    service::{Connection, Turns, has_backlog, must_wait},
+    transport::ReadFilter,
+};
+
+/// The most input that one turn passes on. The first request of a client is smaller.
+const CHUNK_BYTES: usize = 4 << 10;
+
+static UNAUTHENTICATED: Turns = Turns::new();
+static AUTHENTICATED: Turns = Turns::new();
+
+pub(super) struct ReadTurns {
+    connection: Arc<Connection>,
+    /// The input since the connection was opened or, once it is authenticated, since it last had none.
+    received_bytes: usize,
+    /// Input that has been read, but not passed on. Reading first keeps idle connections from saving up turns.
+    chunk: Bytes,
+    /// Waits for the chunk's turn. This is a task because HTTP may stop reading, which must not block the queue.
+    turn: Option<AbortOnDropHandle<()>>,
+}
+
+impl ReadTurns {
+    pub(super) fn new(connection: Arc<Connection>) -> Self {
+        Self {
+            connection,
+            received_bytes: 0,
+            chunk: Bytes::new(),
+            turn: None,
+        }
+    }
+
+    fn poll_chunk(&mut self, stream: Pin<&mut impl AsyncRead>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let (is_authenticated, mut bytes) = (self.connection.is_authenticated(), [0; CHUNK_BYTES]);
+        let mut chunk = ReadBuf::new(&mut bytes);
+        let result = stream.poll_read(cx, &mut chunk);
+        if result.is_pending() && is_authenticated {
+            self.received_bytes = 0;
+        }
+        ready!(result)?;
+        self.chunk = Bytes::copy_from_slice(chunk.filled());
+        self.received_bytes = self.received_bytes.saturating_add(self.chunk.len());
+        if self.received_bytes > CHUNK_BYTES {
+            let turns = if is_authenticated {
+                &AUTHENTICATED
+            } else {
+                &UNAUTHENTICATED
+            };
+            self.turn = Some(AbortOnDropHandle::new(tokio::spawn(turns.wait())));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl ReadFilter for ReadTurns {
+    fn poll_read(
+        &mut self,
+        stream: Pin<&mut impl AsyncRead>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.chunk.is_empty() && self.turn.is_none() {
+            if self.connection.is_authenticated() && !must_wait(&self.connection) && !has_backlog() {
+                self.received_bytes = 0;
+                return stream.poll_read(cx, buffer);
+            }
+            ready!(self.poll_chunk(stream, cx))?;
+        }
+        if let Some(turn) = &mut self.turn {
+            let joined = ready!(turn.poll_unpin(cx));
+            self.turn = None;
+            joined?;
+        }
+        buffer.put_slice(&self.chunk.split_to(self.chunk.len().min(buffer.remaining())));
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use roster_api::transport::ByteStream;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+    use crate::service::Origin;
+
+    /// Returns the node's end of a connection whose client has sent `input` and closed its end.
+    async fn connect(origin: Origin, input: &[u8]) -> impl ByteStream + use<> {
+        let (mut client, node) = duplex(input.len());
+        client.write_all(input).await.unwrap();
+        ReadTurns::new(Connection::new(origin)).wrap(node)
+    }
+
+    const CLIENT: Origin = Origin::Client(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST));
+
+    #[tokio::test]
+    async fn only_unauthenticated_input_after_the_first_chunk_waits() {
+        let (input, mut buffer) = (vec![7; 3 * CHUNK_BYTES], vec![0; 3 * CHUNK_BYTES]);
+        let mut stream = connect(CLIENT, &input).await;
+        assert_eq!(stream.read(&mut buffer).now_or_never().unwrap().unwrap(), CHUNK_BYTES);
+        assert!(stream.read(&mut buffer).now_or_never().is_none());
+        assert_eq!(stream.read(&mut buffer).await.unwrap(), CHUNK_BYTES);
+
+        let mut stream = connect(Origin::AdminSocket, &input).await;
+        assert_eq!(stream.read(&mut buffer).now_or_never().unwrap().unwrap(), input.len());
+    }
+
+    #[tokio::test]
+    async fn input_is_unchanged_although_another_connection_stops_reading() {
+        let input = Vec::from_iter((0..=250_u8).cycle().take(5 * CHUNK_BYTES + 1));
+        let mut stopped = connect(CLIENT, &input).await;
+        while stopped.read(&mut [0; 1_000]).now_or_never().is_some() {}
+
+        let (mut stream, mut output, mut buffer) = (connect(CLIENT, &input).await, Vec::new(), [0; 1_000]);
+        while let count @ 1.. = stream.read(&mut buffer).await.unwrap() {
+            output.extend_from_slice(&buffer[..count]);
+        }
+        assert_eq!(output, input);
+    }
+}
