@@ -189,15 +189,19 @@ fn run_process(
     telemetry::start(log_filter, log_json).map_err(ServerError::system("cannot start logging"))?;
     telemetry::abort_on_panic();
     file_limit::raise_limit();
-    let runtime = |name: &str, threads| {
-        let mut builder = Builder::new_multi_thread();
-        builder.enable_all().worker_threads(threads).thread_name(name);
-        builder.build().map_err(ServerError::system("cannot start threads"))
+    let start = |builder: &mut Builder| {
+        let runtime = builder.enable_all().build();
+        runtime.map_err(ServerError::system("cannot start threads"))
     };
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft_threads = (cpus / CPUS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
-    let api = runtime("api", (cpus - raft_threads).max(1))?;
-    let raft = runtime("raft", raft_threads)?;
+    let (mut api, mut raft) = (Builder::new_multi_thread(), Builder::new_multi_thread());
+    // By default, a task that another has woken runs next. A connection would then send each response with its own
+    // system call, although more are ready.
+    #[cfg(tokio_unstable)]
+    api.disable_lifo_slot();
+    let api = start(api.thread_name("api").worker_threads((cpus - raft_threads).max(1)))?;
+    let raft = start(raft.thread_name("raft").worker_threads(raft_threads))?;
     api.spawn(service::monitor_load());
     let result = api.block_on(async { main(raft.handle(), Signals::new()?).await });
     api.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
