@@ -18,7 +18,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Status, body::Body};
 use tower::{Service, service_fn};
 
-use super::{ServerError, read_turns::ReadTurns};
+use super::{ServerError, paced_input::PacedInput};
 use crate::{
     config::PortConfig,
     file_limit,
@@ -111,12 +111,14 @@ pub(super) async fn serve(
     }
     let mut acceptor = Acceptor::new(listener, Port::Client, connections.clone(), tls);
     let tasks = TaskTracker::new();
-    let rejection_log = Throttle::new(REJECTION_LOG_INTERVAL);
+    let [rejection_log, eviction_log] = [REJECTION_LOG_INTERVAL; 2].map(Throttle::new);
     let mut unauthenticated = EvictionQueue::default();
     loop {
-        let evict = || {
-            let origin = unauthenticated.evict_oldest();
-            if let Some(from) = origin.filter(|_| rejection_log.allow()) {
+        let evict = |address| {
+            let origin = per_address
+                .try_acquire(address)
+                .and_then(|_| unauthenticated.evict_oldest());
+            if let Some(from) = origin.filter(|_| eviction_log.allow()) {
                 tracing::warn!(%from, "client limit reached: closing connections that have made no authenticated call");
             }
             origin.is_some()
@@ -168,7 +170,7 @@ async fn serve_client(
         Some(Ok(false)) => serve_api(connection, Arc::clone(client), service, stop).await,
         Some(Ok(true)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
-            let connection = ReadTurns::new(Arc::clone(client)).wrap(connection);
+            let connection = PacedInput::new(Arc::clone(client)).wrap(connection);
             // The connection is of no use, so don't let the client keep it open.
             let _ = tokio::time::timeout(HEADER_TIMEOUT, serve_connection(connection, refuse, stop)).await;
         }
@@ -194,7 +196,7 @@ pub(super) async fn serve_api(
     service: &ClientPort,
     stop: CancellationToken,
 ) {
-    let stream = ReadTurns::new(Arc::clone(&connection)).wrap(stream);
+    let stream = PacedInput::new(Arc::clone(&connection)).wrap(stream);
     let mut service = service.on_connection(Arc::clone(&connection));
     let service = service_fn(move |request| {
         let charged = Arc::clone(&connection);

@@ -11,7 +11,7 @@ mod listener;
 mod metrics;
 mod monitoring;
 mod node_storage;
-mod read_turns;
+mod paced_input;
 mod running_node;
 mod watchdog;
 

@@ -36,8 +36,8 @@ use super::{
     connection::{Connection, Origin},
     etcd::{self, EtcdApi},
     leases::LeasesService,
-    read_timeout::{Admission, TimeoutBody},
     registry::RegistryService,
+    request_body::{Admission, RequestBody},
     status, stream_body,
     stream_limits::{reserve_public_stream, reserve_stream},
     xds::XdsService,
@@ -262,19 +262,19 @@ impl Api {
         } else {
             ApiError::into_status
         };
-        let limit_body = |body, lane: Option<Lane>| {
+        let wrap_body = |body, lane: Option<Lane>| {
             let admission = lane.map(|lane| Admission {
                 lane,
                 connection: Arc::clone(&self.connection),
                 to_status,
             });
-            TimeoutBody::new(body, uri.path(), admission)
+            RequestBody::new(body, uri.path(), admission)
         };
         if !is_etcd && !AUTHENTICATED_SERVICES.contains(&service) {
             // Health checks and reflection need no token, and are never rejected.
             let _pending = admission::admit(Some(Lane::Public), &self.connection, deadline).await;
             let stream = reserve_public_stream(uri.path(), &self.connection).map_err(|error| error.into_status())?;
-            let request = Request::from_parts(head, limit_body(body, Some(Lane::Public)));
+            let request = Request::from_parts(head, wrap_body(body, Some(Lane::Public)));
             let Ok(response) = route(&self.shared.router, request).await;
             return Ok(stream.attach_to(add_error_details(response)));
         }
@@ -282,7 +282,7 @@ impl Api {
 
         let caller = Caller::identify(&services.node, &self.connection, &head);
         let lane = if caller.is_known() {
-            self.connection.set_authenticated();
+            self.connection.set_authenticated(caller.token());
             Lane::of(kind)
         } else {
             Some(Lane::Unauthenticated)
@@ -301,7 +301,7 @@ impl Api {
         }
         let stream = reserve_stream(uri.path()).map_err(|error| error.into_status())?;
         head.extensions.insert(caller.clone());
-        let request = Request::from_parts(head, limit_body(body, lane));
+        let request = Request::from_parts(head, wrap_body(body, lane));
         let Ok(mut response) = match service {
             REGISTRY_SERVICE => services.registry.clone().call(request),
             LEASES_SERVICE => services.leases.clone().call(request),

@@ -8,22 +8,26 @@ use std::{
     cmp::Reverse,
     collections::VecDeque,
     fmt,
+    hash::BuildHasher as _,
     net::{IpAddr, Ipv4Addr},
     sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
+use foldhash::fast::FixedState;
 use http::Request;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::{admission::Lane, read_timeout::has_request_stream, stream_limits::PUBLIC_STREAMS_MAX};
+use super::{admission::Lane, request_body::has_request_stream, stream_limits::PUBLIC_STREAMS_MAX};
+use crate::model::Token;
 
 /// The limit on the unread responses and incomplete requests of all connections. Bursts may reach twice as much.
 pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
@@ -32,6 +36,8 @@ const CHARGED_FRAME_MIN_BYTES: usize = 4 << 10;
 
 /// No renewal is larger than this, so that a stream of renewals isn't charged between its messages.
 const USUAL_MESSAGE_MAX_BYTES: usize = 128 << 10;
+/// The time that a new connection has for its first call. Otherwise, new connections could keep evicting each other.
+const EVICTION_MIN_AGE: Duration = Duration::from_secs(1);
 
 static UNREAD_BYTES: AtomicUsize = AtomicUsize::new(0);
 static EVICTIONS: AtomicU64 = AtomicU64::new(0);
@@ -68,7 +74,8 @@ pub struct Connection {
     /// Held by the one call of this connection that may wait to start in spite of the rate limit.
     pub(super) overdue_turn: tokio::sync::Mutex<()>,
     pub(super) public_streams: Arc<Semaphore>,
-    is_authenticated: AtomicBool,
+    /// Stands for the token of the first authenticated call, or is 0 if that call needed none.
+    token_key: OnceLock<u64>,
     unread_bytes: AtomicUsize,
     eviction: CancellationToken,
 }
@@ -80,7 +87,7 @@ impl Connection {
             turns: Default::default(),
             overdue_turn: tokio::sync::Mutex::default(),
             public_streams: Arc::new(Semaphore::new(PUBLIC_STREAMS_MAX)),
-            is_authenticated: AtomicBool::new(!matches!(origin, Origin::Client(_))),
+            token_key: OnceLock::new(),
             unread_bytes: AtomicUsize::new(0),
             eviction: CancellationToken::new(),
         });
@@ -98,11 +105,20 @@ impl Connection {
 
     /// Returns true once a call on this connection has had a valid token, or has needed none to use the registry.
     pub fn is_authenticated(&self) -> bool {
-        self.is_authenticated.load(Relaxed)
+        self.token_key.get().is_some() || !matches!(self.origin, Origin::Client(_))
     }
 
-    pub(super) fn set_authenticated(&self) {
-        self.is_authenticated.store(true, Relaxed);
+    pub(super) fn set_authenticated(&self, token: Option<&Token>) {
+        self.token_key
+            .get_or_init(|| token.map_or(0, |token| token.as_lease_owner().0));
+    }
+
+    /// Returns a number that all connections with the same token share or, without one, those from the same address.
+    pub fn client_key(&self) -> u64 {
+        match (self.token_key.get(), self.origin) {
+            (None | Some(0), Origin::Client(address)) => FixedState::default().hash_one(address),
+            (key, _) => key.copied().unwrap_or(0),
+        }
     }
 
     /// Waits until the connection must be closed, because its client has left too much unread, or to make room.
@@ -159,21 +175,24 @@ impl Connection {
 /// The connections that may not have made an authenticated call yet, oldest first. They make room for new connections,
 /// so that callers without a token can't lock others out.
 #[derive(Default)]
-pub struct EvictionQueue(VecDeque<Weak<Connection>>);
+pub struct EvictionQueue(VecDeque<(Instant, Weak<Connection>)>);
 
 impl EvictionQueue {
     pub fn push(&mut self, connection: &Arc<Connection>) {
         if self.0.len() == self.0.capacity() {
-            self.0
-                .retain(|connection| Self::if_unauthenticated(connection).is_some());
+            self.0.retain(|(_, it)| Self::if_unauthenticated(it).is_some());
             self.0.reserve(self.0.len());
         }
-        self.0.push_back(Arc::downgrade(connection));
+        self.0.push_back((Instant::now(), Arc::downgrade(connection)));
     }
 
     /// Closes the oldest connection without an authenticated call, and returns its origin.
     pub fn evict_oldest(&mut self) -> Option<Origin> {
-        let oldest = std::iter::from_fn(|| self.0.pop_front()).find_map(|it| Self::if_unauthenticated(&it))?;
+        let pop = || {
+            self.0
+                .pop_front_if(|(opened_at, _)| opened_at.elapsed() >= EVICTION_MIN_AGE)
+        };
+        let oldest = std::iter::from_fn(pop).find_map(|(_, it)| Self::if_unauthenticated(&it))?;
         oldest.eviction.cancel();
         Some(oldest.origin)
     }

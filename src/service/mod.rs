@@ -31,7 +31,7 @@
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call`, `stream_body` | deadlines, response headers, response streams |
 //! | `forward_handler` | requests that other nodes forward to this one |
-//! | `read_timeout` | the timeout for receiving a request message, and the admission of late ones |
+//! | `request_body` | the timeout for receiving a request message, and the admission of late ones |
 
 mod admission;
 mod api;
@@ -51,9 +51,9 @@ mod keep_alive;
 mod leases;
 mod members;
 mod paging;
-mod read_timeout;
 mod registry;
 mod renewal_share;
+mod request_body;
 mod status;
 mod stream_body;
 mod stream_limits;
@@ -62,9 +62,9 @@ mod watch_many;
 mod watch_services;
 mod xds;
 
-pub(crate) use self::read_timeout::READ_TIMEOUT;
+pub(crate) use self::request_body::READ_TIMEOUT;
 pub use self::{
-    admission::{Turns, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
+    admission::{PacedQueue, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
     api::{Api, Readiness, claims_token},
     connection::{Connection, EvictionQueue, Origin, evicted_connections, unread_bytes},
 };

@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tonic::body::Body;
 
-use super::{connection::Connection, read_timeout::has_request_stream, status::with_quota};
+use super::{connection::Connection, request_body::has_request_stream, status::with_quota};
 use crate::wire::{ApiError, Reason};
 
 /// The maximum number of streams on which clients send messages. Other streams have a watch, and count as that.

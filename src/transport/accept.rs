@@ -85,13 +85,13 @@ impl Acceptor {
 
     /// Returns the accepted connections as an infinite stream.
     pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> + Send {
-        let accept = |mut acceptor: Self| async move { Some((acceptor.accept(|| false).await.map(Ok), acceptor)) };
+        let accept = |mut acceptor: Self| async move { Some((acceptor.accept(|_| false).await.map(Ok), acceptor)) };
         stream::unfold(self, accept).filter_map(future::ready)
     }
 
-    /// Accepts the next connection. At the limit, `evict` may close another one and return true. If there is no room,
-    /// this closes the new connection and returns `None`.
-    pub(crate) async fn accept(&mut self, evict: impl FnOnce() -> bool) -> Option<Connection> {
+    /// Accepts the next connection. At the limit, `evict` gets its address, and returns true if it has closed another
+    /// one. If there is no room, this closes the new connection and returns `None`.
+    pub(crate) async fn accept(&mut self, evict: impl FnOnce(IpAddr) -> bool) -> Option<Connection> {
         let (stream, address) = loop {
             match self.listener.accept().await {
                 Ok(accepted) => break accepted,
@@ -105,7 +105,8 @@ impl Acceptor {
                 }
             }
         };
-        let permit = self.acquire_permit(evict).await?;
+        let address = address.ip().to_canonical();
+        let permit = self.acquire_permit(|| evict(address)).await?;
         // Ignore errors: if the connection is already broken, the first read will fail.
         let _ = stream.set_nodelay(true);
         let close_signal = Arc::new(Notify::new());
@@ -117,7 +118,7 @@ impl Acceptor {
         let evicted = async move { close_signal.notified().await };
         let timeout = tokio::time::timeout(self.port.preface_timeout(), evicted);
         Some(Connection {
-            address: address.ip().to_canonical(),
+            address,
             stream: future::maybe_done(handshake::accept(stream, self.port, self.tls.clone()).boxed()),
             preface_timeout: Some(future::maybe_done(timeout.map(drop).boxed())),
             preface_bytes: 0,

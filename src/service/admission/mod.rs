@@ -5,6 +5,7 @@
 //!
 //! All nodes of a process share the runtime and the memory, and therefore also this state.
 
+mod paced_queue;
 mod rate_limit;
 
 use std::{
@@ -26,6 +27,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
+pub use self::paced_queue::{PacedQueue, has_backlog};
 use self::rate_limit::{Probe, RateLimit, SEVERE_DELAY};
 use super::{
     call_kind::CallKind,
@@ -48,10 +50,6 @@ const LARGE_PAGE_COST: u32 = 16;
 const UNREAD_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// There is no grace period for this long after an eviction, because large pages wait during each one.
 const STRICT_PERIOD: Duration = Duration::from_secs(30);
-/// The number of tasks that tokio moves to its shared queue when the queue of a thread is full.
-const BACKLOG_TASKS: usize = 128;
-/// Limits the wait for a turn, because a backlog may have other causes and never end.
-const YIELDS_MAX: usize = 16;
 
 static RATE_LIMIT: Mutex<RateLimit> = Mutex::new(RateLimit::new());
 /// Lets calls skip the lock while there is no limit.
@@ -64,32 +62,6 @@ static PROBE_OVERDUE_AT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 static REJECTIONS: AtomicU64 = AtomicU64::new(0);
 static LANES: [Turn<()>; Lane::COUNT] = [const { Turn::const_new(()) }; Lane::COUNT];
 static PAGES: Turn<()> = Turn::const_new(());
-
-/// A queue that lets one waiter pass each time that the runtime has done its other work.
-#[derive(Default)]
-pub struct Turns(Turn<()>);
-
-impl Turns {
-    pub const fn new() -> Self {
-        Self(Turn::const_new(()))
-    }
-
-    pub async fn wait(&self) {
-        let _first = self.0.lock().await;
-        // tokio resumes a task that yields once it has polled the sockets, which it also does while other tasks wait.
-        for _ in 0..YIELDS_MAX {
-            yield_now().await;
-            if !has_backlog() {
-                break;
-            }
-        }
-    }
-}
-
-/// Returns true while more tasks are ready to run than a thread's own queue holds.
-pub fn has_backlog() -> bool {
-    Handle::current().metrics().global_queue_depth() >= BACKLOG_TASKS
-}
 
 /// A queue of calls. The lanes share the rate equally, so that a flood of one kind doesn't block the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,7 +143,7 @@ fn uptime_ms() -> u64 {
 }
 
 pub(super) async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: Instant) -> Result<(), Box<ApiError>> {
-    static OVERDUE: Turns = Turns::new();
+    static OVERDUE: PacedQueue = PacedQueue::new();
     let (now, _stage) = (Instant::now(), Stage::Admission.start());
     let wait = async {
         let _first_of_connection = connection.turns[lane as usize].lock().await;
@@ -185,7 +157,7 @@ pub(super) async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: 
     if !lane.may_reject() {
         // Otherwise, a flood of calls with very short timeouts would start all at once.
         let _first_of_connection = connection.overdue_turn.lock().await;
-        OVERDUE.wait().await;
+        OVERDUE.wait(connection.client_key()).await;
         STARTED.fetch_add(1, Relaxed);
         return Ok(());
     }
@@ -210,6 +182,7 @@ async fn wait_for_slot(cost: u32) {
     // Only take the slots now, so that canceled calls can't push those of others into the future.
     RATE_LIMIT.lock().take_slots(cost, Instant::now());
     drop(turn);
+    // Let the runtime run other tasks and poll the sockets first.
     yield_now().await;
     STARTED.fetch_add(cost, Relaxed);
 }
@@ -219,7 +192,11 @@ async fn wait_for_slot(cost: u32) {
 pub(super) async fn admit_large_page() -> MutexGuard<'static, ()> {
     let (_pending, _stage) = (Pending::new(LARGE_PAGE_COST), Stage::Admission.start());
     let turn = PAGES.lock().await;
-    wait_for_slot(LARGE_PAGE_COST).await;
+    // Calls in the lanes get a slot after each step, so that they don't have to wait for a whole page.
+    let steps = if is_overloaded() { LARGE_PAGE_COST } else { 1 };
+    for _ in 0..steps {
+        wait_for_slot(LARGE_PAGE_COST / steps).await;
+    }
     while connection::unread_bytes() > UNREAD_MAX_BYTES {
         sleep(PROBE_INTERVAL).await;
     }

@@ -11,7 +11,10 @@ use tokio::{
 };
 
 use super::{canary::Canary, frames::RawConnection};
-use crate::harness::processes::{Cluster, TIMEOUT};
+use crate::{
+    harness::processes::{Cluster, TIMEOUT},
+    support::list_all_request,
+};
 
 /// The file descriptor limit: enough for the database, peer connections and a few clients.
 const FILE_DESCRIPTOR_LIMIT: u32 = 512;
@@ -66,7 +69,7 @@ async fn client_flood_does_not_exhaust_file_descriptors() {
     while cluster.nodes[node_index]
         .registry()
         .await
-        .list(crate::support::list_all_request())
+        .list(list_all_request())
         .await
         .is_err()
     {
@@ -159,12 +162,20 @@ async fn connections_without_calls_make_room_for_clients() {
     assert_eq!(status, "HTTP/1.1 200 OK");
 
     let mut strangers = Vec::new();
-    for _ in 0..FILE_DESCRIPTOR_LIMIT {
-        let (status, stream) = http_get(address, "/livez", "*/*").await;
-        assert_eq!(status, "HTTP/1.1 200 OK", "connection {}", strangers.len());
-        strangers.push(stream);
+    while !cluster.logs().contains("client limit reached") {
+        strangers.extend(RawConnection::open_http2(address).await);
     }
-    assert_eq!(http_get(address, "/v1/services/web", "*/*").await.0, "HTTP/1.1 200 OK");
+    // The node itself would close the strangers after 15 s, because they don't answer its pings.
+    let deadline = Instant::now() + Duration::from_secs(8);
+    while cluster.nodes[0]
+        .registry()
+        .await
+        .list(list_all_request())
+        .await
+        .is_err()
+    {
+        assert!(Instant::now() < deadline, "the node doesn't accept new clients");
+    }
     // The node would have closed this connection first, because it is the oldest.
     let is_open = tokio::time::timeout(Duration::from_millis(200), client.read_to_end(&mut Vec::new())).await;
     assert!(is_open.is_err(), "the node has closed an authenticated connection");

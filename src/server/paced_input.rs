@@ -3,7 +3,7 @@
 //! HTTP parses a connection's input before admission control sees a call, and some frames never become a call. So the
 //! input itself waits in a queue, which passes on one chunk each time that the runtime has done its other work.
 //!
-//! - A connection without an authenticated call waits for all of its input, except for the first chunk.
+//! - A connection without an authenticated call waits for all of its input, except for the start.
 //! - Other connections only wait while the node is overloaded or has a backlog of tasks, and only if more than one
 //!   chunk has arrived at once. They have their own queue.
 
@@ -20,68 +20,77 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    service::{Connection, Turns, has_backlog, must_wait},
+    service::{Connection, PacedQueue, has_backlog, must_wait},
     transport::ReadFilter,
 };
 
-/// The most input that one turn passes on. The first request of a client is smaller.
+/// The most input that one turn passes on.
 const CHUNK_BYTES: usize = 4 << 10;
+/// The input of a new connection that doesn't wait. It is enough for the headers of a first call with a token.
+const FIRST_BYTES: usize = 1 << 10;
 
-static UNAUTHENTICATED: Turns = Turns::new();
-static AUTHENTICATED: Turns = Turns::new();
+static UNAUTHENTICATED: PacedQueue = PacedQueue::new();
+static AUTHENTICATED: PacedQueue = PacedQueue::new();
 
-pub(super) struct ReadTurns {
+pub(super) struct PacedInput {
     connection: Arc<Connection>,
-    /// The input since the connection was opened or, once it is authenticated, since it last had none.
-    received_bytes: usize,
+    is_authenticated: bool,
+    /// The input that may still pass without waiting.
+    free_bytes: usize,
     /// Input that has been read, but not passed on. Reading first keeps idle connections from saving up turns.
     chunk: Bytes,
     /// Waits for the chunk's turn. This is a task because HTTP may stop reading, which must not block the queue.
     turn: Option<AbortOnDropHandle<()>>,
 }
 
-impl ReadTurns {
+impl PacedInput {
     pub(super) fn new(connection: Arc<Connection>) -> Self {
         Self {
             connection,
-            received_bytes: 0,
+            is_authenticated: false,
+            free_bytes: FIRST_BYTES,
             chunk: Bytes::new(),
             turn: None,
         }
     }
 
     fn poll_chunk(&mut self, stream: Pin<&mut impl AsyncRead>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (is_authenticated, mut bytes) = (self.connection.is_authenticated(), [0; CHUNK_BYTES]);
-        let mut chunk = ReadBuf::new(&mut bytes);
+        let (is_free, mut bytes) = (self.free_bytes > 0, [0; CHUNK_BYTES]);
+        let mut chunk = ReadBuf::new(&mut bytes[..if is_free { self.free_bytes } else { CHUNK_BYTES }]);
         let result = stream.poll_read(cx, &mut chunk);
-        if result.is_pending() && is_authenticated {
-            self.received_bytes = 0;
+        if result.is_pending() && self.is_authenticated {
+            self.free_bytes = CHUNK_BYTES;
         }
         ready!(result)?;
         self.chunk = Bytes::copy_from_slice(chunk.filled());
-        self.received_bytes = self.received_bytes.saturating_add(self.chunk.len());
-        if self.received_bytes > CHUNK_BYTES {
-            let turns = if is_authenticated {
+        if is_free {
+            self.free_bytes -= self.chunk.len();
+        } else {
+            let queue = if self.is_authenticated {
                 &AUTHENTICATED
             } else {
                 &UNAUTHENTICATED
             };
-            self.turn = Some(AbortOnDropHandle::new(tokio::spawn(turns.wait())));
+            let turn = tokio::spawn(queue.wait(self.connection.client_key()));
+            self.turn = Some(AbortOnDropHandle::new(turn));
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl ReadFilter for ReadTurns {
+impl ReadFilter for PacedInput {
     fn poll_read(
         &mut self,
         stream: Pin<&mut impl AsyncRead>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.is_authenticated && self.connection.is_authenticated() {
+            (self.is_authenticated, self.free_bytes, self.turn) = (true, CHUNK_BYTES, None);
+        }
         if self.chunk.is_empty() && self.turn.is_none() {
-            if self.connection.is_authenticated() && !must_wait(&self.connection) && !has_backlog() {
-                self.received_bytes = 0;
+            if self.is_authenticated && !must_wait(&self.connection) && !has_backlog() {
+                self.free_bytes = CHUNK_BYTES;
                 return stream.poll_read(cx, buffer);
             }
             ready!(self.poll_chunk(stream, cx))?;
@@ -110,16 +119,16 @@ mod tests {
     async fn connect(origin: Origin, input: &[u8]) -> impl ByteStream + use<> {
         let (mut client, node) = duplex(input.len());
         client.write_all(input).await.unwrap();
-        ReadTurns::new(Connection::new(origin)).wrap(node)
+        PacedInput::new(Connection::new(origin)).wrap(node)
     }
 
     const CLIENT: Origin = Origin::Client(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST));
 
     #[tokio::test]
-    async fn only_unauthenticated_input_after_the_first_chunk_waits() {
+    async fn only_unauthenticated_input_after_the_start_waits() {
         let (input, mut buffer) = (vec![7; 3 * CHUNK_BYTES], vec![0; 3 * CHUNK_BYTES]);
         let mut stream = connect(CLIENT, &input).await;
-        assert_eq!(stream.read(&mut buffer).now_or_never().unwrap().unwrap(), CHUNK_BYTES);
+        assert_eq!(stream.read(&mut buffer).now_or_never().unwrap().unwrap(), FIRST_BYTES);
         assert!(stream.read(&mut buffer).now_or_never().is_none());
         assert_eq!(stream.read(&mut buffer).await.unwrap(), CHUNK_BYTES);
 

@@ -1,4 +1,4 @@
-//! The timeout for receiving a request message.
+//! The timeout for receiving a request message, and the admission of messages that arrive late.
 //!
 //! The handler of a unary call doesn't run until the whole message has arrived. Without a timeout, a client that sends
 //! the message byte by byte could tie up a stream and its buffer indefinitely. Streaming requests have no timeout,
@@ -61,7 +61,7 @@ impl Admission {
 }
 
 /// The body of a request. Reading a unary call's message fails if it isn't complete in time, or isn't admitted.
-pub(super) struct TimeoutBody<B> {
+pub(super) struct RequestBody<B> {
     body: B,
     is_stream: bool,
     /// Started lazily on the first pending poll, because most messages are available immediately.
@@ -70,7 +70,7 @@ pub(super) struct TimeoutBody<B> {
     second_admission: Option<BoxFuture<'static, Result<(), Status>>>,
 }
 
-impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> TimeoutBody<B> {
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     pub(super) fn new(body: B, path: &str, admission: Option<Admission>) -> Self {
         Self {
             body,
@@ -84,9 +84,13 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> TimeoutBody<B> {
     fn poll_in_time(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         // Check the deadline first, because bytes that trickle in must not extend the timeout.
         if !self.timer.as_ref().is_some_and(|timer| timer.is_elapsed()) {
-            let frame = Pin::new(&mut self.body).poll_frame(cx).map_err(Into::into);
-            if frame.is_ready() || self.is_stream {
-                return frame;
+            let frame = Pin::new(&mut self.body).poll_frame(cx);
+            if self.is_stream {
+                return frame.map_err(Into::into);
+            }
+            if frame.is_ready() {
+                // tonic would take a canceled request for a complete one, and run its handler without admission.
+                return frame.map_err(|_| Status::aborted("the client has canceled the request").into());
             }
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(READ_TIMEOUT)));
             ready!(timer.as_mut().poll(cx));
@@ -96,7 +100,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> TimeoutBody<B> {
     }
 }
 
-impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for TimeoutBody<B> {
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<B> {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -104,7 +108,8 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for TimeoutBody<
         if self.second_admission.is_none() {
             // Trailers also end a message. No handler reads them.
             let frame = ready!(self.poll_in_time(cx)).filter(|frame| !frame.as_ref().is_ok_and(Frame::is_trailers));
-            if frame.is_some() || self.timer.is_none() {
+            let is_late = self.timer.is_some();
+            if frame.is_some() || !is_late {
                 return Poll::Ready(frame);
             }
             let admission = self.admission.take().filter(|it| must_wait(&it.connection));
@@ -170,13 +175,23 @@ mod tests {
             ("/roster.v1.Registry/List", true),
             ("/roster.v1.Leases/KeepAlive", false),
         ] {
-            let mut frames = Body::new(TimeoutBody::new(slow_body(), path, None)).into_data_stream();
+            let mut frames = Body::new(RequestBody::new(slow_body(), path, None)).into_data_stream();
             let mut count = 0;
             while count < 100 && frames.next().await.is_some_and(|frame| frame.is_ok()) {
                 count += 1;
             }
             assert_eq!(count < 20, times_out, "{path}: {count} bytes");
         }
+    }
+
+    #[tokio::test]
+    async fn canceled_request_does_not_reach_its_handler() {
+        let request = Request::post("/grpc.health.v1.Health/Check").header("content-type", "application/grpc");
+        let frames = [Ok(Bytes::from_static(&[0; 5])), Err(Status::cancelled("reset"))];
+        let body = Body::from_stream(stream::iter(frames));
+        let response = Api::default().oneshot(request.body(body).unwrap()).await.unwrap();
+        let status = Status::from_header_map(response.headers());
+        assert_eq!(status.map(|status| status.code()), Some(Code::Aborted));
     }
 
     #[test]
