@@ -29,7 +29,7 @@ use tracing::Instrument as _;
 use super::{
     admission::{self, Lane},
     auth::AuthService,
-    call::{deduct_wait, time_left},
+    call::{caller_time_left, deduct_wait, time_left, with_caller_deadline},
     call_kind::CallKind,
     caller::Caller,
     cluster::ClusterService,
@@ -37,7 +37,7 @@ use super::{
     etcd::{self, EtcdApi},
     leases::LeasesService,
     registry::RegistryService,
-    request_body::{Admission, RequestBody},
+    request_body::{Admission, READ_TIMEOUT, RequestBody},
     status, stream_body,
     stream_limits::{reserve_public_stream, reserve_stream},
     xds::XdsService,
@@ -45,7 +45,7 @@ use super::{
 use crate::{
     metrics::RequestMetrics,
     model::{Token, limits::MESSAGE_MAX_BYTES},
-    node::Node,
+    node::{CALL_TIMEOUT, Node},
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
         etcd::kv_server::KvServer,
@@ -282,6 +282,7 @@ impl Api {
 
         let caller = Caller::identify(&services.node, &self.connection, &head);
         let lane = if caller.is_known() {
+            // Do this before the call waits, so that the rest of the connection's input doesn't have to.
             self.connection.set_authenticated(caller.token());
             Lane::of(kind)
         } else {
@@ -291,10 +292,14 @@ impl Api {
         let _pending = admitted.map_err(|error| to_status(*error))?;
         let caller = caller.catch_up(kind, &head, deadline).await;
         let caller = caller.map_err(|error| status::with_outcome(error.into(), WriteOutcome::NotApplied))?;
+        if caller.is_known() {
+            self.connection.set_authenticated(caller.token());
+        }
         if uri.path() != etcd::LOGIN_PATH {
             caller.authenticate()?;
         }
 
+        let caller_deadline = arrived_at + caller_time_left(&head.headers).unwrap_or(READ_TIMEOUT + CALL_TIMEOUT);
         let waited = arrived_at.elapsed();
         if waited > NEGLIGIBLE_WAIT {
             deduct_wait(&mut head.headers, waited);
@@ -302,7 +307,7 @@ impl Api {
         let stream = reserve_stream(uri.path()).map_err(|error| error.into_status())?;
         head.extensions.insert(caller.clone());
         let request = Request::from_parts(head, wrap_body(body, lane));
-        let Ok(mut response) = match service {
+        let response = match service {
             REGISTRY_SERVICE => services.registry.clone().call(request),
             LEASES_SERVICE => services.leases.clone().call(request),
             CLUSTER_SERVICE => services.cluster.clone().call(request),
@@ -310,8 +315,8 @@ impl Api {
             XDS_SERVICE => services.xds.clone().call(request),
             ETCD_KV_SERVICE => services.etcd_kv.clone().call(request),
             _ => Box::pin(route(&services.etcd_others, request)),
-        }
-        .await;
+        };
+        let Ok(mut response) = with_caller_deadline(caller_deadline, response).await;
         caller.audit(|| Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()));
         if kind.is_read() {
             caller.check_not_revoked()?;

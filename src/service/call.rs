@@ -32,20 +32,34 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 const TIMEOUT_KEY: &str = "grpc-timeout";
 
+tokio::task_local! {
+    static CALLER_DEADLINE: Instant;
+}
+
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
 pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns the node's deadline for a call: shortly before the caller's, and at most [`CALL_TIMEOUT`] from now.
 pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
-    Instant::now() + time_left(metadata.as_ref())
+    let deadline = Instant::now() + time_left(metadata.as_ref());
+    CALLER_DEADLINE
+        .try_with(|callers| deadline.min(*callers))
+        .unwrap_or(deadline)
+}
+
+/// Runs a call so that no [`deadline`] is later than its caller's, however late its message arrives or is admitted.
+pub(super) fn with_caller_deadline<F: Future>(deadline: Instant, call: F) -> impl Future<Output = F::Output> {
+    CALLER_DEADLINE.scope(deadline, call)
+}
+
+/// Returns the caller's timeout, less the margin for sending an error.
+pub(super) fn caller_time_left(headers: &HeaderMap) -> Option<Duration> {
+    caller_timeout(headers).map(|timeout| timeout - (timeout / 10).min(MAX_DEADLINE_MARGIN))
 }
 
 /// Returns the time that the node has for a call with these headers.
 pub(super) fn time_left(headers: &HeaderMap) -> Duration {
-    let time_left = caller_timeout(headers).map_or(CALL_TIMEOUT, |timeout| {
-        timeout - (timeout / 10).min(MAX_DEADLINE_MARGIN)
-    });
-    time_left.min(CALL_TIMEOUT)
+    caller_time_left(headers).map_or(CALL_TIMEOUT, |time_left| time_left.min(CALL_TIMEOUT))
 }
 
 /// Deducts the time that a call has waited from its timeout, so that its [`deadline`] counts from its arrival.
@@ -203,6 +217,16 @@ mod tests {
         assert_eq!(time_left(Some("100m")), Duration::from_millis(90));
         assert_eq!(time_left(Some("0m")), Duration::ZERO);
         assert_eq!(time_left(Some("nonsense")), CALL_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_handler_keeps_the_callers_deadline() {
+        let callers = Instant::now() + Duration::from_secs(1);
+        let handler = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            deadline(&MetadataMap::new())
+        };
+        assert_eq!(with_caller_deadline(callers, handler).await, callers);
     }
 
     #[tokio::test]

@@ -18,15 +18,16 @@ use axum::BoxError;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http_body::{Body, Frame, SizeHint};
-use tokio::time::{Instant, Sleep, sleep};
-use tonic::Status;
+use tokio::time::{Sleep, sleep};
+use tonic::{Status, metadata::MetadataMap};
 
 use super::{
-    admission::{Lane, must_wait, wait_in_lane},
+    admission::{Lane, must_wait, reject, wait_in_lane},
+    call::deadline,
     connection::Connection,
     status::malformed_request,
 };
-use crate::{node::CALL_TIMEOUT, wire::ApiError};
+use crate::wire::ApiError;
 
 /// The timeout for receiving a complete request message. It starts the first time that a read has to wait for data.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +56,7 @@ pub(super) struct Admission {
 
 impl Admission {
     async fn repeat(self) -> Result<(), Status> {
-        let result = wait_in_lane(self.lane, &self.connection, Instant::now() + CALL_TIMEOUT).await;
+        let result = wait_in_lane(self.lane, &self.connection, deadline(&MetadataMap::new())).await;
         result.map_err(|error| (self.to_status)(*error))
     }
 }
@@ -94,6 +95,10 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
             }
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(READ_TIMEOUT)));
             ready!(timer.as_mut().poll(cx));
+        }
+        if let Some(admission) = self.admission.as_ref().filter(|it| must_wait(&it.connection)) {
+            // The node itself may have delayed the input, so the client should retry.
+            return Poll::Ready(Some(Err((admission.to_status)(reject(admission.lane)).into())));
         }
         let description = format!("not fully received within {} s", READ_TIMEOUT.as_secs());
         Poll::Ready(Some(Err(malformed_request(&description).into())))
@@ -140,6 +145,7 @@ mod tests {
     use futures_util::{StreamExt as _, stream};
     use http::Request;
     use prost_reflect::DescriptorPool;
+    use tokio::time::Instant;
     use tonic::Code;
     use tower::ServiceExt as _;
 

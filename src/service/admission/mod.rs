@@ -161,6 +161,11 @@ pub(super) async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: 
         STARTED.fetch_add(1, Relaxed);
         return Ok(());
     }
+    Err(reject(lane).into())
+}
+
+/// Counts a call as rejected, and returns its error.
+pub(super) fn reject(lane: Lane) -> ApiError {
     REJECTIONS.fetch_add(1, Relaxed);
     let message = "this node is overloaded, and serves renewals first; make fewer calls at a time";
     let error = ApiError {
@@ -168,7 +173,7 @@ pub(super) async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: 
         outcome: (lane != Lane::Reads).then_some(WriteOutcome::NotApplied),
         ..ApiError::new(Reason::Overloaded, message)
     };
-    Err(with_quota(error, "node", "CPU time").into())
+    with_quota(error, "node", "CPU time")
 }
 
 /// Waits until the rate limit allows `cost` more calls, and until the runtime has done its other work.
