@@ -15,7 +15,7 @@ import grpc
 
 from .blocked_nodes import PipeReader, create_full_pipe
 from .checks import CheckFailed, assert_equal, check, http_get, poll, require
-from .client import instance_key, new_instance, parse_error, register
+from .client import batch_register, grant_lease, instance_key, new_instance, parse_error, register
 from .cluster import run_cli
 from .disk import SYNC_SYSCALLS, delay_syscalls
 from .full_disk import EXPECTED_LOGS as FULL_DISK_LOGS
@@ -209,6 +209,19 @@ def limits(harness):
         cluster.cli("cluster", "settings", "instances=2")
         cluster.cli("kv", "delete", "0")
         expect_cleared(server, kind)
+
+
+@alarm_check("for-kept-instances", "INSTANCES_KEPT")
+def kept_instances(harness):
+    with closing(harness.new_cluster("kept", size=1).start()) as cluster:
+        cluster.cli("cluster", "settings", "default:expiry-guard=30%")
+        node, instances = cluster["n1"].node, [new_instance("web", name) for name in "abc"]
+        batch_register(node, instances, lease=grant_lease(node, 2).lease.lease_id)
+        expect_raised(cluster["n1"], "INSTANCES_KEPT", "an expiry guard keeps instances")
+        output = cluster.cli("explain", "web/a")
+        require(output.count("the expiry guard keeps it") == 2, f"`roster explain` prints {output}")
+        cluster.cli("cluster", "settings", "default:expiry-guard=off")
+        expect_cleared(cluster["n1"], "INSTANCES_KEPT")
 
 
 CERTIFICATE_LOGS = {

@@ -24,6 +24,10 @@ pub(super) fn summary(
 ) -> String {
     let key = format_key(key);
     match (instance, history.events.first()) {
+        (Some(instance), _) if instance.kept => {
+            let (status, lease) = (status_name(instance), instance.lease_id);
+            format!("{key} is {status}, but may be dead: lease {lease} has run out, and the expiry guard keeps it.")
+        }
         (Some(instance), _) => {
             let (status, age) = (status_name(instance), age_or_dash(instance.registered_at, now));
             let end = match (instance.lease_id, duration_or_dash(instance.ttl)) {
@@ -78,6 +82,26 @@ fn describe(event: &v1::InstanceEvent) -> String {
                 .get("lease")
                 .map_or("without a lease".into(), |lease| format!("with lease {lease}"));
             format!("registered as {} at {} {lease}", status_name(after), address(after))
+        }
+        (Some(before), Some(after)) if after.kept && !before.kept => {
+            format!("lease {} ran out; the expiry guard keeps it", after.lease_id)
+        }
+        (Some(before), Some(after)) if before.kept && !after.kept && fields(before) == fields(after) => {
+            "its owner is back, so it is no longer kept".into()
+        }
+        (Some(before), Some(after)) if before.drain.is_some() != after.drain.is_some() => {
+            let action = if after.drain.is_some() { "drained" } else { "undrained" };
+            format!(
+                "an operator {action} it; status {} -> {}",
+                status_name(before),
+                status_name(after)
+            )
+        }
+        (Some(before), None) if before.kept && event.reason() == Reason::Expired => {
+            format!(
+                "lease {} expired when the expiry guard stopped keeping it",
+                before.lease_id
+            )
         }
         (Some(before), Some(after)) => describe_differences(&fields(before), &fields(after)),
         (Some(before), None) if event.reason() == Reason::Expired => {
@@ -168,6 +192,32 @@ mod tests {
             text,
             r#"metadata check set to "timed out"; status UP -> DOWN; zone removed"#
         );
+    }
+
+    #[test]
+    fn drains_and_the_guard_are_named() {
+        let instance = |kept, is_drained: bool| {
+            Some(v1::Instance {
+                kept,
+                drain: is_drained.then(Default::default),
+                ..Default::default()
+            })
+        };
+        for (before, after, expected) in [
+            (instance(false, false), instance(true, false), "guard keeps it"),
+            (instance(true, false), instance(false, false), "no longer kept"),
+            (instance(true, false), None, "stopped keeping it"),
+            (instance(false, false), instance(false, true), "operator drained it"),
+            (instance(false, true), instance(false, false), "operator undrained it"),
+        ] {
+            let text = describe(&v1::InstanceEvent {
+                before,
+                after,
+                reason: Reason::Expired.into(),
+                ..Default::default()
+            });
+            assert!(text.contains(expected), "{text}");
+        }
     }
 
     #[test]

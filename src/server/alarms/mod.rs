@@ -6,13 +6,13 @@
 //! | module | contents |
 //! |---|---|
 //! | `local` | problems of this node: its quorum, disk, certificates and log output |
-//! | `limits` | limits of the cluster that are almost reached |
+//! | `contents` | limits that are almost reached, and instances that an expiry guard keeps |
 //! | `replication` | members that are unreachable, lagging or quarantined |
 //! | `upgrade` | members with different versions, and an outdated format |
 //! | `state_check` | members whose states differ |
 //! | `tracker` | turns lasting problems into alarms, and logs them |
 
-mod limits;
+mod contents;
 mod local;
 mod replication;
 mod state_check;
@@ -62,7 +62,7 @@ pub(super) async fn monitor(node: Node, sources: Sources, timings: Timings, stat
         loop {
             let (now, disk) = (Instant::now(), *sources.storage.disk.lock());
             let mut problems = local::problems(&node, &sources, silence_max);
-            problems.extend(limits::problem(&node.state()));
+            problems.extend(contents::problems(&node.state()));
             problems.extend(replication.problems(&node.raft().status(), &node.raft().configuration(), now));
             problems.extend(
                 [&mismatch, &versions]

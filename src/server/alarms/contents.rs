@@ -1,12 +1,17 @@
-//! Finds the cluster's limits that will soon make it reject writes.
+//! Finds the problems of the registry's contents. Their texts have no counts, so that all nodes report the same ones.
 
 use super::Problem;
 use crate::{node::AlarmKind, registry::State};
 
 const THRESHOLD_PERCENT: u64 = 90;
 
-/// The text has no counts, so that all nodes report the same one.
-pub(super) fn problem(state: &State) -> Option<Problem> {
+pub(super) fn problems(state: &State) -> impl Iterator<Item = Problem> + use<> {
+    let text = "an expiry guard keeps instances whose leases have run out";
+    let kept = (state.kept_instance_count() > 0).then(|| Problem::new(AlarmKind::InstancesKept, None, text));
+    kept.into_iter().chain(almost_reached_limits(state))
+}
+
+fn almost_reached_limits(state: &State) -> Option<Problem> {
     let settings = state.settings();
     let limits = [
         ("instances", state.instance_count() as u64, settings.max_instances),
