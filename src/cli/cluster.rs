@@ -245,7 +245,11 @@ fn table(nodes: &[NodeStatusResult], wide: bool) -> Table<'_, NodeStatusResult> 
         .column("NODE", |node| or_dash(&node.name))
         .column("ADDRESS", |node| &node.address)
         .column("ROLE", |node| {
-            or_dash(node.result.as_ref().map_or("unreachable", |status| &status.role))
+            or_dash(match &node.result {
+                Ok(status) => &status.role,
+                Err(error) if error.reason().is_some() => "unknown",
+                Err(_) => "unreachable",
+            })
         })
         .column("LAG", |node| match (node.lag(), &node.result) {
             (_, Ok(status)) if status.role == "leader" => "-".into(),

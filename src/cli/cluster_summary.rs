@@ -2,7 +2,10 @@
 
 use std::time::SystemTime;
 
-use roster_api::v1::{self, member::Role};
+use roster_api::{
+    error::Reason,
+    v1::{self, member::Role},
+};
 use serde::Serialize;
 
 use super::{
@@ -19,7 +22,7 @@ enum ClusterState {
     Degraded,
     /// The nodes that have answered don't accept writes.
     Unavailable,
-    /// No node has answered.
+    /// No node has reported its status.
     Unknown,
 }
 
@@ -33,7 +36,7 @@ impl Summary {
     pub(super) fn new(nodes: &[NodeStatusResult]) -> Self {
         let mut statuses = nodes.iter().filter_map(|node| node.result.as_ref().ok()).peekable();
         if statuses.peek().is_none() {
-            let summary = "No node answers: check --endpoints, and that the nodes are running.".into();
+            let summary = describe_errors(nodes).into();
             return Self {
                 state: ClusterState::Unknown,
                 summary,
@@ -62,6 +65,18 @@ impl Summary {
             .chain(problems);
         let summary = sentences.collect::<Vec<_>>().join(" ");
         Self { state, summary }
+    }
+}
+
+/// Says why no node has reported its status.
+fn describe_errors(nodes: &[NodeStatusResult]) -> &'static str {
+    let reasons = || nodes.iter().filter_map(|node| node.result.as_ref().err()?.reason());
+    if reasons().any(|reason| matches!(reason, Reason::TokenInvalid | Reason::NotAllowed)) {
+        "The nodes reject this call: pass a valid token with --token-file."
+    } else if reasons().any(|reason| reason == Reason::NotReady) {
+        "The nodes that answer aren't ready: they are starting, or waiting for the other nodes."
+    } else {
+        "No node answers: check --endpoints, and that the nodes are running."
     }
 }
 

@@ -63,6 +63,7 @@ pub(super) struct SettingsArgs {
 
 impl SettingsArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        session.reject_namespace_flag("remove --namespace, and name the namespace in the setting: prod:instances=N")?;
         if self.changes.is_empty() {
             let response = session.client.settings().await?;
             let mut rows = rows(response.settings.clone().unwrap_or_default());

@@ -33,6 +33,12 @@ def kv_and_lock_need_grants_for_keys(harness, cluster):
         expect(cluster, None, 1, "requires a token", *command)
 
 
+@token_check("commands-cluster")
+def cluster_commands_explain_mistakes(harness, cluster):
+    expect(cluster, None, 1, "The nodes reject this call", "cluster", "status")
+    expect(cluster, None, 2, "prod:instances=N", "-n", "prod", "cluster", "settings", "instances=10")
+
+
 @token_check("commands-rotation")
 def run_and_lock_survive_the_replacement_of_their_token(harness, cluster):
     grants = ("--write", "rotated", "--write-keys", "rotated/*")
