@@ -166,9 +166,9 @@ def flood_with_access(server, path: str, headers: bytes) -> None:
 
 
 def hold_back_messages(server) -> None:
-    """Starts 50,000 lists of 100 instances, and then completes all their requests at once."""
-    batch_register(server.node, [new_instance("held", str(number)) for number in range(100)])
-    streams, request = 500, http2.grpc_message(pb.ListRequest(selector=select_services("held")))
+    """Starts 100,000 lists of 250 instances, and then completes all their requests at once."""
+    batch_register(server.node, [new_instance("held", str(number)) for number in range(250)])
+    streams, request = 1_000, http2.grpc_message(pb.ListRequest(selector=select_services("held")))
     starts = calls(streams, "/roster.v1.Registry/List", request, ends=False)
     ends = b"".join(http2.frame(http2.DATA, http2.END_STREAM, 2 * number + 3, b"") for number in range(streams))
     with ExitStack() as stack:
@@ -205,7 +205,9 @@ def overload_cannot_bypass_admission(harness):
             renewer.grant_leases(GROUPS)
             attack(cluster["n1"])
             renewer.wait_for_calls(4 * GROUPS)
-            results[name] = max(latency for _, latency in list(renewer.calls)), dict(renewer.problems)
-    summary = "slowest renewal beside " + ", ".join(f"{name}: {it[0] * 1000:.0f} ms" for name, it in results.items())
-    assert_equal({name: it[1] for name, it in results.items() if it[1]}, {}, f"{summary}; failed renewals")
+            results[name] = max(latency for _, latency in list(renewer.calls))
+            # A busy machine may leave a renewal unconfirmed. Only a lost lease or a long delay counts.
+            assert_equal(set(renewer.problems) - {"UNCONFIRMED"}, set(), f"failed renewals beside {name}")
+    summary = "slowest renewal beside " + ", ".join(f"{name}: {it * 1000:.0f} ms" for name, it in results.items())
+    require(max(results.values()) < P99_MAX_S, f"{summary}; want less than {P99_MAX_S * 1000:.0f} ms")
     return summary

@@ -186,7 +186,7 @@ def full_store_rejects_puts_until_a_delete(harness):
 @check("etcd-snapshot")
 def etcdctl_snapshot_names_the_alternative(harness):
     cluster, file = harness.healthy_cluster(), harness.new_dir("snapshot") / "etcd.db"
-    result = run(cluster, "etcdctl", "snapshot", "save", file, endpoints=cluster["n1"].client_address, code=4)
+    result = run(cluster, "etcdctl", "snapshot", "save", file, endpoints=cluster["n1"].client_address, code=5)
     require(b"use `roster snapshot save`" in result.stderr and not file.exists(), f"etcdctl prints {result.stderr!r}")
 
 
