@@ -12,12 +12,17 @@ use tokio::{
 
 use super::{canary::Canary, frames::RawConnection};
 use crate::{
-    harness::processes::{Cluster, TIMEOUT},
+    harness::{
+        poll,
+        processes::{Cluster, Node, TIMEOUT},
+    },
     support::list_all_request,
 };
 
 /// The file descriptor limit: enough for the database, peer connections and a few clients.
 const FILE_DESCRIPTOR_LIMIT: u32 = 512;
+/// The number of client connections that `FILE_DESCRIPTOR_LIMIT` leaves room for.
+const CONNECTIONS_MAX: usize = 128;
 /// The duration of the flood of connections that never send data.
 const FLOOD_DURATION: Duration = Duration::from_secs(12);
 /// The number of client connections, which exceeds `FILE_DESCRIPTOR_LIMIT`.
@@ -35,6 +40,18 @@ async fn flood_with_pings(address: SocketAddr, duration: Duration) {
         }
     };
     join_all((0..FLOOD_CONNECTIONS).map(|_| run_client())).await;
+}
+
+/// Waits until a node serves a call on a new connection.
+async fn wait_for_new_client(node: &Node, timeout: Duration) {
+    let list = async || node.registry().await.list(list_all_request()).await.ok();
+    let attempt = async || tokio::time::timeout(Duration::from_secs(1), list()).await.ok()?;
+    let response = poll(timeout, Duration::from_millis(20), attempt).await;
+    assert!(
+        response.is_some(),
+        "the node doesn't accept new clients\n{}",
+        node.log()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,20 +82,7 @@ async fn client_flood_does_not_exhaust_file_descriptors() {
     println!("{open_files} of {FILE_DESCRIPTOR_LIMIT} files open; canary: {stats:?}");
     assert!(stats.failures.len() * 10 < stats.calls, "{:#?}", stats.failures);
 
-    let deadline = Instant::now() + TIMEOUT;
-    while cluster.nodes[node_index]
-        .registry()
-        .await
-        .list(list_all_request())
-        .await
-        .is_err()
-    {
-        assert!(
-            Instant::now() < deadline,
-            "the node doesn't accept new clients\n{}",
-            cluster.logs()
-        );
-    }
+    wait_for_new_client(&cluster.nodes[node_index], TIMEOUT).await;
     assert!(!cluster.logs().contains("cannot accept"), "{}", cluster.logs());
 }
 
@@ -162,20 +166,12 @@ async fn connections_without_calls_make_room_for_clients() {
     assert_eq!(status, "HTTP/1.1 200 OK");
 
     let mut strangers = Vec::new();
-    while !cluster.logs().contains("client limit reached") {
+    for _ in 0..2 * CONNECTIONS_MAX {
         strangers.extend(RawConnection::open_http2(address).await);
     }
+    cluster.nodes[0].wait_for_log("client limit reached").await;
     // The node itself would close the strangers after 15 s, because they don't answer its pings.
-    let deadline = Instant::now() + Duration::from_secs(8);
-    while cluster.nodes[0]
-        .registry()
-        .await
-        .list(list_all_request())
-        .await
-        .is_err()
-    {
-        assert!(Instant::now() < deadline, "the node doesn't accept new clients");
-    }
+    wait_for_new_client(&cluster.nodes[0], Duration::from_secs(8)).await;
     // The node would have closed this connection first, because it is the oldest.
     let is_open = tokio::time::timeout(Duration::from_millis(200), client.read_to_end(&mut Vec::new())).await;
     assert!(is_open.is_err(), "the node has closed an authenticated connection");
