@@ -123,9 +123,18 @@ pub struct RequestId(pub [u8; 16]);
 
 impl RequestId {
     pub fn from_text(text: &str) -> Self {
-        let mut prefix = [0; 16];
-        prefix.copy_from_slice(&Sha256::digest(text)[..16]);
-        Self(prefix)
+        Self::from_hash(Sha256::new_with_prefix(text))
+    }
+
+    /// Returns the id that this one stands for within a scope. Each part of the scope must be free of zero bytes.
+    #[must_use]
+    pub fn within(self, scope: &[&str]) -> Self {
+        let add = |hash: Sha256, part: &&str| hash.chain_update([0]).chain_update(part);
+        Self::from_hash(scope.iter().fold(Sha256::new_with_prefix(self.0), add))
+    }
+
+    fn from_hash(hash: Sha256) -> Self {
+        Self(*hash.finalize().first_chunk().expect("the hash has 32 bytes"))
     }
 
     /// Derives an id (16 hex digits) for the instance at `index` in this request. The result is deterministic, so a

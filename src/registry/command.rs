@@ -36,6 +36,30 @@ pub struct Request {
     pub command: Command,
 }
 
+impl Command {
+    /// Returns the id under which this command is deduplicated. It depends on the command's target, so that a caller
+    /// can't use up the ids of writes that it may not make. It doesn't depend on the token, which may be replaced
+    /// between two attempts.
+    pub fn scoped_id(&self, id: RequestId) -> RequestId {
+        let of_service = |key: &InstanceKey| id.within(&["service", key.namespace.as_str(), key.service.as_str()]);
+        let of_batch = |key: Option<&InstanceKey>| key.map_or_else(|| id.within(&["empty"]), of_service);
+        match self {
+            Self::Register(register) => of_service(&register.instance.key),
+            Self::Update(Update { key, .. })
+            | Self::Deregister(Deregister { key, .. })
+            | Self::Drain(key)
+            | Self::Undrain(key) => of_service(key),
+            Self::BatchRegister(batch) => of_batch(batch.instances.first().map(|spec| &spec.key)),
+            Self::BatchDeregister(batch) => of_batch(batch.first().map(|it| &it.key)),
+            Self::GrantOwnedLease { owner, .. } => id.within(&["owner", &owner.0.to_string()]),
+            Self::RevokeLease { lease_id } => id.within(&["lease", &lease_id.to_string()]),
+            Self::Txn(_) => id.within(&["keys"]),
+            // Only callers that may write everything send these.
+            Self::GrantLease { .. } | Self::SetFormat(_) | Self::ChangeSettings(_) | Self::ChangeAccess(_) => id,
+        }
+    }
+}
+
 impl From<Command> for Request {
     fn from(command: Command) -> Self {
         Self {

@@ -61,8 +61,10 @@ impl Write {
                     key.id = id.map_or_else(|| random_id().to_string(), |id| id.derive_instance_id(index));
                 }
             }
-            let (encoded, checksum) = encode(&message, id);
+            let encoded = encode(&message);
             let command = validator.command(message)?;
+            let id = id.map(|id| command.scoped_id(id));
+            let (encoded, checksum) = append_id(encoded, id);
             let request = Box::new(Request { id, checksum, command });
             Some(Self { request, encoded })
         })
@@ -70,7 +72,7 @@ impl Write {
 
     /// Creates the write that upgrades the cluster's format.
     pub fn set_format(format: Format) -> Self {
-        let (encoded, _) = encode(&WriteRequest::SetFormat(format_to_proto(&format)), None);
+        let encoded = encode(&WriteRequest::SetFormat(format_to_proto(&format))).into();
         let request = Box::new(Command::SetFormat(format).into());
         Self { request, encoded }
     }
@@ -97,10 +99,15 @@ pub(super) fn decode_request(encoded: Bytes) -> Result<Request, DecodeError> {
     })?)
 }
 
-/// Encodes a `Command`, and returns it with the checksum of its request.
-fn encode(message: &WriteRequest, id: Option<RequestId>) -> (Bytes, u32) {
+/// Encodes a `Command` without a request id.
+fn encode(message: &WriteRequest) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(message.encoded_len() + DEDUP_FIELDS_BYTES);
     message.encode(&mut encoded);
+    encoded
+}
+
+/// Adds a request id to an encoded `Command`, and returns it with the checksum of its request.
+fn append_id(mut encoded: Vec<u8>, id: Option<RequestId>) -> (Bytes, u32) {
     let Some(RequestId(id)) = id else {
         return (encoded.into(), 0);
     };

@@ -360,6 +360,26 @@ async fn leases_of_others_are_not_allowed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn guessing_a_request_id_does_not_affect_the_writes_of_others() {
+    let secured = Secured::start(1).await;
+    let [stranger, owner, successor] = [("stranger", "other"), ("owner", "web"), ("successor", "web")]
+        .map(|(name, service)| secured.client(&secured.token(name, &["--write", service])));
+    let register = async |client: &Client, service, id| {
+        let request = v1::RegisterRequest {
+            instance: Some(new_instance(service, id, 0)),
+            hold: Some(v1::register_request::Hold::Permanent(true)),
+            expected_mod_revision: Some(0),
+            request_id: "1".into(),
+        };
+        client.register(request).await.map(drop).map_err(|error| error.reason())
+    };
+    assert_eq!(register(&stranger, "other", "a").await, Ok(()));
+    assert_eq!(register(&owner, "web", "a").await, Ok(()));
+    assert_eq!(register(&successor, "web", "a").await, Ok(()), "this is a retry");
+    assert_eq!(register(&owner, "web", "b").await, Err(Some(Reason::InvalidField)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn guessing_a_chosen_lease_id_gives_no_access_to_its_instances() {
     let secured = Secured::start(1).await;
     let squatter = secured.client(&secured.token("squatter", &["--write=other"]));

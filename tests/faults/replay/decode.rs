@@ -34,8 +34,8 @@ pub fn decode_entry(entry: &history::Entry) -> Result<Entry, String> {
         .map(|id| (!id.is_empty()).then(|| RequestId::from_text(id)));
     let requests = entry.commands.iter().zip(ids.chain(std::iter::repeat(None)));
     let requests = requests.map(|(request, id)| {
-        let with_id = |command| registry::Request {
-            id,
+        let with_id = |command: Command| registry::Request {
+            id: id.map(|id| command.scoped_id(id)),
             checksum: 0,
             command,
         };
@@ -62,7 +62,7 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Converts a request from a hand-written history to a command, filling in defaults for the missing fields.
-fn request_to_command(request: &Request) -> Result<Command, String> {
+pub(super) fn request_to_command(request: &Request) -> Result<Command, String> {
     Ok(match request {
         Request::Register {
             key,

@@ -7,7 +7,9 @@ use roster::{
     registry::{CommandReply, Outcome, Rejection},
 };
 
-use super::{EventKind, ExpectedRecord, LogReplay, Position, is_same_record, rejection_name};
+use super::{
+    EventKind, ExpectedRecord, LogReplay, Position, decode::request_to_command, is_same_record, rejection_name,
+};
 use crate::history::{self, Answer, Call, History, Request};
 
 /// The key used to match a command to its call.
@@ -91,7 +93,10 @@ impl<'h> Matches<'h> {
     #[must_use]
     pub fn new(history: &'h History, replay: &LogReplay) -> Self {
         let mut groups: BTreeMap<WriteIdentity, WriteGroup<'h>> = BTreeMap::new();
-        let id_of = |call: &Call| call.request_id.as_deref().map(RequestId::from_text);
+        let id_of = |call: &Call| {
+            let id = RequestId::from_text(call.request_id.as_deref()?);
+            Some(request_to_command(&call.request).ok()?.scoped_id(id))
+        };
         let ids: Vec<Option<RequestId>> = history.calls.iter().map(id_of).collect();
         let recorded: BTreeSet<RequestId> = ids.iter().flatten().copied().collect();
         for (at, event) in replay.events.iter().enumerate() {
