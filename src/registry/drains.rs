@@ -3,7 +3,10 @@
 //! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
 //! [`DRAIN_RETENTION`], and a new record with that key starts drained.
 
-use std::{ops::Bound::Unbounded, time::Duration};
+use std::{
+    ops::Bound::{Excluded, Unbounded},
+    time::Duration,
+};
 
 use imbl::{OrdMap, OrdSet};
 
@@ -17,7 +20,7 @@ use crate::model::{InstanceKey, LeaseTime, Namespace};
 /// The lease time for which the drain of a removed instance is remembered. It is long enough to reboot a host, and
 /// short enough that another instance rarely gets the same address as its id meanwhile.
 pub(super) const DRAIN_RETENTION: Duration = Duration::from_secs(60 * 60);
-/// The maximum number of remembered drains. The oldest are forgotten first.
+/// The maximum number of remembered drains.
 pub(super) const REMEMBERED_DRAINS_MAX: usize = 10_000;
 
 /// A drain as reported to clients.
@@ -32,6 +35,7 @@ pub struct DrainSummary {
 pub(super) struct Drains {
     /// All drains. Those that are remembered have an expiry.
     by_key: OrdMap<InstanceKey, Option<LeaseTime>>,
+    remembered: OrdSet<InstanceKey>,
     by_expiry: OrdSet<(LeaseTime, InstanceKey)>,
 }
 
@@ -43,20 +47,34 @@ impl Drains {
     pub(super) fn insert(&mut self, key: &InstanceKey, expires_at: Option<LeaseTime>) {
         self.remove(key);
         self.by_key.insert(key.clone(), expires_at);
+        self.remembered.extend(expires_at.map(|_| key.clone()));
         self.by_expiry.extend(expires_at.map(|time| (time, key.clone())));
     }
 
-    /// Remembers the drain of a removed instance, counting from `clock`.
+    /// Remembers the drain of a removed instance, counting from `clock`. At the limit, it replaces the one with the
+    /// most similar key. Grants are prefixes of keys, so a team that fills the table loses its own drains.
     pub(super) fn remember(&mut self, key: &InstanceKey, clock: LeaseTime) {
         self.insert(key, Some(clock.after(DRAIN_RETENTION)));
         if self.remembered_count() > REMEMBERED_DRAINS_MAX {
-            self.forget_oldest();
+            let before = self.remembered.range::<_, InstanceKey>(..key).next_back();
+            let after = self
+                .remembered
+                .range::<_, InstanceKey>((Excluded(key), Unbounded))
+                .next();
+            let name = key.to_string();
+            let shared_bytes = |other: &&InstanceKey| {
+                let other = other.to_string();
+                name.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count()
+            };
+            if let Some(nearest) = [after, before].into_iter().flatten().max_by_key(shared_bytes).cloned() {
+                self.remove(&nearest);
+            }
         }
     }
 
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
-        while self.next_expiry().is_some_and(|expires_at| expires_at < clock) {
-            self.forget_oldest();
+        while let Some((_, key)) = self.by_expiry.get_min().filter(|(time, _)| *time < clock).cloned() {
+            self.remove(&key);
         }
     }
 
@@ -75,16 +93,11 @@ impl Drains {
         self.by_expiry.len()
     }
 
-    fn forget_oldest(&mut self) {
-        if let Some((_, key)) = self.by_expiry.remove_min() {
-            self.by_key.remove(&key);
-        }
-    }
-
     /// Returns true if there was a drain.
     fn remove(&mut self, key: &InstanceKey) -> bool {
         let removed = self.by_key.remove(key);
         if let Some(Some(expires_at)) = removed {
+            self.remembered.remove(key);
             self.by_expiry.remove(&(expires_at, key.clone()));
         }
         removed.is_some()
@@ -189,14 +202,18 @@ mod tests {
     }
 
     #[test]
-    fn oldest_remembered_drain_is_forgotten_at_the_limit() {
-        let mut drains = Drains::default();
-        drains.insert(&key("api/registered"), None);
-        for number in 0..=REMEMBERED_DRAINS_MAX as u64 {
-            drains.remember(&key(&format!("api/{number}")), LeaseTime(number));
+    fn team_that_exceeds_the_limit_only_loses_its_own_remembered_drains() {
+        let (mut drains, others) = (Drains::default(), ["pay/1", "pay.x/1", "payroll/1"].map(key));
+        drains.insert(&key("pay-0/registered"), None);
+        others.iter().for_each(|key| drains.remember(key, LeaseTime(0)));
+        for number in 0..2 * REMEMBERED_DRAINS_MAX as u64 {
+            drains.remember(&key(&format!("pay-{number}/1")), LeaseTime(number));
+        }
+        for edge in ["pay-/1", "pay-z/1"] {
+            drains.remember(&key(edge), LeaseTime(0));
         }
         assert_eq!(drains.remembered_count(), REMEMBERED_DRAINS_MAX);
-        let remain = ["api/registered", "api/0", "api/1"].map(|name| drains.contains(&key(name)));
-        assert_eq!(remain, [true, false, true]);
+        assert!(others.iter().all(|key| drains.contains(key)));
+        assert!(drains.contains(&key("pay-0/registered")) && drains.contains(&key("pay-z/1")));
     }
 }
