@@ -5,7 +5,7 @@
 //! off instead of spinning.
 
 use std::{
-    collections::VecDeque,
+    collections::BTreeMap,
     io,
     net::IpAddr,
     pin::Pin,
@@ -47,7 +47,8 @@ pub(crate) enum Port {
     /// At the limit, new connections are closed immediately, so that their clients fail over to another node, unless
     /// the caller of [`Acceptor::accept`] makes room.
     Client,
-    /// At the limit, a new connection evicts the oldest pending one, so that strangers can't lock the members out.
+    /// At the limit, a new connection evicts the oldest pending one of the address that has the most, so that strangers
+    /// can't lock the members out.
     Peer,
 }
 
@@ -66,8 +67,8 @@ pub(crate) struct Acceptor {
     port: Port,
     connections: Quota,
     tls: Option<Tls>,
-    /// One signal per pending connection, oldest first. Notifying a signal closes its connection.
-    close_signals: VecDeque<Weak<Notify>>,
+    /// The address and a signal for each pending connection, oldest first. Notifying a signal closes its connection.
+    close_signals: Vec<(IpAddr, Weak<Notify>)>,
     error_log: Throttle,
 }
 
@@ -78,7 +79,7 @@ impl Acceptor {
             port,
             connections,
             tls,
-            close_signals: VecDeque::new(),
+            close_signals: Vec::new(),
             error_log: Throttle::new(ACCEPT_ERROR_LOG_INTERVAL),
         }
     }
@@ -106,14 +107,13 @@ impl Acceptor {
             }
         };
         let address = address.ip().to_canonical();
+        self.close_signals.retain(|(_, signal)| signal.strong_count() > 0);
         let permit = self.acquire_permit(|| evict(address)).await?;
         // Ignore errors: if the connection is already broken, the first read will fail.
         let _ = stream.set_nodelay(true);
         let close_signal = Arc::new(Notify::new());
         if self.port == Port::Peer {
-            self.close_signals
-                .retain(|close_signal| close_signal.strong_count() > 0);
-            self.close_signals.push_back(Arc::downgrade(&close_signal));
+            self.close_signals.push((address, Arc::downgrade(&close_signal)));
         }
         let evicted = async move { close_signal.notified().await };
         let timeout = tokio::time::timeout(self.port.preface_timeout(), evicted);
@@ -126,17 +126,32 @@ impl Acceptor {
         })
     }
 
-    /// Returns a permit for a connection. If there is none, tries to evict the oldest pending connection.
+    /// Returns a permit for a connection. If there is none, tries to evict another connection.
     async fn acquire_permit(&mut self, evict: impl FnOnce() -> bool) -> Option<OwnedSemaphorePermit> {
         if let Some(permit) = self.connections.try_acquire() {
             return Some(permit);
         }
-        match std::iter::from_fn(|| self.close_signals.pop_front()).find_map(|close_signal| close_signal.upgrade()) {
-            Some(oldest) => oldest.notify_one(),
-            None => evict().then_some(())?,
+        if !self.evict_pending() && !evict() {
+            return None;
         }
         let permit = self.connections.acquire();
         tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()
+    }
+
+    /// Closes the oldest pending connection of the address that has the most. Returns false if there is none.
+    fn evict_pending(&mut self) -> bool {
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        for (address, _) in &self.close_signals {
+            *counts.entry(*address).or_default() += 1;
+        }
+        let most = counts.values().max();
+        let Some(index) = self.close_signals.iter().position(|(from, _)| counts.get(from) == most) else {
+            return false;
+        };
+        if let Some(signal) = self.close_signals.remove(index).1.upgrade() {
+            signal.notify_one();
+        }
+        true
     }
 }
 
@@ -232,7 +247,7 @@ mod tests {
 
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
-        net::TcpStream,
+        net::{TcpSocket, TcpStream},
     };
 
     use super::*;
@@ -272,12 +287,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_connection_evicts_oldest_pending_connection() {
+    async fn new_connection_evicts_oldest_pending_connection_of_the_busiest_address() {
         let (address, incoming) = listen().await;
         let mut incoming = pin!(incoming);
         let mut sockets = Vec::new();
-        for _ in 0..CONNECTIONS_MAX {
-            let client = TcpStream::connect(address).await.unwrap();
+        for index in 0..CONNECTIONS_MAX {
+            let (socket, host) = (TcpSocket::new_v4().unwrap(), if index == 0 { 2 } else { 1 });
+            socket.bind(([127, 0, 0, host], 0).into()).unwrap();
+            let client = socket.connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
             // Like the real server, drop the connection when a read fails.
             let reader = tokio::spawn(async move { node.read(&mut [0; 64]).await.map_err(|error| error.kind()) });
@@ -285,7 +302,7 @@ mod tests {
         }
         let _extra_client = TcpStream::connect(address).await.unwrap();
         assert!(incoming.next().await.unwrap().is_ok());
-        let (_client, oldest) = sockets.swap_remove(0);
+        let (_client, oldest) = sockets.swap_remove(1);
         assert_eq!(oldest.await.unwrap(), Err(io::ErrorKind::TimedOut));
         assert!(sockets.iter().all(|(_, reader)| !reader.is_finished()));
     }

@@ -1,6 +1,6 @@
 //! Starts connections with or without TLS, and explains the mismatch if the other side expects the opposite.
 
-use std::{io, time::Duration};
+use std::{io, num::NonZero, sync::LazyLock, thread, time::Duration};
 
 use http::Uri;
 use roster_api::{
@@ -10,9 +10,11 @@ use roster_api::{
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
+    runtime::{Builder, Runtime},
     time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Port, ReadFilter as _, Tls, reverified::Reverified};
 use crate::throttle::Throttle;
@@ -21,6 +23,7 @@ pub(crate) const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https:/
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_FIRST_BYTE: u8 = 0x16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const CPUS_PER_HANDSHAKE_THREAD: usize = 4;
 /// The time that a refused client gets to read the reason.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,7 +74,8 @@ pub(super) async fn accept(stream: TcpStream, port: Port, tls: Option<Tls>) -> i
 
 async fn accept_tls(stream: TcpStream, port: Port, tls: Tls) -> io::Result<Box<dyn ByteStream>> {
     let accept = TlsAcceptor::from(tls.server_config(port)).accept(stream);
-    let stream = timeout(HANDSHAKE_TIMEOUT, accept).await?;
+    let accept = AbortOnDropHandle::new(handshake_runtime(port)?.spawn(accept));
+    let stream = timeout(HANDSHAKE_TIMEOUT, accept).await??;
     let stream = stream.map_err(explain_handshake_error)?;
     Ok(match port {
         Port::Client => Box::new(stream),
@@ -80,6 +84,26 @@ async fn accept_tls(stream: TcpStream, port: Port, tls: Tls) -> io::Result<Box<d
             Box::new(Reverified::new(tls, chain).wrap(stream))
         }
     })
+}
+
+/// Returns the runtime for the handshakes of a port. Anybody can ask for one, and each takes as much CPU time as many
+/// calls, so they must not share a thread with Raft or with renewals.
+fn handshake_runtime(port: Port) -> io::Result<&'static Runtime> {
+    fn start() -> io::Result<Runtime> {
+        let cpus = thread::available_parallelism().map_or(1, NonZero::get);
+        let threads = cpus.div_ceil(CPUS_PER_HANDSHAKE_THREAD);
+        Builder::new_multi_thread()
+            .thread_name("tls")
+            .worker_threads(threads)
+            .build()
+    }
+    static CLIENT: LazyLock<io::Result<Runtime>> = LazyLock::new(start);
+    static PEER: LazyLock<io::Result<Runtime>> = LazyLock::new(start);
+    let runtime = match port {
+        Port::Client => &CLIENT,
+        Port::Peer => &PEER,
+    };
+    runtime.as_ref().map_err(|error| error.kind().into())
 }
 
 /// Sends `response`, and waits for the other side to close. Closing with unread data would reset the connection, which
