@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use imbl::{OrdMap, ordmap::DiffItem};
+use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
 use roster_api::time::duration_from_proto;
 use roster_client::Step;
 use tokio::time::Instant;
@@ -40,6 +40,8 @@ pub struct Snapshot {
     pub(super) cluster_id: String,
     pub(super) revision: Revision,
     pub(super) services: OrdMap<ServiceKey, ServiceInstances>,
+    /// The services by their namespace and name in lower case.
+    spellings: OrdMap<(String, String), OrdSet<ServiceKey>>,
     /// An upper bound on the revision of the last change of any instance.
     changed_at: Revision,
     /// An upper bound on the last revision at which a service lost its last instance.
@@ -65,6 +67,14 @@ impl Snapshot {
     pub(super) fn service_instances(&self, key: &ServiceKey) -> impl Iterator<Item = &Arc<Instance>> + use<'_> {
         let service = self.services.get(key).into_iter();
         service.flat_map(|service| service.instances.values())
+    }
+
+    /// Returns the services whose namespace and name are the given ones in lower case.
+    pub(super) fn spellings(&self, namespace: &str, service: &str) -> impl Iterator<Item = &ServiceKey> + use<'_> {
+        self.spellings
+            .get(&(namespace.into(), service.into()))
+            .into_iter()
+            .flatten()
     }
 
     pub(super) fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
@@ -171,6 +181,7 @@ impl Snapshot {
                 .map_or(&change.removed, |instance| &instance.key);
             let Ok(key) = key_from_proto(key.clone()) else { continue };
             let service = self.services.entry(key.service_key()).or_default();
+            let was_empty = service.instances.is_empty();
             service.changed_at = revision;
             match change.instance.clone().map(instance_from_proto) {
                 Some(Ok(instance)) => drop(service.instances.insert(key.id.clone(), Arc::new(instance))),
@@ -183,10 +194,25 @@ impl Snapshot {
             if service.instances.is_empty() {
                 self.services.remove(&key.service_key());
                 self.emptied_at = revision;
+                self.update_spellings(&key, false);
+            } else if was_empty {
+                self.update_spellings(&key, true);
             }
         }
         (self.revision, self.changed_at) = (revision, revision);
         self.sequence += 1;
+    }
+
+    fn update_spellings(&mut self, key: &InstanceKey, has_instances: bool) {
+        let name = [key.namespace.as_str(), key.service.as_str()]
+            .map(str::to_ascii_lowercase)
+            .into();
+        let mut services = self.spellings.remove(&name).unwrap_or_default();
+        services.remove(&key.service_key());
+        services.extend(has_instances.then(|| key.service_key()));
+        if !services.is_empty() {
+            self.spellings.insert(name, services);
+        }
     }
 
     pub(super) fn apply_step(&mut self, step: &Step) {
@@ -194,6 +220,7 @@ impl Snapshot {
         self.note_progress(last);
         if step.snapshot {
             self.services.clear();
+            self.spellings.clear();
             self.emptied_at = self.revision;
         }
         self.apply(step.changes(), self.revision);

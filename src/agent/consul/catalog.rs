@@ -1,6 +1,7 @@
 //! `/v1/health` and `/v1/catalog`: reads of the view, which can wait for a change.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
@@ -139,9 +140,10 @@ fn render(context: &Context, read: &Read, instances: &[Arc<Instance>]) -> String
     let own_node = (context.config.name.as_str(), context.config.address.as_str());
     let instances = instances.iter().map(Arc::as_ref);
     let nodes = || {
-        let nodes = instances
-            .clone()
-            .map(|instance| (output::id_and_node(instance).1, instance.spec.host()));
+        // Any instance can name any node. The oldest one determines the address, so that a newcomer can't change it.
+        let mut newest_first = Vec::from_iter(instances.clone());
+        newest_first.sort_by_key(|instance| Reverse(instance.create_revision));
+        let nodes = (newest_first.into_iter()).map(|instance| (output::id_and_node(instance).1, instance.spec.host()));
         nodes.chain([own_node]).collect::<BTreeMap<_, _>>()
     };
     let service_checks = || instances.clone().flat_map(|instance| checks(context, instance));

@@ -32,7 +32,10 @@ use super::{
     connection::{Connection, malformed},
     snapshot::Snapshot,
 };
-use crate::model::{Namespace, ServiceKey};
+use crate::{
+    model::{Namespace, ServiceKey},
+    throttle::Throttle,
+};
 
 const UDP_MIN_BYTES: u16 = 512;
 /// The largest UDP message that is not fragmented on common networks.
@@ -40,6 +43,7 @@ const UDP_MAX_BYTES: u16 = 1_232;
 const OPT_RECORD_BYTES: usize = 11;
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const AMBIGUITY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 type OwnedName = Name<Vec<u8>>;
 
@@ -52,6 +56,8 @@ pub struct Responder<'a> {
     pub ttl: Duration,
     pub client: IpAddr,
     pub is_udp: bool,
+    /// True if a name that fits several services is an error, because they may belong to different teams.
+    pub rejects_ambiguity: bool,
 }
 
 /// The host and the port of an instance.
@@ -115,6 +121,7 @@ fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> O
         ttl: config.dns_ttl,
         client,
         is_udp,
+        rejects_ambiguity: context.backend.client.options().token.is_some(),
     };
     responder.respond(request)
 }
@@ -189,6 +196,9 @@ impl Responder<'_> {
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         let (zone, target) = name::parse(&labels, self.namespace).ok_or(Rcode::REFUSED)?;
         let snapshot = self.snapshot.ok_or(Rcode::SERVFAIL)?;
+        if self.rejects_ambiguity && is_ambiguous(snapshot, &target) {
+            return Err(Rcode::SERVFAIL);
+        }
         answer.header_mut().set_aa(true);
         let Some(endpoints) = self.resolve(snapshot, &target, kind) else {
             answer.header_mut().set_rcode(Rcode::NXDOMAIN);
@@ -277,20 +287,35 @@ impl Responder<'_> {
 
 /// Finds the first service that exists. DNS ignores case, so a name in lower case is preferred but not required.
 fn find_service<'a, 'b>(snapshot: &'a Snapshot, lookups: &'b [Lookup]) -> Option<(&'b Lookup, &'a ServiceKey)> {
-    let exact = lookups.iter().enumerate().find_map(|(index, lookup)| {
-        let key = (lookup.namespace.parse().ok()?, lookup.service.parse().ok()?);
-        Some((index, snapshot.services.get_key_value(&key)?.0))
+    lookups.iter().find_map(|lookup| {
+        // Upper case sorts first.
+        let key = snapshot.spellings(&lookup.namespace, &lookup.service).last()?;
+        Some((lookup, key))
+    })
+}
+
+/// Returns true if several services have instances for a name, and logs that.
+fn is_ambiguous(snapshot: &Snapshot, target: &Target) -> bool {
+    static LOG: Throttle = Throttle::new(AMBIGUITY_LOG_INTERVAL);
+    let Target::Service(lookups) = target else { return false };
+    let mut services = lookups.iter().flat_map(|lookup| {
+        let has_endpoint = |key: &&ServiceKey| snapshot.service_instances(key).any(|it| lookup.endpoint(it).is_some());
+        snapshot
+            .spellings(&lookup.namespace, &lookup.service)
+            .filter(has_endpoint)
     });
-    // An earlier reading wins in any spelling, or `greeter` could take over the name of `helloworld.Greeter`.
-    let earlier = &lookups[..exact.map_or(lookups.len(), |(index, _)| index)];
-    let in_other_case = earlier.iter().find_map(|lookup| {
-        let is_same = |(namespace, service): &&ServiceKey| {
-            service.as_str().eq_ignore_ascii_case(&lookup.service)
-                && namespace.as_str().eq_ignore_ascii_case(&lookup.namespace)
-        };
-        Some((lookup, snapshot.services.keys().find(is_same)?))
-    });
-    in_other_case.or_else(|| exact.map(|(index, key)| (&lookups[index], key)))
+    let (Some(first), Some(second)) = (services.next(), services.next()) else {
+        return false;
+    };
+    if LOG.allow() {
+        let [first, second] = [first, second].map(|(namespace, service)| format!("{namespace}/{service}"));
+        tracing::warn!(
+            first,
+            second,
+            "a DNS name fits two services, and fails until one of them is renamed"
+        );
+    }
+    true
 }
 
 /// Returns true if the name is the end of a service's name, as `Greeter` is for `helloworld.Greeter`.

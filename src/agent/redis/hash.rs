@@ -1,6 +1,7 @@
 //! Hashes: one key for each service, with a field for each instance.
 //!
-//! The TTL of a key is a shared lease whose id follows from the key and the TTL, so every agent finds the same lease.
+//! The TTL of a key is a shared lease. The upper half of its id follows from the key and the TTL, so that every agent
+//! recognizes it. The lower half is random, so that nobody can take the id in advance.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,6 +22,7 @@ use crate::{
 
 /// With `expire = "field"`, the TTL of a new field until EXPIRE sets another.
 const FIELD_TTL_DEFAULT_MS: u64 = 60_000;
+const RANDOM_ID_BITS: u64 = u32::MAX as u64;
 const HMGET_MAX_BYTES: usize = 1 << 20;
 
 impl ConnectionState {
@@ -111,8 +113,7 @@ impl Hash<'_> {
                 LeaseMode::Dedicated { ttl }
             }
             (Expire::Key, Some(ttl)) => {
-                let lease_id = self.lease_id(&spec.key.namespace, ttl);
-                self.backend.grant(lease_id, ttl).await?;
+                let lease_id = self.grant(snapshot, &spec.key.namespace, ttl).await?;
                 LeaseMode::Shared { lease_id }
             }
             (Expire::Key, None) => {
@@ -153,8 +154,7 @@ impl Hash<'_> {
                 let Some((_, first)) = own.first() else {
                     return Ok(exists);
                 };
-                let lease_id = self.lease_id(&first.key().namespace, ttl);
-                self.backend.grant(lease_id, ttl).await?;
+                let lease_id = self.grant(&snapshot, &first.key().namespace, ttl).await?;
                 let others = own
                     .into_iter()
                     .filter(|(_, record)| record.lease_id() != Some(lease_id));
@@ -208,12 +208,24 @@ impl Hash<'_> {
             .collect()
     }
 
-    fn lease_id(self, namespace: &Namespace, ttl: Ttl) -> LeaseId {
-        lease_id_for(format!("redis {namespace} {} {}", ttl.as_ms(), self.key).as_bytes())
+    /// Renews the key's lease if it has one with this TTL, and otherwise grants a new one.
+    async fn grant(self, snapshot: &Snapshot, namespace: &Namespace, ttl: Ttl) -> Result<LeaseId> {
+        let prefix = self.lease_prefix(namespace, ttl);
+        let current = self
+            .current_lease(snapshot)
+            .filter(|id| id.0 & !RANDOM_ID_BITS == prefix);
+        let lease_id = current.unwrap_or_else(|| LeaseId(prefix | rand::random::<u64>() & RANDOM_ID_BITS));
+        self.backend.grant(lease_id, ttl).await?;
+        Ok(lease_id)
+    }
+
+    fn lease_prefix(self, namespace: &Namespace, ttl: Ttl) -> u64 {
+        lease_id_for(format!("redis {namespace} {} {}", ttl.as_ms(), self.key).as_bytes()).0 & !RANDOM_ID_BITS
     }
 
     fn has_key_lease(self, record: &Instance) -> bool {
-        (record.lease).is_some_and(|(lease_id, ttl)| lease_id == self.lease_id(&record.key().namespace, ttl))
+        (record.lease)
+            .is_some_and(|(id, ttl)| id.0 & !RANDOM_ID_BITS == self.lease_prefix(&record.key().namespace, ttl))
     }
 
     fn current_lease(self, snapshot: &Snapshot) -> Option<LeaseId> {

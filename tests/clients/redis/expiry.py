@@ -41,10 +41,11 @@ def expire_covers_all_fields_of_the_hash(harness):
     wait_for_ids(cluster, "expiring", "permanent", C)
     assert_equal(records(cluster, "expiring")[C]["ttl"], "3600s", "TTL of another protocol's instance")
 
-    # The lease that has just ended has the same id as the next one.
+    # Another team could take the id of the lease that has just ended.
     client.hset(key, A, value_of(A))
     client.expire(key, TTL_S)
-    assert_equal(records(cluster, "expiring")[A]["leaseId"], before[A]["leaseId"], "lease after registering again")
+    lease = records(cluster, "expiring")[A]["leaseId"]
+    require(lease not in ("0", before[A]["leaseId"]), f"the lease is {lease} after registering again, want a new one")
     return "renewals change no record, and leave the instances of other protocols alone"
 
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from contextlib import closing
 
+import dns.message
+import dns.query
+import dns.rcode
 import redis
 from kazoo.exceptions import NoAuthError
 from prove.checks import assert_equal, poll, require
@@ -52,6 +55,31 @@ def applications_get_their_protocols_error(harness, cluster):
         assert_equal(kazoo.states, [], "changes of the ZooKeeper session")
         counts = [len(records(cluster, name)) for name in ("app-consul", "app-redis", "app-zookeeper", "denied")]
         assert_equal(counts, [1, 1, 1, 0], "instances")
+
+
+@token_check("agent-ambiguous-names", {"a DNS name fits two services": "the check registers such services"})
+def team_cannot_take_over_the_names_of_another(harness, cluster):
+    def add(service: str, id: str, address: str, **fields) -> None:
+        instance = new_instance(service, id, address=address, **fields)
+        register(cluster.nodes[0], instance, permanent=True)
+
+    def resolve() -> list:
+        queries = [dns.message.make_query(f"{it}.service.consul", "A") for it in ("orders-audit", "orders-replica.db")]
+        responses = [dns.query.udp(query, "127.0.0.1", TIMEOUT_S, agent.ports["dns"]) for query in queries]
+        return [dns.rcode.to_text(it.rcode()) if it.rcode() else str(it.answer[0][0]) for it in responses]
+
+    def node_address() -> list:
+        return [it["Address"] for it in consul.call(agent, "GET", "catalog/nodes").ok() if it["Node"] == "host"]
+
+    with consul.own_agent(harness, cluster, "--token-file", token_file(cluster, "dns", *GRANTS)) as agent:
+        add("Orders-Audit", "a:host", "10.0.0.1")
+        add("db", "a", "10.0.0.2", tags=["orders-replica"])
+        consul.wait_for("the owners' addresses", resolve, ["10.0.0.1", "10.0.0.2"])
+        add("orders-audit", "a:host", "10.6.6.6")
+        add("orders-replica.db", "a", "10.6.6.6")
+        consul.wait_for("errors", resolve, ["SERVFAIL", "SERVFAIL"])
+        assert_equal(node_address(), ["10.0.0.1"], "the address of the node")
+        wait_for_log(agent, "default/Orders-Audit")
 
 
 @token_check("agent-replaced-token", AGENT_OUTAGE_LOGS)

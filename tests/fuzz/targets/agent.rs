@@ -55,6 +55,7 @@ pub(crate) fn run_dns(bytes: &[u8]) -> Verdict {
         ttl: Duration::ZERO,
         client: Ipv4Addr::LOCALHOST.into(),
         is_udp: bytes.first().is_some_and(|id| id % 2 == 0),
+        rejects_ambiguity: bytes.get(1).is_some_and(|id| id % 2 == 0),
     };
     let Some(response) = responder.respond(bytes) else {
         return Verdict::Rejected;
