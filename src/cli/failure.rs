@@ -139,7 +139,7 @@ fn advice(error: &Error) -> Option<&'static str> {
         ErrorKind::Incomplete(..) => Some("client and server may have incompatible versions"),
         ErrorKind::Api(detail) => match detail.reason {
             Reason::NoLeader | Reason::NoQuorum => {
-                Some("`roster cluster status` shows which nodes are down; reads still work with --stale")
+                Some("`roster cluster status` shows which nodes are down; `roster list --stale` still works")
             }
             Reason::LeaderChanged | Reason::ShuttingDown | Reason::NotReady | Reason::Overloaded => Some("try again"),
             Reason::TooStale => Some("increase --max-age, or read without --stale"),
@@ -156,6 +156,9 @@ fn advice(error: &Error) -> Option<&'static str> {
             Reason::RevisionInFuture => Some("check that the requested revision came from this cluster"),
             Reason::TooManyInstances | Reason::TooManyLeases => {
                 Some("remove unused instances or leases, or increase the limit with `roster cluster settings`")
+            }
+            Reason::ShareExceeded => {
+                Some("remove what is unused, or ask an administrator to raise the limit with `roster cluster settings`")
             }
             Reason::DiskFull => Some("free up disk space on the nodes, or deregister instances"),
             Reason::TokenInvalid => {

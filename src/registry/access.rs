@@ -96,6 +96,11 @@ impl State {
         self.lease_owners.get(&id).copied()
     }
 
+    /// Counts the leases that a token has granted. This visits all leases that have an owner.
+    pub fn count_leases_of(&self, owner: LeaseOwner) -> u64 {
+        self.lease_owners.values().filter(|other| **other == owner).count() as u64
+    }
+
     pub(super) fn access_items(&self) -> impl Iterator<Item = AccessItem> {
         let anonymous = Some(self.access.anonymous).filter(|role| *role != Some(Role::Admin));
         let tokens = self.access.tokens().cloned().map(AccessItem::Token);

@@ -112,14 +112,14 @@ pub(super) async fn serve(
     let mut acceptor = Acceptor::new(listener, Port::Client, connections.clone(), tls);
     let tasks = TaskTracker::new();
     let [rejection_log, eviction_log] = [REJECTION_LOG_INTERVAL; 2].map(Throttle::new);
-    let mut unauthenticated = EvictionQueue::default();
+    let mut unprotected = EvictionQueue::default();
     loop {
         let evict = |address| {
             let origin = per_address
                 .try_acquire(address)
-                .and_then(|_| unauthenticated.evict_oldest());
+                .and_then(|_| unprotected.evict_oldest());
             if let Some(from) = origin.filter(|_| eviction_log.allow()) {
-                tracing::warn!(%from, "client limit reached: closing connections that have made no authenticated call");
+                tracing::warn!(%from, "client limit reached: closing connections without a token, or beyond its share");
             }
             origin.is_some()
         };
@@ -136,8 +136,8 @@ pub(super) async fn serve(
             continue;
         };
         if let Some(permit) = per_address.try_acquire(connection.address) {
-            let client = service::Connection::new(Origin::Client(connection.address));
-            unauthenticated.push(&client);
+            let client = service::Connection::with_limit(Origin::Client(connection.address), connections.limit());
+            unprotected.push(&client);
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
             let (service, stop) = (service.clone(), stop.child_token());
             tasks.spawn(async move {

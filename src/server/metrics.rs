@@ -116,7 +116,7 @@ fn add_serving(page: &mut Page, node: &Node, api: &Api, quotas: &ClientQuotas) {
     api.request_metrics().add_to(page);
     http_responses::add_to(page);
     page.counter("overload_rejections", "Calls that admission control has rejected", service::overload_rejections());
-    page.counter("evicted_connections", "Connections closed for unread responses", service::evicted_connections());
+    page.counter("evicted_connections", "Connections closed to free memory or room", service::evicted_connections());
     page.counter("log_lines_dropped", "Log lines that were dropped as stderr was blocked", telemetry::dropped_lines());
 }
 

@@ -38,8 +38,9 @@ use super::{
     leases::LeasesService,
     registry::RegistryService,
     request_body::{Admission, READ_TIMEOUT, RequestBody},
+    shares::Share,
     status, stream_body,
-    stream_limits::{reserve_public_stream, reserve_stream},
+    stream_limits::{reserve_event_stream, reserve_public_stream, reserve_stream},
     xds::XdsService,
 };
 use crate::{
@@ -194,6 +195,16 @@ impl Api {
         Self { authorization, ..self }
     }
 
+    /// Counts an event stream towards the share of the HTTP request's token. `free` more of them may be opened.
+    pub(crate) fn reserve_event_stream(&self, free: usize) -> Result<Share, Status> {
+        let (mut head, ()) = Request::new(()).into_parts();
+        head.headers
+            .extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
+        let services = self.shared.services.get().ok_or_else(not_ready)?;
+        let holder = Caller::identify(&services.node, &self.connection, &head).holder();
+        reserve_event_stream(holder, free).map_err(|error| error.into_status())
+    }
+
     pub(crate) fn request_metrics(&self) -> &RequestMetrics {
         &self.shared.requests
     }
@@ -283,7 +294,7 @@ impl Api {
         let caller = Caller::identify(&services.node, &self.connection, &head);
         let lane = if caller.is_known() {
             // Do this before the call waits, so that the rest of the connection's input doesn't have to.
-            self.connection.set_authenticated(caller.token());
+            self.connection.set_authenticated(caller.token(), || caller.holder());
             Lane::of(kind)
         } else {
             Some(Lane::Unauthenticated)
@@ -293,7 +304,7 @@ impl Api {
         let caller = caller.catch_up(kind, &head, deadline).await;
         let caller = caller.map_err(|error| status::with_outcome(error.into(), WriteOutcome::NotApplied))?;
         if caller.is_known() {
-            self.connection.set_authenticated(caller.token());
+            self.connection.set_authenticated(caller.token(), || caller.holder());
         }
         if uri.path() != etcd::LOGIN_PATH {
             caller.authenticate()?;
@@ -304,7 +315,7 @@ impl Api {
         if waited > NEGLIGIBLE_WAIT {
             deduct_wait(&mut head.headers, waited);
         }
-        let stream = reserve_stream(uri.path()).map_err(|error| error.into_status())?;
+        let stream = reserve_stream(uri.path(), || caller.holder()).map_err(|error| error.into_status())?;
         head.extensions.insert(caller.clone());
         let request = Request::from_parts(head, wrap_body(body, lane));
         let response = match service {

@@ -26,7 +26,12 @@ use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::{admission::Lane, request_body::has_request_stream, stream_limits::PUBLIC_STREAMS_MAX};
+use super::{
+    admission::Lane,
+    request_body::has_request_stream,
+    shares::{Holder, Share, Shares},
+    stream_limits::PUBLIC_STREAMS_MAX,
+};
 use crate::model::Token;
 
 /// The limit on the unread responses and incomplete requests of all connections. Bursts may reach twice as much.
@@ -76,18 +81,30 @@ pub struct Connection {
     pub(super) public_streams: Arc<Semaphore>,
     /// Stands for the token of the first authenticated call, or is 0 if that call needed none.
     token_key: OnceLock<u64>,
+    /// The maximum number of connections on this one's port.
+    limit: usize,
+    /// Protects this connection from making room for others. It is set once it has been authenticated, unless its token
+    /// holds its share of the connections.
+    share: OnceLock<Share>,
     unread_bytes: AtomicUsize,
     eviction: CancellationToken,
 }
 
 impl Connection {
     pub fn new(origin: Origin) -> Arc<Self> {
+        Self::with_limit(origin, usize::MAX)
+    }
+
+    /// Creates one of at most `limit` connections.
+    pub fn with_limit(origin: Origin, limit: usize) -> Arc<Self> {
         let connection = Arc::new(Self {
             origin,
             turns: Default::default(),
             overdue_turn: tokio::sync::Mutex::default(),
             public_streams: Arc::new(Semaphore::new(PUBLIC_STREAMS_MAX)),
             token_key: OnceLock::new(),
+            limit,
+            share: OnceLock::new(),
             unread_bytes: AtomicUsize::new(0),
             eviction: CancellationToken::new(),
         });
@@ -108,9 +125,15 @@ impl Connection {
         self.token_key.get().is_some() || !matches!(self.origin, Origin::Client(_))
     }
 
-    pub(super) fn set_authenticated(&self, token: Option<&Token>) {
-        self.token_key
-            .get_or_init(|| token.map_or(0, |token| token.as_lease_owner().0));
+    pub(super) fn set_authenticated(&self, token: Option<&Token>, holder: impl FnOnce() -> Option<Holder>) {
+        static SHARES: Shares = Shares::new();
+        self.token_key.get_or_init(|| {
+            // The connections without a share count as free.
+            if let Some(share) = SHARES.try_acquire(holder(), 1, self.limit.saturating_sub(SHARES.total())) {
+                self.share.get_or_init(|| share);
+            }
+            token.map_or(0, |token| token.as_lease_owner().0)
+        });
     }
 
     /// Returns a number that all connections with the same token share or, without one, those from the same address.
@@ -172,33 +195,36 @@ impl Connection {
     }
 }
 
-/// The connections that may not have made an authenticated call yet, oldest first. They make room for new connections,
-/// so that callers without a token can't lock others out.
+/// The connections that may have no share, oldest first. They make room for new connections, so that neither one token
+/// nor the callers without one can lock others out.
 #[derive(Default)]
 pub struct EvictionQueue(VecDeque<(Instant, Weak<Connection>)>);
 
 impl EvictionQueue {
     pub fn push(&mut self, connection: &Arc<Connection>) {
         if self.0.len() == self.0.capacity() {
-            self.0.retain(|(_, it)| Self::if_unauthenticated(it).is_some());
+            self.0.retain(|(_, it)| Self::if_unprotected(it).is_some());
             self.0.reserve(self.0.len());
         }
         self.0.push_back((Instant::now(), Arc::downgrade(connection)));
     }
 
-    /// Closes the oldest connection without an authenticated call, and returns its origin.
+    /// Closes the oldest connection without a share, and returns its origin.
     pub fn evict_oldest(&mut self) -> Option<Origin> {
         let pop = || {
             self.0
                 .pop_front_if(|(opened_at, _)| opened_at.elapsed() >= EVICTION_MIN_AGE)
         };
-        let oldest = std::iter::from_fn(pop).find_map(|(_, it)| Self::if_unauthenticated(&it))?;
+        let oldest = std::iter::from_fn(pop).find_map(|(_, it)| Self::if_unprotected(&it))?;
         oldest.eviction.cancel();
+        EVICTIONS.fetch_add(1, Relaxed);
         Some(oldest.origin)
     }
 
-    fn if_unauthenticated(connection: &Weak<Connection>) -> Option<Arc<Connection>> {
-        connection.upgrade().filter(|connection| !connection.is_authenticated())
+    fn if_unprotected(connection: &Weak<Connection>) -> Option<Arc<Connection>> {
+        connection
+            .upgrade()
+            .filter(|connection| connection.share.get().is_none())
     }
 }
 
@@ -268,7 +294,7 @@ pub fn unread_bytes() -> usize {
     UNREAD_BYTES.load(Relaxed)
 }
 
-/// Returns the number of connections that this process has closed because of unread responses.
+/// Returns the number of connections that this process has closed because of unread responses, or to make room.
 pub fn evicted_connections() -> u64 {
     EVICTIONS.load(Relaxed)
 }

@@ -5,42 +5,69 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+use super::status::with_quota;
 use crate::{
-    node::{Node, NodeError},
-    registry::Command,
-    wire::command::Write,
+    node::NodeError,
+    registry::{Command, KeyWrite, State},
+    wire::{ApiError, Reason, command::Write},
 };
 
 /// The leader has a lower limit. This one is for a follower whose leader is slow.
 const PENDING_MAX_BYTES: usize = 64 << 20;
 const SMALL_WRITE_MAX_BYTES: usize = 16 << 10;
-/// The number of instances and keys that pending revocations may remove. The leader batches commands by their size, so
-/// many large revocations would otherwise share an entry, and applying it would take longer than an election timeout.
+/// The number of instances and keys that pending writes may remove or compare. The leader batches commands by their
+/// size, so many such writes would otherwise share an entry, and applying it would take longer than an election timeout.
 const REMOVALS_MAX: u32 = 10_000;
-const SMALL_LEASE_MAX_SIZE: u32 = 16;
+const SMALL_REMOVAL_MAX: u32 = 16;
 
 static PENDING_BYTES: Semaphore = Semaphore::const_new(PENDING_MAX_BYTES);
 static REMOVALS: Semaphore = Semaphore::const_new(REMOVALS_MAX as usize);
 
-/// Waits until a write may be sent to the leader. Keep the result until the write has completed.
-pub(super) async fn admit(
-    node: &Node,
-    write: &Write,
-    deadline: Instant,
-) -> Result<Option<SemaphorePermit<'static>>, NodeError> {
-    let overloaded = |call_kind| NodeError::Overloaded { call_kind };
-    if let Command::RevokeLease { lease_id } = write.request.command {
-        let size = node.hub().view().state.lease_size(lease_id);
-        if size > SMALL_LEASE_MAX_SIZE {
-            let permit = Box::pin(timeout_at(deadline, REMOVALS.acquire_many(size.min(REMOVALS_MAX)))).await;
-            return permit
-                .map(Result::ok)
-                .map_err(|_| overloaded("revocations of large leases"));
+/// Returns the number of instances and keys that a command removes or compares, or more than [`REMOVALS_MAX`].
+pub(super) fn count_keys(state: &State, command: &Command) -> u32 {
+    match command {
+        Command::RevokeLease { lease_id } => state.lease_size(*lease_id).min(REMOVALS_MAX),
+        Command::Txn(txn) => {
+            let deletes = txn.success.iter().chain(&txn.failure).filter_map(|write| match write {
+                KeyWrite::Delete(range) => Some(range),
+                KeyWrite::Put(_) => None,
+            });
+            let ranges = txn.compares.iter().map(|compare| &compare.range).chain(deletes);
+            let keys = ranges
+                .filter(|range| !range.is_single_key())
+                .flat_map(|range| state.keys().range(range));
+            keys.zip(1..=REMOVALS_MAX + 1).last().map_or(0, |(_, count)| count)
         }
+        _ => 0,
     }
-    if write.encoded.len() <= SMALL_WRITE_MAX_BYTES {
-        return Ok(None);
+}
+
+/// Rejects a transaction that would occupy Raft for longer than a token with limited grants may.
+pub(super) fn check_limited_caller(keys: u32) -> Result<(), Box<ApiError>> {
+    if keys <= REMOVALS_MAX {
+        return Ok(());
     }
-    let permit = PENDING_BYTES.try_acquire_many(write.encoded.len().try_into().unwrap_or(u32::MAX));
-    permit.map(Some).map_err(|_| overloaded("large writes"))
+    let message = format!("this token may compare or delete at most {REMOVALS_MAX} keys at once; use smaller ranges");
+    let error = ApiError::new(Reason::ShareExceeded, message);
+    Err(with_quota(error, "token", format!("{REMOVALS_MAX} keys")).into())
+}
+
+/// Waits until a write may be sent to the leader. `keys` is the result of [`count_keys`]. Keep the result until the
+/// write has completed.
+pub(super) async fn admit(
+    write: &Write,
+    keys: u32,
+    deadline: Instant,
+) -> Result<[Option<SemaphorePermit<'static>>; 2], NodeError> {
+    let overloaded = |call_kind| NodeError::Overloaded { call_kind };
+    let [mut bytes, mut removals] = [None, None];
+    if write.encoded.len() > SMALL_WRITE_MAX_BYTES {
+        let permit = PENDING_BYTES.try_acquire_many(write.encoded.len().try_into().unwrap_or(u32::MAX));
+        bytes = Some(permit.map_err(|_| overloaded("large writes"))?);
+    }
+    if keys > SMALL_REMOVAL_MAX {
+        let permit = Box::pin(timeout_at(deadline, REMOVALS.acquire_many(keys.min(REMOVALS_MAX)))).await;
+        removals = permit.map_err(|_| overloaded("large removals"))?.ok();
+    }
+    Ok([bytes, removals])
 }

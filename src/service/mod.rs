@@ -20,6 +20,7 @@
 //! | `call_kind`, `admission` | the kinds of methods, and which of them wait when the node is overloaded |
 //! | `renewal_share`, `heavy_writes` | the limits on the pending renewals of a token, and on large writes |
 //! | `connection`, `stream_limits` | the limits on unread responses, on streams and on their subscriptions |
+//! | `shares`, `cluster_shares` | the part of a node's or the cluster's limits that one token may hold |
 //! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
@@ -41,6 +42,7 @@ mod call;
 mod call_kind;
 mod caller;
 mod cluster;
+mod cluster_shares;
 mod connection;
 mod drains;
 mod etcd;
@@ -54,6 +56,7 @@ mod paging;
 mod registry;
 mod renewal_share;
 mod request_body;
+mod shares;
 mod status;
 mod stream_body;
 mod stream_limits;
@@ -67,4 +70,5 @@ pub use self::{
     admission::{PacedQueue, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
     api::{Api, Readiness, claims_token},
     connection::{Connection, EvictionQueue, Origin, evicted_connections, unread_bytes},
+    shares::Share,
 };

@@ -10,8 +10,16 @@ use http_body_util::BodyExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tonic::body::Body;
 
-use super::{connection::Connection, request_body::has_request_stream, status::with_quota};
-use crate::wire::{ApiError, Reason};
+use super::{
+    connection::Connection,
+    request_body::has_request_stream,
+    shares::{Holder, Share, Shares},
+    status::with_quota,
+};
+use crate::{
+    node::Node,
+    wire::{ApiError, Reason},
+};
 
 /// The maximum number of streams on which clients send messages. Other streams have a watch, and count as that.
 const BIDIRECTIONAL_STREAMS_MAX: usize = 100_000;
@@ -34,6 +42,7 @@ static SUBSCRIPTION_BYTES: Semaphore = Semaphore::const_new(SUBSCRIPTIONS_MAX_BY
 pub(super) struct Reservation {
     of_node: Option<SemaphorePermit<'static>>,
     of_connection: Option<OwnedSemaphorePermit>,
+    _of_token: Option<Share>,
 }
 
 impl Reservation {
@@ -52,15 +61,36 @@ impl Reservation {
 }
 
 /// Reserves a stream for a call that needs a token, unless the call has only one request.
-pub(super) fn reserve_stream(path: &str) -> Result<Reservation, Box<ApiError>> {
+pub(super) fn reserve_stream(
+    path: &str,
+    holder: impl FnOnce() -> Option<Holder>,
+) -> Result<Reservation, Box<ApiError>> {
+    static SHARES: Shares = Shares::new();
     if !has_request_stream(path) {
         return Ok(Reservation::default());
     }
     let limit = || exhausted("node", format!("{BIDIRECTIONAL_STREAMS_MAX} streams"));
+    let share = SHARES.try_acquire(holder(), 1, BIDIRECTIONAL_STREAMS.available_permits());
     Ok(Reservation {
         of_node: Some(BIDIRECTIONAL_STREAMS.try_acquire().map_err(|_| limit())?),
         of_connection: None,
+        _of_token: Some(share.ok_or_else(|| share_exceeded("streams"))?),
     })
+}
+
+/// Counts a watch towards the share of its token. The hub has the limit itself.
+pub(super) fn reserve_watch(node: &Node, holder: Option<Holder>) -> Result<Share, Box<ApiError>> {
+    static SHARES: Shares = Shares::new();
+    let share = SHARES.try_acquire(holder, 1, node.hub().free_watches());
+    share.ok_or_else(|| share_exceeded("watches"))
+}
+
+/// Counts an event stream of the HTTP API towards the share of its token.
+pub(super) fn reserve_event_stream(holder: Option<Holder>, free: usize) -> Result<Share, Box<ApiError>> {
+    static SHARES: Shares = Shares::new();
+    SHARES
+        .try_acquire(holder, 1, free)
+        .ok_or_else(|| share_exceeded("event streams"))
 }
 
 /// Reserves a stream for a call that needs no token, unless the call is unary.
@@ -84,10 +114,12 @@ pub(super) fn reserve_public_stream(path: &str, connection: &Connection) -> Resu
 }
 
 /// Reserves the memory of a subscription.
-pub(super) fn reserve_memory(bytes: usize) -> Result<Reservation, Box<ApiError>> {
+pub(super) fn reserve_memory(bytes: usize, holder: Option<Holder>) -> Result<Reservation, Box<ApiError>> {
+    static SHARES: Shares = Shares::new();
     if bytes <= SMALL_SUBSCRIPTION_MAX_BYTES {
         return Ok(Reservation::default());
     }
+    let share = SHARES.try_acquire(holder, bytes, SUBSCRIPTION_BYTES.available_permits());
     let permit = SUBSCRIPTION_BYTES.try_acquire_many(bytes.try_into().unwrap_or(u32::MAX));
     let limit = || {
         exhausted(
@@ -101,7 +133,13 @@ pub(super) fn reserve_memory(bytes: usize) -> Result<Reservation, Box<ApiError>>
     Ok(Reservation {
         of_node: Some(permit.map_err(|_| limit())?),
         of_connection: None,
+        _of_token: Some(share.ok_or_else(|| share_exceeded("memory for selectors and xDS subscriptions"))?),
     })
+}
+
+fn share_exceeded(what: &str) -> Box<ApiError> {
+    let message = format!("a token may not hold more of this node's {what} than remains free; try another node");
+    with_quota(ApiError::new(Reason::TooManyWatches, message), "token", what).into()
 }
 
 fn exhausted(subject: &str, limit: String) -> Box<ApiError> {
@@ -131,8 +169,14 @@ mod tests {
 
     #[test]
     fn large_subscriptions_leave_room_for_small_ones() {
-        let _large = reserve_memory(SUBSCRIPTIONS_MAX_BYTES / 4 * 3).unwrap();
-        assert!(reserve_memory(SUBSCRIPTIONS_MAX_BYTES / 2).is_err());
-        assert!(reserve_memory(SMALL_SUBSCRIPTION_MAX_BYTES).unwrap().of_node.is_none());
+        let _large = reserve_memory(SUBSCRIPTIONS_MAX_BYTES / 4 * 3, None).unwrap();
+        assert!(reserve_memory(SUBSCRIPTIONS_MAX_BYTES / 2, None).is_err());
+        assert!(reserve_memory(SUBSCRIPTIONS_MAX_BYTES / 6, Some(Holder(1))).is_err());
+        assert!(
+            reserve_memory(SMALL_SUBSCRIPTION_MAX_BYTES, None)
+                .unwrap()
+                .of_node
+                .is_none()
+        );
     }
 }

@@ -23,6 +23,7 @@ use super::{
     call::{ResponseStream, deadline, encode, header, reserve, spawn_stream},
     caller::Caller,
     paging::{collect_instance_page, fill},
+    shares::{Holder, Share},
     status::{read_error, with_quota},
     stream_limits::{self, Reservation},
 };
@@ -79,7 +80,7 @@ pub(super) async fn serve_watch(
     let request = request::watch(request.into_inner(), &Path::Root).map_err(read_error)?;
     let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let stop = node.stopping();
-    let watch = RunningWatch::open(node, 0, request, deadline).await;
+    let watch = RunningWatch::open(node, caller.holder(), 0, request, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;
     Ok(spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
         let error = tokio::select! {
@@ -95,7 +96,7 @@ pub(super) struct RunningWatch {
     node: Node,
     watch_id: i64,
     watch: Watch,
-    _memory: Reservation,
+    _limits: (Reservation, Share),
     progress_interval: Duration,
     max_age: Option<Duration>,
     /// The header of the last message, reused to avoid allocations.
@@ -109,15 +110,22 @@ pub(super) struct RunningWatch {
 
 impl RunningWatch {
     /// Opens a watch. Fails if the node's state is older than `max_age` and can't be refreshed.
-    pub(super) async fn open(node: Node, watch_id: i64, request: request::Watch, deadline: Instant) -> Result<Self> {
-        let _memory = stream_limits::reserve_memory(request.selector.estimated_bytes())?;
+    pub(super) async fn open(
+        node: Node,
+        holder: Option<Holder>,
+        watch_id: i64,
+        request: request::Watch,
+        deadline: Instant,
+    ) -> Result<Self> {
+        let memory = stream_limits::reserve_memory(request.selector.estimated_bytes(), holder)?;
+        let share = stream_limits::reserve_watch(&node, holder)?;
         ensure_recent(&node, request.max_age, deadline).await?;
         // Read the age before opening the watch, so that the age is an upper bound for the initial state.
         let (synced_at, age_at_sync) = (Instant::now(), node.age());
         let watch = node.watch(request.selector, request.start, deadline).await;
         Ok(Self {
             watch: watch.map_err(api_error)?,
-            _memory,
+            _limits: (memory, share),
             header: header(&node, Revision(0), Freshness::Stale(None)),
             node,
             watch_id,

@@ -123,12 +123,12 @@ impl WatchManyStream {
             let error = ApiError::new(Reason::TooManyWatches, message);
             return Err(with_quota(error, "stream", format!("{WATCHES_PER_STREAM_MAX} watches")).into());
         }
-        let tx = self.tx.clone();
+        let (tx, holder) = (self.tx.clone(), self.caller.holder());
         let (abort_handle, registration) = AbortHandle::new_pair();
         self.watches.insert(watch_id, abort_handle);
         self.tasks.spawn(async move {
             let run = async {
-                match RunningWatch::open(node, watch_id, request, Instant::now() + CALL_TIMEOUT).await {
+                match RunningWatch::open(node, holder, watch_id, request, Instant::now() + CALL_TIMEOUT).await {
                     Ok(watch) => watch.run(&tx).await,
                     Err(error) => error,
                 }

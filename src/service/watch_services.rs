@@ -15,6 +15,7 @@ use super::{
     call::{ResponseStream, deadline, header, reserve, spawn_stream},
     caller::Caller,
     status::read_error,
+    stream_limits::reserve_watch,
     watch::{age_check_delay, api_error, check_age, ensure_recent},
 };
 use crate::{
@@ -46,12 +47,13 @@ pub(super) async fn serve_watch_services(
     let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let recent = ensure_recent(&node, request.max_age, deadline).await;
     recent.map_err(|error| error.into_status())?;
+    let share = reserve_watch(&node, caller.holder()).map_err(|error| error.into_status())?;
     let watch = node
         .watch_from_now(request.selector.clone())
         .map_err(read_error)?
         .uncounted();
     Ok(spawn_stream(1, |tx| async move {
-        let stop = node.stopping();
+        let (stop, _share) = (node.stopping(), share);
         let stream = ServicesStream { node, request, tx };
         let error = match stop.run_until_cancelled(stream.serve(watch)).await {
             Some(Err(error)) => error,

@@ -47,7 +47,14 @@ REASONS_BY_CODE = {
         "TOO_MANY_MEMBERS",
     ),
     "OUT_OF_RANGE": ("REVISION_IN_FUTURE",),
-    "RESOURCE_EXHAUSTED": ("TOO_MANY_INSTANCES", "TOO_MANY_LEASES", "TOO_MANY_WATCHES", "OVERLOADED", "DISK_FULL"),
+    "RESOURCE_EXHAUSTED": (
+        "TOO_MANY_INSTANCES",
+        "TOO_MANY_LEASES",
+        "TOO_MANY_WATCHES",
+        "SHARE_EXCEEDED",
+        "OVERLOADED",
+        "DISK_FULL",
+    ),
     "DEADLINE_EXCEEDED": ("OUTCOME_UNKNOWN",),
     "UNAUTHENTICATED": ("TOKEN_INVALID",),
     "PERMISSION_DENIED": ("NOT_ALLOWED",),
@@ -427,6 +434,17 @@ def _trigger_too_many_leases(harness):
         return [grant_error, register_error]
     finally:
         cluster.close()
+
+
+@error_case("SHARE_EXCEEDED", outcome="not_applied", expected_logs=REJECTED_CALL_LOGS)
+def _trigger_share_exceeded(harness):
+    """A token with limited grants gets half of the leases."""
+    with closing(harness.new_cluster("shares", size=1).start()) as cluster:
+        cluster.cli("cluster", "settings", "leases=6")
+        node = cluster.nodes[0].with_token(cluster.create_token("team", "--write", "team-*"))
+        for _ in range(3):
+            grant_lease(node, 3600)
+        return expect_error(lambda: grant_lease(node, 3600), "RESOURCE_EXHAUSTED", "SHARE_EXCEEDED")
 
 
 @error_case(

@@ -19,6 +19,7 @@ mod lists;
 mod members;
 mod observability;
 mod settings;
+mod shares;
 mod smoke;
 #[path = "../client/subprocess.rs"]
 #[allow(dead_code, reason = "the client tests use the rest")]

@@ -26,15 +26,18 @@ use crate::{
 };
 
 /// A cluster that requires tokens.
-struct Secured {
-    cluster: Cluster,
-    admin: Client,
+pub(crate) struct Secured {
+    pub(crate) cluster: Cluster,
+    pub(crate) admin: Client,
     admin_secret: String,
 }
 
 impl Secured {
-    async fn start(nodes: usize) -> Self {
-        let mut cluster = Cluster::start(nodes).await;
+    pub(crate) async fn start(nodes: usize) -> Self {
+        Self::new(Cluster::start(nodes).await).await
+    }
+
+    pub(crate) async fn new(mut cluster: Cluster) -> Self {
         // Rejections are logged as warnings.
         cluster.check_logs = false;
         let admin_secret = create_token(&cluster, "ops", &["--admin"]);
@@ -50,11 +53,11 @@ impl Secured {
         }
     }
 
-    fn token(&self, name: &str, grants: &[&str]) -> String {
+    pub(crate) fn token(&self, name: &str, grants: &[&str]) -> String {
         create_token(&self.cluster, name, grants)
     }
 
-    fn client(&self, secret: &str) -> Client {
+    pub(crate) fn client(&self, secret: &str) -> Client {
         client(&self.cluster, Token::new(secret).ok())
     }
 

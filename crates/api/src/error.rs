@@ -124,6 +124,8 @@ reasons! {
     TooManyLeases = "TOO_MANY_LEASES", ResourceExhausted, Some(5_000), true;
     /// The stream or the node has reached the maximum number of watches.
     TooManyWatches = "TOO_MANY_WATCHES", ResourceExhausted, Some(5_000), false;
+    /// The caller's token holds as much of a limit of the cluster as one token may.
+    ShareExceeded = "SHARE_EXCEEDED", ResourceExhausted, Some(5_000), false;
     /// The node has too many pending requests.
     Overloaded = "OVERLOADED", ResourceExhausted, Some(500), false;
     /// Fewer than a quorum of the nodes have free disk space.
@@ -349,6 +351,7 @@ mod tests {
                 "TOO_MANY_INSTANCES",
                 "TOO_MANY_LEASES",
                 "TOO_MANY_WATCHES",
+                "SHARE_EXCEEDED",
                 "OVERLOADED",
                 "DISK_FULL",
             ],

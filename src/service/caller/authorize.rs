@@ -16,9 +16,9 @@ use crate::{
     },
     node::{Node, NodeError},
     registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, Txn},
-    service::heavy_writes,
+    service::{cluster_shares, heavy_writes, shares::Holder},
     wire::{
-        Reason,
+        ApiError, Reason,
         command::{Write, WriteRequest},
         internal::GrantOwnedLease,
         request::ReadOptions,
@@ -81,6 +81,12 @@ impl Caller {
 
     pub(in crate::service) fn has_everything(&self, role: Role) -> bool {
         self.has_services(role, |it| *it == ServicePattern::All) && self.has_keys(role, |it| *it == Pattern::ALL)
+    }
+
+    /// Returns the holder of this caller's shares, or `None` if it may remove all instances anyway.
+    pub(in crate::service) fn holder(&self) -> Option<Holder> {
+        let is_limited = !self.has_services(Role::Write, |it| *it == ServicePattern::All);
+        is_limited.then(|| Holder(self.token().map_or(0, |token| token.as_lease_owner().0)))
     }
 
     fn has_lease(&self, role: Role, state: &State, id: LeaseId) -> bool {
@@ -315,7 +321,15 @@ impl Caller {
     ) -> Result<(Revision, Outcome), CallError> {
         let (node, command) = (&self.0.node, &write.request.command);
         let leases = self.authorize_command(command)?;
-        let _permit = heavy_writes::admit(node, &write, deadline).await?;
+        let view = node.hub().view();
+        let keys = heavy_writes::count_keys(&view.state, command);
+        if let Some(token) = self.token().filter(|_| self.holder().is_some()) {
+            let deny = |error: Box<ApiError>| self.deny_with(*error);
+            heavy_writes::check_limited_caller(keys).map_err(deny)?;
+            cluster_shares::check(token, command, &view.state).await.map_err(deny)?;
+        }
+        drop(view);
+        let _permits = heavy_writes::admit(&write, keys, deadline).await?;
         if matches!(command, Command::RevokeLease { lease_id } if lease_id.is_caller_chosen())
             && !self.has_everything(Role::Write)
         {

@@ -106,7 +106,10 @@ impl Caller {
 
     /// Returns a rejection, and writes it to the audit log.
     fn deny(&self, reason: Reason, message: String) -> Denied {
-        let mut error = ApiError::new(reason, message);
+        self.deny_with(ApiError::new(reason, message))
+    }
+
+    fn deny_with(&self, mut error: ApiError) -> Denied {
         error.outcome = Some(WriteOutcome::NotApplied);
         self.0.audit_rejection(&error);
         Denied {

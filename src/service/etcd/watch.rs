@@ -25,7 +25,9 @@ use crate::{
     service::{
         call::{RpcResult, reserve, spawn_stream},
         connection::Charge,
+        shares::Share,
         stream_body::{Streamed, respond_with},
+        stream_limits::reserve_watch,
         watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
     },
     watch::{self, Delivery},
@@ -78,6 +80,7 @@ struct Watcher {
     wants_progress: bool,
     /// Signals changes of the instances in the range, and counts towards the node's limit of watches.
     mount_signals: watch::Watch,
+    _share: Share,
     /// The revision up to which the client has all events.
     position: Revision,
     /// The changes of instances that have been signalled are after this revision.
@@ -229,7 +232,7 @@ impl WatchStream {
             created: true,
             ..Default::default()
         };
-        let (id, mount_signals) = match opened {
+        let (id, mount_signals, _share) = match opened {
             Ok(opened) => opened,
             Err(reason) => {
                 (response.canceled, response.cancel_reason) = (true, reason);
@@ -244,6 +247,7 @@ impl WatchStream {
             filter,
             wants_progress: request.progress_notify,
             mount_signals,
+            _share,
             position,
             signalled_after: position,
             signalled_until: revision,
@@ -259,7 +263,7 @@ impl WatchStream {
     }
 
     /// Chooses the id of a watch, and opens it on the hub.
-    fn open(&mut self, chosen_id: i64, range: &KeyRange) -> Result<(i64, watch::Watch), String> {
+    fn open(&mut self, chosen_id: i64, range: &KeyRange) -> Result<(i64, watch::Watch, Share), String> {
         if chosen_id > 0 && self.watches.contains_key(&chosen_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
@@ -271,16 +275,17 @@ impl WatchStream {
         }
         let allowed = self.call.caller.authorize_range(Role::Read, range);
         let node = allowed.map_err(|denied| Status::from(denied).message().to_owned())?;
+        let share = reserve_watch(node, self.call.caller.holder()).map_err(|error| error.message)?;
         let selector = range.selector(node.mounts());
         let mount_signals = node.watch_from_now(selector).map_err(|error| error.to_string())?;
         if chosen_id > 0 {
-            return Ok((chosen_id, mount_signals));
+            return Ok((chosen_id, mount_signals, share));
         }
         while self.watches.contains_key(&self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
-        Ok((self.next_id - 1, mount_signals))
+        Ok((self.next_id - 1, mount_signals, share))
     }
 
     /// Sends the events of all watches up to the current revision, and returns that revision.

@@ -94,6 +94,7 @@ async fn serve(
         .read(ReadOptions::default(), Instant::now() + CATCH_UP_TIMEOUT)
         .await
         .is_ok();
+    let _share = stream_limits::reserve_watch(node, caller.holder()).map_err(|error| error.into_status())?;
     let mut session = Session::default();
     let (mut watch, mut memory) = (None, None);
     loop {
@@ -107,7 +108,7 @@ async fn serve(
                     continue;
                 }
                 authorize(caller, &session)?;
-                reserve_memory(&mut memory, session.estimated_bytes())?;
+                reserve_memory(&mut memory, caller, session.estimated_bytes())?;
                 // Open the new watch before draining the old one, so that no change is missed.
                 let opened = session.selector().map(|selector| node.watch_from_now(selector));
                 let mut old = std::mem::replace(&mut watch, opened.transpose().map_err(read_error)?);
@@ -125,7 +126,7 @@ async fn serve(
         });
         let (responses, bytes);
         (responses, bytes, session) = build.await.map_err(|_| read_error(NodeError::ShuttingDown))?;
-        reserve_memory(&mut memory, bytes)?;
+        reserve_memory(&mut memory, caller, bytes)?;
         let _unsent = caller
             .connection()
             .charge(responses.iter().map(Message::encoded_len).sum());
@@ -137,9 +138,9 @@ async fn serve(
     }
 }
 
-fn reserve_memory(memory: &mut Option<Reservation>, bytes: usize) -> Result<(), Status> {
+fn reserve_memory(memory: &mut Option<Reservation>, caller: &Caller, bytes: usize) -> Result<(), Status> {
     *memory = None;
-    *memory = Some(stream_limits::reserve_memory(bytes).map_err(|error| error.into_status())?);
+    *memory = Some(stream_limits::reserve_memory(bytes, caller.holder()).map_err(|error| error.into_status())?);
     Ok(())
 }
 

@@ -16,7 +16,8 @@ use crate::{
         poll,
         processes::{Cluster, Node, TIMEOUT},
     },
-    support::list_all_request,
+    support::{list_all_request, list_service_request},
+    tokens::Secured,
 };
 
 /// The file descriptor limit: enough for the database, peer connections and a few clients.
@@ -114,9 +115,10 @@ async fn node_rejoins_during_flood_of_silent_connections() {
 }
 
 /// Sends an HTTP/1 request, and returns the status line and the open connection.
-async fn http_get(address: SocketAddr, path: &str, accept: &str) -> (String, BufReader<TcpStream>) {
+async fn http_get(address: SocketAddr, path: &str, accept: &str, token: &str) -> (String, BufReader<TcpStream>) {
     let mut stream = BufReader::new(TcpStream::connect(address).await.expect("the port is open"));
-    let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\naccept: {accept}\r\n\r\n");
+    let headers = format!("host: localhost\r\naccept: {accept}\r\nauthorization: Bearer {token}");
+    let request = format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n");
     stream
         .write_all(request.as_bytes())
         .await
@@ -126,25 +128,53 @@ async fn http_get(address: SocketAddr, path: &str, accept: &str) -> (String, Buf
     (status.trim().to_owned(), stream)
 }
 
+/// Opens event streams until the node rejects one.
+async fn open_event_streams(address: SocketAddr, token: &str, streams: &mut Vec<BufReader<TcpStream>>) {
+    loop {
+        let (status, stream) = http_get(address, "/v1/services/web", "text/event-stream", token).await;
+        if status != "HTTP/1.1 200 OK" {
+            return assert_eq!(status, "HTTP/1.1 429 Too Many Requests");
+        }
+        streams.push(stream);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_token_cannot_take_all_event_streams_or_connections() {
+    let mut cluster = Cluster::stopped(1);
+    cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
+    cluster.nodes[0].wait_ready().await;
+    let secured = Secured::new(cluster).await;
+    let [greedy, other] = ["greedy", "other"].map(|name| secured.token(name, &["--read=web"]));
+    let (address, mut connections) = (secured.cluster.nodes[0].addresses.client, Vec::new());
+    open_event_streams(address, &greedy, &mut connections).await;
+    assert_eq!(connections.len(), CONNECTIONS_MAX / 4);
+
+    // The admin's client has one connection.
+    while connections.len() < CONNECTIONS_MAX - 2 {
+        connections.push(http_get(address, "/v1/services/web", "*/*", &greedy).await.1);
+    }
+    // The node itself would close the idle connections after 10 s.
+    let (deadline, mut clients) = (Instant::now() + Duration::from_secs(8), Vec::new());
+    while clients.len() < 8 {
+        let client = secured.client(&other);
+        let request = list_service_request("web");
+        clients.extend(client.list(request).await.map(|_| client));
+        assert!(Instant::now() < deadline, "the node doesn't accept new clients");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn event_streams_leave_connections_for_probes() {
     let mut cluster = Cluster::stopped(1);
     cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
     cluster.nodes[0].wait_ready().await;
     let address = cluster.nodes[0].addresses.client;
-    let open_stream = async || http_get(address, "/v1/services/web", "text/event-stream").await;
+    let open_stream = async || http_get(address, "/v1/services/web", "text/event-stream", "").await;
     let mut streams = Vec::new();
-    let rejection = loop {
-        match open_stream().await {
-            (status, stream) if status == "HTTP/1.1 200 OK" => streams.push(stream),
-            (status, _) => break status,
-        }
-    };
-    assert_eq!(
-        (rejection.as_str(), streams.len()),
-        ("HTTP/1.1 429 Too Many Requests", 64)
-    );
-    assert_eq!(http_get(address, "/livez", "*/*").await.0, "HTTP/1.1 200 OK");
+    open_event_streams(address, "", &mut streams).await;
+    assert_eq!(streams.len(), CONNECTIONS_MAX / 2);
+    assert_eq!(http_get(address, "/livez", "*/*", "").await.0, "HTTP/1.1 200 OK");
 
     streams.pop();
     let deadline = Instant::now() + TIMEOUT;
@@ -162,7 +192,7 @@ async fn connections_without_calls_make_room_for_clients() {
     cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
     cluster.nodes[0].wait_ready().await;
     let address = cluster.nodes[0].addresses.client;
-    let (status, mut client) = http_get(address, "/v1/services/web", "text/event-stream").await;
+    let (status, mut client) = http_get(address, "/v1/services/web", "text/event-stream", "").await;
     assert_eq!(status, "HTTP/1.1 200 OK");
 
     let mut strangers = Vec::new();

@@ -1,0 +1,210 @@
+//! Keeps one token from using up the cluster's instances, leases or space for keys, by the rule in
+//! [`shares`](super::shares).
+//!
+//! The state machine doesn't know tokens, so the node that is called checks this before it passes on a write. A token
+//! holds what its grants let it write, and the leases that it has granted. Counting that takes a scan, which is only
+//! needed while more than half of a limit is in use. Concurrent writes can exceed a share by their own size.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::status::with_quota;
+use crate::{
+    blocking::SerialQueue,
+    model::{
+        Grant, Instance, InstanceSpec, KeyRange, LeaseMode, LeaseOwner, Pattern, Role, Scope, Selector, ServicePattern,
+        Token, limits::TOKENS_MAX,
+    },
+    registry::{Command, KeyWrite, State},
+    wire::{ApiError, Reason},
+};
+
+/// The time for which a count that exceeds the share is used to reject writes.
+const REJECTION_MAX_AGE: Duration = Duration::from_secs(1);
+/// The time for which a count is used to allow writes. The token may meanwhile have taken what others have freed.
+const COUNT_MAX_AGE: Duration = Duration::from_secs(10);
+
+type LastCount = Arc<tokio::sync::Mutex<Option<Count>>>;
+static COUNTS: Mutex<BTreeMap<(u64, Limit), LastCount>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Limit {
+    Instances,
+    Leases,
+    KeyBytes,
+}
+
+/// The amount that a token held at some time, and that was in use by all.
+#[derive(Clone, Copy)]
+struct Count {
+    held: u64,
+    used: u64,
+    at: Instant,
+}
+
+/// Rejects a write that would make a token hold more of a limit than remains free.
+pub(super) async fn check(token: &Token, command: &Command, state: &State) -> Result<(), Box<ApiError>> {
+    for limit in [Limit::Instances, Limit::Leases, Limit::KeyBytes] {
+        let (used, max) = limit.usage(state);
+        if used < max / 2 {
+            continue;
+        }
+        let (added, free) = (limit.added_by(command, state), max.saturating_sub(used));
+        // The state machine rejects a write that exceeds the limit itself.
+        if added == 0 || added > free {
+            continue;
+        }
+        let fits = |held| held + added <= free - added;
+        let held = Box::pin(estimate(token, limit, state, fits)).await;
+        if !fits(held) {
+            let (name, unit) = (&token.name, limit.unit());
+            let message = format!("token {name} holds {held} {unit}, and may not hold more than remain free ({free})");
+            let error = ApiError::new(Reason::ShareExceeded, message);
+            return Err(with_quota(error, "token", format!("{held} {unit}")).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the amount that a token holds, or an estimate that gives the same result for `fits`.
+async fn estimate(token: &Token, limit: Limit, state: &State, fits: impl Fn(u64) -> bool) -> u64 {
+    static SCANS: SerialQueue = SerialQueue::new();
+    let last_count = {
+        let mut counts = COUNTS.lock();
+        if counts.len() >= 3 * TOKENS_MAX {
+            counts.clear();
+        }
+        Arc::clone(counts.entry((token.as_lease_owner().0, limit)).or_default())
+    };
+    let (mut last_count, (used, _)) = (last_count.lock().await, limit.usage(state));
+    if let Some(count) = *last_count {
+        let (at_most, age) = (count.held + used.saturating_sub(count.used), count.at.elapsed());
+        if (fits(at_most) && age < COUNT_MAX_AGE) || (!fits(count.held) && age < REJECTION_MAX_AGE) {
+            return count.held;
+        }
+    }
+    let (grants, owner, state) = (token.grants.clone(), token.as_lease_owner(), state.clone());
+    // The scan only fails while the process is stopping, and the write then fails too.
+    let held = SCANS.run(move || limit.held(&grants, owner, &state)).await.unwrap_or(0);
+    let at = Instant::now();
+    *last_count = Some(Count { held, used, at });
+    held
+}
+
+impl Limit {
+    fn unit(self) -> &'static str {
+        match self {
+            Self::Instances => "instances",
+            Self::Leases => "leases",
+            Self::KeyBytes => "bytes of stored keys",
+        }
+    }
+
+    /// Returns the amount in use, and the maximum.
+    fn usage(self, state: &State) -> (u64, u64) {
+        let settings = state.settings();
+        match self {
+            Self::Instances => (state.instance_count() as u64, settings.max_instances),
+            Self::Leases => (state.lease_count() as u64, settings.max_leases),
+            Self::KeyBytes => (state.keys().size_bytes(), settings.max_total_key_bytes),
+        }
+    }
+
+    /// Returns an upper bound on the amount that a command adds.
+    fn added_by(self, command: &Command, state: &State) -> u64 {
+        let current = |spec: &InstanceSpec| state.instance(&spec.key);
+        match (self, command) {
+            (Self::Instances, Command::Register(register)) => current(&register.instance).is_none().into(),
+            (Self::Instances, Command::BatchRegister(batch)) => {
+                batch.instances.iter().filter(|spec| current(spec).is_none()).count() as u64
+            }
+            (Self::Leases, Command::Register(register)) => {
+                let is_dedicated = matches!(register.lease_mode, LeaseMode::Dedicated { .. });
+                (is_dedicated && !current(&register.instance).is_some_and(|it| has_own_lease(it, state))).into()
+            }
+            (Self::Leases, Command::GrantOwnedLease { lease_id, .. }) => {
+                lease_id.and_then(|id| state.lease(id)).is_none().into()
+            }
+            (Self::KeyBytes, Command::Txn(txn)) => {
+                let branch = |writes: &[KeyWrite]| writes.iter().map(|write| added_bytes(write, state)).sum::<u64>();
+                branch(&txn.success).max(branch(&txn.failure))
+            }
+            _ => 0,
+        }
+    }
+
+    fn held(self, grants: &[Grant], owner: LeaseOwner, state: &State) -> u64 {
+        let (mut services, mut keys) = (Vec::new(), Vec::new());
+        for grant in grants {
+            match grant {
+                Grant::Services(Role::Write, pattern) => services.push(pattern),
+                Grant::Keys(Role::Write, pattern) => keys.push(pattern),
+                _ => {}
+            }
+        }
+        match self {
+            Self::Instances => count_instances(&services, state, |_| true),
+            Self::Leases => {
+                count_instances(&services, state, |it| has_own_lease(it, state)) + state.count_leases_of(owner)
+            }
+            Self::KeyBytes => count_key_bytes(&keys, state),
+        }
+    }
+}
+
+fn has_own_lease(instance: &Instance, state: &State) -> bool {
+    let lease = instance.lease_id().and_then(|id| state.lease(id));
+    lease.is_some_and(|lease| lease.own)
+}
+
+fn added_bytes(write: &KeyWrite, state: &State) -> u64 {
+    let KeyWrite::Put(put) = write else { return 0 };
+    let value_bytes = put.value.as_ref().map_or(0, bytes::Bytes::len);
+    match state.keys().get(&put.key) {
+        Some(current) => value_bytes.saturating_sub(current.value.len()) as u64,
+        None => (put.key.len() + value_bytes) as u64,
+    }
+}
+
+/// Counts the instances that any of the patterns covers.
+fn count_instances(patterns: &[&ServicePattern], state: &State, is_counted: impl Fn(&Instance) -> bool) -> u64 {
+    let mut count = 0;
+    for (index, pattern) in patterns.iter().enumerate() {
+        let selector = match pattern {
+            ServicePattern::All => Selector::new(None, Scope::All),
+            ServicePattern::Within(namespace, Pattern::Prefix(prefix)) => {
+                Selector::new(Some(namespace.clone()), Scope::Prefix(prefix.clone()))
+            }
+            ServicePattern::Within(namespace, Pattern::Exact(name)) => Selector::new(
+                Some(namespace.clone()),
+                Scope::Services(name.parse().into_iter().collect()),
+            ),
+        };
+        let is_first = |instance: &Instance| {
+            let (key, mut earlier) = (instance.key(), patterns[..index].iter());
+            !earlier.any(|pattern| pattern.covers_service(Some(&key.namespace), &key.service))
+        };
+        count += state
+            .select(&selector, None)
+            .filter(|it| is_first(it) && is_counted(it))
+            .count() as u64;
+    }
+    count
+}
+
+/// Returns the size of the stored keys that any of the patterns matches.
+fn count_key_bytes(patterns: &[&Pattern], state: &State) -> u64 {
+    let mut bytes = 0;
+    for (index, pattern) in patterns.iter().enumerate() {
+        let range = match pattern {
+            Pattern::Prefix(prefix) => KeyRange::with_prefix(prefix.as_bytes()),
+            Pattern::Exact(key) => KeyRange::new(key.as_bytes(), &[]),
+        };
+        let is_first = |key: &[u8]| !patterns[..index].iter().any(|earlier| earlier.matches(key));
+        let keys = state.keys().range(&range).filter(|stored| is_first(&stored.key));
+        bytes += keys.map(|stored| stored.size_bytes()).sum::<u64>();
+    }
+    bytes
+}

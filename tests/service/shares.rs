@@ -1,0 +1,180 @@
+//! Tests that one token can't use up the limits that it shares with others. `abuse` has the test for connections.
+
+use std::time::Duration;
+
+use etcd_client::{ConnectOptions, DeleteOptions, Txn, TxnOp};
+use futures_util::{StreamExt as _, stream};
+use roster::wire::{
+    Reason,
+    v1::{self, register_request::Hold, watch_response::Kind},
+};
+use roster_api::limits::{WATCHES_PER_NODE_MAX, WATCHES_PER_STREAM_MAX};
+use roster_client::{Client, Token};
+use tonic::{Code, Request};
+
+use crate::{
+    harness::in_process::eventually,
+    support::{create_watch_request, proto_duration, register_request, watch_service_request},
+    tokens::Secured,
+};
+
+const TTL: Duration = Duration::from_secs(600);
+
+/// Registers instances of a service with the ids 0, 1 and so on until the node rejects one. Returns their number.
+async fn register_all(client: &Client, service: &str, hold: Option<Hold>) -> usize {
+    for count in 0.. {
+        let request = v1::RegisterRequest {
+            hold,
+            ..register_request(service, &count.to_string())
+        };
+        if let Err(error) = client.register(request).await {
+            assert_eq!(error.reason(), Some(Reason::ShareExceeded), "{error}");
+            return count;
+        }
+    }
+    unreachable!("the cluster has a limit")
+}
+
+async fn change_settings(secured: &Secured, change: impl FnOnce(&mut v1::Settings)) {
+    let mut settings = v1::Settings::default();
+    change(&mut settings);
+    secured
+        .admin
+        .change_settings(settings)
+        .await
+        .expect("the settings are valid");
+}
+
+async fn connect_etcd(secured: &Secured, name: &str) -> etcd_client::Client {
+    let secret = secured.token(name, &[&format!("--write-keys={name}/*")]);
+    let options = ConnectOptions::new().with_user(name, secret);
+    let client = etcd_client::Client::connect([secured.cluster.nodes[0].url()], Some(options)).await;
+    client.expect("the token is valid")
+}
+
+#[track_caller]
+fn assert_exhausted(error: &etcd_client::Error, text: &str) {
+    let etcd_client::Error::GRpcStatus(status) = error else {
+        panic!("{error}")
+    };
+    assert!(
+        status.code() == Code::ResourceExhausted && status.message().contains(text),
+        "{status}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_token_gets_half_of_the_instances_that_are_left() {
+    let secured = Secured::start(1).await;
+    change_settings(&secured, |settings| settings.max_instances = Some(40)).await;
+    let first = secured.client(&secured.token("first", &["--write=a*", "--write=ab", "--read=*"]));
+    let second = secured.client(&secured.token("second", &["--write=b"]));
+    let permanent = Some(Hold::Permanent(true));
+    assert_eq!(register_all(&first, "ab", permanent).await, 20);
+    assert_eq!(register_all(&second, "b", permanent).await, 10);
+    assert_eq!(
+        register_all(&first, "ab", permanent).await,
+        20,
+        "instances can register again"
+    );
+    secured
+        .admin
+        .register(register_request("ab", "by-admin"))
+        .await
+        .unwrap();
+
+    change_settings(&secured, |settings| settings.max_instances = Some(80)).await;
+    first.register(register_request("ab", "more")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_and_dedicated_leases_count_towards_one_share() {
+    let secured = Secured::start(1).await;
+    change_settings(&secured, |settings| settings.max_leases = Some(40)).await;
+    let client = secured.client(&secured.token("team", &["--write=web"]));
+    let grant = || {
+        client.grant_lease(v1::GrantLeaseRequest {
+            ttl: Some(proto_duration(TTL)),
+            ..Default::default()
+        })
+    };
+    let mut lease_id = 0;
+    for _ in 0..5 {
+        lease_id = grant().await.unwrap().lease.unwrap().lease_id;
+    }
+    let own_lease = Some(Hold::OwnLease(proto_duration(TTL)));
+    assert_eq!(register_all(&client, "web", own_lease).await, 15);
+    assert_eq!(grant().await.unwrap_err().reason(), Some(Reason::ShareExceeded));
+    client.revoke_lease(lease_id).await.unwrap();
+    eventually("the token may have another lease", async || grant().await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_token_gets_half_of_the_space_for_keys() {
+    let secured = Secured::start(1).await;
+    change_settings(&secured, |settings| settings.max_total_key_bytes = Some(1 << 20)).await;
+    let (mut greedy, mut other) = (
+        connect_etcd(&secured, "greedy").await,
+        connect_etcd(&secured, "other").await,
+    );
+    let (value, mut count) = (vec![7; 64 << 10], 0);
+    let error = loop {
+        match greedy.put(format!("greedy/{count}"), value.clone(), None).await {
+            Ok(_) => count += 1,
+            Err(error) => break error,
+        }
+    };
+    assert_exhausted(&error, "token greedy holds");
+    assert_eq!(count, 8);
+    greedy.put("greedy/0", value.clone(), None).await.unwrap();
+    other.put("other/0", value, None).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_with_limited_grants_deletes_at_most_10_000_keys_at_once() {
+    let secured = Secured::start(1).await;
+    let mut client = connect_etcd(&secured, "team").await;
+    for numbers in Vec::from_iter(0..=10_000).chunks(128) {
+        let puts = numbers
+            .iter()
+            .map(|number| TxnOp::put(format!("team/{number}"), "", None));
+        client.txn(Txn::new().and_then(Vec::from_iter(puts))).await.unwrap();
+    }
+    let prefix = Some(DeleteOptions::new().with_prefix());
+    assert_exhausted(
+        &client.delete("team/", prefix.clone()).await.unwrap_err(),
+        "use smaller ranges",
+    );
+    client.delete("team/0", None).await.unwrap();
+    assert_eq!(client.delete("team/", prefix).await.unwrap().deleted(), 10_000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_token_gets_half_of_the_watches_of_a_node() {
+    let secured = Secured::start(1).await;
+    let registry = secured.cluster.nodes[0].registry().await;
+    // Returns a stream, and the number of its watches that have started.
+    let open = async |secret: &str, count: usize| {
+        let creates = (1..)
+            .take(count)
+            .map(|id| create_watch_request(id, watch_service_request("web", None)));
+        let mut request = Request::new(stream::iter(creates).chain(stream::pending()));
+        Token::new(secret).unwrap().add_to(request.metadata_mut());
+        let mut responses = registry.clone().watch_many(request).await.unwrap().into_inner();
+        let mut started = 0;
+        for _ in 0..count {
+            started += usize::from(responses.message().await.unwrap().unwrap().kind() != Kind::Canceled);
+        }
+        (responses, started)
+    };
+    let [greedy, other] = ["greedy", "other"].map(|name| secured.token(name, &["--read=web"]));
+    let mut streams = Vec::new();
+    for _ in 0..=WATCHES_PER_NODE_MAX / 2 / WATCHES_PER_STREAM_MAX {
+        streams.push(open(&greedy, WATCHES_PER_STREAM_MAX).await);
+    }
+    assert_eq!(
+        streams.iter().map(|(_, started)| started).sum::<usize>(),
+        WATCHES_PER_NODE_MAX / 2
+    );
+    assert_eq!(open(&other, 10).await.1, 10);
+}
