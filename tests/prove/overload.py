@@ -10,16 +10,20 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import socket
+import ssl
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 
 import grpc
 
 from . import http2
 from .checks import assert_equal, check, poll, require
 from .client import batch_register, new_instance, parse_error, select_services, to_duration
+from .operations import Authority
 from .stubs import pb
 
 LEASES = 10_000
@@ -211,3 +215,55 @@ def overload_cannot_bypass_admission(harness):
     summary = "slowest renewal beside " + ", ".join(f"{name}: {it * 1000:.0f} ms" for name, it in results.items())
     require(max(results.values()) < P99_MAX_S, f"{summary}; want less than {P99_MAX_S * 1000:.0f} ms")
     return summary
+
+
+def client_hello() -> bytes:
+    output, context = ssl.MemoryBIO(), ssl.create_default_context()
+    context.set_alpn_protocols(["h2"])
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), output, server_hostname="localhost").do_handshake()
+    return output.read()
+
+
+def start_handshakes(port: int, count: int, hello: bytes) -> None:
+    """Completes the first messages of many TLS handshakes at once, and waits for the responses."""
+    with ExitStack() as stack:
+        connections = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 10)) for _ in range(count)]
+        for part in (hello[:-1], hello[-1:]):
+            for connection in connections:
+                with suppress(ConnectionError):
+                    connection.sendall(part)
+        for connection in connections:
+            with suppress(ConnectionError):
+                connection.recv(1 << 16)
+
+
+def cpu_ticks(server, thread_name: str) -> int:
+    """Returns the user time of a node's threads with a name."""
+    ticks = 0
+    for path in Path(f"/proc/{server.pid}/task").glob("*/stat"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
+            fields = path.read_text().split()
+            ticks += int(fields[13]) if fields[1] == f"({thread_name})" else 0
+    return ticks
+
+
+@check("overload-of-handshakes", expected_logs={"rejected a connection to the peer port": "the check has no certificate"})
+def overload_of_handshakes(harness):
+    """Leases of 2 s live through floods of TLS handshakes on both ports, which don't run on the threads for Raft or for
+    the API."""
+    cluster, hello = Authority(harness.new_dir("ca")).secure(harness.new_cluster("hello-flood", size=1)), client_hello()
+    with closing(cluster.start()), closing(Renewer(cluster.nodes)) as renewer:
+        server = cluster["n1"]
+        renewer.start()
+        renewer.grant_leases(GROUPS)
+        for port, count in ((server.client_port, 500), (server.peer_port, 100)):
+            before = cpu_ticks(server, "tls")
+            for _ in range(5_000 // count):
+                start_handshakes(port, count, hello)
+            require(cpu_ticks(server, "tls") > before + 10, f"the handshakes on port {port} ran on other threads")
+        renewer.wait_for_calls(4 * GROUPS)
+        slowest = max(latency for _, latency in list(renewer.calls))
+        assert_equal(set(renewer.problems) - {"UNCONFIRMED"}, set(), "failed renewals")
+    require(slowest < P99_MAX_S, f"the slowest renewal took {slowest * 1000:.0f} ms")
+    return f"slowest renewal beside 10,000 handshakes: {slowest * 1000:.0f} ms"

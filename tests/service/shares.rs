@@ -102,11 +102,13 @@ async fn shared_and_dedicated_leases_count_towards_one_share() {
     for _ in 0..5 {
         lease_id = grant().await.unwrap().lease.unwrap().lease_id;
     }
-    let own_lease = Some(Hold::OwnLease(proto_duration(TTL)));
+    let own_lease = Some(Hold::OwnLease(v1::OwnLease {
+        ttl: Some(proto_duration(TTL)),
+    }));
     assert_eq!(register_all(&client, "web", own_lease).await, 15);
     assert_eq!(grant().await.unwrap_err().reason(), Some(Reason::ShareExceeded));
     client.revoke_lease(lease_id).await.unwrap();
-    eventually("the token may have another lease", async || grant().await.is_ok()).await;
+    eventually("the token may have another lease", async || grant().await.ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +159,7 @@ async fn one_token_gets_half_of_the_watches_of_a_node() {
     let open = async |secret: &str, count: usize| {
         let creates = (1..)
             .take(count)
-            .map(|id| create_watch_request(id, watch_service_request("web", None)));
+            .map(|id| create_watch_request(id, watch_service_request("web")));
         let mut request = Request::new(stream::iter(creates).chain(stream::pending()));
         Token::new(secret).unwrap().add_to(request.metadata_mut());
         let mut responses = registry.clone().watch_many(request).await.unwrap().into_inner();

@@ -16,7 +16,7 @@ use crate::{
         poll,
         processes::{Cluster, Node, TIMEOUT},
     },
-    support::{list_all_request, list_service_request},
+    support::list_all_request,
     tokens::Secured,
 };
 
@@ -158,8 +158,8 @@ async fn one_token_cannot_take_all_event_streams_or_connections() {
     let (deadline, mut clients) = (Instant::now() + Duration::from_secs(8), Vec::new());
     while clients.len() < 8 {
         let client = secured.client(&other);
-        let request = list_service_request("web");
-        clients.extend(client.list(request).await.map(|_| client));
+        let response = client.node_status().await;
+        clients.extend(response.map(|_| client));
         assert!(Instant::now() < deadline, "the node doesn't accept new clients");
     }
 }
