@@ -3,10 +3,7 @@
 //! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
 //! [`DRAIN_RETENTION`], and a new record with that key starts drained.
 
-use std::{
-    ops::Bound::{Excluded, Unbounded},
-    time::Duration,
-};
+use std::{collections::BTreeSet, ops::Bound::Unbounded, time::Duration};
 
 use imbl::{OrdMap, OrdSet};
 
@@ -22,6 +19,8 @@ use crate::model::{InstanceKey, LeaseTime, Namespace};
 pub(super) const DRAIN_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// The maximum number of remembered drains.
 pub(super) const REMEMBERED_DRAINS_MAX: usize = 10_000;
+/// The number of drains that are forgotten at that limit. Choosing them visits all.
+const FORGOTTEN_AT_ONCE: usize = 500;
 
 /// A drain as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +34,6 @@ pub struct DrainSummary {
 pub(super) struct Drains {
     /// All drains. Those that are remembered have an expiry.
     by_key: OrdMap<InstanceKey, Option<LeaseTime>>,
-    remembered: OrdSet<InstanceKey>,
     by_expiry: OrdSet<(LeaseTime, InstanceKey)>,
 }
 
@@ -47,34 +45,20 @@ impl Drains {
     pub(super) fn insert(&mut self, key: &InstanceKey, expires_at: Option<LeaseTime>) {
         self.remove(key);
         self.by_key.insert(key.clone(), expires_at);
-        self.remembered.extend(expires_at.map(|_| key.clone()));
         self.by_expiry.extend(expires_at.map(|time| (time, key.clone())));
     }
 
-    /// Remembers the drain of a removed instance, counting from `clock`. At the limit, it replaces the one with the
-    /// most similar key. Grants are prefixes of keys, so a team that fills the table loses its own drains.
+    /// Remembers the drain of a removed instance, counting from `clock`.
     pub(super) fn remember(&mut self, key: &InstanceKey, clock: LeaseTime) {
         self.insert(key, Some(clock.after(DRAIN_RETENTION)));
         if self.remembered_count() > REMEMBERED_DRAINS_MAX {
-            let before = self.remembered.range::<_, InstanceKey>(..key).next_back();
-            let after = self
-                .remembered
-                .range::<_, InstanceKey>((Excluded(key), Unbounded))
-                .next();
-            let name = key.to_string();
-            let shared_bytes = |other: &&InstanceKey| {
-                let other = other.to_string();
-                name.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count()
-            };
-            if let Some(nearest) = [after, before].into_iter().flatten().max_by_key(shared_bytes).cloned() {
-                self.remove(&nearest);
-            }
+            self.make_room();
         }
     }
 
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
-        while let Some((_, key)) = self.by_expiry.get_min().filter(|(time, _)| *time < clock).cloned() {
-            self.remove(&key);
+        while self.next_expiry().is_some_and(|expires_at| expires_at < clock) {
+            self.forget_oldest();
         }
     }
 
@@ -93,11 +77,36 @@ impl Drains {
         self.by_expiry.len()
     }
 
+    /// Forgets the oldest drains among those with the most common prefix. Grants are prefixes too, so a team that fills
+    /// the table only loses its own drains.
+    fn make_room(&mut self) {
+        let mut drains = Vec::from_iter(self.by_expiry.iter().map(|drain| (drain.1.to_string(), drain.clone())));
+        drains.sort_unstable();
+        let mut group = drains.as_slice();
+        while let [(first, _), .., (last, _)] = group {
+            let depth = first.bytes().zip(last.bytes()).take_while(|(a, b)| a == b).count();
+            let parts = group.chunk_by(|(a, _), (b, _)| a.as_bytes().get(depth) == b.as_bytes().get(depth));
+            match parts.max_by_key(|part| part.len()) {
+                Some(largest) if largest.len() >= FORGOTTEN_AT_ONCE => group = largest,
+                _ => break,
+            }
+        }
+        let oldest_first = BTreeSet::from_iter(group.iter().map(|(_, drain)| drain));
+        for (_, key) in oldest_first.into_iter().take(FORGOTTEN_AT_ONCE) {
+            self.remove(key);
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        if let Some((_, key)) = self.by_expiry.remove_min() {
+            self.by_key.remove(&key);
+        }
+    }
+
     /// Returns true if there was a drain.
     fn remove(&mut self, key: &InstanceKey) -> bool {
         let removed = self.by_key.remove(key);
         if let Some(Some(expires_at)) = removed {
-            self.remembered.remove(key);
             self.by_expiry.remove(&(expires_at, key.clone()));
         }
         removed.is_some()
@@ -203,17 +212,19 @@ mod tests {
 
     #[test]
     fn team_that_exceeds_the_limit_only_loses_its_own_remembered_drains() {
-        let (mut drains, others) = (Drains::default(), ["pay/1", "pay.x/1", "payroll/1"].map(key));
-        drains.insert(&key("pay-0/registered"), None);
-        others.iter().for_each(|key| drains.remember(key, LeaseTime(0)));
-        for number in 0..2 * REMEMBERED_DRAINS_MAX as u64 {
+        let (mut drains, mut kept) = (Drains::default(), vec![key("pay-0/registered")]);
+        drains.insert(&kept[0], None);
+        for number in 0..3 * REMEMBERED_DRAINS_MAX as u64 {
             drains.remember(&key(&format!("pay-{number}/1")), LeaseTime(number));
+            if number % 100 == 0 {
+                for service in ["pay", "payroll"] {
+                    kept.push(key(&format!("{service}/{number}")));
+                    drains.remember(kept.last().unwrap(), LeaseTime(number));
+                }
+            }
+            assert!(drains.remembered_count() <= REMEMBERED_DRAINS_MAX);
         }
-        for edge in ["pay-/1", "pay-z/1"] {
-            drains.remember(&key(edge), LeaseTime(0));
-        }
-        assert_eq!(drains.remembered_count(), REMEMBERED_DRAINS_MAX);
-        assert!(others.iter().all(|key| drains.contains(key)));
-        assert!(drains.contains(&key("pay-0/registered")) && drains.contains(&key("pay-z/1")));
+        assert!(drains.remembered_count() > REMEMBERED_DRAINS_MAX - FORGOTTEN_AT_ONCE);
+        assert!(kept.iter().all(|key| drains.contains(key)));
     }
 }
