@@ -70,7 +70,11 @@ impl Snapshot {
     }
 
     /// Returns the services whose namespace and name are the given ones in lower case.
-    pub(super) fn spellings(&self, namespace: &str, service: &str) -> impl Iterator<Item = &ServiceKey> + use<'_> {
+    pub(super) fn spellings(
+        &self,
+        namespace: &str,
+        service: &str,
+    ) -> impl DoubleEndedIterator<Item = &ServiceKey> + use<'_> {
         self.spellings
             .get(&(namespace.into(), service.into()))
             .into_iter()

@@ -46,6 +46,8 @@ const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const AMBIGUITY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 type OwnedName = Name<Vec<u8>>;
+/// One way to read a name, and the service that it leads to.
+type Reading<'a> = (&'a Lookup, &'a ServiceKey);
 
 /// Answers the queries of one client from one snapshot.
 pub struct Responder<'a> {
@@ -196,11 +198,12 @@ impl Responder<'_> {
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         let (zone, target) = name::parse(&labels, self.namespace).ok_or(Rcode::REFUSED)?;
         let snapshot = self.snapshot.ok_or(Rcode::SERVFAIL)?;
-        if self.rejects_ambiguity && is_ambiguous(snapshot, &target) {
-            return Err(Rcode::SERVFAIL);
-        }
+        let service = match &target {
+            Target::Service(lookups) => self.find_service(snapshot, lookups)?,
+            Target::Unknown | Target::Parent | Target::Address(_) => None,
+        };
         answer.header_mut().set_aa(true);
-        let Some(endpoints) = self.resolve(snapshot, &target, kind) else {
+        let Some(endpoints) = self.resolve(snapshot, &target, service, kind) else {
             answer.header_mut().set_rcode(Rcode::NXDOMAIN);
             return Ok((zone, Vec::new()));
         };
@@ -246,7 +249,13 @@ impl Responder<'_> {
     }
 
     /// Returns the endpoints of a name in the order of the answers, or `None` if the name doesn't exist.
-    fn resolve<'a>(&self, snapshot: &'a Snapshot, target: &Target, kind: Rtype) -> Option<Vec<Endpoint<'a>>> {
+    fn resolve<'a>(
+        &self,
+        snapshot: &'a Snapshot,
+        target: &Target,
+        service: Option<Reading<'_>>,
+        kind: Rtype,
+    ) -> Option<Vec<Endpoint<'a>>> {
         static ROTATIONS: LazyLock<Rotations> = LazyLock::new(Rotations::default);
         let lookups = match target {
             Target::Unknown => return None,
@@ -261,7 +270,7 @@ impl Responder<'_> {
             }
             Target::Service(lookups) => lookups,
         };
-        let Some((lookup, key)) = find_service(snapshot, lookups) else {
+        let Some((lookup, key)) = service else {
             return is_parent_of_service(snapshot, &lookups[0]).then(Vec::new);
         };
         let endpoints = snapshot.service_instances(key).filter_map(|instance| {
@@ -280,42 +289,37 @@ impl Responder<'_> {
         Some(order_for_pairing(endpoints))
     }
 
+    /// Finds the first service that a name fits. DNS ignores case, so a name in lower case is preferred but not required.
+    fn find_service<'a>(&self, snapshot: &'a Snapshot, lookups: &'a [Lookup]) -> Result<Option<Reading<'a>>, Rcode> {
+        static LOG: Throttle = Throttle::new(AMBIGUITY_LOG_INTERVAL);
+        let mut readings = lookups.iter().flat_map(|lookup| {
+            let services = snapshot.spellings(&lookup.namespace, &lookup.service);
+            // Lower case sorts last.
+            services.rev().map(move |key| (lookup, key))
+        });
+        if !self.rejects_ambiguity {
+            return Ok(readings.next());
+        }
+        let mut readings =
+            readings.filter(|(lookup, key)| snapshot.service_instances(key).any(|it| lookup.has_tags(it)));
+        let (first, second) = (readings.next(), readings.next());
+        let Some(((_, first), (_, second))) = first.zip(second) else {
+            return Ok(first);
+        };
+        if LOG.allow() {
+            let [first, second] = [first, second].map(|(namespace, service)| format!("{namespace}/{service}"));
+            tracing::warn!(
+                first,
+                second,
+                "a DNS name fits two services, and fails until one of them is renamed"
+            );
+        }
+        Err(Rcode::SERVFAIL)
+    }
+
     fn ttl(&self) -> Ttl {
         Ttl::from_duration_lossy(self.ttl).min(Ttl::DAY)
     }
-}
-
-/// Finds the first service that exists. DNS ignores case, so a name in lower case is preferred but not required.
-fn find_service<'a, 'b>(snapshot: &'a Snapshot, lookups: &'b [Lookup]) -> Option<(&'b Lookup, &'a ServiceKey)> {
-    lookups.iter().find_map(|lookup| {
-        // Upper case sorts first.
-        let key = snapshot.spellings(&lookup.namespace, &lookup.service).last()?;
-        Some((lookup, key))
-    })
-}
-
-/// Returns true if several services have instances for a name, and logs that.
-fn is_ambiguous(snapshot: &Snapshot, target: &Target) -> bool {
-    static LOG: Throttle = Throttle::new(AMBIGUITY_LOG_INTERVAL);
-    let Target::Service(lookups) = target else { return false };
-    let mut services = lookups.iter().flat_map(|lookup| {
-        let has_endpoint = |key: &&ServiceKey| snapshot.service_instances(key).any(|it| lookup.endpoint(it).is_some());
-        snapshot
-            .spellings(&lookup.namespace, &lookup.service)
-            .filter(has_endpoint)
-    });
-    let (Some(first), Some(second)) = (services.next(), services.next()) else {
-        return false;
-    };
-    if LOG.allow() {
-        let [first, second] = [first, second].map(|(namespace, service)| format!("{namespace}/{service}"));
-        tracing::warn!(
-            first,
-            second,
-            "a DNS name fits two services, and fails until one of them is renamed"
-        );
-    }
-    true
 }
 
 /// Returns true if the name is the end of a service's name, as `Greeter` is for `helloworld.Greeter`.

@@ -43,12 +43,16 @@ pub(super) struct Lookup {
 }
 
 impl Lookup {
+    pub(super) fn has_tags(&self, instance: &Instance) -> bool {
+        let has_tag = |tag: &String| instance.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
+        self.tags.iter().all(has_tag)
+    }
+
     /// Returns the host and the port of an instance, if the name selects it.
     pub(super) fn endpoint<'a>(&self, instance: &'a Instance) -> Option<(&'a str, Option<&'a Port>)> {
         let spec = &instance.spec;
-        let has_tag = |tag: &String| spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
         let is_in_zone = |zone: &String| spec.zone.eq_ignore_ascii_case(zone);
-        (instance.is_serving() && self.tags.iter().all(has_tag) && self.zones.iter().all(is_in_zone)).then_some(())?;
+        (instance.is_serving() && self.has_tags(instance) && self.zones.iter().all(is_in_zone)).then_some(())?;
         let port = match &self.port {
             Some(name) => Some(spec.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name))?),
             None => spec.ports.first(),
