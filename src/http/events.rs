@@ -72,9 +72,7 @@ async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
         ApiError::new(Reason::TooManyWatches, message).into_status()
     })?;
     let messages = grpc::open_stream(&call.api, call.action.rpc, slice::from_ref(request)).await?;
-    // This stream already counts as used.
-    let free = call.event_streams.limit() - call.event_streams.used() + 1;
-    let permit = (permit, call.api.reserve_event_stream(free)?);
+    let permit = (permit, call.api.reserve_event_stream(call.event_streams.limit())?);
     let descriptor = grpc::method(call.action.rpc).output();
     let events = stream::unfold(Some((messages, permit)), move |state| {
         let descriptor = descriptor.clone();

@@ -8,7 +8,7 @@ use super::{LeaseId, Revision};
 
 /// The estimated memory usage of a stored key, apart from its name and value. It is part of the log's format, because
 /// `max_total_key_bytes` depends on it.
-const KEY_OVERHEAD_BYTES: u64 = 256;
+const KEY_OVERHEAD_BYTES: usize = 256;
 
 /// A key with its value. Unlike the keys of a mount, it doesn't describe an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,11 @@ pub struct StoredKey {
 impl StoredKey {
     /// Returns the size that counts towards `max_total_key_bytes`.
     pub fn size_bytes(&self) -> u64 {
-        KEY_OVERHEAD_BYTES + (self.key.len() + self.value.len()) as u64
+        Self::size_of(&self.key, self.value.len()) as u64
+    }
+
+    pub fn size_of(key: &[u8], value_bytes: usize) -> usize {
+        KEY_OVERHEAD_BYTES + key.len() + value_bytes
     }
 }
 

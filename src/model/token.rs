@@ -187,7 +187,7 @@ impl fmt::Debug for SecretHash {
 }
 
 /// Identifies the token that has granted a lease. Unlike the name, it differs for a successor of the token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseOwner(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]

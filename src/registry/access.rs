@@ -96,9 +96,23 @@ impl State {
         self.lease_owners.get(&id).copied()
     }
 
-    /// Counts the leases that a token has granted. This visits all leases that have an owner.
+    /// Returns the number of leases that a token has granted.
     pub fn count_leases_of(&self, owner: LeaseOwner) -> u64 {
-        self.lease_owners.values().filter(|other| **other == owner).count() as u64
+        self.owned_leases.get(&owner).copied().unwrap_or(0)
+    }
+
+    fn set_lease_owner(&mut self, id: LeaseId, owner: LeaseOwner) {
+        self.remove_lease_owner(id);
+        self.lease_owners.insert(id, owner);
+        *self.owned_leases.entry(owner).or_default() += 1;
+    }
+
+    pub(super) fn remove_lease_owner(&mut self, id: LeaseId) {
+        if let Some(owner) = self.lease_owners.remove(&id)
+            && let Some(count @ 2..) = self.owned_leases.remove(&owner)
+        {
+            self.owned_leases.insert(owner, count - 1);
+        }
     }
 
     pub(super) fn access_items(&self) -> impl Iterator<Item = AccessItem> {
@@ -115,7 +129,7 @@ impl State {
 
     /// Adds an item of a snapshot. Returns false if it is out of order or contradicts an earlier one.
     pub(super) fn restore_access_item(&mut self, item: AccessItem) -> bool {
-        let (rules, owners) = (Arc::make_mut(&mut self.access), &mut self.lease_owners);
+        let (rules, owners) = (Arc::make_mut(&mut self.access), &self.lease_owners);
         match item {
             AccessItem::Anonymous(role) => {
                 let is_first = rules.is_unused() && owners.is_empty();
@@ -127,7 +141,9 @@ impl State {
                 is_in_order && owners.is_empty() && rules.insert(token).is_ok()
             }
             AccessItem::LeaseOwner(id, owner) => {
-                owners.get_max().is_none_or(|(last, _)| *last < id) && owners.insert(id, owner).is_none()
+                let is_in_order = owners.get_max().is_none_or(|(last, _)| *last < id);
+                self.set_lease_owner(id, owner);
+                is_in_order
             }
         }
     }
@@ -177,7 +193,7 @@ impl Applier<'_> {
         let is_new = lease_id.is_none_or(|id| self.state.lease(id).is_none());
         let lease = self.grant_lease(lease_id, ttl)?;
         if is_new {
-            self.state.lease_owners.insert(lease.lease_id, owner);
+            self.state.set_lease_owner(lease.lease_id, owner);
         }
         Ok(Outcome::Granted(lease))
     }
@@ -260,6 +276,7 @@ mod tests {
         apply(registry, grant(1)).unwrap();
         apply(registry, grant(2)).unwrap();
         assert_eq!(registry.state().lease_owner(id), Some(LeaseOwner(1)));
+        assert_eq!(registry.state().count_leases_of(LeaseOwner(1)), 1);
         registry.apply(&Entry {
             stamp: LeaseTime::default().after(Ttl::DEFAULT.as_duration() * 2),
             ..Entry::default()

@@ -542,7 +542,7 @@ impl Applier<'_> {
             self.remove(&key, reason, None);
         }
         self.delete_keys_of_lease(id);
-        self.state.lease_owners.remove(&id);
+        self.state.remove_lease_owner(id);
         Some(instances.len())
     }
 }

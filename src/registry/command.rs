@@ -38,8 +38,8 @@ pub struct Request {
 
 impl Command {
     /// Returns the id under which this command is deduplicated. It depends on the command's target, so that a caller
-    /// can't use up the ids of writes that it may not make. It doesn't depend on the token, which may be replaced
-    /// between two attempts.
+    /// can't use up the ids of writes that it may not make. A token may be replaced between two attempts, so it only
+    /// counts for a new lease, which no other token could use.
     pub fn scoped_id(&self, id: RequestId) -> RequestId {
         let of_service = |key: &InstanceKey| id.within(&["service", key.namespace.as_str(), key.service.as_str()]);
         let of_batch = |key: Option<&InstanceKey>| key.map_or_else(|| id.within(&["empty"]), of_service);
@@ -53,9 +53,12 @@ impl Command {
             Self::BatchDeregister(batch) => of_batch(batch.first().map(|it| &it.key)),
             Self::GrantOwnedLease { owner, .. } => id.within(&["owner", &owner.0.to_string()]),
             Self::RevokeLease { lease_id } => id.within(&["lease", &lease_id.to_string()]),
-            Self::Txn(_) => id.within(&["keys"]),
-            // Only callers that may write everything send these.
-            Self::GrantLease { .. } | Self::SetFormat(_) | Self::ChangeSettings(_) | Self::ChangeAccess(_) => id,
+            // Transactions have no ids, and only callers that may write everything send the others.
+            Self::Txn(_)
+            | Self::GrantLease { .. }
+            | Self::SetFormat(_)
+            | Self::ChangeSettings(_)
+            | Self::ChangeAccess(_) => id,
         }
     }
 }

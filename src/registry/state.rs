@@ -30,6 +30,8 @@ pub struct State {
     pub(super) access: Arc<AccessRules>,
     /// The owners of the shared leases that tokens with limited grants have asked for.
     pub(super) lease_owners: OrdMap<LeaseId, LeaseOwner>,
+    /// The number of leases of each owner.
+    pub(super) owned_leases: OrdMap<LeaseOwner, u64>,
     pub(super) tombstones: Tombstones,
     pub(super) drains: Drains,
     /// The instances that are still marked as kept, although their leases have been renewed.

@@ -83,6 +83,32 @@ impl Txn {
         self.evaluate_within(keys, &mut ScanLimit::new(0))
     }
 
+    /// Returns the most keys that the transaction can examine, but stops counting beyond `limit`.
+    pub fn examined_keys(&self, keys: &Keys, limit: usize) -> usize {
+        let deletes = self
+            .success
+            .iter()
+            .chain(&self.failure)
+            .filter_map(|write| match write {
+                KeyWrite::Delete(range) => Some((range, 0)),
+                KeyWrite::Put(_) => None,
+            });
+        let ranges = self
+            .compares
+            .iter()
+            .map(|it| (&it.range, it.value_len()))
+            .chain(deletes);
+        let mut scan_limit = ScanLimit::new(0);
+        for (range, value_len) in ranges.filter(|(range, _)| !range.is_single_key()) {
+            for _ in keys.range(range) {
+                if scan_limit.examine(range, value_len).is_err() || scan_limit.examined > limit {
+                    return scan_limit.examined;
+                }
+            }
+        }
+        scan_limit.examined
+    }
+
     fn evaluate_within(&self, keys: &Keys, scan_limit: &mut ScanLimit) -> Result<bool, Rejection> {
         for compare in &self.compares {
             let mut found = keys.range(&compare.range).peekable();

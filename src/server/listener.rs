@@ -117,7 +117,7 @@ pub(super) async fn serve(
         let evict = |address| {
             let origin = per_address
                 .try_acquire(address)
-                .and_then(|_| unprotected.evict_oldest());
+                .and_then(|_| unprotected.evict(connections.limit()));
             if let Some(from) = origin.filter(|_| eviction_log.allow()) {
                 tracing::warn!(%from, "client limit reached: closing connections without a token, or beyond its share");
             }

@@ -195,14 +195,14 @@ impl Api {
         Self { authorization, ..self }
     }
 
-    /// Counts an event stream towards the share of the HTTP request's token. `free` more of them may be opened.
-    pub(crate) fn reserve_event_stream(&self, free: usize) -> Result<Share, Status> {
+    /// Counts an event stream towards the share of the HTTP request's token.
+    pub(crate) fn reserve_event_stream(&self, limit: usize) -> Result<Share, Status> {
         let (mut head, ()) = Request::new(()).into_parts();
         head.headers
             .extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
         let services = self.shared.services.get().ok_or_else(not_ready)?;
         let holder = Caller::identify(&services.node, &self.connection, &head).holder();
-        reserve_event_stream(holder, free).map_err(|error| error.into_status())
+        reserve_event_stream(holder, limit).map_err(|error| error.into_status())
     }
 
     pub(crate) fn request_metrics(&self) -> &RequestMetrics {

@@ -3,19 +3,22 @@
 //!
 //! The state machine doesn't know tokens, so the node that is called checks this before it passes on a write. A token
 //! holds what its grants let it write, and the leases that it has granted. Counting that takes a scan, which is only
-//! needed while more than half of a limit is in use. Concurrent writes can exceed a share by their own size.
+//! needed while more than half of a limit is in use. The writes that are pending on this node count as applied.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::status::with_quota;
+use super::{
+    shares::{Holder, Share, Shares},
+    status::with_quota,
+};
 use crate::{
     blocking::SerialQueue,
     model::{
         Grant, Instance, InstanceSpec, KeyRange, LeaseMode, LeaseOwner, Pattern, Role, Scope, Selector, ServicePattern,
-        Token, limits::TOKENS_MAX,
+        StoredKey, Token, limits::TOKENS_MAX,
     },
     registry::{Command, KeyWrite, State},
     wire::{ApiError, Reason},
@@ -27,7 +30,7 @@ const REJECTION_MAX_AGE: Duration = Duration::from_secs(1);
 const COUNT_MAX_AGE: Duration = Duration::from_secs(10);
 
 type LastCount = Arc<tokio::sync::Mutex<Option<Count>>>;
-static COUNTS: Mutex<BTreeMap<(u64, Limit), LastCount>> = Mutex::new(BTreeMap::new());
+static COUNTS: Mutex<BTreeMap<(LeaseOwner, Limit), LastCount>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Limit {
@@ -44,28 +47,34 @@ struct Count {
     at: Instant,
 }
 
-/// Rejects a write that would make a token hold more of a limit than remains free.
-pub(super) async fn check(token: &Token, command: &Command, state: &State) -> Result<(), Box<ApiError>> {
+/// Rejects a write that would make a token hold more of a limit than remains free. Keep the result until the write has
+/// completed.
+pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Result<Vec<Share>, Box<ApiError>> {
+    static PENDING: [Shares; 3] = [const { Shares::new() }; 3];
+    let (holder, mut shares) = (Some(Holder(token.as_lease_owner().0)), Vec::new());
     for limit in [Limit::Instances, Limit::Leases, Limit::KeyBytes] {
+        let added @ 1.. = limit.added_by(command, state) else {
+            continue;
+        };
+        let (share, pending, _) = PENDING[limit as usize].add(holder, added);
+        shares.push(share);
         let (used, max) = limit.usage(state);
-        if used < max / 2 {
-            continue;
-        }
-        let (added, free) = (limit.added_by(command, state), max.saturating_sub(used));
-        // The state machine rejects a write that exceeds the limit itself.
-        if added == 0 || added > free {
-            continue;
-        }
-        let fits = |held| held + added <= free - added;
-        let held = Box::pin(estimate(token, limit, state, fits)).await;
+        let free = max.saturating_sub(used);
+        let fits = |held| held + 2 * pending as u64 <= free;
+        let held = if fits(used) {
+            used
+        } else {
+            estimate(token, limit, state, fits).await
+        };
         if !fits(held) {
             let (name, unit) = (&token.name, limit.unit());
-            let message = format!("token {name} holds {held} {unit}, and may not hold more than remain free ({free})");
+            let message =
+                format!("token {name} holds {held} {unit}, and may not hold more than remain free ({free} of {max})");
             let error = ApiError::new(Reason::ShareExceeded, message);
             return Err(with_quota(error, "token", format!("{held} {unit}")).into());
         }
     }
-    Ok(())
+    Ok(shares)
 }
 
 /// Returns the amount that a token holds, or an estimate that gives the same result for `fits`.
@@ -76,9 +85,9 @@ async fn estimate(token: &Token, limit: Limit, state: &State, fits: impl Fn(u64)
         if counts.len() >= 3 * TOKENS_MAX {
             counts.clear();
         }
-        Arc::clone(counts.entry((token.as_lease_owner().0, limit)).or_default())
+        Arc::clone(counts.entry((token.as_lease_owner(), limit)).or_default())
     };
-    let (mut last_count, (used, _)) = (last_count.lock().await, limit.usage(state));
+    let (mut last_count, (used, _)) = (last_count.lock_owned().await, limit.usage(state));
     if let Some(count) = *last_count {
         let (at_most, age) = (count.held + used.saturating_sub(count.used), count.at.elapsed());
         if (fits(at_most) && age < COUNT_MAX_AGE) || (!fits(count.held) && age < REJECTION_MAX_AGE) {
@@ -86,11 +95,13 @@ async fn estimate(token: &Token, limit: Limit, state: &State, fits: impl Fn(u64)
         }
     }
     let (grants, owner, state) = (token.grants.clone(), token.as_lease_owner(), state.clone());
+    // The job stores the count itself, because the call may be canceled.
+    let scan = move || {
+        let (held, at) = (limit.held(&grants, owner, &state), Instant::now());
+        last_count.insert(Count { held, used, at }).held
+    };
     // The scan only fails while the process is stopping, and the write then fails too.
-    let held = SCANS.run(move || limit.held(&grants, owner, &state)).await.unwrap_or(0);
-    let at = Instant::now();
-    *last_count = Some(Count { held, used, at });
-    held
+    SCANS.run(scan).await.unwrap_or(0)
 }
 
 impl Limit {
@@ -113,12 +124,12 @@ impl Limit {
     }
 
     /// Returns an upper bound on the amount that a command adds.
-    fn added_by(self, command: &Command, state: &State) -> u64 {
+    fn added_by(self, command: &Command, state: &State) -> usize {
         let current = |spec: &InstanceSpec| state.instance(&spec.key);
         match (self, command) {
             (Self::Instances, Command::Register(register)) => current(&register.instance).is_none().into(),
             (Self::Instances, Command::BatchRegister(batch)) => {
-                batch.instances.iter().filter(|spec| current(spec).is_none()).count() as u64
+                batch.instances.iter().filter(|spec| current(spec).is_none()).count()
             }
             (Self::Leases, Command::Register(register)) => {
                 let is_dedicated = matches!(register.lease_mode, LeaseMode::Dedicated { .. });
@@ -128,7 +139,7 @@ impl Limit {
                 lease_id.and_then(|id| state.lease(id)).is_none().into()
             }
             (Self::KeyBytes, Command::Txn(txn)) => {
-                let branch = |writes: &[KeyWrite]| writes.iter().map(|write| added_bytes(write, state)).sum::<u64>();
+                let branch = |writes: &[KeyWrite]| writes.iter().map(|write| added_bytes(write, state)).sum::<usize>();
                 branch(&txn.success).max(branch(&txn.failure))
             }
             _ => 0,
@@ -159,12 +170,12 @@ fn has_own_lease(instance: &Instance, state: &State) -> bool {
     lease.is_some_and(|lease| lease.own)
 }
 
-fn added_bytes(write: &KeyWrite, state: &State) -> u64 {
+fn added_bytes(write: &KeyWrite, state: &State) -> usize {
     let KeyWrite::Put(put) = write else { return 0 };
     let value_bytes = put.value.as_ref().map_or(0, bytes::Bytes::len);
     match state.keys().get(&put.key) {
-        Some(current) => value_bytes.saturating_sub(current.value.len()) as u64,
-        None => (put.key.len() + value_bytes) as u64,
+        Some(current) => value_bytes.saturating_sub(current.value.len()),
+        None => StoredKey::size_of(&put.key, value_bytes),
     }
 }
 

@@ -39,10 +39,12 @@ pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
 /// Smaller frames aren't charged. Flow control and the limit on streams bound them.
 const CHARGED_FRAME_MIN_BYTES: usize = 4 << 10;
 
-/// No renewal is larger than this, so that a stream of renewals isn't charged between its messages.
-const USUAL_MESSAGE_MAX_BYTES: usize = 128 << 10;
+/// A stream whose messages are no larger than this isn't charged between them.
+const USUAL_MESSAGE_MAX_BYTES: usize = 16 << 10;
 /// The time that a new connection has for its first call. Otherwise, new connections could keep evicting each other.
 const EVICTION_MIN_AGE: Duration = Duration::from_secs(1);
+/// Authenticated connections only make room while less than this fraction of the limit is that new.
+const NEW_CONNECTIONS_DIVISOR: usize = 8;
 
 static UNREAD_BYTES: AtomicUsize = AtomicUsize::new(0);
 static EVICTIONS: AtomicU64 = AtomicU64::new(0);
@@ -79,8 +81,8 @@ pub struct Connection {
     /// Held by the one call of this connection that may wait to start in spite of the rate limit.
     pub(super) overdue_turn: tokio::sync::Mutex<()>,
     pub(super) public_streams: Arc<Semaphore>,
-    /// Stands for the token of the first authenticated call, or is 0 if that call needed none.
-    token_key: OnceLock<u64>,
+    /// The caller of the first authenticated call.
+    first_caller: OnceLock<FirstCaller>,
     /// The maximum number of connections on this one's port.
     limit: usize,
     /// Protects this connection from making room for others. It is set once it has been authenticated, unless its token
@@ -88,6 +90,13 @@ pub struct Connection {
     share: OnceLock<Share>,
     unread_bytes: AtomicUsize,
     eviction: CancellationToken,
+}
+
+#[derive(Debug)]
+struct FirstCaller {
+    /// Stands for the token, if there is one.
+    token_key: Option<u64>,
+    holder: Option<Holder>,
 }
 
 impl Connection {
@@ -102,7 +111,7 @@ impl Connection {
             turns: Default::default(),
             overdue_turn: tokio::sync::Mutex::default(),
             public_streams: Arc::new(Semaphore::new(PUBLIC_STREAMS_MAX)),
-            token_key: OnceLock::new(),
+            first_caller: OnceLock::new(),
             limit,
             share: OnceLock::new(),
             unread_bytes: AtomicUsize::new(0),
@@ -122,25 +131,33 @@ impl Connection {
 
     /// Returns true once a call on this connection has had a valid token, or has needed none to use the registry.
     pub fn is_authenticated(&self) -> bool {
-        self.token_key.get().is_some() || !matches!(self.origin, Origin::Client(_))
+        self.first_caller.get().is_some() || !matches!(self.origin, Origin::Client(_))
     }
 
     pub(super) fn set_authenticated(&self, token: Option<&Token>, holder: impl FnOnce() -> Option<Holder>) {
+        if self.first_caller.get().is_none() {
+            let (token_key, holder) = (token.map(|token| token.as_lease_owner().0), holder());
+            self.first_caller.get_or_init(|| FirstCaller { token_key, holder });
+            self.try_protect();
+        }
+    }
+
+    /// Returns true if the connection is part of its token's share, or can become so now.
+    fn try_protect(&self) -> bool {
         static SHARES: Shares = Shares::new();
-        self.token_key.get_or_init(|| {
-            // The connections without a share count as free.
-            if let Some(share) = SHARES.try_acquire(holder(), 1, self.limit.saturating_sub(SHARES.total())) {
-                self.share.get_or_init(|| share);
-            }
-            token.map_or(0, |token| token.as_lease_owner().0)
-        });
+        if let (None, Some(caller)) = (self.share.get(), self.first_caller.get())
+            && let Some(share) = SHARES.try_acquire(caller.holder, 1, self.limit)
+        {
+            self.share.get_or_init(|| share);
+        }
+        self.share.get().is_some()
     }
 
     /// Returns a number that all connections with the same token share or, without one, those from the same address.
     pub fn client_key(&self) -> u64 {
-        match (self.token_key.get(), self.origin) {
-            (None | Some(0), Origin::Client(address)) => FixedState::default().hash_one(address),
-            (key, _) => key.copied().unwrap_or(0),
+        match (self.first_caller.get().and_then(|it| it.token_key), self.origin) {
+            (None, Origin::Client(address)) => FixedState::default().hash_one(address),
+            (key, _) => key.unwrap_or(0),
         }
     }
 
@@ -195,36 +212,56 @@ impl Connection {
     }
 }
 
-/// The connections that may have no share, oldest first. They make room for new connections, so that neither one token
-/// nor the callers without one can lock others out.
+/// The connections that may have to make room for new ones, so that neither one token nor the callers without one can
+/// lock others out.
 #[derive(Default)]
-pub struct EvictionQueue(VecDeque<(Instant, Weak<Connection>)>);
+pub struct EvictionQueue {
+    /// The connections that may not have been authenticated, oldest first.
+    unchecked: VecDeque<(Instant, Weak<Connection>)>,
+    /// The authenticated connections that have exceeded the share of their token, oldest first.
+    surplus: Vec<Weak<Connection>>,
+}
 
 impl EvictionQueue {
     pub fn push(&mut self, connection: &Arc<Connection>) {
-        if self.0.len() == self.0.capacity() {
-            self.0.retain(|(_, it)| Self::if_unprotected(it).is_some());
-            self.0.reserve(self.0.len());
+        if self.unchecked.len() == self.unchecked.capacity() {
+            self.unchecked.retain(|(_, it)| Self::if_unprotected(it).is_some());
+            self.unchecked.reserve(self.unchecked.len());
+            self.surplus.retain(|it| Self::if_unprotected(it).is_some());
         }
-        self.0.push_back((Instant::now(), Arc::downgrade(connection)));
+        self.unchecked.push_back((Instant::now(), Arc::downgrade(connection)));
     }
 
-    /// Closes the oldest connection without a share, and returns its origin.
-    pub fn evict_oldest(&mut self) -> Option<Origin> {
-        let pop = || {
-            self.0
-                .pop_front_if(|(opened_at, _)| opened_at.elapsed() >= EVICTION_MIN_AGE)
-        };
-        let oldest = std::iter::from_fn(pop).find_map(|(_, it)| Self::if_unprotected(&it))?;
-        oldest.eviction.cancel();
+    /// Closes the oldest connection without an authenticated call, or else the newest one beyond its token's share.
+    /// Returns its origin.
+    pub fn evict(&mut self, limit: usize) -> Option<Origin> {
+        let connection = self.pop_unauthenticated().or_else(|| self.pop_surplus(limit))?;
+        connection.eviction.cancel();
         EVICTIONS.fetch_add(1, Relaxed);
-        Some(oldest.origin)
+        Some(connection.origin)
+    }
+
+    fn pop_unauthenticated(&mut self) -> Option<Arc<Connection>> {
+        while let Some((_, oldest)) = (self.unchecked).pop_front_if(|(since, _)| since.elapsed() >= EVICTION_MIN_AGE) {
+            match Self::if_unprotected(&oldest) {
+                Some(connection) if !connection.is_authenticated() => return Some(connection),
+                Some(_) => self.surplus.push(oldest),
+                None => {}
+            }
+        }
+        None
+    }
+
+    fn pop_surplus(&mut self, limit: usize) -> Option<Arc<Connection>> {
+        // The new connections may be those of a stranger, who must not displace more than a few.
+        if self.unchecked.len() >= limit.div_ceil(NEW_CONNECTIONS_DIVISOR) {
+            return None;
+        }
+        std::iter::from_fn(|| self.surplus.pop()).find_map(|it| Self::if_unprotected(&it))
     }
 
     fn if_unprotected(connection: &Weak<Connection>) -> Option<Arc<Connection>> {
-        connection
-            .upgrade()
-            .filter(|connection| connection.share.get().is_none())
+        connection.upgrade().filter(|connection| !connection.try_protect())
     }
 }
 
@@ -325,6 +362,30 @@ mod tests {
 
     fn message(length: u32) -> Vec<u8> {
         [&[0], &length.to_be_bytes()[..], &vec![7; length as usize]].concat()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stranger_displaces_few_authenticated_connections() {
+        const LIMIT: usize = 800;
+        let mut queue = EvictionQueue::default();
+        let connect = |queue: &mut EvictionQueue| {
+            let connection = Connection::with_limit(Origin::UNKNOWN_CLIENT, LIMIT);
+            queue.push(&connection);
+            connection
+        };
+        let fleet = Vec::from_iter((0..LIMIT).map(|_| connect(&mut queue)));
+        fleet
+            .iter()
+            .for_each(|it| it.set_authenticated(None, || Some(Holder(1))));
+        let mut strangers = Vec::new();
+        for _ in 0..10 {
+            tokio::time::advance(EVICTION_MIN_AGE).await;
+            while queue.evict(LIMIT).is_some() {
+                strangers.push(connect(&mut queue));
+            }
+        }
+        let first_evicted = fleet.iter().position(|it| it.eviction.is_cancelled());
+        assert_eq!(first_evicted, Some(LIMIT - LIMIT / NEW_CONNECTIONS_DIVISOR));
     }
 
     #[test]

@@ -5,11 +5,10 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::status::with_quota;
 use crate::{
     node::NodeError,
-    registry::{Command, KeyWrite, State},
-    wire::{ApiError, Reason, command::Write},
+    registry::{Command, State},
+    wire::{ApiError, FieldErrors, Path, command::Write},
 };
 
 /// The leader has a lower limit. This one is for a follower whose leader is slow.
@@ -27,17 +26,7 @@ static REMOVALS: Semaphore = Semaphore::const_new(REMOVALS_MAX as usize);
 pub(super) fn count_keys(state: &State, command: &Command) -> u32 {
     match command {
         Command::RevokeLease { lease_id } => state.lease_size(*lease_id).min(REMOVALS_MAX),
-        Command::Txn(txn) => {
-            let deletes = txn.success.iter().chain(&txn.failure).filter_map(|write| match write {
-                KeyWrite::Delete(range) => Some(range),
-                KeyWrite::Put(_) => None,
-            });
-            let ranges = txn.compares.iter().map(|compare| &compare.range).chain(deletes);
-            let keys = ranges
-                .filter(|range| !range.is_single_key())
-                .flat_map(|range| state.keys().range(range));
-            keys.zip(1..=REMOVALS_MAX + 1).last().map_or(0, |(_, count)| count)
-        }
+        Command::Txn(txn) => (txn.examined_keys(state.keys(), REMOVALS_MAX as usize).try_into()).unwrap_or(u32::MAX),
         _ => 0,
     }
 }
@@ -47,9 +36,10 @@ pub(super) fn check_limited_caller(keys: u32) -> Result<(), Box<ApiError>> {
     if keys <= REMOVALS_MAX {
         return Ok(());
     }
-    let message = format!("this token may compare or delete at most {REMOVALS_MAX} keys at once; use smaller ranges");
-    let error = ApiError::new(Reason::ShareExceeded, message);
-    Err(with_quota(error, "token", format!("{REMOVALS_MAX} keys")).into())
+    let problem = format!("must cover at most {REMOVALS_MAX} keys with this token; use smaller ranges");
+    Err(Box::new(
+        FieldErrors::single(&Path::Root.field("range_end"), problem).into(),
+    ))
 }
 
 /// Waits until a write may be sent to the leader. `keys` is the result of [`count_keys`]. Keep the result until the

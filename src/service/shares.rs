@@ -12,19 +12,24 @@ use parking_lot::Mutex;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Holder(pub(super) u64);
 
-/// The amounts of one limit that tokens hold. All nodes of a process share them.
+/// The amounts of one limit that callers hold. All nodes of a process share them.
 #[derive(Debug)]
 pub(super) struct Shares(Mutex<Amounts>);
 
 #[derive(Debug)]
 struct Amounts {
-    by_holder: BTreeMap<Holder, usize>,
+    /// The callers that are exempt from the rule count as `None`.
+    by_holder: BTreeMap<Option<Holder>, usize>,
     total: usize,
 }
 
 /// Counts towards a token's share until it is dropped.
 #[derive(Debug)]
-pub struct Share(Option<(&'static Shares, Holder, usize)>);
+pub struct Share {
+    shares: &'static Shares,
+    holder: Option<Holder>,
+    amount: usize,
+}
 
 impl Shares {
     pub(super) const fn new() -> Self {
@@ -34,34 +39,29 @@ impl Shares {
         }))
     }
 
-    /// Adds `amount` to what a token holds, unless that would be more than remains of `free`. A caller that isn't a
-    /// holder always succeeds.
-    pub(super) fn try_acquire(&'static self, holder: Option<Holder>, amount: usize, free: usize) -> Option<Share> {
-        let Some(holder) = holder else {
-            return Some(Share(None));
-        };
-        let mut amounts = self.0.lock();
-        let held = amounts.by_holder.get(&holder).unwrap_or(&0) + amount;
-        if held + amount > free {
-            return None;
-        }
-        amounts.by_holder.insert(holder, held);
-        amounts.total += amount;
-        Some(Share(Some((self, holder, amount))))
+    /// Adds `amount` to what a token holds, unless that would be more than remains free of `limit`. Always succeeds for
+    /// a caller that is exempt.
+    pub(super) fn try_acquire(&'static self, holder: Option<Holder>, amount: usize, limit: usize) -> Option<Share> {
+        let (share, held, total) = self.add(holder, amount);
+        (holder.is_none() || held <= limit.saturating_sub(total)).then_some(share)
     }
 
-    pub(super) fn total(&self) -> usize {
-        self.0.lock().total
+    /// Adds `amount` to what a token holds. Also returns what the token and what all callers then hold.
+    pub(super) fn add(&'static self, holder: Option<Holder>, amount: usize) -> (Share, usize, usize) {
+        let Amounts { by_holder, total } = &mut *self.0.lock();
+        let (held, shares) = (by_holder.entry(holder).or_default(), self);
+        *held += amount;
+        *total += amount;
+        (Share { shares, holder, amount }, *held, *total)
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let Some((shares, holder, amount)) = self.0 else { return };
-        let mut amounts = shares.0.lock();
-        amounts.total -= amount;
-        if let Some(held) = amounts.by_holder.remove(&holder).filter(|held| *held > amount) {
-            amounts.by_holder.insert(holder, held - amount);
+        let Amounts { by_holder, total } = &mut *self.shares.0.lock();
+        *total -= self.amount;
+        if let Some(held) = by_holder.remove(&self.holder).filter(|held| *held > self.amount) {
+            by_holder.insert(self.holder, held - self.amount);
         }
     }
 }
@@ -75,13 +75,14 @@ mod tests {
     #[test]
     fn each_token_gets_half_of_what_the_others_have_left() {
         static SHARES: Shares = Shares::new();
-        let acquire = |holder| SHARES.try_acquire(holder, 10, 1_000 - SHARES.total());
+        let acquire = |holder| SHARES.try_acquire(holder, 10, 1_000);
         let take_all = |holder| Vec::from_iter(iter::from_fn(|| acquire(Some(Holder(holder)))));
         let shares = [1, 2, 3].map(take_all);
         assert_eq!(shares.each_ref().map(Vec::len), [50, 25, 12]);
-        assert!(acquire(None).is_some());
+        let exempt = SHARES.try_acquire(None, 400, 1_000).unwrap();
         drop(shares);
-        assert_eq!(take_all(3).len(), 50);
+        assert_eq!(take_all(3).len(), 30);
+        drop(exempt);
         assert!(SHARES.0.lock().by_holder.is_empty());
     }
 }

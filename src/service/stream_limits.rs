@@ -17,7 +17,7 @@ use super::{
     status::with_quota,
 };
 use crate::{
-    node::Node,
+    model::limits::WATCHES_PER_NODE_MAX,
     wire::{ApiError, Reason},
 };
 
@@ -70,7 +70,7 @@ pub(super) fn reserve_stream(
         return Ok(Reservation::default());
     }
     let limit = || exhausted("node", format!("{BIDIRECTIONAL_STREAMS_MAX} streams"));
-    let share = SHARES.try_acquire(holder(), 1, BIDIRECTIONAL_STREAMS.available_permits());
+    let share = SHARES.try_acquire(holder(), 1, BIDIRECTIONAL_STREAMS_MAX);
     Ok(Reservation {
         of_node: Some(BIDIRECTIONAL_STREAMS.try_acquire().map_err(|_| limit())?),
         of_connection: None,
@@ -79,17 +79,17 @@ pub(super) fn reserve_stream(
 }
 
 /// Counts a watch towards the share of its token. The hub has the limit itself.
-pub(super) fn reserve_watch(node: &Node, holder: Option<Holder>) -> Result<Share, Box<ApiError>> {
+pub(super) fn reserve_watch(holder: Option<Holder>) -> Result<Share, Box<ApiError>> {
     static SHARES: Shares = Shares::new();
-    let share = SHARES.try_acquire(holder, 1, node.hub().free_watches());
+    let share = SHARES.try_acquire(holder, 1, WATCHES_PER_NODE_MAX);
     share.ok_or_else(|| share_exceeded("watches"))
 }
 
 /// Counts an event stream of the HTTP API towards the share of its token.
-pub(super) fn reserve_event_stream(holder: Option<Holder>, free: usize) -> Result<Share, Box<ApiError>> {
+pub(super) fn reserve_event_stream(holder: Option<Holder>, limit: usize) -> Result<Share, Box<ApiError>> {
     static SHARES: Shares = Shares::new();
     SHARES
-        .try_acquire(holder, 1, free)
+        .try_acquire(holder, 1, limit)
         .ok_or_else(|| share_exceeded("event streams"))
 }
 
@@ -119,7 +119,7 @@ pub(super) fn reserve_memory(bytes: usize, holder: Option<Holder>) -> Result<Res
     if bytes <= SMALL_SUBSCRIPTION_MAX_BYTES {
         return Ok(Reservation::default());
     }
-    let share = SHARES.try_acquire(holder, bytes, SUBSCRIPTION_BYTES.available_permits());
+    let share = SHARES.try_acquire(holder, bytes, SUBSCRIPTIONS_MAX_BYTES);
     let permit = SUBSCRIPTION_BYTES.try_acquire_many(bytes.try_into().unwrap_or(u32::MAX));
     let limit = || {
         exhausted(

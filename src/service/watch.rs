@@ -118,7 +118,7 @@ impl RunningWatch {
         deadline: Instant,
     ) -> Result<Self> {
         let memory = stream_limits::reserve_memory(request.selector.estimated_bytes(), holder)?;
-        let share = stream_limits::reserve_watch(&node, holder)?;
+        let share = stream_limits::reserve_watch(holder)?;
         ensure_recent(&node, request.max_age, deadline).await?;
         // Read the age before opening the watch, so that the age is an upper bound for the initial state.
         let (synced_at, age_at_sync) = (Instant::now(), node.age());

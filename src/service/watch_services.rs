@@ -47,7 +47,7 @@ pub(super) async fn serve_watch_services(
     let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let recent = ensure_recent(&node, request.max_age, deadline).await;
     recent.map_err(|error| error.into_status())?;
-    let share = reserve_watch(&node, caller.holder()).map_err(|error| error.into_status())?;
+    let share = reserve_watch(caller.holder()).map_err(|error| error.into_status())?;
     let watch = node
         .watch_from_now(request.selector.clone())
         .map_err(read_error)?

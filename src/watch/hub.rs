@@ -422,11 +422,6 @@ impl Hub {
         self.watch_count.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of further watches that may be opened.
-    pub fn free_watches(&self) -> usize {
-        self.limits.watches.saturating_sub(self.watch_count())
-    }
-
     pub fn stats(&self) -> HubStats {
         let inner = self.inner.lock();
         HubStats {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use etcd_client::{ConnectOptions, DeleteOptions, Txn, TxnOp};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, future::join_all, stream};
 use roster::wire::{
     Reason,
     v1::{self, register_request::Hold, watch_response::Kind},
@@ -53,14 +53,11 @@ async fn connect_etcd(secured: &Secured, name: &str) -> etcd_client::Client {
 }
 
 #[track_caller]
-fn assert_exhausted(error: &etcd_client::Error, text: &str) {
+fn assert_error(error: &etcd_client::Error, code: Code, text: &str) {
     let etcd_client::Error::GRpcStatus(status) = error else {
         panic!("{error}")
     };
-    assert!(
-        status.code() == Code::ResourceExhausted && status.message().contains(text),
-        "{status}"
-    );
+    assert!(status.code() == code && status.message().contains(text), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,7 +81,9 @@ async fn each_token_gets_half_of_the_instances_that_are_left() {
         .unwrap();
 
     change_settings(&secured, |settings| settings.max_instances = Some(80)).await;
-    first.register(register_request("ab", "more")).await.unwrap();
+    let register = |number| first.register(register_request("ab", &format!("more-{number}")));
+    let added = join_all((0..100).map(register)).await.iter().flatten().count();
+    assert!((1..=14).contains(&added), "{added} concurrent registrations succeeded");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,8 +125,8 @@ async fn one_token_gets_half_of_the_space_for_keys() {
             Err(error) => break error,
         }
     };
-    assert_exhausted(&error, "token greedy holds");
-    assert_eq!(count, 8);
+    assert_error(&error, Code::ResourceExhausted, "token greedy holds");
+    assert_eq!(count, 7, "each key counts with some overhead");
     greedy.put("greedy/0", value.clone(), None).await.unwrap();
     other.put("other/0", value, None).await.unwrap();
 }
@@ -143,8 +142,9 @@ async fn token_with_limited_grants_deletes_at_most_10_000_keys_at_once() {
         client.txn(Txn::new().and_then(Vec::from_iter(puts))).await.unwrap();
     }
     let prefix = Some(DeleteOptions::new().with_prefix());
-    assert_exhausted(
+    assert_error(
         &client.delete("team/", prefix.clone()).await.unwrap_err(),
+        Code::InvalidArgument,
         "use smaller ranges",
     );
     client.delete("team/0", None).await.unwrap();

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt::Display};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{Caller, Denied};
@@ -18,7 +18,7 @@ use crate::{
     registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, Txn},
     service::{cluster_shares, heavy_writes, shares::Holder},
     wire::{
-        ApiError, Reason,
+        Reason,
         command::{Write, WriteRequest},
         internal::GrantOwnedLease,
         request::ReadOptions,
@@ -323,11 +323,16 @@ impl Caller {
         let leases = self.authorize_command(command)?;
         let view = node.hub().view();
         let keys = heavy_writes::count_keys(&view.state, command);
-        if let Some(token) = self.token().filter(|_| self.holder().is_some()) {
-            let deny = |error: Box<ApiError>| self.deny_with(*error);
-            heavy_writes::check_limited_caller(keys).map_err(deny)?;
-            cluster_shares::check(token, command, &view.state).await.map_err(deny)?;
-        }
+        let _shares = match self.token().filter(|_| self.holder().is_some()) {
+            Some(token) => {
+                heavy_writes::check_limited_caller(keys).map_err(|error| self.deny_with(*error))?;
+                let admit = Box::pin(timeout_at(deadline, cluster_shares::admit(token, command, &view.state)));
+                let call_kind = "writes near a limit";
+                let shares = admit.await.map_err(|_| NodeError::Overloaded { call_kind })?;
+                shares.map_err(|error| self.deny_with(*error))?
+            }
+            None => Vec::new(),
+        };
         drop(view);
         let _permits = heavy_writes::admit(&write, keys, deadline).await?;
         if matches!(command, Command::RevokeLease { lease_id } if lease_id.is_caller_chosen())

@@ -275,7 +275,7 @@ impl WatchStream {
         }
         let allowed = self.call.caller.authorize_range(Role::Read, range);
         let node = allowed.map_err(|denied| Status::from(denied).message().to_owned())?;
-        let share = reserve_watch(node, self.call.caller.holder()).map_err(|error| error.message)?;
+        let share = reserve_watch(self.call.caller.holder()).map_err(|error| error.message)?;
         let selector = range.selector(node.mounts());
         let mount_signals = node.watch_from_now(selector).map_err(|error| error.to_string())?;
         if chosen_id > 0 {

@@ -94,7 +94,7 @@ async fn serve(
         .read(ReadOptions::default(), Instant::now() + CATCH_UP_TIMEOUT)
         .await
         .is_ok();
-    let _share = stream_limits::reserve_watch(node, caller.holder()).map_err(|error| error.into_status())?;
+    let _share = stream_limits::reserve_watch(caller.holder()).map_err(|error| error.into_status())?;
     let mut session = Session::default();
     let (mut watch, mut memory) = (None, None);
     loop {

@@ -76,7 +76,7 @@ def team_cannot_take_over_the_names_of_another(harness, cluster):
         add("db", "a", "10.0.0.2", tags=["orders-replica"])
         consul.wait_for("the owners' addresses", resolve, ["10.0.0.1", "10.0.0.2"])
         add("orders-audit", "a:host", "10.6.6.6")
-        add("orders-replica.db", "a", "10.6.6.6", status="STATUS_DOWN")
+        add("orders-replica.db", "a", "10.6.6.6", status="DOWN")
         consul.wait_for("errors", resolve, ["SERVFAIL", "SERVFAIL"])
         assert_equal(node_address(), ["10.0.0.1"], "the address of the node")
         wait_for_log(agent, "default/Orders-Audit")
