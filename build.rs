@@ -56,6 +56,9 @@ fn write_method_paths(path: &Path) -> Result<(), Box<dyn Error>> {
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     println!("cargo:rerun-if-changed=build.rs");
+    if env::var_os("CARGO_CFG_TOKIO_UNSTABLE").is_none() {
+        println!("cargo:warning=reads will be slower: add `--cfg tokio_unstable` to RUSTFLAGS");
+    }
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let (server_dir, internal_dir) = (out.join("server"), out.join("internal"));
     fs::create_dir_all(&server_dir)?;
