@@ -46,6 +46,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MS: Range<u64> = 250..1_000;
 /// A large page counts as this many calls.
 const LARGE_PAGE_COST: u32 = 16;
+/// A large page still counts as pending for about this long after it was built, because sending it takes CPU time too.
+const LARGE_PAGE_LINGER: Duration = Duration::from_millis(200);
 /// The time for which the unread responses may exceed their limit. Clients that read at all need much less.
 const UNREAD_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// There is no grace period for this long after an eviction, because large pages wait during each one.
@@ -58,6 +60,8 @@ static IS_LIMITED: AtomicBool = AtomicBool::new(false);
 static STARTED: AtomicU32 = AtomicU32::new(0);
 /// The calls that are waiting or running.
 static PENDING: AtomicU32 = AtomicU32::new(0);
+/// The large pages that have been admitted since the last probe.
+static LARGE_PAGES: AtomicU32 = AtomicU32::new(0);
 static PROBE_OVERDUE_AT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 static REJECTIONS: AtomicU64 = AtomicU64::new(0);
 static LANES: [Turn<()>; Lane::COUNT] = [const { Turn::const_new(()) }; Lane::COUNT];
@@ -205,6 +209,7 @@ pub(super) async fn admit_large_page() -> MutexGuard<'static, ()> {
     while connection::unread_bytes() > UNREAD_MAX_BYTES {
         sleep(PROBE_INTERVAL).await;
     }
+    LARGE_PAGES.fetch_add(1, Relaxed);
     turn
 }
 
@@ -222,7 +227,7 @@ pub fn is_overloaded() -> bool {
 pub async fn monitor_load() -> Infallible {
     let threads = u32::try_from(Handle::current().metrics().num_workers()).unwrap_or(u32::MAX);
     let (mut evict_at, mut strict_until) = (Instant::now(), Instant::now());
-    let mut started = 0;
+    let (mut started, mut lingering) = (0, 0.0);
     loop {
         let is_busy = started > 0 || is_overloaded() || connection::unread_bytes() > 0;
         let interval = if is_busy { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
@@ -233,11 +238,13 @@ pub async fn monitor_load() -> Infallible {
         let now = Instant::now();
 
         started = STARTED.swap(0, Relaxed);
+        lingering *= (-(now - since).div_duration_f64(LARGE_PAGE_LINGER)).exp();
+        lingering += f64::from(LARGE_PAGES.swap(0, Relaxed) * LARGE_PAGE_COST);
         let probe = Probe {
             now,
             delay: now - (since + interval),
             calls_per_second: f64::from(started) / (now - since).as_secs_f64(),
-            pending_calls: PENDING.load(Relaxed),
+            pending_calls: f64::from(PENDING.load(Relaxed)) + lingering,
             threads,
         };
         IS_LIMITED.store(RATE_LIMIT.lock().update(&probe), Relaxed);

@@ -9,14 +9,14 @@ use tokio::time::Instant;
 
 /// With this many pending calls for each thread, the node is flooded. Fewer can't delay a renewal by much, unless they
 /// are expensive.
-const FLOOD_CALLS: u32 = 512;
+const FLOOD_CALLS: u32 = 384;
 /// During a flood, a timer counts as late after this delay.
 const FLOOD_DELAY: Duration = Duration::from_millis(2);
 /// After this delay, a timer always counts as late.
 pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(200);
 /// The lowest limit for each thread, in calls per second. Delays may have other causes than the calls, such as
 /// watches or other processes, and must not bring the node to a halt.
-const RATE_MIN: f64 = 1_000.0;
+const RATE_MIN: f64 = 800.0;
 const DECREASE: f64 = 0.7;
 const INCREASE: f64 = 1.01;
 const FLOOD_INCREASE: f64 = 1.002;
@@ -25,8 +25,11 @@ const PROBE_WEIGHT: f64 = 0.2;
 /// A flood is over once there have been fewer pending calls for this long. The limit is lifted once no timer has been
 /// late for this long, and the callers use less than half of it.
 const HOLD_PERIOD: Duration = Duration::from_secs(2);
-/// Timers are too coarse to start one call at a time, so calls may use the slots of this much past time.
-const BURST: Duration = Duration::from_millis(2);
+/// A call that has to wait does so for this much longer, and the next ones then start together with it. Evenly spaced
+/// writes would each need their own log entry, which takes several times as much CPU time.
+const BATCH_DELAY: Duration = Duration::from_millis(8);
+/// Calls may use the slots of this much past time, which includes the inaccuracy of a timer.
+const BURST: Duration = BATCH_DELAY.saturating_add(Duration::from_millis(2));
 
 /// One measurement of the runtime.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +39,7 @@ pub(super) struct Probe {
     pub(super) delay: Duration,
     /// The rate at which calls have started since the previous probe.
     pub(super) calls_per_second: f64,
-    pub(super) pending_calls: u32,
+    pub(super) pending_calls: f64,
     pub(super) threads: u32,
 }
 
@@ -68,7 +71,7 @@ impl RateLimit {
     pub(super) fn update(&mut self, probe: &Probe) -> bool {
         self.average_rate += PROBE_WEIGHT * (probe.calls_per_second - self.average_rate);
         let is_severe = probe.delay > SEVERE_DELAY;
-        if probe.pending_calls / probe.threads >= FLOOD_CALLS {
+        if probe.pending_calls >= f64::from(FLOOD_CALLS * probe.threads) {
             self.flooded_at = Some(probe.now);
         }
         let is_flooded = self.flooded_at.is_some_and(|time| probe.now - time < HOLD_PERIOD);
@@ -76,8 +79,10 @@ impl RateLimit {
         let rate_min = RATE_MIN * f64::from(probe.threads);
         match &mut self.limit {
             None if is_late => {
+                // A flood has already built up a backlog, which only goes away quickly at a low rate.
+                let rate = if is_flooded { 0.0 } else { self.average_rate / 2.0 };
                 self.limit = Some(Limit {
-                    calls_per_second: (self.average_rate / 2.0).max(rate_min),
+                    calls_per_second: rate.max(rate_min),
                     next_slot: probe.now,
                     last_late_at: probe.now,
                 });
@@ -98,9 +103,10 @@ impl RateLimit {
         self.limit.is_some()
     }
 
-    /// Returns the time at which the next call may start, unless that has come already.
+    /// Returns the time until which the next call has to wait, if any.
     pub(super) fn next_slot(&self, now: Instant) -> Option<Instant> {
-        Some(self.limit.as_ref()?.next_slot).filter(|slot| *slot > now)
+        let slot = self.limit.as_ref()?.next_slot;
+        (slot > now).then(|| slot + BATCH_DELAY)
     }
 
     /// Records that `cost` calls start now.
@@ -145,7 +151,7 @@ mod tests {
                 let calls_per_second = self.demand.min(self.limit().unwrap_or(f64::MAX));
                 let delay = Duration::from_millis(delay_ms(calls_per_second));
                 self.now += Duration::from_millis(10) + delay;
-                let (now, pending_calls) = (self.now, self.pending_calls);
+                let (now, pending_calls) = (self.now, self.pending_calls.into());
                 self.limit.update(&Probe {
                     now,
                     delay,
@@ -212,6 +218,12 @@ mod tests {
         assert_eq!(model.limit.next_slot(model.now), None);
         model.limit.take_slots(16, model.now);
         let slot = model.limit.next_slot(model.now).unwrap();
-        assert_eq!((slot - model.now).as_millis(), 16);
+        assert_eq!(slot - model.now, Duration::from_millis(20) + BATCH_DELAY);
+        let batch = (0..).take_while(|_| {
+            let is_due = model.limit.next_slot(slot).is_none();
+            model.limit.take_slots(1, slot);
+            is_due
+        });
+        assert_eq!(batch.count(), 7);
     }
 }
