@@ -181,7 +181,7 @@ pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
 }
 
 /// Explains a drain and the mark of the expiry guard. Returns an empty string if the instance has neither.
-fn note(instance: &v1::Instance) -> String {
+pub(super) fn note(instance: &v1::Instance) -> String {
     let drain = (instance.drain).map(|drain| format!("drained (owner: {})", drain.owner_status().as_str_name()));
     let kept = instance.kept.then(|| "kept (lease ran out)".to_owned());
     Vec::from_iter(drain.into_iter().chain(kept)).join(", ")

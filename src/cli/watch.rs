@@ -232,6 +232,11 @@ impl StepPrinter {
             cells.push(format!("weight {}", instance::weight(record)));
         }
         cells.push(record.zone.clone());
+        cells.push(if sign == "-" {
+            String::new()
+        } else {
+            instance::note(record)
+        });
         cells
     }
 }
@@ -316,6 +321,14 @@ mod tests {
                 "+  web  3  10.0.0.3  UP       weight 100"
             ]
         );
+    }
+
+    #[test]
+    fn kept_instance_is_marked() {
+        let mut change = put("1", 100);
+        change.instance.as_mut().unwrap().kept = true;
+        let lines = lines(&mut StepPrinter::default(), &step(true, vec![change]));
+        assert!(lines[0].ends_with("  kept (lease ran out)"), "{lines:?}");
     }
 
     #[test]

@@ -643,6 +643,9 @@ async fn bearer_token_of_a_proxy_counts_as_none() {
     let cluster = Cluster::start(1).await;
     let caller = client(&cluster, Token::new("eyJ.for-a-proxy.x").ok()).caller().await;
     assert_eq!(caller.unwrap().token, "");
+    let secured = Secured::new(cluster).await;
+    let error = secured.client("eyJ.for-a-proxy.x").caller().await.unwrap_err();
+    assert!(error.to_string().contains("doesn't start with roster_"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

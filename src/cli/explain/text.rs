@@ -38,11 +38,12 @@ pub(super) fn summary(
         }
         // A change before a gap in the history needn't be the last one.
         (None, Some(event)) if event.after.is_none() && event.revision >= history.since_revision => {
-            format!(
-                "{key} has been gone for {}: {}.",
-                age_or_dash(event.time, now),
-                describe(event)
-            )
+            let drain = match event.before.as_ref().and_then(|before| before.drain) {
+                Some(_) => " It was drained, and returns drained while `roster drains` lists it.",
+                None => "",
+            };
+            let age = age_or_dash(event.time, now);
+            format!("{key} has been gone for {age}: {}.{drain}", describe(event))
         }
         (None, None) if history.since_revision == 0 => format!("{key} has never been registered."),
         (None, _) => format!("{key} is not registered, and no node remembers why."),

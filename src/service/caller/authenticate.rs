@@ -74,6 +74,7 @@ impl Caller {
             identity,
             method: head.uri.clone(),
             is_etcd_client: credential.is_some_and(|it| it.is_from_etcd_client),
+            has_credential: head.headers.contains_key(AUTHORIZATION),
             record: Mutex::default(),
         }));
         if let Some(user) = caller.user() {
@@ -123,6 +124,9 @@ impl Caller {
     /// Rejects a caller that may do nothing at all.
     pub(in crate::service) fn authenticate(&self) -> Result<(), Denied> {
         let message = match self.0.identity {
+            Identity::Anonymous(None) if self.0.has_credential => {
+                "this cluster requires a token, and the one that was sent doesn't start with roster_"
+            }
             Identity::Anonymous(None) => "this cluster requires a token",
             Identity::UnknownToken => "the token is unknown, or has been revoked",
             Identity::Trusted | Identity::Anonymous(_) | Identity::Token(_) => {

@@ -38,6 +38,8 @@ struct Inner {
     method: Uri,
     /// True if the token came in the way of etcd's clients, which recognize errors by their texts.
     is_etcd_client: bool,
+    /// True if the call has a value in place of a token, even if that isn't one.
+    has_credential: bool,
     record: Mutex<Record>,
 }
 
@@ -80,6 +82,7 @@ impl Caller {
             identity: Identity::Trusted,
             method: Uri::default(),
             is_etcd_client: false,
+            has_credential: false,
             record: Mutex::default(),
         }))
     }
