@@ -45,7 +45,7 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MS: Range<u64> = 250..1_000;
 /// A large page counts as this many calls.
-const LARGE_PAGE_COST: u32 = 16;
+const LARGE_PAGE_COST: u32 = 12;
 /// A large page still counts as pending for about this long after it was built, because sending it takes CPU time too.
 const LARGE_PAGE_LINGER: Duration = Duration::from_millis(200);
 /// The time for which the unread responses may exceed their limit. Clients that read at all need much less.

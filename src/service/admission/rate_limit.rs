@@ -9,14 +9,14 @@ use tokio::time::Instant;
 
 /// With this many pending calls for each thread, the node is flooded. Fewer can't delay a renewal by much, unless they
 /// are expensive.
-const FLOOD_CALLS: u32 = 384;
+const FLOOD_CALLS: u32 = 256;
 /// During a flood, a timer counts as late after this delay.
 const FLOOD_DELAY: Duration = Duration::from_millis(2);
 /// After this delay, a timer always counts as late.
 pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(200);
 /// The lowest limit for each thread, in calls per second. Delays may have other causes than the calls, such as
 /// watches or other processes, and must not bring the node to a halt.
-const RATE_MIN: f64 = 800.0;
+const RATE_MIN: f64 = 600.0;
 const DECREASE: f64 = 0.7;
 const INCREASE: f64 = 1.01;
 const FLOOD_INCREASE: f64 = 1.002;
@@ -216,7 +216,7 @@ mod tests {
         model.limit.take_slots(1_000, model.now);
         model.run(1, |_| 500);
         assert_eq!(model.limit.next_slot(model.now), None);
-        model.limit.take_slots(16, model.now);
+        model.limit.take_slots(12, model.now);
         let slot = model.limit.next_slot(model.now).unwrap();
         assert_eq!(slot - model.now, Duration::from_millis(20) + BATCH_DELAY);
         let batch = (0..).take_while(|_| {
@@ -224,6 +224,6 @@ mod tests {
             model.limit.take_slots(1, slot);
             is_due
         });
-        assert_eq!(batch.count(), 7);
+        assert_eq!(batch.count(), 5);
     }
 }
