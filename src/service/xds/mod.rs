@@ -98,8 +98,10 @@ async fn serve(
     let mut session = Session::default();
     let (mut watch, mut memory) = (None, None);
     loop {
+        let has_backlog = session.has_backlog();
         let changed = tokio::select! {
-            request = requests.message() => {
+            () = future::ready(()), if has_backlog => Changed::Services(BTreeSet::new()),
+            request = requests.message(), if !has_backlog => {
                 let Some(request) = request.map_err(map_stream_error)? else { return Ok(()) };
                 if !is_caught_up && request.version_info.parse().is_ok_and(|seen: u64| seen > node.revision().0) {
                     return Err(read_error(NodeError::Behind));
@@ -114,7 +116,9 @@ async fn serve(
                 let mut old = std::mem::replace(&mut watch, opened.transpose().map_err(read_error)?);
                 changed_services(unread(&mut old))
             }
-            delivery = next_delivery(&mut watch) => changed_services(iter::once(delivery).chain(unread(&mut watch))),
+            delivery = next_delivery(&mut watch), if !has_backlog => {
+                changed_services(iter::once(delivery).chain(unread(&mut watch)))
+            }
         };
         let node = node.clone();
         let build = BUILDS.run(move || {

@@ -25,6 +25,8 @@ const NAMES_MAX: usize = 10_000;
 const NAMES_PER_SERVICE_MAX: usize = 32;
 /// Endpoints and routes are split into responses of about this size. gRPC clients accept up to 4 MiB.
 const RESPONSE_TARGET_BYTES: usize = 1 << 20;
+/// Endpoints are built in portions of about this size, so that a client that doesn't read can't make many pile up.
+const PORTION_TARGET_BYTES: usize = 2 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 const WILDCARD: &str = "*";
 /// The key in `node.metadata` with which a client asks for endpoints in its own zone.
@@ -55,6 +57,8 @@ struct Subscription {
     has_had_names: bool,
     /// The resources that the client has: encoded if responses must be complete, and otherwise only as a hash.
     sent: BTreeMap<String, Vec<u8>>,
+    /// The resources that are left for the next portion.
+    backlog: BTreeMap<String, Target>,
     /// True if the client is waiting for a response, even if no resource has changed.
     needs_response: bool,
 }
@@ -139,7 +143,12 @@ impl Session {
         names.find_map(|(name, target)| Some((name, target.as_ref().err()?)))
     }
 
-    /// Returns the responses that bring the client up to date with `state`.
+    /// Returns true if [`Session::responses`] must be called again, before the next request is applied.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.subscriptions.values().any(|it| !it.backlog.is_empty())
+    }
+
+    /// Returns the responses that bring the client up to date with `state`, or a first portion of them.
     pub(super) fn responses(&mut self, state: &State, changed: &Changed) -> Vec<DiscoveryResponse> {
         let mut responses = Vec::new();
         let mut changed_clusters = Vec::new();
@@ -218,13 +227,17 @@ impl Subscription {
         changed: &Changed,
         preferred_zone: Option<&str>,
     ) -> Vec<(String, Option<Vec<u8>>)> {
-        let mut updates = Vec::new();
-        for (name, target) in self.candidates(kind, state, changed) {
+        let (mut updates, mut bytes) = (Vec::new(), 0);
+        self.backlog.extend(self.candidates(kind, state, changed));
+        while (kind != ResourceType::Endpoints || bytes < PORTION_TARGET_BYTES)
+            && let Some((name, target)) = self.backlog.pop_first()
+        {
             if !self.names.contains_key(&name) && target.instances(state).next().is_none() {
                 updates.extend(self.sent.remove(&name).map(|_| (name, None)));
                 continue;
             }
             let resource = kind.build(&name, &target, state, preferred_zone);
+            bytes += resource.len();
             let fingerprint = if kind.needs_complete_responses() {
                 resource.clone()
             } else {

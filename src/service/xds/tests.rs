@@ -253,6 +253,24 @@ fn listeners_are_complete_and_endpoints_incremental() {
 }
 
 #[test]
+fn large_endpoints_are_built_in_portions() {
+    let mut fixture = Fixture::new();
+    for number in 0..4_000_u32 {
+        let address = std::net::Ipv4Addr::from(number);
+        fixture.put(&format!("web/{number} {address} grpc up 1 zone-{number}"));
+    }
+    let aliases = Vec::from_iter((0..32).map(|zeros| format!("web:{}80", "0".repeat(zeros))));
+    let mut portions = vec![fixture.request(Endpoints, &Vec::from_iter(aliases.iter().map(String::as_str)))];
+    while fixture.session.has_backlog() {
+        portions.push(fixture.responses());
+    }
+    let bytes = |portion: &Vec<DiscoveryResponse>| portion.iter().map(Message::encoded_len).sum::<usize>();
+    assert!(portions.len() > 2 && portions.iter().all(|portion| bytes(portion) < 3 << 20));
+    let resources = portions.iter().flatten().map(|response| response.resources.len());
+    assert_eq!(resources.sum::<usize>(), aliases.len());
+}
+
+#[test]
 fn only_added_names_are_answered() {
     let mut fixture = Fixture::new();
     fixture.request(Listener, &["a"]);
