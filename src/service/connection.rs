@@ -43,7 +43,7 @@ const CHARGED_FRAME_MIN_BYTES: usize = 4 << 10;
 const USUAL_MESSAGE_MAX_BYTES: usize = 16 << 10;
 /// The time that a new connection has for its first call. Otherwise, new connections could keep evicting each other.
 const EVICTION_MIN_AGE: Duration = Duration::from_secs(1);
-/// Authenticated connections only make room while less than this fraction of the limit is that new.
+/// Authenticated connections only make room while less than this fraction of the limit is new and unauthenticated.
 const NEW_CONNECTIONS_DIVISOR: usize = 8;
 
 static UNREAD_BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -253,9 +253,17 @@ impl EvictionQueue {
     }
 
     fn pop_surplus(&mut self, limit: usize) -> Option<Arc<Connection>> {
-        // The new connections may be those of a stranger, who must not displace more than a few.
-        if self.unchecked.len() >= limit.div_ceil(NEW_CONNECTIONS_DIVISOR) {
-            return None;
+        let mut strangers = 0;
+        while let Some((_, new)) = self.unchecked.get(strangers) {
+            if Self::if_unprotected(new).is_some_and(|it| !it.is_authenticated()) {
+                strangers += 1;
+            } else {
+                self.surplus.extend(self.unchecked.remove(strangers).map(|(_, it)| it));
+            }
+            // Callers without a token must not displace more than a few connections.
+            if strangers >= limit.div_ceil(NEW_CONNECTIONS_DIVISOR) {
+                return None;
+            }
         }
         std::iter::from_fn(|| self.surplus.pop()).find_map(|it| Self::if_unprotected(&it))
     }
@@ -386,6 +394,14 @@ mod tests {
         }
         let first_evicted = fleet.iter().position(|it| it.eviction.is_cancelled());
         assert_eq!(first_evicted, Some(LIMIT - LIMIT / NEW_CONNECTIONS_DIVISOR));
+
+        // A token that keeps connecting only displaces its own newest connection.
+        drop(strangers);
+        for _ in 0..LIMIT {
+            let newest = connect(&mut queue);
+            newest.set_authenticated(None, || Some(Holder(1)));
+            assert!(queue.evict(LIMIT).is_some() && newest.eviction.is_cancelled());
+        }
     }
 
     #[test]
