@@ -7,13 +7,14 @@
 //! write could be applied after the caller's next write and undo it. To prevent this, the follower doesn't report the
 //! failure until the leader can no longer accept the write.
 
-use std::{fmt::Display, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::Either;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
-use super::{Node, NodeError, clock::nanos, error::Failure, proposer::RenewalResults};
+use super::{Node, NodeError, clock::nanos, detach::DetachOnDrop, error::Failure, proposer::RenewalResults};
 use crate::{
     metrics::Stage,
     model::{LeaseId, LogIndex, NodeId, Revision, Term},
@@ -43,6 +44,10 @@ const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The extra time to wait for the leader's response after the deadline for proposing a forwarded call has passed.
 const FORWARD_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
+type WriteOutcome = Result<(Revision, Outcome), NodeError>;
+/// A value that counts a write towards some limit until it is dropped.
+type Guard = Arc<dyn Send + Sync>;
+
 /// The current leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderLocation {
@@ -58,7 +63,12 @@ impl Node {
     ///
     /// The leader passes the write to [`ProposerHandle::write`](super::proposer::ProposerHandle::write). A follower
     /// sends it to the leader first, with [`Node::forward`].
-    pub async fn write(&self, write: Write, deadline: Instant) -> Result<(Revision, Outcome), NodeError> {
+    pub fn write(&self, write: Write, deadline: Instant) -> impl Future<Output = WriteOutcome> {
+        self.write_with_guard(write, None, deadline)
+    }
+
+    /// Like [`Node::write`], but keeps `guard` for as long as the write is pending, even if the caller gives up.
+    pub(crate) async fn write_with_guard(&self, write: Write, guard: Option<Guard>, deadline: Instant) -> WriteOutcome {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
         }
@@ -70,8 +80,19 @@ impl Node {
         let mut write = Some(write);
         loop {
             let leader = self.locate_leader();
-            let attempt = timeout_at(deadline, self.attempt_write(leader, &mut write, &encoded, propose_by)).await;
-            match attempt.map_err(|_| self.no_response_error())? {
+            let attempt = match guard.clone() {
+                None => Either::Left(self.attempt_write(leader, &mut write, &encoded, propose_by)),
+                Some(guard) => {
+                    let (node, mut write, encoded) = (self.clone(), write.take(), encoded.clone());
+                    let attempt = async move {
+                        let _guard = guard;
+                        node.attempt_write(leader, &mut write, &encoded, propose_by).await
+                    };
+                    Either::Right(DetachOnDrop::new(attempt, CALL_TIMEOUT, self.0.stop.clone()))
+                }
+            };
+            let result = timeout_at(deadline, attempt).await;
+            match result.map_err(|_| self.no_response_error())? {
                 Ok((_, CommandReply { revision, result })) => {
                     let outcome = result.map_err(|rejection| NodeError::Rejected { rejection, revision })?;
                     return Ok((revision, outcome));

@@ -14,6 +14,7 @@ mod alarms;
 mod barrier;
 mod batch;
 mod clock;
+mod detach;
 mod error;
 mod format;
 mod forward;

@@ -53,11 +53,16 @@ pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Re
     static PENDING: [Shares; 3] = [const { Shares::new() }; 3];
     let (holder, mut shares) = (Some(Holder(token.as_lease_owner().0)), Vec::new());
     for limit in [Limit::Instances, Limit::Leases, Limit::KeyBytes] {
-        let added @ 1.. = limit.added_by(command, state) else {
+        // Later writes must count this one in full, because what it replaces may be removed before it is applied.
+        let written @ 1.. = limit.added_by(command, None) else {
             continue;
         };
-        let (share, pending, _) = PENDING[limit as usize].add(holder, added);
+        let (share, all_written, _) = PENDING[limit as usize].add(holder, written);
         shares.push(share);
+        let added @ 1.. = limit.added_by(command, Some(state)) else {
+            continue;
+        };
+        let pending = all_written - written + added;
         let (used, max) = limit.usage(state);
         let free = max.saturating_sub(used);
         let fits = |held| held + 2 * pending as u64 <= free;
@@ -68,8 +73,10 @@ pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Re
         };
         if !fits(held) {
             let (name, unit) = (&token.name, limit.unit());
-            let message =
-                format!("token {name} holds {held} {unit}, and may not hold more than remain free ({free} of {max})");
+            let message = format!(
+                "token {name} holds {held} {unit} and is adding {pending}, but may not hold more than then remain free \
+                 (now {free} of {max})"
+            );
             let error = ApiError::new(Reason::ShareExceeded, message);
             return Err(with_quota(error, "token", format!("{held} {unit}")).into());
         }
@@ -123,9 +130,9 @@ impl Limit {
         }
     }
 
-    /// Returns an upper bound on the amount that a command adds.
-    fn added_by(self, command: &Command, state: &State) -> usize {
-        let current = |spec: &InstanceSpec| state.instance(&spec.key);
+    /// Returns an upper bound on the amount that a command adds to a state, or to an empty one.
+    fn added_by(self, command: &Command, state: Option<&State>) -> usize {
+        let current = |spec: &InstanceSpec| state?.instance(&spec.key);
         match (self, command) {
             (Self::Instances, Command::Register(register)) => current(&register.instance).is_none().into(),
             (Self::Instances, Command::BatchRegister(batch)) => {
@@ -133,10 +140,11 @@ impl Limit {
             }
             (Self::Leases, Command::Register(register)) => {
                 let is_dedicated = matches!(register.lease_mode, LeaseMode::Dedicated { .. });
-                (is_dedicated && !current(&register.instance).is_some_and(|it| has_own_lease(it, state))).into()
+                let current = current(&register.instance).zip(state);
+                (is_dedicated && !current.is_some_and(|(it, state)| has_own_lease(it, state))).into()
             }
             (Self::Leases, Command::GrantOwnedLease { lease_id, .. }) => {
-                lease_id.and_then(|id| state.lease(id)).is_none().into()
+                lease_id.and_then(|id| state?.lease(id)).is_none().into()
             }
             (Self::KeyBytes, Command::Txn(txn)) => {
                 let branch = |writes: &[KeyWrite]| writes.iter().map(|write| added_bytes(write, state)).sum::<usize>();
@@ -170,10 +178,10 @@ fn has_own_lease(instance: &Instance, state: &State) -> bool {
     lease.is_some_and(|lease| lease.own)
 }
 
-fn added_bytes(write: &KeyWrite, state: &State) -> usize {
+fn added_bytes(write: &KeyWrite, state: Option<&State>) -> usize {
     let KeyWrite::Put(put) = write else { return 0 };
     let value_bytes = put.value.as_ref().map_or(0, bytes::Bytes::len);
-    match state.keys().get(&put.key) {
+    match state.and_then(|state| state.keys().get(&put.key)) {
         Some(current) => value_bytes.saturating_sub(current.value.len()),
         None => StoredKey::size_of(&put.key, value_bytes),
     }

@@ -1,10 +1,11 @@
 //! Limits the pending writes that take much memory, or much of Raft's time. All nodes of a process share these limits.
 
 use tokio::{
-    sync::{Semaphore, SemaphorePermit},
+    sync::{Mutex, Semaphore, SemaphorePermit},
     time::{Instant, timeout_at},
 };
 
+use super::shares::{Holder, Share, Shares};
 use crate::{
     node::NodeError,
     registry::{Command, State},
@@ -13,6 +14,8 @@ use crate::{
 
 /// The leader has a lower limit. This one is for a follower whose leader is slow.
 const PENDING_MAX_BYTES: usize = 64 << 20;
+/// Tokens get shares of this lower limit, so that one of them can't reach the leader's.
+const SHARED_MAX_BYTES: usize = 32 << 20;
 const SMALL_WRITE_MAX_BYTES: usize = 16 << 10;
 /// The number of instances and keys that pending writes may remove or compare. The leader batches commands by their
 /// size, so many such writes would otherwise share an entry, and applying it would take longer than an election timeout.
@@ -21,6 +24,19 @@ const SMALL_REMOVAL_MAX: u32 = 16;
 
 static PENDING_BYTES: Semaphore = Semaphore::const_new(PENDING_MAX_BYTES);
 static REMOVALS: Semaphore = Semaphore::const_new(REMOVALS_MAX as usize);
+
+/// Counts a write towards the limits until it is dropped.
+#[derive(Default)]
+pub(super) struct Permits {
+    bytes: Option<(Share, SemaphorePermit<'static>)>,
+    removals: Option<SemaphorePermit<'static>>,
+}
+
+impl Permits {
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes.is_none() && self.removals.is_none()
+    }
+}
 
 /// Returns the number of instances and keys that a command removes or compares, or more than [`REMOVALS_MAX`].
 pub(super) fn count_keys(state: &State, command: &Command) -> u32 {
@@ -47,17 +63,61 @@ pub(super) fn check_limited_caller(keys: u32) -> Result<(), Box<ApiError>> {
 pub(super) async fn admit(
     write: &Write,
     keys: u32,
+    holder: Option<Holder>,
     deadline: Instant,
-) -> Result<[Option<SemaphorePermit<'static>>; 2], NodeError> {
+) -> Result<Permits, NodeError> {
     let overloaded = |call_kind| NodeError::Overloaded { call_kind };
-    let [mut bytes, mut removals] = [None, None];
+    let mut permits = Permits::default();
     if write.encoded.len() > SMALL_WRITE_MAX_BYTES {
-        let permit = PENDING_BYTES.try_acquire_many(write.encoded.len().try_into().unwrap_or(u32::MAX));
-        bytes = Some(permit.map_err(|_| overloaded("large writes"))?);
+        permits.bytes = Some(reserve_bytes(write.encoded.len(), holder).ok_or(overloaded("large writes"))?);
     }
     if keys > SMALL_REMOVAL_MAX {
-        let permit = Box::pin(timeout_at(deadline, REMOVALS.acquire_many(keys.min(REMOVALS_MAX)))).await;
-        removals = permit.map_err(|_| overloaded("large removals"))?.ok();
+        let permit = Box::pin(timeout_at(deadline, reserve_removals(keys, holder))).await;
+        permits.removals = Some(permit.map_err(|_| overloaded("large removals"))?);
     }
-    Ok([bytes, removals])
+    Ok(permits)
+}
+
+fn reserve_bytes(bytes: usize, holder: Option<Holder>) -> Option<(Share, SemaphorePermit<'static>)> {
+    static SHARES: Shares = Shares::new();
+    let share = SHARES.try_acquire(holder, bytes, SHARED_MAX_BYTES)?;
+    Some((share, PENDING_BYTES.try_acquire_many(bytes.try_into().ok()?).ok()?))
+}
+
+/// Waits for a permit to remove keys. Tokens take turns: each has at most one write in the semaphore's queue.
+async fn reserve_removals(keys: u32, holder: Option<Holder>) -> SemaphorePermit<'static> {
+    // Holders are hashes, so two tokens rarely have to share a turn.
+    static TURNS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
+    let _turn = TURNS[usize::from(holder.map_or(0, |holder| holder.0 as u8))]
+        .lock()
+        .await;
+    let permit = REMOVALS.acquire_many(keys.min(REMOVALS_MAX)).await;
+    permit.expect("the semaphore is never closed")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{iter, pin::pin};
+
+    use futures_util::poll;
+
+    use super::*;
+
+    #[test]
+    fn one_token_leaves_room_for_the_large_writes_of_another() {
+        let greedy = Vec::from_iter(iter::from_fn(|| reserve_bytes(1 << 20, Some(Holder(1)))));
+        assert_eq!(greedy.len(), 16);
+        assert!(reserve_bytes(2 << 20, Some(Holder(2))).is_some());
+    }
+
+    #[tokio::test]
+    async fn removal_overtakes_the_backlog_of_another_token() {
+        let reserve = |holder| reserve_removals(REMOVALS_MAX, Some(Holder(holder)));
+        let running = reserve(1).await;
+        let (mut next, mut backlog, mut other) = (pin!(reserve(1)), pin!(reserve(1)), pin!(reserve(2)));
+        assert!(poll!(&mut next).is_pending() && poll!(&mut backlog).is_pending() && poll!(&mut other).is_pending());
+        drop(running);
+        drop(next.await);
+        assert!(poll!(backlog).is_pending() && poll!(other).is_ready());
+    }
 }

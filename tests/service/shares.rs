@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etcd_client::{ConnectOptions, DeleteOptions, Txn, TxnOp};
+use etcd_client::{ConnectOptions, DeleteOptions, GetOptions, Txn, TxnOp};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use roster::wire::{
     Reason,
@@ -129,6 +129,24 @@ async fn one_token_gets_half_of_the_space_for_keys() {
     assert_eq!(count, 7, "each key counts with some overhead");
     greedy.put("greedy/0", value.clone(), None).await.unwrap();
     other.put("other/0", value, None).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn canceled_writes_count_towards_the_share() {
+    let secured = Secured::start(1).await;
+    change_settings(&secured, |settings| settings.max_total_key_bytes = Some(1 << 20)).await;
+    let mut client = connect_etcd(&secured, "greedy").await;
+    let put = |number: u64| {
+        let (mut client, patience) = (client.clone(), Duration::from_millis(1 + number % 8));
+        let put = async move { client.put(format!("greedy/{number}"), vec![7; 8 << 10], None).await };
+        tokio::time::timeout(patience, put)
+    };
+    for round in 0..100 {
+        join_all((0..40).map(|number| put(round * 40 + number))).await;
+    }
+    let options = GetOptions::new().with_prefix().with_count_only();
+    let count = client.get("greedy/", Some(options)).await.unwrap().count();
+    assert!(count < 64, "the token holds {count} keys of 8 KiB");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 //! A lease may be used by any caller whose grants cover all that it holds, and by the token that has granted it. If that
 //! token has chosen the id, it is only allowed while the lease is empty: it may have guessed an id that others use.
 
-use std::{collections::BTreeSet, fmt::Display};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -323,7 +323,8 @@ impl Caller {
         let leases = self.authorize_command(command)?;
         let view = node.hub().view();
         let keys = heavy_writes::count_keys(&view.state, command);
-        let _shares = match self.token().filter(|_| self.holder().is_some()) {
+        let holder = self.holder();
+        let shares = match self.token().filter(|_| holder.is_some()) {
             Some(token) => {
                 heavy_writes::check_limited_caller(keys).map_err(|error| self.deny_with(*error))?;
                 let admit = Box::pin(timeout_at(deadline, cluster_shares::admit(token, command, &view.state)));
@@ -334,7 +335,8 @@ impl Caller {
             None => Vec::new(),
         };
         drop(view);
-        let _permits = heavy_writes::admit(&write, keys, deadline).await?;
+        let permits = heavy_writes::admit(&write, keys, holder, deadline).await?;
+        let guard = (!shares.is_empty() || !permits.is_empty()).then(|| Arc::new((shares, permits)) as _);
         if matches!(command, Command::RevokeLease { lease_id } if lease_id.is_caller_chosen())
             && !self.has_everything(Role::Write)
         {
@@ -346,7 +348,7 @@ impl Caller {
         self.check_not_revoked()?;
         match (missing.first(), command) {
             (None, _) | (_, Command::GrantLease { .. } | Command::GrantOwnedLease { .. }) => {
-                Ok(node.write(write, deadline).await?)
+                Ok(node.write_with_guard(write, guard, deadline).await?)
             }
             (Some(_), Command::RevokeLease { .. }) => {
                 let (existed, removed) = (false, 0);
