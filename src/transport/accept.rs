@@ -108,7 +108,7 @@ impl Acceptor {
         };
         let address = address.ip().to_canonical();
         self.close_signals.retain(|(_, signal)| signal.strong_count() > 0);
-        let permit = self.acquire_permit(|| evict(address)).await?;
+        let permit = Arc::new(self.acquire_permit(|| evict(address)).await?);
         // Ignore errors: if the connection is already broken, the first read will fail.
         let _ = stream.set_nodelay(true);
         let close_signal = Arc::new(Notify::new());
@@ -119,7 +119,9 @@ impl Acceptor {
         let timeout = tokio::time::timeout(self.port.preface_timeout(), evicted);
         Some(Connection {
             address,
-            stream: future::maybe_done(handshake::accept(stream, self.port, self.tls.clone()).boxed()),
+            stream: future::maybe_done(
+                handshake::accept(stream, Arc::clone(&permit), self.port, self.tls.clone()).boxed(),
+            ),
             preface_timeout: Some(future::maybe_done(timeout.map(drop).boxed())),
             preface_bytes: 0,
             _permit: permit,
@@ -163,7 +165,7 @@ pub(crate) struct Connection {
     /// Completes when the pending connection times out or is evicted. `None` once the preface has arrived.
     preface_timeout: Option<MaybeDone<BoxFuture<'static, ()>>>,
     preface_bytes: usize,
-    _permit: OwnedSemaphorePermit,
+    _permit: Arc<OwnedSemaphorePermit>,
 }
 
 impl Connection {

@@ -12,7 +12,7 @@ use std::{
 
 use roster_api::tls::{ALPN_HTTP2, parse_certificates, parse_roots, provider};
 use rustls::{
-    ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
+    ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme,
     client::{
         Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -20,7 +20,10 @@ use rustls::{
     },
     crypto::WebPkiSupportedAlgorithms,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
-    server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
+    server::{
+        ParsedCertificate, WebPkiClientVerifier,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
     sign::{CertifiedKey, SingleCertAndKey},
     version::TLS13,
 };
@@ -31,6 +34,9 @@ use super::TlsError;
 pub(crate) const CA_FILE: &str = "ca.crt";
 pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
 pub(super) const KEY_FILE: &str = "tls.key";
+
+/// The search for a path to the CA takes exponential time: half a minute for a crafted chain of 89 certificates.
+const INTERMEDIATES_MAX: usize = 4;
 
 const VERSIONS_SUPPORTED: &str = "the provider supports TLS 1.2 and 1.3";
 
@@ -156,7 +162,7 @@ impl PeerCredentials {
 
         let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
         let builder = builder.expect(VERSIONS_SUPPORTED);
-        let builder = builder.with_client_cert_verifier(Arc::clone(&verifier.as_client));
+        let builder = builder.with_client_cert_verifier(verifier.clone());
         let mut server = builder.with_cert_resolver(pair.clone());
         server.alpn_protocols = vec![ALPN_HTTP2.into()];
         // A resumed session would skip the verification.
@@ -202,7 +208,7 @@ impl NodeVerifier {
     pub(super) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         let (leaf, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let now = UnixTime::now();
-        self.as_client.verify_client_cert(leaf, intermediates, now)?;
+        self.verify_client_cert(leaf, intermediates, now)?;
         self.verify_as_server(leaf, intermediates, now)
     }
 
@@ -212,8 +218,55 @@ impl NodeVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
+        check_length(intermediates)?;
         let leaf = ParsedCertificate::try_from(leaf)?;
         verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, self.algorithms.all)
+    }
+}
+
+fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+    if intermediates.len() > INTERMEDIATES_MAX {
+        let problem = format!("the chain has more than {INTERMEDIATES_MAX} intermediate certificates");
+        return Err(rustls::Error::General(problem));
+    }
+    Ok(())
+}
+
+impl ClientCertVerifier for NodeVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.as_client.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        check_length(intermediates)?;
+        self.as_client.verify_client_cert(leaf, intermediates, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.as_client.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.as_client.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
     }
 }
 
@@ -250,5 +303,23 @@ impl ServerCertVerifier for NodeVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_chains_are_rejected_in_both_directions() {
+        let certificate = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap().cert;
+        let (path, pem) = (CA_FILE.into(), certificate.pem().into());
+        let verifier = NodeVerifier::new(&PemFile { path, pem }).unwrap();
+        let (leaf, now) = (certificate.der(), UnixTime::now());
+        for (count, is_valid) in [(INTERMEDIATES_MAX, true), (INTERMEDIATES_MAX + 1, false)] {
+            let intermediates = vec![leaf.clone(); count];
+            assert_eq!(verifier.verify_client_cert(leaf, &intermediates, now).is_ok(), is_valid);
+            assert_eq!(verifier.verify_as_server(leaf, &intermediates, now).is_ok(), is_valid);
+        }
     }
 }

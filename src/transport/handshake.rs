@@ -1,6 +1,12 @@
 //! Starts connections with or without TLS, and explains the mismatch if the other side expects the opposite.
 
-use std::{io, num::NonZero, sync::LazyLock, thread, time::Duration};
+use std::{
+    io,
+    num::NonZero,
+    sync::{Arc, LazyLock},
+    thread,
+    time::Duration,
+};
 
 use http::Uri;
 use roster_api::{
@@ -11,6 +17,7 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     runtime::{Builder, Runtime},
+    sync::OwnedSemaphorePermit,
     time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
@@ -41,7 +48,12 @@ pub(super) struct Accepted {
 }
 
 /// Waits for the first byte of a connection, and performs the TLS handshake if that byte starts one.
-pub(super) async fn accept(stream: TcpStream, port: Port, tls: Option<Tls>) -> io::Result<Accepted> {
+pub(super) async fn accept(
+    stream: TcpStream,
+    permit: Arc<OwnedSemaphorePermit>,
+    port: Port,
+    tls: Option<Tls>,
+) -> io::Result<Accepted> {
     static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 {
@@ -50,7 +62,7 @@ pub(super) async fn accept(stream: TcpStream, port: Port, tls: Option<Tls>) -> i
     let from = stream.peer_addr()?;
     let accepted = |stream, is_refused| Accepted { stream, is_refused };
     let result = match (tls, first == [TLS_FIRST_BYTE]) {
-        (Some(tls), true) => accept_tls(stream, port, tls)
+        (Some(tls), true) => accept_tls(stream, permit, port, tls)
             .await
             .map(|stream| accepted(stream, false)),
         (Some(tls), false) if !tls.is_optional() => match port {
@@ -72,8 +84,18 @@ pub(super) async fn accept(stream: TcpStream, port: Port, tls: Option<Tls>) -> i
     result
 }
 
-async fn accept_tls(stream: TcpStream, port: Port, tls: Tls) -> io::Result<Box<dyn ByteStream>> {
+async fn accept_tls(
+    stream: TcpStream,
+    permit: Arc<OwnedSemaphorePermit>,
+    port: Port,
+    tls: Tls,
+) -> io::Result<Box<dyn ByteStream>> {
     let accept = TlsAcceptor::from(tls.server_config(port)).accept(stream);
+    // An aborted task keeps its socket open until the runtime gets to it, so it must count towards the limit.
+    let accept = async move {
+        let _permit = permit;
+        accept.await
+    };
     let accept = AbortOnDropHandle::new(handshake_runtime(port)?.spawn(accept));
     let stream = timeout(HANDSHAKE_TIMEOUT, accept).await??;
     let stream = stream.map_err(explain_handshake_error)?;
