@@ -33,7 +33,7 @@ use crate::{
     metrics::Stage,
     model::{LeaseId, LogIndex, Revision, Term},
     raft::{CommittedEntry, Leadership, Raft},
-    registry::{CommandReply, RenewalOutcome},
+    registry::{Command, CommandReply, RenewalOutcome},
     wire::{command::Write, log::Proposal},
 };
 
@@ -52,7 +52,7 @@ const PENDING_WRITES_MAX_BYTES: usize = 32 << 20;
 const RENEWAL_QUEUE_CAPACITY: usize = 4_096;
 /// The maximum encoded size of an entry's writes (2.5 MiB). A single write may exceed it.
 const ENTRY_MAX_BYTES: usize = 2_560 << 10;
-/// The maximum number of writes in an entry.
+/// The maximum number of writes in an entry. Each instance of a batch counts as one, because it takes as long to apply.
 const ENTRY_MAX_WRITES: usize = 4_096;
 /// The minimum size that a write counts towards `ENTRY_MAX_BYTES`. Smaller writes are rounded up, so that the limit on
 /// an entry's bytes also enforces `ENTRY_MAX_WRITES`.
@@ -77,6 +77,16 @@ impl Call for WaitingRenewals {
     fn size(&self) -> usize {
         self.0.len()
     }
+}
+
+/// Returns the size that a write counts towards [`ENTRY_MAX_BYTES`].
+fn counted_bytes(write: &Write) -> usize {
+    let count = match &write.request.command {
+        Command::BatchRegister(batch) => batch.instances.len(),
+        Command::BatchDeregister(batch) => batch.len(),
+        _ => 1,
+    };
+    write.encoded.len().max(count * MIN_BYTES_COUNTED_PER_WRITE)
 }
 
 /// A queued call's preconditions and response channel.
@@ -366,9 +376,7 @@ impl Proposer {
     fn propose_entry(&mut self) -> BoxFuture<'static, FinishedEntry> {
         let renewals = self.renewals.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(renewals.iter().map(|(ids, _)| ids));
-        let waiting = self.writes.take(ENTRY_MAX_BYTES, |(write, ..)| {
-            write.encoded.len().max(MIN_BYTES_COUNTED_PER_WRITE)
-        });
+        let waiting = self.writes.take(ENTRY_MAX_BYTES, |(write, ..)| counted_bytes(write));
         let (writes, callers) = waiting
             .into_iter()
             .map(|(write, caller, bytes)| (write, (caller, bytes)))
@@ -430,4 +438,30 @@ pub(super) fn outcomes_for(ids: &[LeaseId], merged: &[LeaseId], outcomes: &[Rene
     ids.iter()
         .map(|id| outcome(id).unwrap_or(RenewalOutcome::NotFound))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{command::WriteRequest, v1};
+
+    #[test]
+    fn entry_holds_few_batches_however_small_their_encoding() {
+        let instance = |number: u32| v1::Instance {
+            key: Some(v1::InstanceKey {
+                service: "web".into(),
+                id: number.to_string(),
+                ..Default::default()
+            }),
+            address: "host".into(),
+            ..Default::default()
+        };
+        let request = WriteRequest::BatchRegister(v1::BatchRegisterRequest {
+            instances: (0..1_000).map(instance).collect(),
+            hold: Some(v1::batch_register_request::Hold::Permanent(true)),
+            ..Default::default()
+        });
+        let write = Write::new(request, || unreachable!("all instances have ids")).unwrap();
+        assert_eq!(ENTRY_MAX_BYTES / counted_bytes(&write), 4);
+    }
 }
