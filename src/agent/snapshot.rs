@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -50,6 +50,8 @@ pub struct Snapshot {
     current_at: Option<Instant>,
     /// Counts the changes of the view. Unlike the revision, it also grows when another cluster takes over.
     pub(super) sequence: u64,
+    /// The Redis channels and messages for the change that has led to this snapshot. All subscribers share them.
+    pub(super) messages: OnceLock<Vec<(String, String)>>,
 }
 
 /// A change of the record that clients see at a path.
@@ -205,6 +207,7 @@ impl Snapshot {
         }
         (self.revision, self.changed_at) = (revision, revision);
         self.sequence += 1;
+        self.messages.take();
     }
 
     fn update_spellings(&mut self, key: &InstanceKey, has_instances: bool) {
