@@ -664,7 +664,7 @@ fn retries_generate_the_same_instance_ids() {
     let first = register(without_id("r1"), generated_id).unwrap();
     assert_eq!(register(without_id("r1"), generated_id).unwrap(), first);
     assert_ne!(register(without_id("r2"), generated_id).unwrap().command, first.command);
-    assert_eq!(first.id, Some(RequestId::from_text("r1")));
+    assert_eq!(first.id, Some(first.command.scoped_id(RequestId::from_text("r1"))));
     assert_eq!(register(without_id(""), generated_id).unwrap().id, None);
 
     let batch = v1::BatchRegisterRequest {
