@@ -172,18 +172,23 @@ async fn token_with_limited_grants_deletes_at_most_10_000_keys_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_token_gets_half_of_the_watches_of_a_node() {
     let secured = Secured::start(1).await;
-    let registry = secured.cluster.nodes[0].registry().await;
+    let watch = v1::WatchRequest {
+        progress_interval: None,
+        ..watch_service_request("web")
+    };
     // Returns a stream, and the number of its watches that have started.
     let open = async |secret: &str, count: usize| {
-        let creates = (1..)
-            .take(count)
-            .map(|id| create_watch_request(id, watch_service_request("web")));
+        let creates = Vec::from_iter((1..).take(count).map(|id| create_watch_request(id, watch.clone())));
         let mut request = Request::new(stream::iter(creates).chain(stream::pending()));
         Token::new(secret).unwrap().add_to(request.metadata_mut());
-        let mut responses = registry.clone().watch_many(request).await.unwrap().into_inner();
-        let mut started = 0;
-        for _ in 0..count {
-            started += usize::from(responses.message().await.unwrap().unwrap().kind() != Kind::Canceled);
+        // Use a new connection, because the unread messages of the other streams would fill a shared one's window.
+        let mut registry = secured.cluster.nodes[0].registry().await;
+        let mut responses = registry.watch_many(request).await.unwrap().into_inner();
+        let (mut started, mut canceled) = (0, 0);
+        while started + canceled < count {
+            let kind = responses.message().await.unwrap().unwrap().kind();
+            started += usize::from(kind == Kind::Snapshot);
+            canceled += usize::from(kind == Kind::Canceled);
         }
         (responses, started)
     };
