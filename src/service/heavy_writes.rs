@@ -88,7 +88,7 @@ fn reserve_bytes(bytes: usize, holder: Option<Holder>) -> Option<(Share, Semapho
 async fn reserve_removals(keys: u32, holder: Option<Holder>) -> SemaphorePermit<'static> {
     // Holders are hashes, so two tokens rarely have to share a turn.
     static TURNS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
-    let _turn = TURNS[usize::from(holder.map_or(0, |holder| holder.0 as u8))]
+    let _turn = TURNS[usize::from(holder.map_or(0, |holder| holder.0.to_le_bytes()[0]))]
         .lock()
         .await;
     let permit = REMOVALS.acquire_many(keys.min(REMOVALS_MAX)).await;
