@@ -58,9 +58,10 @@ struct ClockSample {
 
 impl LeaderClock {
     /// Records the leader's clock reading from a response that has just arrived. `now` is the local time.
+    /// Ignores a response that another one has overtaken.
     pub(super) fn observe(&self, leader: NodeId, term: Term, leader_clock: Duration, now: Duration) {
         let mut last = self.0.lock();
-        if last.is_none_or(|last| last.term <= term) {
+        if last.is_none_or(|last| (last.term, last.leader_clock) <= (term, leader_clock)) {
             *last = Some(ClockSample {
                 term,
                 leader,
@@ -95,6 +96,8 @@ mod tests {
         assert_eq!(clock.convert(leader, term, seconds(90)), Some(seconds(1_000)));
         assert_eq!(clock.convert(leader, Term(8), seconds(110)), None);
         assert_eq!(clock.convert(NodeId(3), term, seconds(110)), None);
+        clock.observe(leader, term, seconds(999), seconds(104));
+        assert_eq!(clock.convert(leader, term, seconds(110)), Some(seconds(1_007)));
         clock.observe(NodeId(3), Term(6), seconds(1), seconds(104));
         assert!(
             clock.convert(leader, term, seconds(110)).is_some(),

@@ -45,8 +45,10 @@ pub(crate) enum ConnectionClass {
     Control,
     Log,
     Snapshot,
-    /// Forwarded requests: writes, renewals, read index requests and list page requests.
+    /// Forwarded writes, read index requests and list page requests.
     Forward,
+    /// Forwarded renewals. Even small writes could delay them, because a response may hold a large record.
+    Renewals,
 }
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -76,14 +78,14 @@ struct Peer {
     /// The address in use. It differs if the node has moved, and the configuration doesn't say so yet.
     address: String,
     clients: BTreeMap<ConnectionClass, PeerClient<Channel>>,
-    forward_connection: Option<ForwardConnection>,
+    forward_connections: BTreeMap<ConnectionClass, ForwardConnection>,
 }
 
 impl Peer {
     /// Makes further calls use new connections. The old ones close once their calls have finished.
     fn reconnect(&mut self) {
         self.clients.clear();
-        self.forward_connection = None;
+        self.forward_connections.clear();
     }
 }
 
@@ -196,9 +198,9 @@ impl Peers {
         Ok(request)
     }
 
-    /// Sends a request to the node `to`, over one long-lived stream. Followers use this to forward calls to the leader
-    /// of `term`, and that leader uses it to send `ConfirmLeader` to the other voters. Requests to the same node are
-    /// sent in the order of the calls. Dropping the future doesn't cancel the request.
+    /// Sends a request to the node `to`, over a long-lived stream. Followers use this to forward calls to the leader
+    /// of `term`, and that leader uses it to send `ConfirmLeader` to the other voters. Renewals have their own stream.
+    /// Each stream sends its requests in the order of the calls. Dropping the future doesn't cancel the request.
     ///
     /// The peer passes the request to [`ForwardHandler::handle_request`](super::ForwardHandler::handle_request).
     pub fn forward(
@@ -208,17 +210,17 @@ impl Peers {
         request: forward_request::Request,
         timeout: Duration,
     ) -> impl Future<Output = Result<ForwardReply, PeerError>> + Send + use<> {
+        let class = match request {
+            forward_request::Request::Renewals(_) => ConnectionClass::Renewals,
+            _ => ConnectionClass::Forward,
+        };
         let connection = self.with_peer(to, |peer| {
-            let connection = match &peer.forward_connection {
-                Some(connection) => connection,
-                None => {
-                    let client = self.cached_client(peer, ConnectionClass::Forward)?;
-                    let metadata = self.request(to, ())?.into_parts().0;
-                    let connection = ForwardConnection::new(client, metadata, &self.runtime);
-                    peer.forward_connection.insert(connection)
-                }
-            };
-            Ok(connection.clone())
+            if let Some(connection) = peer.forward_connections.get(&class) {
+                return Ok(connection.clone());
+            }
+            let metadata = self.request(to, ())?.into_parts().0;
+            let connection = ForwardConnection::new(self.cached_client(peer, class)?, metadata, &self.runtime);
+            Ok(peer.forward_connections.entry(class).or_insert(connection).clone())
         });
         let response = connection.and_then(|connection| connection.request(term, request, timeout));
         async move { response?.await }

@@ -1,4 +1,4 @@
-//! Forwards the requests of many callers to the leader, over one long-lived stream per node.
+//! Forwards the requests of many callers to the leader, over a long-lived stream.
 //!
 //! ```text
 //! request() ──► jobs (bounded) ──► task ──► stream ──► other node
@@ -35,9 +35,9 @@ use crate::{
     wire::internal::{ForwardRequest, ForwardResponse, forward_request, forward_response, peer_client::PeerClient},
 };
 
-/// The maximum number of queued requests per node.
+/// The maximum number of queued requests per stream.
 const QUEUE_CAPACITY: usize = 4_096;
-/// The maximum number of in-flight requests per node.
+/// The maximum number of in-flight requests per stream.
 pub(super) const IN_FLIGHT_MAX: usize = 8_192;
 /// The maximum number of requests buffered between the stream task and the gRPC transport.
 const OUTBOUND_BUFFER_CAPACITY: usize = 64;
