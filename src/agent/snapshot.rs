@@ -2,11 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
+    ptr,
+    sync::Arc,
     time::Duration,
 };
 
 use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
+use parking_lot::Mutex;
 use roster_api::time::duration_from_proto;
 use roster_client::Step;
 use tokio::time::Instant;
@@ -20,9 +22,11 @@ use crate::{
     },
 };
 
+type Instances = OrdMap<InstanceId, Arc<Instance>>;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServiceInstances {
-    pub(super) instances: OrdMap<InstanceId, Arc<Instance>>,
+    pub(super) instances: Instances,
     /// An upper bound on the revision of the last change.
     changed_at: Revision,
 }
@@ -50,11 +54,25 @@ pub struct Snapshot {
     current_at: Option<Instant>,
     /// Counts the changes of the view. Unlike the revision, it also grows when another cluster takes over.
     pub(super) sequence: u64,
-    /// The Redis channels and messages for the change that has led to this snapshot. All subscribers share them.
-    pub(super) messages: OnceLock<Vec<(String, String)>>,
+    change_cache: ChangeCache,
+}
+
+/// The path changes that lead to a snapshot. Finding them visits all instances of a service, so clients share them.
+#[derive(Debug, Default)]
+struct ChangeCache(Mutex<BTreeMap<ChangeKey, Arc<[PathChange]>>>);
+
+/// The sequence of the older snapshot, the address of the mount, and the service.
+type ChangeKey = (u64, usize, ServiceKey);
+
+impl Clone for ChangeCache {
+    /// Returns an empty cache, because a copy of a snapshot may change.
+    fn clone(&self) -> Self {
+        Self::default()
+    }
 }
 
 /// A change of the record that clients see at a path.
+#[derive(Clone, Debug)]
 pub(super) struct PathChange {
     pub(super) path: String,
     pub(super) before: Option<Arc<Instance>>,
@@ -153,27 +171,16 @@ impl Snapshot {
         let (empty, mut changes) = (ServiceInstances::default(), Vec::new());
         for difference in older.services.diff(&self.services) {
             let [old, new] = sides(&difference).map(|service| &service.unwrap_or(&empty).instances);
-            let changed = old.diff(new).flat_map(|difference| sides(&difference)).flatten();
-            let with_path = changed.filter_map(|instance| Some((mount.path_of(&instance.spec)?, instance)));
-            let fields = mount.path_fingerprint();
-            let (paths, wanted_fields): (BTreeSet<_>, BTreeSet<_>) = with_path
-                .filter(|(path, _)| is_wanted(path))
-                .map(|(path, instance)| (path, fields(&instance.spec)))
-                .unzip();
-            if paths.is_empty() {
+            let mut paths = changed_instances(old, new).filter_map(|instance| mount.path_of(&instance.spec));
+            if !paths.any(|path| is_wanted(&path)) {
                 continue;
             }
-            let entries = [old, new].map(|instances| {
-                mount.entries(
-                    instances
-                        .values()
-                        .filter(|instance| wanted_fields.contains(&fields(&instance.spec))),
-                )
-            });
-            changes.extend(paths.into_iter().filter_map(|path| {
-                let [before, after] = entries.each_ref().map(|entries| entries.get(&path)?.visible().cloned());
-                (before != after).then_some(PathChange { path, before, after })
-            }));
+            let (DiffItem::Add(service, _) | DiffItem::Remove(service, _) | DiffItem::Update { new: (service, _), .. }) =
+                difference;
+            let key = (older.sequence, ptr::from_ref(mount).addr(), service.clone());
+            let compute = || service_path_changes(old, new, mount);
+            let all = Arc::clone(self.change_cache.0.lock().entry(key).or_insert_with(compute));
+            changes.extend(all.iter().filter(|change| is_wanted(&change.path)).cloned());
         }
         changes
     }
@@ -207,7 +214,7 @@ impl Snapshot {
         }
         (self.revision, self.changed_at) = (revision, revision);
         self.sequence += 1;
-        self.messages.take();
+        self.change_cache = ChangeCache::default();
     }
 
     fn update_spellings(&mut self, key: &InstanceKey, has_instances: bool) {
@@ -244,6 +251,27 @@ impl Snapshot {
             .and_then(|header| duration_from_proto(header.age?));
         self.current_at = self.current_at.max(age.and_then(|age| Instant::now().checked_sub(age)));
     }
+}
+
+/// Returns the old and the new version of each instance that differs.
+fn changed_instances<'a>(old: &'a Instances, new: &'a Instances) -> impl Iterator<Item = &'a Arc<Instance>> {
+    old.diff(new).flat_map(|difference| sides(&difference)).flatten()
+}
+
+/// Compares two versions of a service. This visits all instances, because several may have the same path.
+fn service_path_changes(old: &Instances, new: &Instances, mount: &Mount) -> Arc<[PathChange]> {
+    let fields = mount.path_fingerprint();
+    let (paths, changed_fields): (BTreeSet<_>, BTreeSet<_>) = changed_instances(old, new)
+        .filter_map(|instance| Some((mount.path_of(&instance.spec)?, fields(&instance.spec))))
+        .unzip();
+    let entries = [old, new].map(|instances| {
+        mount.entries((instances.values()).filter(|instance| changed_fields.contains(&fields(&instance.spec))))
+    });
+    let changes = paths.into_iter().filter_map(|path| {
+        let [before, after] = entries.each_ref().map(|entries| entries.get(&path)?.visible().cloned());
+        (before != after).then_some(PathChange { path, before, after })
+    });
+    changes.collect()
 }
 
 fn is_within(path: &str, ancestor: &str) -> bool {

@@ -120,6 +120,11 @@ class Process:
         status = Path(f"/proc/{self.pid}/status").read_text()
         return int(re.search(rf"{'VmHWM' if peak else 'VmRSS'}:\s+(\d+)", status)[1]) / 1024
 
+    def cpu_seconds(self) -> float:
+        """Returns the CPU time that the process has used so far."""
+        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(") ")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
     def output(self) -> str:
         """Returns everything that the process has written to its log file."""
         return self.log.read_text(errors="replace") if self.log.exists() else ""

@@ -1,6 +1,7 @@
 """Runs the suite for all protocols. Checks run in import order."""
 
 from ..support import run_suite
-from . import examples, drains, faults, bad_connections  # noqa: F401 - importing a module registers its checks
+# Importing a module registers its checks.
+from . import examples, drains, faults, large_services, bad_connections  # noqa: F401
 
 run_suite()
