@@ -180,3 +180,47 @@ async fn start_tls(stream: TcpStream, uri: &Uri, tls: Tls) -> io::Result<Box<dyn
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     Ok(Box::new(Reverified::new(tls, chain).wrap(stream)))
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::{net::TcpListener, sync::Semaphore};
+
+    use super::*;
+    use crate::transport::{
+        TlsConfig,
+        issue::{Authority, NODE_VALIDITY},
+    };
+
+    #[tokio::test]
+    async fn aborted_handshake_counts_until_its_socket_is_closed() {
+        let root = tempfile::tempdir().unwrap();
+        let authority = Authority::open(root.path()).unwrap();
+        let directory = authority.issue(&"n1".parse().unwrap(), &["localhost".into()], NODE_VALIDITY);
+        let directory = directory.unwrap();
+        let config = TlsConfig {
+            client_directory: directory.clone(),
+            directory,
+            is_optional: false,
+        };
+        let tls = Tls::load(&config).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+
+        // Occupy all threads of the runtime between two waits at the barrier.
+        let runtime = handshake_runtime(Port::Peer).unwrap();
+        let threads = runtime.metrics().num_workers();
+        let barrier = Arc::new(std::sync::Barrier::new(threads + 1));
+        for barrier in vec![Arc::clone(&barrier); threads] {
+            runtime.spawn(async move { [barrier.wait(), barrier.wait()] });
+        }
+        barrier.wait();
+        let permits = Arc::new(Semaphore::new(1));
+        let permit = Arc::new(Arc::clone(&permits).try_acquire_owned().unwrap());
+        assert!(accept_tls(stream, permit, Port::Peer, tls).now_or_never().is_none());
+        let available = permits.available_permits();
+        barrier.wait();
+        assert_eq!(available, 0);
+        drop(timeout(HANDSHAKE_TIMEOUT, permits.acquire()).await.unwrap());
+    }
+}
