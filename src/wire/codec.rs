@@ -8,7 +8,7 @@
 
 use std::{any::TypeId, marker::PhantomData};
 
-use bytes::{Buf as _, BufMut as _};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::{
     Message, Name,
     encoding::{DecodeContext, decode_key, decode_varint, skip_field},
@@ -30,6 +30,8 @@ const INITIAL_BUFFER_BYTES: usize = 1024;
 const MIN_BUFFER_GROWTH_BYTES: usize = 4 * 1024;
 /// The flush threshold for a stream's buffered responses. tonic's own codec uses the same value.
 const FLUSH_THRESHOLD_BYTES: usize = 32 * 1024;
+/// A decoded request may keep this much memory for values that later ones have replaced.
+const REPLACED_MAX_BYTES: usize = 256;
 
 /// A codec that encodes `T` and decodes `U`.
 #[derive(Clone, Debug, Default)]
@@ -89,7 +91,7 @@ fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
     // Only write requests have a `request_id` field.
     let is_write = descriptor.get_field_by_name("request_id").is_some();
     let Some((message, number)) = is_write.then(|| find_unknown_field(&descriptor, bytes)).flatten() else {
-        return Ok(request);
+        return Ok(compact(request, bytes.len()));
     };
     let (name, version) = (message.full_name(), env!("CARGO_PKG_VERSION"));
     let description =
@@ -97,6 +99,15 @@ fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
     let mut error = ApiError::new(Reason::FormatNotActive, description);
     error.outcome = Some(WriteOutcome::NotApplied);
     Err(error.into_status())
+}
+
+/// Frees the memory of replaced values. If a field occurs twice, prost decodes the second value into the buffer of the
+/// first. A short name could therefore keep megabytes allocated, which no limit counts.
+fn compact<U: Message + Default>(request: U, input_bytes: usize) -> U {
+    if input_bytes <= REPLACED_MAX_BYTES || input_bytes <= request.encoded_len() + REPLACED_MAX_BYTES {
+        return request;
+    }
+    U::decode(request.encode_to_vec().as_slice()).expect("an encoded message can be decoded")
 }
 
 /// Returns the message type and the number of the first unknown field in `bytes`, which must be a valid message.
@@ -144,25 +155,28 @@ impl<T, U: Message + Default + 'static> Decoder for ForeignCodec<T, U> {
     type Error = Status;
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let bytes = buf.copy_to_bytes(buf.remaining());
-        let is_large_txn =
-            bytes.len() > element_count::UNCOUNTED_MAX_BYTES && TypeId::of::<U>() == TypeId::of::<TxnRequest>();
-        if is_large_txn && element_count::is_excessive_txn(&bytes) {
-            return Err(Status::invalid_argument(etcd_errors::TOO_MANY_OPERATIONS));
-        }
-        if TypeId::of::<U>() == TypeId::of::<DiscoveryRequest>() && element_count::has_excessive_xds_metadata(&bytes) {
-            let description = format!("must be at most {} bytes", element_count::XDS_METADATA_MAX_BYTES);
-            let errors = FieldErrors::single(&Path::Root.field("node.metadata"), description);
-            return Err(ApiError::from(errors).into_status());
-        }
-        U::decode(bytes)
-            .map(Some)
-            .map_err(|error| Status::internal(error.to_string()))
+        decode_foreign_request(buf.copy_to_bytes(buf.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
         BufferSettings::new(INITIAL_BUFFER_BYTES, FLUSH_THRESHOLD_BYTES)
     }
+}
+
+fn decode_foreign_request<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
+    let is_large_txn =
+        bytes.len() > element_count::UNCOUNTED_MAX_BYTES && TypeId::of::<U>() == TypeId::of::<TxnRequest>();
+    if is_large_txn && element_count::is_excessive_txn(&bytes) {
+        return Err(Status::invalid_argument(etcd_errors::TOO_MANY_OPERATIONS));
+    }
+    if TypeId::of::<U>() == TypeId::of::<DiscoveryRequest>() && element_count::has_excessive_xds_metadata(&bytes) {
+        let description = format!("must be at most {} bytes", element_count::XDS_METADATA_MAX_BYTES);
+        let errors = FieldErrors::single(&Path::Root.field("node.metadata"), description);
+        return Err(ApiError::from(errors).into_status());
+    }
+    let input_bytes = bytes.len();
+    let request = U::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(compact(request, input_bytes))
 }
 
 impl<T: Message, U> Encoder for ServerCodec<T, U> {
@@ -187,7 +201,6 @@ impl<T: Message, U> Encoder for ServerCodec<T, U> {
 mod tests {
     use std::{future::poll_fn, pin::pin};
 
-    use bytes::Bytes;
     use futures_util::{FutureExt as _, stream};
     use http_body::Body as _;
     use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
@@ -280,6 +293,23 @@ mod tests {
         let bytes = [0x0a, 7, 0x4a, 5, 0x0a, 1, b'k', 0x12, 0];
         let request = decode_request::<v1::RegisterRequest>(&bytes).unwrap();
         assert_eq!(request.instance.unwrap().metadata["k"], "");
+    }
+
+    #[test]
+    fn replaced_value_keeps_no_memory() {
+        let encode = |request_id: String| {
+            let request = v1::DeregisterRequest {
+                request_id,
+                ..Default::default()
+            };
+            request.encode_to_vec()
+        };
+        let bytes = [encode("a".repeat(1 << 20)), encode("b".into())].concat();
+        for request in [decode_request(&bytes), decode_foreign_request(bytes.into())] {
+            let v1::DeregisterRequest { request_id, .. } = request.unwrap();
+            assert_eq!(request_id, "b");
+            assert!(request_id.capacity() < REPLACED_MAX_BYTES);
+        }
     }
 
     #[test]
