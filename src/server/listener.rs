@@ -27,7 +27,7 @@ use crate::{
     quota::{AddressQuota, Quota},
     service::{self, EvictionQueue, Origin},
     throttle::Throttle,
-    transport::{Acceptor, Connection, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, SettingsLimit, Tls},
+    transport::{Acceptor, Connection, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, SettingsLimit, Tls},
 };
 
 /// The maximum number of client connections. The file descriptor limit may lower it.
@@ -166,11 +166,11 @@ async fn serve_client(
     service: &ClientPort,
     stop: CancellationToken,
 ) {
-    match stop.run_until_cancelled(connection.is_refused()).await {
-        Some(Ok(false)) => serve_api(connection, Arc::clone(client), service, stop).await,
-        Some(Ok(true)) => {
+    let pacing = PacedInput::new(Arc::clone(client));
+    match stop.run_until_cancelled(connection.open(pacing)).await {
+        Some(Ok(Handshake::Complete)) => serve_api(connection, Arc::clone(client), service, stop).await,
+        Some(Ok(Handshake::Missing)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
-            let connection = PacedInput::new(Arc::clone(client)).wrap(connection);
             // The connection is of no use, so don't let the client keep it open.
             let _ = tokio::time::timeout(HEADER_TIMEOUT, serve_connection(connection, refuse, stop)).await;
         }
@@ -196,7 +196,6 @@ pub(super) async fn serve_api(
     service: &ClientPort,
     stop: CancellationToken,
 ) {
-    let stream = PacedInput::new(Arc::clone(&connection)).wrap(stream);
     let mut service = service.on_connection(Arc::clone(&connection));
     let service = service_fn(move |request| {
         let charged = Arc::clone(&connection);

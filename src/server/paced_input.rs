@@ -1,7 +1,8 @@
 //! Makes client connections take turns with their input, so that floods of frames can't delay renewals (ADR 25).
 //!
-//! HTTP parses a connection's input before admission control sees a call, and some frames never become a call. So the
-//! input itself waits in a queue, which passes on one chunk each time that the runtime has done its other work.
+//! TLS and HTTP process a connection's input before admission control sees a call, and some records and frames never
+//! become a call. So the socket's input waits in a queue, which passes on one chunk each time that the runtime has done
+//! its other work.
 //!
 //! - A connection without an authenticated call waits for all of its input, except for the start.
 //! - Other connections only wait while the node is overloaded or has a backlog of tasks, and only if more than one

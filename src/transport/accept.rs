@@ -28,8 +28,8 @@ use tokio::{
 use tonic::transport::server::Connected;
 
 use super::{
-    Tls,
-    handshake::{self, Accepted},
+    ReadFilter, Tls,
+    handshake::{self, Accepted, Handshake},
 };
 use crate::{quota::Quota, throttle::Throttle};
 
@@ -169,10 +169,12 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Waits for the handshake. Returns true if the client uses plain text, although the port requires TLS. Its
-    /// requests must then be answered with an error.
-    pub(crate) async fn is_refused(&mut self) -> io::Result<bool> {
-        future::poll_fn(|cx| self.poll_accepted(cx).map_ok(|accepted| accepted.is_refused)).await
+    /// Waits for the handshake, and passes all further input through `filter` before it is decrypted.
+    pub(crate) async fn open(&mut self, filter: impl ReadFilter + Send + 'static) -> io::Result<Handshake> {
+        future::poll_fn(|cx| self.poll_accepted(cx).map_ok(drop)).await?;
+        let accepted = self.accepted()?;
+        accepted.filter_socket(filter);
+        Ok(accepted.handshake)
     }
 
     fn poll_accepted(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&mut Accepted>> {
@@ -183,17 +185,23 @@ impl Connection {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         ready!(self.stream.poll_unpin(cx));
-        let result = Pin::new(&mut self.stream).output_mut().expect("the future is complete");
-        Poll::Ready(result.as_mut().map_err(|error| error.kind().into()))
+        Poll::Ready(self.accepted())
+    }
+
+    fn accepted(&mut self) -> io::Result<&mut Accepted> {
+        let result = Pin::new(&mut self.stream)
+            .output_mut()
+            .expect("the handshake is complete");
+        result.as_mut().map_err(|error| error.kind().into())
     }
 
     fn poll_stream<T>(
         &mut self,
         cx: &mut Context<'_>,
-        poll: impl FnOnce(Pin<&mut Box<dyn ByteStream>>, &mut Context<'_>) -> Poll<io::Result<T>>,
+        poll: impl FnOnce(Pin<&mut dyn ByteStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         let accepted = ready!(self.poll_accepted(cx))?;
-        poll(Pin::new(&mut accepted.stream), cx)
+        poll(Pin::new(accepted.stream()), cx)
     }
 }
 

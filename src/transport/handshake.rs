@@ -20,10 +20,10 @@ use tokio::{
     sync::OwnedSemaphorePermit,
     time::timeout,
 };
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Port, ReadFilter as _, Tls, reverified::Reverified};
+use super::{Port, ReadFilter, Tls, reverified::Reverified};
 use crate::throttle::Throttle;
 
 pub(crate) const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
@@ -41,10 +41,41 @@ const PLAIN_TEXT_GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x1e\x07\0\0\0\0\0\0\
 
 /// An incoming connection that is ready for HTTP.
 pub(super) struct Accepted {
-    pub(super) stream: Box<dyn ByteStream>,
-    /// True if a client uses plain text, although the port requires TLS. Never true on the peer port, which closes such
-    /// connections.
-    pub(super) is_refused: bool,
+    stream: Stream,
+    pub(super) handshake: Handshake,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Handshake {
+    Complete,
+    /// A client uses plain text, although the port requires TLS. Its requests must be answered with an error. The peer
+    /// port closes such connections instead.
+    Missing,
+}
+
+enum Stream {
+    /// A plain socket, or any stream of the peer port.
+    Opaque(Box<dyn ByteStream>),
+    ClientTls(Box<TlsStream<Box<dyn ByteStream>>>),
+}
+
+impl Accepted {
+    pub(super) fn stream(&mut self) -> &mut dyn ByteStream {
+        match &mut self.stream {
+            Stream::Opaque(stream) => stream.as_mut(),
+            Stream::ClientTls(stream) => stream.as_mut(),
+        }
+    }
+
+    /// Passes a client's further input through `filter` before it is decrypted.
+    pub(super) fn filter_socket(&mut self, filter: impl ReadFilter + Send + 'static) {
+        let socket = match &mut self.stream {
+            Stream::Opaque(socket) => socket,
+            Stream::ClientTls(stream) => stream.get_mut().0,
+        };
+        let unfiltered = std::mem::replace(socket, Box::new(tokio::io::empty()));
+        *socket = Box::new(filter.wrap(unfiltered));
+    }
 }
 
 /// Waits for the first byte of a connection, and performs the TLS handshake if that byte starts one.
@@ -60,16 +91,16 @@ pub(super) async fn accept(
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let from = stream.peer_addr()?;
-    let accepted = |stream, is_refused| Accepted { stream, is_refused };
+    let accepted = |stream, handshake| Accepted { stream, handshake };
     let result = match (tls, first == [TLS_FIRST_BYTE]) {
         (Some(tls), true) => accept_tls(stream, permit, port, tls)
             .await
-            .map(|stream| accepted(stream, false)),
+            .map(|stream| accepted(stream, Handshake::Complete)),
         (Some(tls), false) if !tls.is_optional() => match port {
-            Port::Client => Ok(accepted(Box::new(stream), true)),
+            Port::Client => Ok(accepted(Stream::Opaque(Box::new(stream)), Handshake::Missing)),
             Port::Peer => Err(refuse(stream, PLAIN_TEXT_GOAWAY, "the other side doesn't use TLS").await),
         },
-        (_, false) => Ok(accepted(Box::new(stream), false)),
+        (_, false) => Ok(accepted(Stream::Opaque(Box::new(stream)), Handshake::Complete)),
         // Don't log this: nodes with `--tls-optional` try TLS first.
         (None, true) => return Err(refuse(stream, TLS_REFUSED, "this port doesn't use TLS").await),
     };
@@ -84,13 +115,9 @@ pub(super) async fn accept(
     result
 }
 
-async fn accept_tls(
-    stream: TcpStream,
-    permit: Arc<OwnedSemaphorePermit>,
-    port: Port,
-    tls: Tls,
-) -> io::Result<Box<dyn ByteStream>> {
-    let accept = TlsAcceptor::from(tls.server_config(port)).accept(stream);
+async fn accept_tls(stream: TcpStream, permit: Arc<OwnedSemaphorePermit>, port: Port, tls: Tls) -> io::Result<Stream> {
+    let socket: Box<dyn ByteStream> = Box::new(stream);
+    let accept = TlsAcceptor::from(tls.server_config(port)).accept(socket);
     // An aborted task keeps its socket open until the runtime gets to it, so it must count towards the limit.
     let accept = async move {
         let _permit = permit;
@@ -100,10 +127,10 @@ async fn accept_tls(
     let stream = timeout(HANDSHAKE_TIMEOUT, accept).await??;
     let stream = stream.map_err(explain_handshake_error)?;
     Ok(match port {
-        Port::Client => Box::new(stream),
+        Port::Client => Stream::ClientTls(Box::new(stream)),
         Port::Peer => {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            Box::new(Reverified::new(tls, chain).wrap(stream))
+            Stream::Opaque(Box::new(Reverified::new(tls, chain).wrap(stream)))
         }
     })
 }
@@ -183,8 +210,18 @@ async fn start_tls(stream: TcpStream, uri: &Uri, tls: Tls) -> io::Result<Box<dyn
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        pin::Pin,
+        task::{Context, Poll},
+    };
+
     use futures_util::FutureExt as _;
-    use tokio::{net::TcpListener, sync::Semaphore};
+    use tokio::{
+        io::{AsyncRead, AsyncReadExt as _, ReadBuf},
+        net::TcpListener,
+        sync::Semaphore,
+    };
+    use tokio_rustls::TlsConnector;
 
     use super::*;
     use crate::transport::{
@@ -192,8 +229,7 @@ mod tests {
         issue::{Authority, NODE_VALIDITY},
     };
 
-    #[tokio::test]
-    async fn aborted_handshake_counts_until_its_socket_is_closed() {
+    fn new_tls() -> Tls {
         let root = tempfile::tempdir().unwrap();
         let authority = Authority::open(root.path()).unwrap();
         let directory = authority.issue(&"n1".parse().unwrap(), &["localhost".into()], NODE_VALIDITY);
@@ -203,7 +239,42 @@ mod tests {
             directory,
             is_optional: false,
         };
-        let tls = Tls::load(&config).unwrap();
+        Tls::load(&config).unwrap()
+    }
+
+    /// Fails as soon as any input arrives.
+    struct RejectInput;
+
+    impl ReadFilter for RejectInput {
+        fn poll_read(
+            &mut self,
+            stream: Pin<&mut impl AsyncRead>,
+            cx: &mut Context<'_>,
+            _: &mut ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
+            let result = stream.poll_read(cx, &mut ReadBuf::new(&mut [0]));
+            result.map(|_| Err(io::Error::other("rejected")))
+        }
+    }
+
+    #[tokio::test]
+    async fn filter_sees_tls_records_without_data() {
+        let (tls, listener) = (new_tls(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let client = TlsConnector::from(tls.dialer_config()).connect("localhost".try_into().unwrap(), client);
+        let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+        let node = accept(listener.accept().await.unwrap().0, permit, Port::Client, Some(tls));
+        let (mut client, mut node) = tokio::try_join!(client, node).unwrap();
+        node.filter_socket(RejectInput);
+        client.get_mut().1.refresh_traffic_keys().unwrap();
+        client.flush().await.unwrap();
+        let result = timeout(HANDSHAKE_TIMEOUT, node.stream().read_u8()).await.unwrap();
+        assert_eq!(result.unwrap_err().to_string(), "rejected");
+    }
+
+    #[tokio::test]
+    async fn aborted_handshake_counts_until_its_socket_is_closed() {
+        let tls = new_tls();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
 

@@ -27,7 +27,7 @@ pub(crate) use accept::{Acceptor, Connection, Port};
 pub use config::TlsConfig;
 pub(crate) use credentials::CA_FILE;
 pub(crate) use filtered::ReadFilter;
-pub(crate) use handshake::{PLAIN_TEXT_REFUSED, peer_connector};
+pub(crate) use handshake::{Handshake, PLAIN_TEXT_REFUSED, peer_connector};
 pub(crate) use issue::{Authority, NODE_VALIDITY};
 pub(crate) use settings_limit::SettingsLimit;
 pub use tls::{Tls, TlsError};
