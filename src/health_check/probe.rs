@@ -22,6 +22,8 @@ use tower::ServiceExt as _;
 
 const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
 pub(super) const NO_FILE_DESCRIPTORS: &str = "no file descriptors";
+/// The most that a probe buffers of a response. An agent runs thousands of probes, and their targets aren't trusted.
+const RESPONSE_MAX_BYTES: u16 = 16 << 10;
 const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
 
 /// A probe as the user wrote it. It may leave the host and the port to the instance.
@@ -157,7 +159,9 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
         .header(header::HOST, address)
         .header(header::USER_AGENT, USER_AGENT);
     let request = request.body(String::new()).map_err(failed("invalid address"))?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(connect(address).await?));
+    let handshake = hyper::client::conn::http1::Builder::new()
+        .max_buf_size(RESPONSE_MAX_BYTES.into())
+        .handshake(TokioIo::new(connect(address).await?));
     let (mut sender, connection) = handshake.await.map_err(failed("http error"))?;
     let response = sender.send_request(request);
     tokio::pin!(response);
@@ -174,8 +178,10 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
 
 async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed("invalid address"))?;
+    let endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
     let channel = endpoint.connect().await.map_err(failed("cannot connect"))?;
     let response = HealthClient::new(channel.map_response(without_error_details))
+        .max_decoding_message_size(RESPONSE_MAX_BYTES.into())
         .check(HealthCheckRequest {
             service: service.into(),
         })
@@ -348,6 +354,19 @@ mod tests {
         for place in ["headers", "trailers"] {
             assert_eq!(grpc_check(&address, place).await, Err("grpc UNAVAILABLE".into()));
         }
+    }
+
+    #[tokio::test]
+    async fn probes_reject_large_responses() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let header = async || ([("large", "a".repeat(3 * usize::from(RESPONSE_MAX_BYTES)))], "");
+        // The start of a message of 1 MiB.
+        let message = async || &[0_u8, 0, 0x10, 0, 0][..];
+        let router = axum::Router::new().route("/", axum::routing::get(header));
+        tokio::spawn(axum::serve(listener, router.fallback(message)).into_future());
+        assert_eq!(http_get(&address, "/").await, Err("no http response".into()));
+        assert_eq!(grpc_check(&address, "").await, Err("grpc OUT_OF_RANGE".into()));
     }
 
     #[tokio::test]
