@@ -254,6 +254,28 @@ async fn requests_arrive_in_call_order() {
 }
 
 #[tokio::test]
+async fn renewals_do_not_wait_behind_other_requests() {
+    let leader = FakeLeader::new(0);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let peers = peer_client(&server.address, test_cluster_id());
+    let (start, mut unanswered) = (Instant::now(), Vec::new());
+    // Use up the requests that may be in flight on a stream.
+    while leader.requests.lock().unwrap().len() < 8_192 {
+        assert!(start.elapsed() < TIMEOUT);
+        let mut request = Box::pin(peers.forward(NodeId(2), TERM, read_index_request(), TIMEOUT));
+        if (&mut request).now_or_never().is_none() {
+            unanswered.push(request);
+        }
+        tokio::task::yield_now().await;
+    }
+    let _renewal = peers.forward(NodeId(2), TERM, renewal_request(77), TIMEOUT);
+    while !leader.requests.lock().unwrap().contains(&77) {
+        assert!(start.elapsed() < TIMEOUT, "the renewal didn't arrive");
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
 async fn broken_connection_makes_outcome_unknown() {
     let leader = FakeLeader::new(0);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
