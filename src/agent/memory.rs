@@ -48,6 +48,11 @@ pub(super) fn reserve_watch(path: &str, existing: usize) -> Option<Reservation> 
     acquire(&WATCH_BYTES, if existing < FEW_WATCHES { 0 } else { bytes })
 }
 
+/// Reserves the memory of a request that restores `count` watches, and of the events that it may fire.
+pub(super) fn reserve_restored_watches(count: usize) -> Option<Reservation> {
+    acquire(&WATCH_BYTES, count.saturating_sub(FEW_WATCHES) * WATCH_OVERHEAD_BYTES)
+}
+
 fn acquire(budget: &'static Semaphore, bytes: usize) -> Option<Reservation> {
     budget.try_acquire_many(bytes.try_into().ok()?).ok()
 }
@@ -67,5 +72,7 @@ mod tests {
         let _watches = acquire(&WATCH_BYTES, WATCHES_MAX_BYTES).unwrap();
         assert!(reserve_watch("/a", FEW_WATCHES - 1).is_some());
         assert!(reserve_watch("/a", FEW_WATCHES).is_none());
+        assert!(reserve_restored_watches(FEW_WATCHES).is_some());
+        assert!(reserve_restored_watches(FEW_WATCHES + 1).is_none());
     }
 }

@@ -5,11 +5,17 @@ use percent_encoding::percent_decode_str;
 use super::DATACENTER;
 use crate::agent::error::{Error, Result};
 
+/// A blocking query keeps its parameters for minutes, and even an empty one takes 48 bytes.
+const PARAMS_MAX: usize = 128;
+
 /// The decoded parameters of a URL.
 pub(super) struct Params(Vec<(String, String)>);
 
 impl Params {
     pub(super) fn parse(text: &str) -> Result<Self> {
+        if text.split('&').count() > PARAMS_MAX {
+            return Err(Error::Invalid(format!("the URL has more than {PARAMS_MAX} parameters")));
+        }
         let decode = |text: &str| {
             percent_decode_str(&text.replace('+', " "))
                 .decode_utf8_lossy()

@@ -28,6 +28,7 @@ use super::{
     Context,
     connection::{Connection, READ_TIMEOUT},
     error::Error,
+    memory::reserve_restored_watches,
     snapshot::Snapshot,
     view::Cursor,
 };
@@ -157,6 +158,7 @@ impl Handler<'_> {
 
     async fn restore_watches(&mut self, zxid: i64, watches: Vec<RestoredWatch>) -> Result<(), ErrorCode> {
         let (mounts, snapshot) = (&self.context.config.mounts, &*self.cursor.snapshot);
+        let _reservation = reserve_restored_watches(watches.len()).ok_or(ErrorCode::BadArguments)?;
         for watch in watches {
             self.watches.restore(Tree { mounts, snapshot }, zxid, watch)?;
             // A request can have thousands of watches, and each may scan a service.
@@ -293,7 +295,7 @@ impl Handler<'_> {
     }
 
     fn take_events(&mut self) -> Vec<u8> {
-        let events = self.watches.events.drain(..);
+        let events = std::mem::take(&mut self.watches.events).into_iter();
         events.flat_map(|(event, path)| encode_event(event, &path)).collect()
     }
 }

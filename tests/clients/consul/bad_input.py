@@ -46,6 +46,7 @@ INVALID_REQUESTS = {
     "GET health/service/web?index=1&wait=soon": 400,
     "GET health/service/web?passing=maybe": 400,
     "GET health/service/web?filter=Service.Port==1": 400,
+    "GET health/service/web?" + "&" * 128: 400,
     "PUT agent/service/maintenance/kept": 400,
     "PUT agent/service/maintenance/unknown?enable=true": 404,
     "PUT agent/check/pass/unknown": 404,
