@@ -93,7 +93,7 @@ impl Hash<'_> {
         for (spec, path) in &pairs.iter().map(parse).collect::<Result<Vec<_>>>()? {
             let attempt = |snapshot: Arc<Snapshot>| async move {
                 let lease = self.lease_for(&snapshot, spec, ttl).await?;
-                self.backend.put(&snapshot, spec, lease).await?;
+                self.put(&snapshot, spec, lease).await?;
                 Ok(snapshot.entry(self.mount, path).visible().is_none())
             };
             added += usize::from(self.backend.retry_on_conflict(attempt).await?);
@@ -102,6 +102,18 @@ impl Hash<'_> {
             self.expire(ttl, &[]).await?;
         }
         Ok(added)
+    }
+
+    /// Writes a record. If the token may not do that, revokes the lease that was just granted for it.
+    async fn put(self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
+        let result = self.backend.put(snapshot, spec, lease).await;
+        if let LeaseMode::Shared { lease_id } = lease
+            && result.as_ref().is_err_and(Error::is_not_allowed)
+            && self.current_lease(snapshot) != Some(lease_id)
+        {
+            self.backend.revoke(lease_id).await?;
+        }
+        result
     }
 
     async fn lease_for(self, snapshot: &Snapshot, spec: &InstanceSpec, ttl: Option<Ttl>) -> Result<LeaseMode> {
@@ -162,7 +174,11 @@ impl Hash<'_> {
                     .map(|(_, record)| (&record.spec, LeaseMode::Shared { lease_id }))
                     .collect()
             };
-            let snapshot = &snapshot;
+            let (snapshot, mut moves) = (&snapshot, moves.into_iter());
+            // The lease may only be revoked while no other record is being moved to it.
+            if let Some((spec, lease)) = moves.next() {
+                self.put(snapshot, spec, lease).await?;
+            }
             let put = |(spec, lease)| self.backend.put(snapshot, spec, lease);
             stream::iter(moves)
                 .map(Ok)

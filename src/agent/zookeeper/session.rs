@@ -19,8 +19,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::wire::{Connect, encode_connected};
 use crate::{
-    agent::backend::{Backend, Renewal, lease_id_for},
+    agent::{
+        backend::{Backend, Renewal, lease_id_for},
+        error::Error,
+    },
     model::{LeaseId, Ttl},
+    throttle::Throttle,
 };
 
 const TIMEOUT_MIN_MS: u64 = 4_000;
@@ -93,7 +97,8 @@ impl Session {
                 .unwrap_or(0)
                 .clamp(TIMEOUT_MIN_MS, TIMEOUT_MAX_MS);
             let ttl = Ttl::from_ms(timeout_ms).expect("the limits are valid TTLs");
-            backend.grant(lease_id, ttl).await.map_err(io::Error::other)?;
+            let granted = backend.grant(lease_id, ttl).await;
+            granted.inspect_err(log_if_not_allowed).map_err(io::Error::other)?;
             (ttl.as_duration(), false)
         } else if lease_id.as_i64() != request.session_id {
             return Ok(None);
@@ -163,5 +168,13 @@ impl Session {
             }
             sleep(self.timeout / 8).await;
         }
+    }
+}
+
+/// Logs why a session can't be created, because the client only sees its connection close.
+fn log_if_not_allowed(error: &Error) {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
+    if error.is_not_allowed() && LOG.allow() {
+        tracing::warn!(reason = %error, "rejecting a ZooKeeper session: the agent's token must be able to write a service");
     }
 }

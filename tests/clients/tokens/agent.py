@@ -9,8 +9,9 @@ import dns.query
 import dns.rcode
 import redis
 from kazoo.exceptions import NoAuthError
-from prove.checks import assert_equal, poll, require
+from prove.checks import CheckFailed, assert_equal, poll, require
 from prove.client import grant_lease, new_instance, register
+from prove.stubs import pb
 
 from ..agent import AGENT_OUTAGE_LOGS, Agent
 from ..consul import support as consul
@@ -55,6 +56,30 @@ def applications_get_their_protocols_error(harness, cluster):
         assert_equal(kazoo.states, [], "changes of the ZooKeeper session")
         counts = [len(records(cluster, name)) for name in ("app-consul", "app-redis", "app-zookeeper", "denied")]
         assert_equal(counts, [1, 1, 1, 0], "instances")
+
+
+@token_check("agent-forbidden-ttl", {})
+def denied_redis_write_leaves_no_lease(harness, cluster):
+    def long_leases() -> list:
+        leases = cluster.nodes[0].leases.ListLeases(pb.ListLeasesRequest()).leases
+        return [lease.lease_id for lease in leases if lease.ttl.seconds == ttl_s]
+
+    with consul.own_agent(harness, cluster, "--token-file", token_file(cluster, "ttl", *GRANTS)) as agent:
+        client, address, ttl_s = redis_support.connect(agent), "10.0.0.1:80", 4_321
+        arguments = (address, value_of(address), ttl_s)
+        with raises(redis.exceptions.NoPermissionError, "EVALSHA", "may not write default/denied"):
+            client.evalsha(redis_support.REGISTER_SCRIPT, 1, "service:denied", *arguments)
+        assert_equal(long_leases(), [], "leases")
+        client.evalsha(redis_support.REGISTER_SCRIPT, 1, "service:app-ttl", *arguments)
+        assert_equal(len(long_leases()), 1, "leases after an allowed write")
+
+
+@token_check("agent-read-only", {"rejecting a ZooKeeper session": "the agent's token may not grant leases"})
+def agent_explains_why_zookeeper_clients_cannot_connect(harness, cluster):
+    with consul.own_agent(harness, cluster, "--token-file", token_file(cluster, "read-only", "--read", "*")) as agent:
+        with raises(CheckFailed, "connect", "the agent closed the connection"):
+            zookeeper.Connection(agent)
+        wait_for_log(agent, "rejecting a ZooKeeper session")
 
 
 @token_check("agent-ambiguous-names", {"a DNS name fits two services": "the check registers such services"})
