@@ -175,8 +175,10 @@ impl Snapshot {
             if !paths.any(|path| is_wanted(&path)) {
                 continue;
             }
-            let (DiffItem::Add(service, _) | DiffItem::Remove(service, _) | DiffItem::Update { new: (service, _), .. }) =
-                difference;
+            let service = match difference {
+                DiffItem::Add(service, _) | DiffItem::Remove(service, _) => service,
+                DiffItem::Update { new, .. } => new.0,
+            };
             let key = (older.sequence, ptr::from_ref(mount).addr(), service.clone());
             let compute = || service_path_changes(old, new, mount);
             let all = Arc::clone(self.change_cache.0.lock().entry(key).or_insert_with(compute));

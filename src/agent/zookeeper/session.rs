@@ -175,6 +175,6 @@ impl Session {
 fn log_if_not_allowed(error: &Error) {
     static LOG: Throttle = Throttle::new(Duration::from_secs(10));
     if error.is_not_allowed() && LOG.allow() {
-        tracing::warn!(reason = %error, "rejecting a ZooKeeper session: the agent's token must be able to write a service");
+        tracing::warn!(reason = %error, "rejecting a ZooKeeper session: the agent's token may not write");
     }
 }
