@@ -48,9 +48,16 @@ pub(super) fn reserve_watch(path: &str, existing: usize) -> Option<Reservation> 
     acquire(&WATCH_BYTES, if existing < FEW_WATCHES { 0 } else { bytes })
 }
 
-/// Reserves the memory of a request that restores `count` watches, and of the events that it may fire.
-pub(super) fn reserve_restored_watches(count: usize) -> Option<Reservation> {
-    acquire(&WATCH_BYTES, count.saturating_sub(FEW_WATCHES) * WATCH_OVERHEAD_BYTES)
+/// Reserves the memory of the watches that a request restores, and of the events that they may fire. If there is not
+/// enough, drops all but the first few.
+pub(super) fn reserve_or_truncate<T>(watches: &mut Vec<T>) -> Option<Reservation> {
+    let counted = watches.len().saturating_sub(FEW_WATCHES);
+    let reservation = acquire(&WATCH_BYTES, counted * WATCH_OVERHEAD_BYTES);
+    if reservation.is_none() {
+        watches.truncate(FEW_WATCHES);
+        watches.shrink_to_fit();
+    }
+    reservation
 }
 
 fn acquire(budget: &'static Semaphore, bytes: usize) -> Option<Reservation> {
@@ -72,7 +79,9 @@ mod tests {
         let _watches = acquire(&WATCH_BYTES, WATCHES_MAX_BYTES).unwrap();
         assert!(reserve_watch("/a", FEW_WATCHES - 1).is_some());
         assert!(reserve_watch("/a", FEW_WATCHES).is_none());
-        assert!(reserve_restored_watches(FEW_WATCHES).is_some());
-        assert!(reserve_restored_watches(FEW_WATCHES + 1).is_none());
+        let mut restored = vec![0; 65_000];
+        assert!(reserve_or_truncate(&mut restored).is_none());
+        assert_eq!((restored.len(), restored.capacity()), (FEW_WATCHES, FEW_WATCHES));
+        assert!(reserve_or_truncate(&mut restored).is_some());
     }
 }

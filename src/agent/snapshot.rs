@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ptr,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -54,15 +54,17 @@ pub struct Snapshot {
     current_at: Option<Instant>,
     /// Counts the changes of the view. Unlike the revision, it also grows when another cluster takes over.
     pub(super) sequence: u64,
+    /// The Redis channels and messages for the change that has led to this snapshot. All subscribers share them.
+    pub(super) messages: OnceLock<Vec<(String, String)>>,
     change_cache: ChangeCache,
 }
 
-/// The path changes that lead to a snapshot. Finding them visits all instances of a service, so clients share them.
+/// The path changes since the previous snapshot. Finding them visits all instances of a service, so clients share them.
 #[derive(Debug, Default)]
 struct ChangeCache(Mutex<BTreeMap<ChangeKey, Arc<[PathChange]>>>);
 
-/// The sequence of the older snapshot, the address of the mount, and the service.
-type ChangeKey = (u64, usize, ServiceKey);
+/// The address of a mount, and a service.
+type ChangeKey = (usize, ServiceKey);
 
 impl Clone for ChangeCache {
     /// Returns an empty cache, because a copy of a snapshot may change.
@@ -179,9 +181,12 @@ impl Snapshot {
                 DiffItem::Add(service, _) | DiffItem::Remove(service, _) => service,
                 DiffItem::Update { new, .. } => new.0,
             };
-            let key = (older.sequence, ptr::from_ref(mount).addr(), service.clone());
+            let key = (ptr::from_ref(mount).addr(), service.clone());
             let compute = || service_path_changes(old, new, mount);
-            let all = Arc::clone(self.change_cache.0.lock().entry(key).or_insert_with(compute));
+            let all = match older.sequence + 1 == self.sequence {
+                true => Arc::clone(self.change_cache.0.lock().entry(key).or_insert_with(compute)),
+                false => compute(),
+            };
             changes.extend(all.iter().filter(|change| is_wanted(&change.path)).cloned());
         }
         changes
@@ -216,6 +221,7 @@ impl Snapshot {
         }
         (self.revision, self.changed_at) = (revision, revision);
         self.sequence += 1;
+        self.messages.take();
         self.change_cache = ChangeCache::default();
     }
 

@@ -110,8 +110,9 @@ impl Hash<'_> {
         if let LeaseMode::Shared { lease_id } = lease
             && result.as_ref().is_err_and(Error::is_not_allowed)
             && self.current_lease(snapshot) != Some(lease_id)
+            && let Err(error) = self.backend.revoke(lease_id).await
         {
-            self.backend.revoke(lease_id).await?;
+            tracing::debug!(%lease_id, %error, "cannot revoke an unused lease");
         }
         result
     }

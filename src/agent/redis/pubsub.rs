@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    sync::OnceLock,
 };
 
 use super::resp::Reply;
@@ -10,7 +11,7 @@ use crate::{
     agent::{
         Context,
         error::{Error, Result},
-        snapshot::PathChange,
+        snapshot::{PathChange, Snapshot},
         view::Cursor,
     },
     mount::Adapter,
@@ -85,44 +86,44 @@ impl Subscriptions {
             return std::future::pending().await;
         };
         let previous = cursor.advance().await;
+        let (snapshot, own_messages) = (&cursor.snapshot, OnceLock::new());
+        let has_skipped = snapshot.sequence != previous.sequence + 1;
+        let messages = if has_skipped { &own_messages } else { &snapshot.messages };
         let (mut pushes, mut bytes) = (Vec::new(), 0);
-        let mut patterns_of: BTreeMap<String, Vec<&String>> = BTreeMap::new();
-        for mount in context
-            .config
-            .mounts
-            .of(Adapter::RedisHash)
-            .filter(|mount| mount.publishes())
-        {
-            for PathChange { before, after, .. } in cursor.snapshot.path_changes(&previous, mount, |_| true) {
-                let message = match (before, after) {
-                    (Some(before), Some(after)) if mount.has_same_value(&before, &after) => None,
-                    (_, Some(after)) => mount.message("register", &after),
-                    (before, None) => before.and_then(|before| mount.message("deregister", &before)),
-                };
-                let Some((channel, text)) = message else { continue };
-                let (channel, text) = (channel.as_str(), text.as_str());
-                let matching = || {
-                    self.patterns
-                        .iter()
-                        .filter(|pattern| matches_glob(pattern, channel))
-                        .collect()
-                };
-                let patterns = patterns_of.entry(channel.into()).or_insert_with(matching);
-                let is_subscribed = self.channels.contains(channel);
-                bytes += (patterns.len() + usize::from(is_subscribed)) * (text.len() + PATTERN_MAX_BYTES);
-                if bytes > MESSAGES_MAX_BYTES {
-                    return Err(io::Error::other("too many messages for one subscriber"));
-                }
-                if is_subscribed {
-                    pushes.push(["message", channel, text].map(Reply::from).into());
-                }
-                for pattern in patterns {
-                    pushes.push(["pmessage", pattern, channel, text].map(Reply::from).into());
-                }
+        let mut patterns_of: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
+        for (channel, text) in messages.get_or_init(|| messages_between(context, &previous, snapshot)) {
+            let (channel, text) = (channel.as_str(), text.as_str());
+            let matching = || Vec::from_iter(self.patterns.iter().filter(|pattern| matches_glob(pattern, channel)));
+            let patterns = patterns_of.entry(channel).or_insert_with(matching);
+            let is_subscribed = self.channels.contains(channel);
+            bytes += (patterns.len() + usize::from(is_subscribed)) * (text.len() + PATTERN_MAX_BYTES);
+            if bytes > MESSAGES_MAX_BYTES {
+                return Err(io::Error::other("too many messages for one subscriber"));
+            }
+            if is_subscribed {
+                pushes.push(["message", channel, text].map(Reply::from).into());
+            }
+            for pattern in patterns {
+                pushes.push(["pmessage", pattern, channel, text].map(Reply::from).into());
             }
         }
         Ok(Reply::Pushes(pushes))
     }
+}
+
+/// Returns the channel and the text of each message. This visits all instances of the services that have changed.
+fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Vec<(String, String)> {
+    let (mounts, mut messages) = (context.config.mounts.of(Adapter::RedisHash), Vec::new());
+    for mount in mounts.filter(|mount| mount.publishes()) {
+        for PathChange { before, after, .. } in newer.path_changes(older, mount, |_| true) {
+            messages.extend(match (before, after) {
+                (Some(before), Some(after)) if mount.has_same_value(&before, &after) => None,
+                (_, Some(after)) => mount.message("register", &after),
+                (before, None) => before.and_then(|before| mount.message("deregister", &before)),
+            });
+        }
+    }
+    messages
 }
 
 /// Matches text against a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.

@@ -28,7 +28,7 @@ use super::{
     Context,
     connection::{Connection, READ_TIMEOUT},
     error::Error,
-    memory::reserve_restored_watches,
+    memory::reserve_or_truncate,
     snapshot::Snapshot,
     view::Cursor,
 };
@@ -156,15 +156,15 @@ impl Handler<'_> {
         Ok(written.and_then(|()| self.read(request)))
     }
 
-    async fn restore_watches(&mut self, zxid: i64, watches: Vec<RestoredWatch>) -> Result<(), ErrorCode> {
+    async fn restore_watches(&mut self, zxid: i64, mut watches: Vec<RestoredWatch>) -> Result<(), ErrorCode> {
         let (mounts, snapshot) = (&self.context.config.mounts, &*self.cursor.snapshot);
-        let _reservation = reserve_restored_watches(watches.len()).ok_or(ErrorCode::BadArguments)?;
+        let reservation = reserve_or_truncate(&mut watches);
         for watch in watches {
             self.watches.restore(Tree { mounts, snapshot }, zxid, watch)?;
             // A request can have thousands of watches, and each may scan a service.
             tokio::task::yield_now().await;
         }
-        Ok(())
+        reservation.map(drop).ok_or(ErrorCode::BadArguments)
     }
 
     fn read(&mut self, request: Request) -> Result<Writer, ErrorCode> {
