@@ -27,7 +27,8 @@ use crate::{
 
 /// The most input that one turn passes on.
 const CHUNK_BYTES: usize = 4 << 10;
-/// The input of a new connection that doesn't wait. It is enough for the headers of a first call with a token.
+/// The input of a new connection that doesn't wait. It is enough for the headers of a first call with a token,
+/// unless they share a TLS record with a large message. A whole record of key updates would take too long.
 const FIRST_BYTES: usize = 1 << 10;
 
 static UNAUTHENTICATED: PacedQueue = PacedQueue::new();
