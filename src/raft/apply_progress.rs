@@ -201,7 +201,8 @@ impl ApplyProgress {
     /// Accounts for an applied entry. `instances` is the instance count after applying it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
-        growth.kept_log.push(log_bytes as u64);
+        let snapshot_bytes = growth.last_snapshot_bytes;
+        growth.kept_log.push(log_bytes as u64, snapshot_bytes);
         growth.current.entries += 1;
         growth.current.log_bytes += log_bytes as u64;
         growth.current.renewals += renewals as u64;

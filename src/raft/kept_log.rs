@@ -4,9 +4,12 @@ use std::collections::VecDeque;
 
 use super::LOG_KEPT_ENTRIES;
 
-const SEGMENT_BYTES: u64 = 64 << 20;
-/// The number of segments to keep, which makes 1 GiB.
-const SEGMENTS_KEPT: usize = 16;
+const SEGMENT_BYTES: u64 = 16 << 20;
+const KEPT_MIN_BYTES: u64 = 128 << 20;
+const KEPT_MAX_BYTES: u64 = 1 << 30;
+/// The size of the kept log, as a multiple of the snapshot's. A follower that is further behind catches up faster from
+/// a snapshot. Writes that change nothing don't enlarge the snapshot, so they can't take much of the disk.
+const KEPT_PER_SNAPSHOT: u64 = 4;
 
 /// The numbers of entries in the newest segments of the log. It starts empty, so after a restart, the older entries are
 /// purged once enough new ones exist.
@@ -19,7 +22,7 @@ pub(super) struct KeptLog {
 }
 
 impl KeptLog {
-    pub(super) fn push(&mut self, entry_bytes: u64) {
+    pub(super) fn push(&mut self, entry_bytes: u64, snapshot_bytes: u64) {
         self.newest_entries += 1;
         self.newest_bytes += entry_bytes;
         if self.newest_bytes < SEGMENT_BYTES {
@@ -27,7 +30,8 @@ impl KeptLog {
         }
         self.full_segments.push_back(self.newest_entries);
         (self.newest_entries, self.newest_bytes) = (0, 0);
-        if self.full_segments.len() > SEGMENTS_KEPT {
+        let kept_bytes = (snapshot_bytes * KEPT_PER_SNAPSHOT).clamp(KEPT_MIN_BYTES, KEPT_MAX_BYTES);
+        while self.full_segments.len() as u64 * SEGMENT_BYTES > kept_bytes {
             self.full_segments.pop_front();
             self.has_excess = true;
         }
@@ -45,24 +49,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_mix_of_entries_keeps_about_one_gib() {
-        for sizes in [vec![1 << 20], [vec![2 << 20; 120], vec![11_000; 2_000]].concat()] {
-            let (mut log, mut kept) = (KeptLog::default(), VecDeque::new());
-            for bytes in sizes.into_iter().cycle().take(20_000) {
-                log.push(bytes);
-                kept.push_back(bytes);
-                if let Some(limit) = log.take_entry_limit() {
-                    kept.drain(..kept.len() - usize::try_from(limit).unwrap());
+    fn kept_size_follows_the_snapshot_for_any_mix_of_entries() {
+        for (snapshot_mib, kept_mib) in [(0, 128), (100, 400), (4_000, 1_024)] {
+            for sizes in [vec![1 << 20], [vec![2 << 20; 120], vec![11_000; 2_000]].concat()] {
+                let (mut log, mut kept) = (KeptLog::default(), VecDeque::new());
+                for bytes in sizes.into_iter().cycle().take(20_000) {
+                    log.push(bytes, snapshot_mib << 20);
+                    kept.push_back(bytes);
+                    if let Some(limit) = log.take_entry_limit() {
+                        kept.drain(..kept.len() - usize::try_from(limit).unwrap());
+                    }
                 }
+                assert!((kept_mib..kept_mib + 32).contains(&(kept.iter().sum::<u64>() >> 20)));
             }
-            assert!((1_024..1_130).contains(&(kept.iter().sum::<u64>() >> 20)));
         }
     }
 
     #[test]
     fn small_entries_are_left_to_openraft() {
         let mut log = KeptLog::default();
-        (0..500_000).for_each(|_| log.push(5_000));
+        (0..500_000).for_each(|_| log.push(1_000, 0));
         assert_eq!(log.take_entry_limit(), None);
     }
 }

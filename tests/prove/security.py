@@ -222,6 +222,28 @@ def stopped_watcher(harness):
     return f"the other watcher lagged by at most {max(lags) * 1000:.0f} ms"
 
 
+@check("security-log-growth")
+def log_growth(harness):
+    """Writes that change nothing don't enlarge the snapshot, so the log that they leave behind stays small."""
+
+    def used_mib() -> int:
+        sizes = []
+        for path in server.data_dir.rglob("*"):
+            with suppress(FileNotFoundError):
+                sizes.append(path.stat().st_size)
+        return sum(sizes) >> 20
+
+    # Random values don't shrink on disk.
+    instances = [new_instance("web", f"i{it}", metadata={"a": harness.rng.randbytes(2_000).hex()}) for it in range(400)]
+    with closing(harness.new_cluster("log", size=1).start()) as cluster:
+        server, peak = cluster["n1"], 0
+        for _ in range(1_000):
+            batch_register(server.node, instances)
+            peak = max(peak, used_mib())
+        require(peak < 600, f"the data directory grew to {peak} MiB")
+    return f"1.5 GiB of writes took at most {peak} MiB of disk"
+
+
 @check("security-dependencies")
 def dependencies(harness):
     """S28. All dependencies come from crates.io with a checksum, none is OpenSSL, and our crates forbid `unsafe`."""
