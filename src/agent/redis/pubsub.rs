@@ -21,6 +21,9 @@ use crate::{
 const MESSAGES_MAX_BYTES: usize = 16 << 20;
 const SUBSCRIPTIONS_MAX: usize = 1_000;
 pub(super) const PATTERN_MAX_BYTES: usize = 512;
+/// The limit for the total [`matching_cost`] of a connection's patterns. Any single pattern fits.
+const MATCHING_COST_MAX: usize = PATTERN_MAX_BYTES * BACKTRACKING_COST;
+const BACKTRACKING_COST: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
@@ -44,6 +47,9 @@ impl Subscriptions {
                 let limits = format!("{SUBSCRIPTIONS_MAX} subscriptions of {PATTERN_MAX_BYTES} bytes each");
                 return Err(Error::Invalid(format!("a connection can have at most {limits}")));
             }
+            if is_pattern {
+                self.check_matching_cost(names)?;
+            }
             self.cursor = Some(self.cursor.take().map_or_else(|| context.backend.view.cursor(), Ok)?);
         }
         let names: Vec<String> = match names {
@@ -65,6 +71,16 @@ impl Subscriptions {
             self.cursor = None;
         }
         Ok(Reply::Pushes(replies))
+    }
+
+    fn check_matching_cost(&self, added: &[&str]) -> Result<()> {
+        let current = self.patterns.iter().map(String::as_str);
+        let patterns = BTreeSet::from_iter(current.chain(added.iter().copied()));
+        if patterns.into_iter().map(matching_cost).sum::<usize>() > MATCHING_COST_MAX {
+            let advice = "use fewer or shorter ones, or put `*` only at their end";
+            return Err(Error::Invalid(format!("the patterns take too long to match: {advice}")));
+        }
+        Ok(())
     }
 
     fn names(&mut self, is_pattern: bool) -> &mut BTreeSet<String> {
@@ -126,6 +142,13 @@ fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Ve
     messages
 }
 
+/// Estimates the time to match a channel, in compared bytes. What follows a `*` is compared again for each byte of the
+/// channel.
+fn matching_cost(pattern: &str) -> usize {
+    let (prefix, rest) = pattern.split_once('*').unwrap_or((pattern, ""));
+    prefix.len() + rest.len() * BACKTRACKING_COST
+}
+
 /// Matches text against a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.
 pub fn matches_glob(pattern: &str, text: &str) -> bool {
     let (mut pattern, mut text) = (pattern.as_bytes(), text.as_bytes());
@@ -167,6 +190,22 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn expensive_patterns_are_limited_for_each_connection() {
+        let check = |current: Vec<String>, added: &str| {
+            let subscriptions = Subscriptions {
+                patterns: current.into_iter().collect(),
+                ..Default::default()
+            };
+            subscriptions.check_matching_cost(&[added])
+        };
+        let expensive = |last: char| format!("*{}{last}", "[".repeat(PATTERN_MAX_BYTES - 2));
+        assert!(check(vec![expensive('a')], &expensive('a')).is_ok());
+        assert!(check(vec![expensive('a')], &expensive('b')).is_err());
+        let prefixes = (1..SUBSCRIPTIONS_MAX).map(|number| format!("service:payments-{number}:*"));
+        assert!(check(prefixes.collect(), "*:register").is_ok());
+    }
 
     #[test]
     fn globs_match_as_in_redis() {
