@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use crate::wire::Reason;
+use crate::wire::{Reason, WriteOutcome};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -47,6 +47,11 @@ impl Error {
     /// Returns true if the agent's token doesn't permit the request.
     pub(super) fn is_not_allowed(&self) -> bool {
         self.reason() == Some(Reason::NotAllowed)
+    }
+
+    /// Returns true if the cluster has certainly not applied the write that failed.
+    pub(super) fn is_not_applied(&self) -> bool {
+        matches!(self, Self::Call(error) if error.outcome() == Some(WriteOutcome::NotApplied))
     }
 
     /// Returns true if the request may succeed later without a change.

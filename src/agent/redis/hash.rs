@@ -104,11 +104,11 @@ impl Hash<'_> {
         Ok(added)
     }
 
-    /// Writes a record. If the token may not do that, revokes the lease that was just granted for it.
+    /// Writes a record. If the cluster rejects it, revokes the lease that was just granted for it.
     async fn put(self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
         let result = self.backend.put(snapshot, spec, lease).await;
         if let LeaseMode::Shared { lease_id } = lease
-            && result.as_ref().is_err_and(Error::is_not_allowed)
+            && result.as_ref().is_err_and(Error::is_not_applied)
             && self.current_lease(snapshot) != Some(lease_id)
             && let Err(error) = self.backend.revoke(lease_id).await
         {
