@@ -170,7 +170,11 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
         response = &mut response => response,
         _ = connection => response.await,
     };
-    match response.map_err(failed("no http response"))?.status() {
+    let response = response.map_err(|error| match error.is_parse_too_large() {
+        true => "http headers too large".into(),
+        false => failed("no http response")(error),
+    })?;
+    match response.status() {
         status if status.is_success() => Ok(()),
         status => Err(format!("http {}", status.as_u16())),
     }
@@ -365,7 +369,7 @@ mod tests {
         let message = async || &[0_u8, 0, 0x10, 0, 0][..];
         let router = axum::Router::new().route("/", axum::routing::get(header));
         tokio::spawn(axum::serve(listener, router.fallback(message)).into_future());
-        assert_eq!(http_get(&address, "/").await, Err("no http response".into()));
+        assert_eq!(http_get(&address, "/").await, Err("http headers too large".into()));
         assert_eq!(grpc_check(&address, "").await, Err("grpc OUT_OF_RANGE".into()));
     }
 
