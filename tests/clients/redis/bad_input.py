@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from redis.exceptions import ResponseError
 
 from prove.checks import assert_equal, check
+from prove.stubs import pb
 
 from ..agent import Agent, shared_agent
 from ..mounted import TIMEOUT_S, A, B, raises, records, send_until_closed, value_of
@@ -115,3 +116,24 @@ def repeated_fields_cannot_inflate_a_reply(harness):
         client.hset("large:inflated", "a", json.dumps({"host": "h", "metadata": {"k": "x" * 4000}}))
         with raises(ResponseError, "HMGET", "too large"):
             client.hmget("large:inflated", ["a"] * 1000)
+
+
+@check("expensive-patterns")
+def connection_cannot_have_many_expensive_patterns(harness):
+    with closing(connect(shared_agent(harness), 2).pubsub()) as subscription:
+        subscription.psubscribe(*(f"*{'[' * 500}{number}" for number in range(100)))
+        with raises(ResponseError, "PSUBSCRIBE", "take too long to match"):
+            subscription.get_message(timeout=TIMEOUT_S)
+
+
+@check("rejected-ttl")
+def write_beyond_a_quota_leaves_no_lease(harness):
+    with closing(harness.new_cluster("quota", size=1).start()) as cluster:
+        cluster.cli("cluster", "settings", "default:instances=1")
+        with closing(Agent(harness, cluster.endpoints).start()) as agent:
+            client = connect(agent)
+            client.hset("service:first", A, value_of(A))
+            with raises(ResponseError, "EVALSHA", "quota"):
+                client.evalsha(REGISTER_SCRIPT, 1, "service:second", B, value_of(B), 4_321)
+            leases = cluster.nodes[0].leases.ListLeases(pb.ListLeasesRequest()).leases
+            assert_equal([lease for lease in leases if lease.ttl.seconds == 4_321], [], "leases")
