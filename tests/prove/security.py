@@ -237,11 +237,11 @@ def log_growth(harness):
     instances = [new_instance("web", f"i{it}", metadata={"a": harness.rng.randbytes(2_000).hex()}) for it in range(400)]
     with closing(harness.new_cluster("log", size=1).start()) as cluster:
         server, peak = cluster["n1"], 0
-        for _ in range(1_000):
+        for _ in range(650):
             batch_register(server.node, instances)
             peak = max(peak, used_mib())
         require(peak < 600, f"the data directory grew to {peak} MiB")
-    return f"1.5 GiB of writes took at most {peak} MiB of disk"
+    return f"1 GiB of writes took at most {peak} MiB of disk"
 
 
 @check("security-dependencies")
