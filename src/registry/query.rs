@@ -105,7 +105,7 @@ impl State {
             up: counts.by_status[status_index(Status::Up)],
             draining: counts.by_status[status_index(Status::Draining)],
             down: counts.by_status[status_index(Status::Down)],
-            mod_revision: counts.max_mod_revision.unwrap_or_else(|| {
+            mod_revision: counts.max_mod_revision.get(|| {
                 let records = self.service_instances(namespace, service);
                 records.map(|record| record.mod_revision).max().unwrap_or_default()
             }),

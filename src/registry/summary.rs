@@ -1,6 +1,8 @@
 //! Instance counts per service and namespace. They are maintained incrementally, so that listing services doesn't
 //! require a full scan.
 
+use std::sync::{Arc, OnceLock};
+
 use imbl::OrdMap;
 
 use super::sort_key::SortKey;
@@ -28,13 +30,54 @@ pub struct NamespaceSummary {
     pub instances: u32,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ServiceCounts {
     /// The number of instances, indexed by [`status_index`].
     pub(super) by_status: [u32; 4],
-    /// The highest `mod_revision` of the service's instances, or `None` if the instance with that revision was removed.
-    /// Until the next insert or update, readers then compute the value by scanning the instances.
-    pub(super) max_mod_revision: Option<Revision>,
+    pub(super) max_mod_revision: MaxRevision,
+}
+
+/// The highest `mod_revision` of a service's instances.
+#[derive(Clone, Debug)]
+pub(super) enum MaxRevision {
+    Known(Revision),
+    /// The newest instance has been removed. The first reader scans the others, and all readers share the result.
+    Lazy(Arc<OnceLock<Revision>>),
+}
+
+impl Default for MaxRevision {
+    fn default() -> Self {
+        Self::Known(Revision(0))
+    }
+}
+
+impl PartialEq for MaxRevision {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Known(own), Self::Known(other)) => own == other,
+            (Self::Lazy(own), Self::Lazy(other)) => Arc::ptr_eq(own, other),
+            _ => false,
+        }
+    }
+}
+
+impl MaxRevision {
+    /// Accounts for a changed record. A record that is written is never older than one that was removed before.
+    fn update(&mut self, before: Option<Revision>, after: Option<Revision>) {
+        *self = match (&*self, after) {
+            (Self::Known(max), Some(after)) => Self::Known(after.max(*max)),
+            (Self::Lazy(_), Some(after)) => Self::Known(after),
+            (Self::Known(max), None) if before < Some(*max) => return,
+            (_, None) => Self::Lazy(Arc::default()),
+        };
+    }
+
+    pub(super) fn get(&self, scan: impl FnOnce() -> Revision) -> Revision {
+        match self {
+            Self::Known(max) => *max,
+            Self::Lazy(max) => *max.get_or_init(scan),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,15 +119,13 @@ impl InstanceCounts {
         if let Some(before) = before {
             counts.by_status[status_index(before.status())] -= 1;
             self.by_status[status_index(before.status())] -= 1;
-            if counts.max_mod_revision == Some(before.mod_revision) {
-                counts.max_mod_revision = None;
-            }
         }
         if let Some(after) = after {
             counts.by_status[status_index(after.status())] += 1;
             self.by_status[status_index(after.status())] += 1;
-            counts.max_mod_revision = counts.max_mod_revision.max(Some(after.mod_revision));
         }
+        let [old, new] = [before, after].map(|record| record.map(|record| record.mod_revision));
+        counts.max_mod_revision.update(old, new);
         let is_empty = counts.by_status == [0; 4];
         if is_empty {
             self.services.remove(&sort_key as &dyn SortKey);
@@ -141,8 +182,9 @@ pub(super) fn status_index(status: Status) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use super::MaxRevision;
     use crate::{
-        model::{LeaseMode, Status},
+        model::{LeaseMode, Revision, Status},
         registry::{
             Command, Outcome,
             fixture::{RegistryHarness, deregister, own_lease, spec},
@@ -166,6 +208,17 @@ mod tests {
         let outcome = harness.run(Command::Deregister(deregister("a/web/1", 0)));
         assert_eq!(outcome, Ok(Outcome::Deregistered { existed: true }));
         assert_eq!(harness.registry.state().namespaces(None).count(), 0);
+    }
+
+    #[test]
+    fn readers_share_one_scan_until_the_next_removal() {
+        let mut max = MaxRevision::Known(Revision(3));
+        max.update(Some(Revision(3)), None);
+        let older = max.clone();
+        assert_eq!(max.get(|| Revision(2)), Revision(2));
+        max.update(Some(Revision(2)), None);
+        assert_eq!(max.get(|| Revision(1)), Revision(1));
+        assert_eq!(older.get(|| unreachable!("the result is known")), Revision(2));
     }
 
     #[test]
