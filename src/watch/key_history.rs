@@ -1,7 +1,7 @@
 //! The recent changes to stored keys. They are kept apart from those of instances, so that a busy lock can't evict
 //! them.
 
-use std::{collections::BTreeMap, iter, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, iter, ptr, sync::Arc, time::Duration};
 
 use imbl::OrdMap;
 
@@ -183,7 +183,14 @@ impl KeyHistory {
 /// Returns the size of the version that only this change keeps in memory. The version after the change belongs to the
 /// state, or to a later change.
 fn retained_bytes(change: &KeyChange) -> u64 {
-    change.before.as_ref().map_or(0, |before| before.size_bytes())
+    match (&change.before, &change.after) {
+        (None, _) => 0,
+        // A put with `ignore_value` shares the value with the previous version.
+        (Some(before), Some(after)) if ptr::eq(&*before.value, &*after.value) => {
+            StoredKey::size_of(&before.key, 0) as u64
+        }
+        (Some(before), _) => before.size_bytes(),
+    }
 }
 
 #[cfg(test)]
@@ -298,7 +305,23 @@ mod tests {
             history_bytes: 3_000,
             ..HubLimits::default()
         };
-        let history = history(&limits, vec![vec![put("a", &"v".repeat(1_000))]; 10]);
+        let history = history(&limits, (0..10).map(|_| vec![put("a", &"v".repeat(1_000))]).collect());
         assert_eq!((history.compacted_revision, history.changes.len()), (Revision(8), 2));
+    }
+
+    #[test]
+    fn value_that_a_put_keeps_is_not_counted() {
+        let touch = KeyWrite::Put(PutKey {
+            key: b"a"[..].into(),
+            value: None,
+            lease_id: None,
+        });
+        let mut transactions = vec![vec![touch]; 1_000];
+        transactions[0] = vec![put("a", &"v".repeat(500_000))];
+        let history = history(&HubLimits::default(), transactions);
+        assert_eq!(
+            (history.compacted_revision, history.changes.len()),
+            (Revision(0), 1_000)
+        );
     }
 }
