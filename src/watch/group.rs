@@ -46,6 +46,8 @@ pub(super) struct WatcherGroup {
     /// survive compaction.
     unread: VecDeque<ChangeRef>,
     pub(super) unread_bytes: usize,
+    /// The size of the records before and after the unread changes.
+    pinned_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -150,6 +152,7 @@ impl WatcherGroup {
             cursors: BTreeMap::new(),
             unread: VecDeque::new(),
             unread_bytes: 0,
+            pinned_bytes: 0,
         }
     }
 
@@ -164,7 +167,7 @@ impl WatcherGroup {
 
     /// Adds a newly published change to the unread queue. The group must have at least one cursor.
     pub(super) fn push(&mut self, change: ChangeRef, history: &mut History) {
-        history.pin(change.offset);
+        self.pinned_bytes += history.pin(change.offset);
         self.unread_bytes += change.bytes as usize;
         self.unread.push_back(change);
     }
@@ -254,7 +257,7 @@ impl WatcherGroup {
         let offset = backlog.first().map_or(history.end, |first| first.offset);
         for change in backlog.into_iter().rev() {
             if self.unread.front().is_none_or(|oldest| change.offset < oldest.offset) {
-                history.pin(change.offset);
+                self.pinned_bytes += history.pin(change.offset);
                 self.unread_bytes += change.bytes as usize;
                 self.unread.push_front(change);
             }
@@ -324,23 +327,40 @@ impl WatcherGroup {
     pub(super) fn enforce_limits(&mut self, history: &mut History, limits: &HubLimits) -> u64 {
         let mut count = 0;
         while self.unread.len() > limits.queue_changes || self.unread_bytes > limits.queue_bytes {
-            let oldest = self.unread[0].offset;
-            let slowest: Vec<_> = self
-                .watchers
-                .iter()
-                .filter(|(_, watcher)| matches!(watcher.state, WatcherState::Active(offset) if offset <= oldest))
-                .filter_map(|(id, _)| Some((id, self.resume_point(id, history)?)))
-                .collect();
-            assert!(
-                !slowest.is_empty(),
-                "the oldest queued change must still be pending for an active watcher"
-            );
-            for (id, point) in slowest {
-                self.set_state(id, WatcherState::Lagged(point), history);
-                count += 1;
-            }
+            count += self.mark_lagged_until(self.unread[0].offset, history);
         }
         count
+    }
+
+    /// Marks the watchers that have an unread change at or before `last` as lagged. Returns their number.
+    pub(super) fn mark_lagged_until(&mut self, last: Offset, history: &mut History) -> u64 {
+        let slowest: Vec<_> = self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| matches!(watcher.state, WatcherState::Active(offset) if offset <= last))
+            .filter_map(|(id, _)| Some((id, self.resume_point(id, history)?)))
+            .collect();
+        assert!(
+            !slowest.is_empty(),
+            "the oldest queued change must still be pending for an active watcher"
+        );
+        let count = slowest.len() as u64;
+        for (id, point) in slowest {
+            self.set_state(id, WatcherState::Lagged(point), history);
+        }
+        count
+    }
+
+    pub(super) fn unread_count(&self) -> usize {
+        self.unread.len()
+    }
+
+    /// Returns an upper bound for the size of the compacted changes that this group keeps in memory.
+    pub(super) fn retained_bytes(&self, history: &History) -> usize {
+        match self.unread.front() {
+            Some(oldest) if history.is_retained(oldest.offset) => self.pinned_bytes,
+            _ => 0,
+        }
     }
 
     /// Decrements the watcher count of the cursor at `offset`, and unpins the changes that all remaining watchers have
@@ -354,11 +374,11 @@ impl WatcherGroup {
         self.cursors.remove(&offset);
         let oldest = self.cursors.keys().next().copied().unwrap_or(history.end);
         for change in self.unread.drain(..self.index_of(oldest)) {
-            history.unpin(change.offset);
+            self.pinned_bytes -= history.unpin(change.offset);
             self.unread_bytes -= change.bytes as usize;
         }
-        if self.unread.is_empty() {
-            self.unread.shrink_to(IDLE_QUEUE_CAPACITY);
+        if self.unread.len() <= self.unread.capacity() / 4 {
+            self.unread.shrink_to(IDLE_QUEUE_CAPACITY.max(2 * self.unread.len()));
         }
     }
 

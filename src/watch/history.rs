@@ -66,6 +66,10 @@ pub(super) struct History {
     base: Offset,
     /// Entries that were still pinned when their segment was freed, because a watcher hadn't read them yet.
     retained: BTreeMap<Offset, Entry>,
+    /// The encoded size of `retained`.
+    pub(super) retained_bytes: usize,
+    /// The sum of the pins of all entries.
+    pub(super) pins: usize,
     /// The offset of the next change to be appended.
     pub(super) end: Offset,
     /// The number of changes that haven't been compacted.
@@ -113,8 +117,10 @@ impl History {
             && let Some(segment) = self.segments.pop_front()
         {
             let pinned = (self.base..).zip(segment.iter()).filter(|(_, entry)| entry.pins > 0);
-            self.retained
-                .extend(pinned.map(|(offset, entry)| (offset, entry.clone())));
+            for (offset, entry) in pinned {
+                self.retained_bytes += entry.bytes as usize;
+                self.retained.insert(offset, entry.clone());
+            }
             self.base += SEGMENT_LEN as u64;
             removed.push(segment);
         }
@@ -140,17 +146,30 @@ impl History {
         &self.entry(offset).change
     }
 
-    /// Keeps a change readable until the matching call of [`History::unpin`].
-    pub(super) fn pin(&mut self, offset: Offset) {
-        self.entry_mut(offset).pins += 1;
+    /// Returns true if the change at `offset` is only in memory because it is pinned.
+    pub(super) fn is_retained(&self, offset: Offset) -> bool {
+        offset < self.base
     }
 
-    pub(super) fn unpin(&mut self, offset: Offset) {
+    /// Keeps a change readable until the matching call of [`History::unpin`]. Returns the size of its records.
+    pub(super) fn pin(&mut self, offset: Offset) -> usize {
+        self.pins += 1;
+        let entry = self.entry_mut(offset);
+        entry.pins += 1;
+        entry.bytes as usize
+    }
+
+    /// Releases a pin, and returns the same size as [`History::pin`].
+    pub(super) fn unpin(&mut self, offset: Offset) -> usize {
+        self.pins -= 1;
         let entry = self.entry_mut(offset);
         entry.pins -= 1;
-        if entry.pins == 0 && offset < self.base {
+        let bytes = entry.bytes as usize;
+        if entry.pins == 0 && self.is_retained(offset) {
+            self.retained_bytes -= bytes;
             self.retained.remove(&offset);
         }
+        bytes
     }
 
     fn entry(&self, offset: Offset) -> &Entry {

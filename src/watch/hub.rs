@@ -1,6 +1,7 @@
 //! The hub, which publishes each new state with its changes, and the watches that read those changes.
 
 use std::{
+    collections::BinaryHeap,
     fmt,
     sync::{
         Arc,
@@ -38,6 +39,10 @@ pub struct HubLimits {
     pub queue_changes: usize,
     /// The maximum size of the unread changes per watcher.
     pub queue_bytes: usize,
+    /// The maximum number of unread changes of all watcher groups together.
+    pub total_queue_changes: usize,
+    /// The maximum size of the compacted changes that stay in memory because watchers haven't read them.
+    pub retained_bytes: usize,
     /// The maximum number of changes per delivery. This is a soft limit, because a revision is never split.
     pub step_changes: usize,
     pub watches: usize,
@@ -55,6 +60,8 @@ impl Default for HubLimits {
             history_bytes: limits::HISTORY_MAX_BYTES,
             queue_changes: 16_384,
             queue_bytes: limits::WATCH_QUEUE_MAX_BYTES,
+            total_queue_changes: 2_000_000,
+            retained_bytes: 64 << 20,
             step_changes: 1_000,
             watches: limits::WATCHES_PER_NODE_MAX,
             publish_cost: 500_000,
@@ -201,6 +208,7 @@ impl Hub {
         let previous = self.view.swap(Arc::new(view));
         debug_assert!(previous.state.revision() <= revision, "the revision must not decrease");
         let segments = inner.history.compact(&self.limits);
+        inner.enforce_total_limits(&self.limits);
         drop(inner);
         if !Arc::ptr_eq(previous.state.access(), self.view.load().state.access()) {
             self.access_changed_tx.send_replace(());
@@ -349,6 +357,8 @@ impl Hub {
             inner.overflows += 1;
         }
         inner.overflows += group.enforce_limits(history, &self.limits);
+        inner.enforce_total_limits(&self.limits);
+        let group = &inner.groups[group_id];
         self.watch_count.fetch_add(1, Ordering::Relaxed);
         Watch {
             hub: Arc::clone(self),
@@ -450,6 +460,44 @@ impl Hub {
 }
 
 impl Inner {
+    /// Limits the memory of all unread changes, because the limit of each group alone would allow many gigabytes.
+    fn enforce_total_limits(&mut self, limits: &HubLimits) {
+        self.drop_largest_queues(
+            limits.total_queue_changes,
+            |history| history.pins,
+            |group, _| group.unread_count(),
+        );
+        self.drop_largest_queues(
+            limits.retained_bytes,
+            |history| history.retained_bytes,
+            WatcherGroup::retained_bytes,
+        );
+    }
+
+    /// If `total` exceeds `limit`, marks the watchers of the largest groups as lagged until an eighth of it is free.
+    /// They have unread changes, so they have already been woken.
+    fn drop_largest_queues(
+        &mut self,
+        limit: usize,
+        total: fn(&History) -> usize,
+        size: fn(&WatcherGroup, &History) -> usize,
+    ) {
+        let history = &mut self.history;
+        if total(history) <= limit {
+            return;
+        }
+        let mut groups: BinaryHeap<_> = self
+            .groups
+            .iter()
+            .map(|(id, group)| (size(group, history), id))
+            .collect();
+        while total(history) > limit - limit / 8
+            && let Some((1.., id)) = groups.pop()
+        {
+            self.overflows += self.groups[id].mark_lagged_until(history.end, history);
+        }
+    }
+
     /// Adds each change at or after `start` to the groups that it affects. Returns the notifiers of those groups.
     fn index_changes(&mut self, start: Offset, diff_base: Option<&Arc<View>>, limits: &HubLimits) -> Vec<Arc<Notify>> {
         let mut to_wake = Vec::new();
@@ -925,5 +973,37 @@ mod tests {
         assert!(matches!(exact.try_next(), Some(Delivery::Snapshot { .. })));
         assert!(exact.try_next().is_none());
         assert!(coalescing.try_next().is_none());
+    }
+
+    #[test]
+    fn unread_changes_of_all_groups_share_a_limit() {
+        let limits = HubLimits {
+            history_changes: 10,
+            ..HubLimits::default()
+        };
+        let by_size = HubLimits {
+            retained_bytes: 300_000,
+            ..limits
+        };
+        let by_count = HubLimits {
+            total_queue_changes: 300,
+            ..limits
+        };
+        for limits in [by_size, by_count] {
+            let hub = Hub::new(limits);
+            let mut revision = 0;
+            let watches = [("quiet", 1), ("a", 200), ("b", 190), ("c", 180)].map(|(service, count)| {
+                let watch = hub.watch(services(&[service]), Start::Now).unwrap();
+                for _ in 0..count {
+                    revision += 1;
+                    let change = put(revision, service, "a", &"z".repeat(1_000));
+                    hub.publish(State::default(), LogIndex(0), vec![change], &[]);
+                }
+                watch
+            });
+            assert_eq!(watches.map(|watch| watch.is_lagged()), [false, true, true, false]);
+            let history = &hub.inner.lock().history;
+            assert_eq!((history.pins, history.retained_bytes), (0, 0));
+        }
     }
 }

@@ -152,6 +152,8 @@ fn small_limits() -> impl Strategy<Value = HubLimits> {
             queue_changes,
             queue_bytes,
             step_changes,
+            total_queue_changes: 2 * queue_changes,
+            retained_bytes: queue_bytes,
             watches: WATCHERS_MAX,
             // Half of the runs often exceed this budget.
             publish_cost: if step_changes % 2 == 0 {
