@@ -101,14 +101,15 @@ impl KeyRange {
     }
 
     /// Returns the events of the first `count` of `all_changes`, which led to `state`, in the order of their revisions.
-    pub fn events(
+    /// Each event is only rendered when the iterator reaches it.
+    pub fn events<'a>(
         &self,
-        mounts: &Mounts,
+        mounts: &'a Mounts,
         state: &State,
         all_changes: &[Change],
         count: usize,
         with_previous: bool,
-    ) -> Vec<Event> {
+    ) -> impl Iterator<Item = Event> + use<'a> {
         let changes = &all_changes[..count];
         let mut events = Vec::new();
         for (mount, _) in self.mounts(mounts) {
@@ -125,35 +126,60 @@ impl KeyRange {
             let records = services
                 .iter()
                 .flat_map(|(namespace, service)| state.service_instances(namespace, service));
-            let mut entries =
-                mount.entries(rewind(records, all_changes).filter(|record| changed.contains(&fields(&record.spec))));
+            let mut entries: BTreeMap<String, ServingRecords<'_>> = BTreeMap::new();
+            for record in rewind(records, all_changes).filter(|record| changed.contains(&fields(&record.spec))) {
+                if let Some(key) = key_of(record) {
+                    entries.entry(key).or_default().update(record, true);
+                }
+            }
             for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
                 let mut previous = BTreeMap::new();
                 for change in changes {
-                    for (record, is_added) in [(&change.before, false), (&change.after, true)] {
+                    for (record, exists) in [(&change.before, false), (&change.after, true)] {
                         let Some((key, record)) = record.as_ref().and_then(|it| Some((key_of(it)?, it))) else {
                             continue;
                         };
                         let entry = entries.entry(key.clone()).or_default();
-                        previous.entry(key).or_insert_with(|| entry.visible().cloned());
-                        entry.0.retain(|other| other.key() != record.key());
-                        entry.0.extend(is_added.then(|| Arc::clone(record)));
+                        previous.entry(key).or_insert_with(|| entry.visible());
+                        entry.update(record, exists);
                     }
                 }
                 events.extend(previous.into_iter().filter_map(|(key, before)| {
                     let after = entries[&key].visible();
-                    (before.as_ref() != after).then(|| Event {
-                        prev_kv: before
-                            .as_ref()
-                            .filter(|_| with_previous)
-                            .map(|it| key_value(mount, &key, it)),
-                        ..event(mount, &key, changes[0].revision, before.as_ref(), after)
-                    })
+                    (before != after).then(|| (changes[0].revision, mount, key, before, after))
                 }));
             }
         }
-        events.sort_by_key(revision_of);
+        events.sort_by_key(|(revision, ..)| *revision);
         events
+            .into_iter()
+            .map(move |(revision, mount, key, before, after)| Event {
+                prev_kv: before
+                    .as_ref()
+                    .filter(|_| with_previous)
+                    .map(|it| key_value(mount, &key, it)),
+                ..event(mount, &key, revision, before.as_ref(), after.as_ref())
+            })
+    }
+}
+
+/// The serving records that share a key, in the order of [`PathRecords::visible`]. A whole service may share one, so a
+/// change must not visit them all.
+#[derive(Default)]
+struct ServingRecords<'a>(BTreeMap<(Revision, &'a InstanceKey), &'a Arc<Instance>>);
+
+impl<'a> ServingRecords<'a> {
+    fn update(&mut self, record: &'a Arc<Instance>, exists: bool) {
+        let rank = (record.mod_revision, record.key());
+        if exists && record.is_serving() {
+            self.0.insert(rank, record);
+        } else {
+            self.0.remove(&rank);
+        }
+    }
+
+    fn visible(&self) -> Option<Arc<Instance>> {
+        self.0.last_key_value().map(|(_, record)| Arc::clone(record))
     }
 }
 

@@ -195,15 +195,19 @@ impl EventFilter {
             }
             count += revision.len();
         }
-        let mut events = range.events(node.mounts(), &state, &changes, count, self.with_previous);
-        events.retain(|event| self.wants(event.r#type() == EventType::Put));
         let reached = if count < changes.len() {
             changes[count - 1].revision
         } else {
             state.revision()
         };
-        if events.iter().map(Event::encoded_len).sum::<usize>() > max_bytes {
-            return Err(StepError::TooLarge { until: reached });
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        let candidates = range.events(node.mounts(), &state, &changes, count, self.with_previous);
+        for event in candidates.filter(|event| self.wants(event.r#type() == EventType::Put)) {
+            bytes += event.encoded_len();
+            if bytes > max_bytes {
+                return Err(StepError::TooLarge { until: reached });
+            }
+            events.push(event);
         }
         Ok((events, reached))
     }

@@ -272,7 +272,7 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
         SortTarget::Version => rows.sort_by_cached_key(|row| row.numbers().version),
         SortTarget::Create => rows.sort_by_cached_key(|row| row.numbers().create_revision),
         SortTarget::Mod => rows.sort_by_cached_key(|row| row.numbers().mod_revision),
-        SortTarget::Value => rows.sort_by_cached_key(Row::value),
+        SortTarget::Value => rows = sort_by_value(rows)?,
     }
     if request.sort_order() == SortOrder::Descend {
         rows.reverse();
@@ -293,4 +293,23 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
         more: rows.len() > limit,
         count,
     })
+}
+
+/// Sorts rows by their values. Fails if the values that it has to render for this wouldn't fit into a response.
+fn sort_by_value(rows: Vec<Row<'_>>) -> Result<Vec<Row<'_>>, Status> {
+    let (mut with_values, mut rendered_bytes) = (Vec::new(), 0);
+    for row in rows {
+        let value = row.value();
+        if let Row::Mounted(..) = row {
+            rendered_bytes += value.len();
+        }
+        if rendered_bytes > RESPONSE_MAX_BYTES {
+            return Err(Status::resource_exhausted(format!(
+                "cannot sort more than {RESPONSE_MAX_BYTES} bytes of instances by value: read a smaller range"
+            )));
+        }
+        with_values.push((value, row));
+    }
+    with_values.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(with_values.into_iter().map(|(_, row)| row).collect())
 }

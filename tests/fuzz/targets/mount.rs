@@ -113,7 +113,7 @@ pub(crate) fn run_etcd(bytes: &[u8]) -> Verdict {
     assert_eq!(keys(registry.state(), &changes), view);
     // Build the events in two batches.
     let half = changes.partition_point(|change| change.revision < changes[changes.len() / 2].revision);
-    let mut events = range.events(&MOUNTS, registry.state(), &changes, half, true);
+    let mut events = Vec::from_iter(range.events(&MOUNTS, registry.state(), &changes, half, true));
     events.extend(range.events(&MOUNTS, registry.state(), &changes[half..], changes.len() - half, true));
     assert!(events.is_sorted_by_key(revision_of));
     for event in events {
