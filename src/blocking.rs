@@ -2,9 +2,10 @@
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
-    sync::Semaphore,
     task::JoinError,
 };
+
+use crate::fair_queue::FairQueue;
 
 /// Starts `work` on the blocking thread pool immediately, and returns a future for its result. The future fails if
 /// `work` panics, or if the runtime shuts down before `work` starts.
@@ -25,24 +26,24 @@ pub(crate) fn run<T: Send + 'static>(
     }
 }
 
-/// A queue for CPU-heavy work that clients can trigger. It runs one job at a time, in order of arrival, so any number
-/// of clients can occupy only one thread.
-pub(crate) struct SerialQueue(Semaphore);
+/// A queue for CPU-heavy work that clients can trigger. It runs one job at a time, so any number of clients can occupy
+/// only one thread. Clients take turns.
+pub(crate) struct SerialQueue(FairQueue);
 
 impl SerialQueue {
     pub(crate) const fn new() -> Self {
-        Self(Semaphore::const_new(1))
+        Self(FairQueue::new(1))
     }
 
-    /// Waits for the earlier jobs, then runs `work` like [`run`].
+    /// Waits for the client's turn, then runs `work` like [`run`].
     pub(crate) async fn run<T: Send + 'static>(
         &'static self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        let permit = self.0.acquire().await.expect("the semaphore is never closed");
-        // The job owns the permit, because it keeps running if the caller is cancelled.
+        let turn = self.0.turn().await;
+        // The job owns the turn, because it keeps running if the caller is cancelled.
         run(move || {
-            let _permit = permit;
+            let _turn = turn;
             work()
         })
         .await

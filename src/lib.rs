@@ -8,6 +8,7 @@ mod blocking;
 pub mod cli;
 #[cfg(feature = "server")]
 pub mod config;
+mod fair_queue;
 mod file_limit;
 mod health_check;
 #[cfg(feature = "server")]

@@ -58,6 +58,7 @@ use tracing::Instrument as _;
 use self::error::{Error, Result};
 use crate::{
     allowed_hosts::AllowedHosts,
+    fair_queue::for_client,
     metrics::http_responses,
     mount::Mounts,
     quota::Quota,
@@ -170,6 +171,7 @@ where
         }
         let span = tracing::debug_span!("http", method = %request.method(), path = request.uri().path());
         let response = self.clone().serve_http(request.map(Body::new));
+        let response = for_client(self.api.connection().client_key(), response);
         Box::pin(async { Ok(response.await.map(tonic::body::Body::new)) }.instrument(span))
     }
 }

@@ -44,6 +44,7 @@ use super::{
     xds::XdsService,
 };
 use crate::{
+    fair_queue::for_client,
     metrics::RequestMetrics,
     model::{Token, limits::MESSAGE_MAX_BYTES},
     node::{CALL_TIMEOUT, Node},
@@ -195,6 +196,10 @@ impl Api {
         Self { authorization, ..self }
     }
 
+    pub(crate) fn connection(&self) -> &Arc<Connection> {
+        &self.connection
+    }
+
     /// Counts an event stream towards the share of the HTTP request's token.
     pub(crate) fn reserve_event_stream(&self, limit: usize) -> Result<Share, Status> {
         let (mut head, ()) = Request::new(()).into_parts();
@@ -327,6 +332,7 @@ impl Api {
             ETCD_KV_SERVICE => services.etcd_kv.clone().call(request),
             _ => Box::pin(route(&services.etcd_others, request)),
         };
+        let response = for_client(self.connection.client_key(), response);
         let Ok(mut response) = with_caller_deadline(caller_deadline, response).await;
         caller.audit(|| Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()));
         if kind.is_read() {

@@ -34,7 +34,8 @@ const NONDETERMINISTIC_ITEMS: &[&str] = &[
 #[rustfmt::skip] // a table is easier to read with one layer per row
 pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "model", imports: &[], banned: NONDETERMINISTIC_ITEMS },
-    Layer { name: "blocking", imports: &[], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
+    Layer { name: "fair_queue", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "blocking", imports: &["fair_queue"], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
     Layer { name: "quota", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "throttle", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "metrics", imports: &["throttle"], banned: &["openraft", "rocksdb"] },
@@ -72,13 +73,15 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "service",
-        imports: &["blocking", "metrics", "model", "quota", "registry", "wire", "mount", "watch", "peer", "node"],
+        imports: &[
+            "blocking", "fair_queue", "metrics", "model", "quota", "registry", "wire", "mount", "watch", "peer", "node",
+        ],
         banned: &["openraft", "rocksdb"],
     },
     // The HTTP API only reaches the node through the gRPC services.
     Layer {
         name: "http",
-        imports: &["allowed_hosts", "blocking", "metrics", "model", "quota", "wire", "mount", "service"],
+        imports: &["allowed_hosts", "blocking", "fair_queue", "metrics", "model", "quota", "wire", "mount", "service"],
         banned: &["openraft", "rocksdb"],
     },
     // `config` imports `raft` to convert settings into Raft options.

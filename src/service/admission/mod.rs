@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::{
     runtime::Handle,
-    sync::{Mutex as Turn, MutexGuard},
+    sync::Mutex as Turn,
     task::yield_now,
     time::{Instant, sleep, sleep_until, timeout_at},
 };
@@ -35,6 +35,7 @@ use super::{
     status::with_quota,
 };
 use crate::{
+    fair_queue::{self, FairQueue},
     metrics::Stage,
     wire::{ApiError, Reason, WriteOutcome},
 };
@@ -65,7 +66,7 @@ static LARGE_PAGES: AtomicU32 = AtomicU32::new(0);
 static PROBE_OVERDUE_AT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 static REJECTIONS: AtomicU64 = AtomicU64::new(0);
 static LANES: [Turn<()>; Lane::COUNT] = [const { Turn::const_new(()) }; Lane::COUNT];
-static PAGES: Turn<()> = Turn::const_new(());
+static PAGES: FairQueue = FairQueue::new(1);
 
 /// A queue of calls. The lanes share the rate equally, so that a flood of one kind doesn't block the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,9 +199,9 @@ async fn wait_for_slot(cost: u32) {
 
 /// Waits until a large page of instances may be built. They are built one at a time, between other work, and only while
 /// there is memory for them.
-pub(super) async fn admit_large_page() -> MutexGuard<'static, ()> {
+pub(super) async fn admit_large_page() -> fair_queue::Turn<'static> {
     let (_pending, _stage) = (Pending::new(LARGE_PAGE_COST), Stage::Admission.start());
-    let turn = PAGES.lock().await;
+    let turn = PAGES.turn().await;
     // Calls in the lanes get a slot after each step, so that they don't have to wait for a whole page.
     let steps = if is_overloaded() { LARGE_PAGE_COST } else { 1 };
     for _ in 0..steps {

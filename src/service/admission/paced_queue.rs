@@ -1,33 +1,25 @@
 //! A queue that only passes on work as fast as the runtime completes it.
 
-use tokio::{runtime::Handle, sync::Mutex, task::yield_now};
+use tokio::{runtime::Handle, task::yield_now};
+
+use crate::fair_queue::{FairQueue, for_client};
 
 /// The number of tasks that tokio moves to its shared queue when the queue of a thread is full.
 const BACKLOG_TASKS: usize = 128;
 /// Limits the wait of one waiter, because a backlog may have other causes and never end.
 const YIELDS_MAX: usize = 16;
-/// Clients are spread over this many groups. A prime number uses all bits of their keys.
-const GROUP_COUNT: usize = 251;
 
 /// Lets one waiter pass each time that the runtime has done its other work. Clients take turns, however many waiters
 /// each has.
-pub struct PacedQueue {
-    groups: [Mutex<()>; GROUP_COUNT],
-    head: Mutex<()>,
-}
+pub struct PacedQueue(FairQueue);
 
 impl PacedQueue {
     pub(crate) const fn new() -> Self {
-        Self {
-            groups: [const { Mutex::const_new(()) }; GROUP_COUNT],
-            head: Mutex::const_new(()),
-        }
+        Self(FairQueue::new(1))
     }
 
     pub async fn wait(&self, client_key: u64) {
-        let group = usize::try_from(client_key % GROUP_COUNT as u64).expect("there are few groups");
-        let _first_of_group = self.groups[group].lock().await;
-        let _first = self.head.lock().await;
+        let _turn = for_client(client_key, self.0.turn()).await;
         // tokio resumes a task that yields once it has polled the sockets, which it also does while other tasks wait.
         for _ in 0..YIELDS_MAX {
             yield_now().await;
