@@ -11,18 +11,20 @@ use futures_util::{StreamExt as _, stream};
 use http::{HeaderName, header};
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
-use tonic::Streaming;
 
 use super::{
     call::Call,
     error::{Error, Result},
     grpc, params,
 };
-use crate::wire::{
-    ApiError, Reason,
-    json::Json,
-    text::{PositionArg, format_position},
-    v1::{self, watch_request::Start},
+use crate::{
+    fair_queue::for_client,
+    wire::{
+        ApiError, Reason,
+        json::Json,
+        text::{PositionArg, format_position},
+        v1::{self, watch_request::Start},
+    },
 };
 
 pub(super) const MEDIA_TYPE: &str = "text/event-stream";
@@ -74,21 +76,22 @@ async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
     let messages = grpc::open_stream(&call.api, call.action.rpc, slice::from_ref(request)).await?;
     let permit = (permit, call.api.reserve_event_stream(call.event_streams.limit())?);
     let descriptor = grpc::method(call.action.rpc).output();
+    let client_key = call.api.connection().client_key();
     let events = stream::unfold(Some((messages, permit)), move |state| {
         let descriptor = descriptor.clone();
-        async move {
+        for_client(client_key, async move {
             let (mut messages, permit) = state?;
             match next_event(&mut messages, descriptor).await.transpose()? {
                 Ok(event) => Some((event, Some((messages, permit)))),
                 Err(error) => Some((event("event: failed\n", &error.to_object()).into(), None)),
             }
-        }
+        })
     });
     let headers = [(header::CONTENT_TYPE, MEDIA_TYPE), (PROXY_BUFFERING_HEADER, "no")];
     Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
 }
 
-async fn next_event(messages: &mut Streaming<Bytes>, descriptor: MessageDescriptor) -> Result<Option<Bytes>> {
+async fn next_event(messages: &mut grpc::Messages, descriptor: MessageDescriptor) -> Result<Option<Bytes>> {
     let Some(encoded) = messages.message().await? else {
         return Ok(None);
     };

@@ -1,19 +1,22 @@
 //! Calls the node's own gRPC services, and converts their messages to and from JSON.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::response::{IntoResponse as _, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::stream;
-use http::{header, uri::PathAndQuery};
+use http::{HeaderMap, header, uri::PathAndQuery};
+use http_body_util::BodyExt as _;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde::Serialize;
 use tonic::{
-    Request, Status, Streaming,
+    Code, Request, Status,
+    body::Body,
     client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codec::{Codec, DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder},
 };
+use tower::ServiceExt as _;
 
 use super::{
     budget,
@@ -21,7 +24,7 @@ use super::{
 };
 use crate::{
     blocking::SerialQueue,
-    service::Api,
+    service::{Api, Connection},
     wire::{ApiError, Reason, descriptor_pool, json::Json, text::truncate},
 };
 
@@ -48,7 +51,7 @@ pub(super) async fn call_encoded(api: &Api, name: &str, request: Bytes, timeout:
         request.set_timeout(timeout);
     }
     let response = client(api).unary(request, path(name), BytesCodec).await?;
-    Ok(response.into_inner())
+    Ok(api.connection().charge_bytes(response.into_inner()))
 }
 
 pub(super) async fn call<R: Message + Default>(api: &Api, name: &str, request: &impl Message) -> Result<R> {
@@ -57,11 +60,51 @@ pub(super) async fn call<R: Message + Default>(api: &Api, name: &str, request: &
 }
 
 /// Makes a call with a streaming response, and returns its encoded messages.
-pub(super) async fn open_stream(api: &Api, name: &str, requests: &[impl Message]) -> Result<Streaming<Bytes>> {
-    let requests: Vec<Bytes> = requests.iter().map(|request| request.encode_to_vec().into()).collect();
-    let request = Request::new(stream::iter(requests));
-    let response = client(api).streaming(request, path(name), BytesCodec).await?;
-    Ok(response.into_inner())
+pub(super) async fn open_stream(api: &Api, name: &str, requests: &[impl Message]) -> Result<Messages> {
+    let requests = Vec::from_iter(requests.iter().map(|request| Ok(request.encode_to_vec().into())));
+    let mut request = http::Request::new(Body::new(EncodeBody::new_client(
+        BytesCodec,
+        stream::iter(requests),
+        None,
+        None,
+    )));
+    *request.uri_mut() = path(name).into();
+    let Ok(response) = api.clone().oneshot(request).await;
+    check_status(response.headers())?;
+    Ok(Messages {
+        body: response.into_body(),
+        frame: Bytes::new(),
+        connection: Arc::clone(api.connection()),
+    })
+}
+
+/// The messages of a streaming response. tonic's decoder would keep a buffer as large as the largest of them.
+pub(super) struct Messages {
+    body: Body,
+    /// The rest of the last frame. The node's own streams never split a message between frames.
+    frame: Bytes,
+    connection: Arc<Connection>,
+}
+
+impl Messages {
+    pub(super) async fn message(&mut self) -> Result<Option<Bytes>, Status> {
+        while self.frame.is_empty() {
+            let Some(frame) = self.body.frame().await.transpose()? else {
+                return Ok(None);
+            };
+            match frame.into_data() {
+                Ok(data) => self.frame = self.connection.charge_bytes(data),
+                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
+            }
+        }
+        let (_is_compressed, length) = (self.frame.get_u8(), self.frame.get_u32());
+        Ok(Some(self.frame.split_to(length as usize)))
+    }
+}
+
+fn check_status(headers: &HeaderMap) -> Result<(), Status> {
+    let error = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
+    error.map_or(Ok(()), Err)
 }
 
 fn client(api: &Api) -> Grpc<Api> {

@@ -198,9 +198,9 @@ pub(super) async fn serve_api(
 ) {
     let mut service = service.on_connection(Arc::clone(&connection));
     let service = service_fn(move |request| {
-        let charged = Arc::clone(&connection);
-        let response = service.call(Arc::clone(&connection).charge_request(request));
-        response.map_ok(|response| response.map(|body| charged.charge_frames(body)))
+        let (request, call) = Arc::clone(&connection).charge_request(request);
+        let response = service.call(request);
+        response.map_ok(|response| response.map(|body| call.charge_response(body)))
     });
     serve_connection(stream, service, stop).await;
 }

@@ -1,12 +1,11 @@
 //! The connections of clients, and the limit on the memory that their unread responses take.
 //!
-//! Each connection is charged for the responses that its client hasn't read yet, and for the requests that it hasn't
-//! finished sending. If the total stays too high, the connections with the most are closed. Rejecting new calls instead
-//! would let one client deny them to all others.
+//! Each connection is charged for its calls in progress, and for the responses that its client hasn't read yet. If the
+//! total stays too high, the clients with the most lose connections. Rejecting new calls instead would let one client
+//! deny them to all others.
 
 use std::{
-    cmp::Reverse,
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     fmt,
     hash::BuildHasher as _,
     net::{IpAddr, Ipv4Addr},
@@ -36,8 +35,11 @@ use crate::model::Token;
 
 /// The limit on the unread responses and incomplete requests of all connections. Bursts may reach twice as much.
 pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
-/// Smaller frames aren't charged. Flow control and the limit on streams bound them.
-const CHARGED_FRAME_MIN_BYTES: usize = 4 << 10;
+/// The estimated memory of a call's task and stream.
+const CALL_OVERHEAD_BYTES: usize = 4 << 10;
+const HEADER_OVERHEAD_BYTES: usize = 128;
+/// The estimated memory that HTTP/2 needs to queue a frame.
+const FRAME_OVERHEAD_BYTES: usize = 384;
 
 /// A stream whose messages are no larger than this isn't charged between them.
 const USUAL_MESSAGE_MAX_BYTES: usize = 16 << 10;
@@ -166,49 +168,83 @@ impl Connection {
         self.eviction.cancelled().await;
     }
 
-    /// Charges the connection for memory, until the result is dropped.
-    pub(super) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
-        self.unread_bytes.fetch_add(bytes, Relaxed);
-        UNREAD_BYTES.fetch_add(bytes, Relaxed);
-        let connection = Arc::clone(self);
-        Charge { connection, bytes }
+    pub(super) fn evict(&self) {
+        if !self.eviction.is_cancelled() {
+            self.eviction.cancel();
+            EVICTIONS.fetch_add(1, Relaxed);
+        }
     }
 
-    /// Charges the connection for a request until its handler has received all of it.
+    /// Charges the connection for memory, until the result is dropped.
+    pub(super) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        let charge = Charge {
+            connection: Arc::clone(self),
+            bytes: AtomicUsize::new(0),
+        };
+        charge.resize(bytes);
+        charge
+    }
+
+    /// Charges the connection for `data`, until the result and all its clones are dropped.
+    pub(crate) fn charge_bytes(self: &Arc<Self>, data: Bytes) -> Bytes {
+        self.charge(data.len()).attach_to(data)
+    }
+
+    /// Charges the connection for a request as it arrives. Keep the second result until the response is ready, because
+    /// the handler holds the decoded request for that long.
     pub fn charge_request<B>(
         self: Arc<Self>,
         request: Request<B>,
-    ) -> Request<impl http_body::Body<Data = Bytes, Error = B::Error> + Send + Unpin + 'static>
+    ) -> (
+        Request<impl http_body::Body<Data = Bytes, Error = B::Error> + Send + Unpin + 'static>,
+        PendingCall,
+    )
     where
         B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
     {
         let mut messages = has_request_stream(request.uri().path()).then(MessageBuffer::default);
-        let (mut bytes, mut charge) = (0, None);
-        request.map(|body| {
+        let (mut bytes, charge) = (0, Arc::new(self.charge(0)));
+        let call = PendingCall {
+            head: self.charge(CALL_OVERHEAD_BYTES + head_bytes(&request)),
+            _body: Arc::clone(&charge),
+        };
+        let request = request.map(|body| {
             body.map_frame(move |frame| {
                 let data = frame.data_ref().map_or(&[][..], |data| data);
                 bytes = messages
                     .as_mut()
                     .map_or(bytes + data.len(), |messages| messages.receive(data));
-                drop(charge.take());
-                if bytes >= CHARGED_FRAME_MIN_BYTES {
-                    charge = Some(self.charge(bytes));
-                }
+                charge.resize(bytes);
                 frame
             })
-        })
+        });
+        (request, call)
     }
+}
 
-    /// Charges the connection for each frame of a response until that frame has been sent.
-    pub fn charge_frames(self: Arc<Self>, body: Body) -> Body {
-        let charge = move |data: Bytes| {
-            if data.len() < CHARGED_FRAME_MIN_BYTES {
-                return data;
-            }
-            let _charge = self.charge(data.len());
-            Bytes::from_owner(ChargedBytes { data, _charge })
+fn head_bytes<B>(request: &Request<B>) -> usize {
+    let headers = request.headers().iter();
+    let headers = headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
+    request.uri().path_and_query().map_or(0, |path| path.as_str().len()) + headers.sum::<usize>()
+}
+
+/// The charges for a call that has no response yet.
+pub struct PendingCall {
+    head: Charge,
+    _body: Arc<Charge>,
+}
+
+impl PendingCall {
+    /// Replaces the charges with one for each frame of the response, which lasts until that frame has been sent.
+    pub fn charge_response(self, body: Body) -> Body {
+        let connection = Arc::clone(&self.head.connection);
+        // Even the smallest unread response keeps its call in memory.
+        let mut overhead = CALL_OVERHEAD_BYTES;
+        let mut charge = move |data: Bytes| {
+            let bytes = data.len() + std::mem::replace(&mut overhead, FRAME_OVERHEAD_BYTES);
+            connection.charge(bytes).attach_to(data)
         };
-        Body::new(body.map_frame(move |frame| frame.map_data(&charge)))
+        Body::new(body.map_frame(move |frame| frame.map_data(&mut charge)))
     }
 }
 
@@ -236,8 +272,7 @@ impl EvictionQueue {
     /// Returns its origin.
     pub fn evict(&mut self, limit: usize) -> Option<Origin> {
         let connection = self.pop_unauthenticated().or_else(|| self.pop_surplus(limit))?;
-        connection.eviction.cancel();
-        EVICTIONS.fetch_add(1, Relaxed);
+        connection.evict();
         Some(connection.origin)
     }
 
@@ -313,13 +348,27 @@ impl MessageBuffer {
 
 pub(super) struct Charge {
     connection: Arc<Connection>,
-    bytes: usize,
+    bytes: AtomicUsize,
+}
+
+impl Charge {
+    fn resize(&self, bytes: usize) {
+        // Atomic additions wrap around, so this also subtracts.
+        let difference = bytes.wrapping_sub(self.bytes.swap(bytes, Relaxed));
+        if difference != 0 {
+            self.connection.unread_bytes.fetch_add(difference, Relaxed);
+            UNREAD_BYTES.fetch_add(difference, Relaxed);
+        }
+    }
+
+    fn attach_to(self, data: Bytes) -> Bytes {
+        Bytes::from_owner(ChargedBytes { data, _charge: self })
+    }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.connection.unread_bytes.fetch_sub(self.bytes, Relaxed);
-        UNREAD_BYTES.fetch_sub(self.bytes, Relaxed);
+        self.resize(0);
     }
 }
 
@@ -344,24 +393,48 @@ pub fn evicted_connections() -> u64 {
     EVICTIONS.load(Relaxed)
 }
 
-/// Closes the connections with the most unread bytes, until the others have three quarters of the limit.
+/// Closes connections until the others have three quarters of the limit.
 pub(super) fn evict_largest() {
     let connections: Vec<_> = CONNECTIONS.lock().iter().filter_map(Weak::upgrade).collect();
-    let open = connections.iter().filter(|it| !it.eviction.is_cancelled());
-    let mut sizes: Vec<_> = open.map(|it| (it.unread_bytes.load(Relaxed), it)).collect();
-    sizes.sort_by_key(|(bytes, _)| Reverse(*bytes));
-    let mut total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
-    for (rank, (bytes, connection)) in sizes.into_iter().enumerate() {
-        if total <= UNREAD_MAX_BYTES / 4 * 3 {
-            break;
+    let victims = choose_victims(&connections, UNREAD_MAX_BYTES / 4 * 3);
+    if let Some(first) = victims.first() {
+        let (from, count, total) = (first.origin, victims.len(), unread_bytes());
+        tracing::warn!(%from, count, total, "closing connections with unread responses or incomplete requests");
+    }
+    victims.into_iter().for_each(Connection::evict);
+}
+
+/// Keeps choosing the largest connection of the client that has the most, until the rest fits into `target_bytes`.
+/// A client therefore gains nothing by using many connections. All unauthenticated ones count as one client.
+fn choose_victims(connections: &[Arc<Connection>], target_bytes: usize) -> Vec<&Connection> {
+    let mut clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for connection in connections.iter().filter(|it| !it.eviction.is_cancelled()) {
+        let client = connection.is_authenticated().then(|| connection.client_key());
+        clients
+            .entry(client)
+            .or_default()
+            .push((connection.unread_bytes.load(Relaxed), &**connection));
+    }
+    // Rank each connection by what its client still has once its larger connections are closed.
+    let (mut ranked, mut total) = (Vec::new(), 0);
+    for mut connections in clients.into_values() {
+        connections.sort_unstable_by_key(|(bytes, _)| *bytes);
+        let mut client_bytes = 0;
+        for (bytes, connection) in connections {
+            client_bytes += bytes;
+            ranked.push((client_bytes, bytes, connection));
         }
-        if rank == 0 {
-            tracing::warn!(from = %connection.origin, bytes, total, "closing connections with unread responses or incomplete requests");
-        }
-        connection.eviction.cancel();
-        EVICTIONS.fetch_add(1, Relaxed);
+        total += client_bytes;
+    }
+    ranked.sort_unstable_by_key(|(client_bytes, ..)| *client_bytes);
+    let mut victims = Vec::new();
+    while total > target_bytes
+        && let Some((_, bytes, connection)) = ranked.pop()
+    {
+        victims.push(connection);
         total -= bytes;
     }
+    victims
 }
 
 #[cfg(test)]
@@ -415,5 +488,38 @@ mod tests {
             assert_eq!(buffer.receive(&message(1 << 20)), (1 << 20) + 5);
             assert_eq!(buffer.receive(&message(1)), (1 << 20) + 5);
         }
+    }
+
+    #[test]
+    fn many_small_connections_are_closed_before_a_large_one() {
+        for is_authenticated in [false, true] {
+            let connect = |host| Connection::new(Origin::Client([10, 0, 0, host].into()));
+            let hosts = (1..=100).map(|host| if is_authenticated { 1 } else { host });
+            let mut connections = Vec::from_iter(hosts.map(connect));
+            for connection in connections.iter().filter(|_| is_authenticated) {
+                connection.set_authenticated(None, || None);
+            }
+            let _small = Vec::from_iter(connections.iter().map(|it| it.charge(10)));
+            let reader = connect(200);
+            reader.set_authenticated(None, || None);
+            let _large = reader.charge(200);
+            connections.push(Arc::clone(&reader));
+            let victims = choose_victims(&connections, 600);
+            assert_eq!(victims.len(), 60);
+            assert!(victims.iter().all(|it| it.origin != reader.origin));
+        }
+    }
+
+    #[tokio::test]
+    async fn call_is_charged_until_its_response_is_sent() {
+        let connection = Connection::new(Origin::UNKNOWN_CLIENT);
+        let charged = || connection.unread_bytes.load(Relaxed);
+        let (request, call) = Arc::clone(&connection).charge_request(Request::new("x".repeat(9_000)));
+        request.collect().await.unwrap();
+        assert!(charged() > CALL_OVERHEAD_BYTES + 9_000);
+        let frame = call.charge_response(Body::new("ok".to_owned())).frame().await;
+        assert_eq!(charged(), CALL_OVERHEAD_BYTES + 2);
+        drop(frame);
+        assert_eq!(charged(), 0);
     }
 }

@@ -69,6 +69,6 @@ pub(crate) use self::request_body::READ_TIMEOUT;
 pub use self::{
     admission::{PacedQueue, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
     api::{Api, Readiness, claims_token},
-    connection::{Connection, EvictionQueue, Origin, evicted_connections, unread_bytes},
+    connection::{Connection, EvictionQueue, Origin, PendingCall, evicted_connections, unread_bytes},
     shares::Share,
 };

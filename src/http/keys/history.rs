@@ -12,6 +12,7 @@ use super::{
     reader::{Reader, decode, to_http_error},
     required_key, respond,
     text::with_value,
+    turn,
 };
 use crate::{
     http::{
@@ -42,6 +43,7 @@ pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
     };
     let newest = newest.min(call.query.integer(params::REVISION)?.unwrap_or(i64::MAX));
     let reader = Reader::open(&call, &key).await?;
+    let _turn = turn(&call).await;
     let current = reader.get(&key).await?;
     let mut page = Page {
         size,
@@ -59,7 +61,7 @@ pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
         first_revision,
         next_page_token: page.next.map(|revision| revision.to_string()).unwrap_or_default(),
     };
-    respond(&call, &history).await
+    respond(&call, history).await
 }
 
 /// Replays the changes of a key from the start of the history, and returns the revision of that start.

@@ -3,13 +3,13 @@
 use axum::response::Response;
 
 use super::{
-    key_param,
+    PAGE_NAMES_MAX_BYTES, key_param,
     messages::{KeyFolder, KeyList, KeyLookup, LeaseKeyList, StoredKey},
     page_size, page_start, page_token,
     reader::{CHUNK_MAX_KEYS, Cursor, Reader, call_etcd},
     required_key, respond,
     text::{PREVIEW_BYTES, format_key, with_value, without_value},
-    to_i32,
+    to_i32, turn,
 };
 use crate::{
     http::{call::Call, error::Result, params},
@@ -33,7 +33,7 @@ pub(in crate::http) async fn key(call: Call) -> Result<Response> {
         revision: reader.revision,
         current: reader.get(&key).await?.map(|kv| with_value(&kv, usize::MAX)),
     };
-    respond(&call, &lookup).await
+    respond(&call, lookup).await
 }
 
 pub(in crate::http) async fn keys(call: Call) -> Result<Response> {
@@ -46,6 +46,7 @@ pub(in crate::http) async fn keys(call: Call) -> Result<Response> {
         ..Page::default()
     };
     let reader = Reader::open(&call, &prefix).await?;
+    let _turn = turn(&call).await;
     let next_start = page.fill(&reader, cursor).await?;
     let folders = page.folders.iter().map(|(prefix, count)| KeyFolder {
         prefix: format_key(prefix),
@@ -58,15 +59,19 @@ pub(in crate::http) async fn keys(call: Call) -> Result<Response> {
         keys: Previews::new(&reader).add_to(&page.keys).await?,
         next_page_token: page_token(next_start),
     };
-    respond(&call, &list).await
+    respond(&call, list).await
 }
 
 pub(in crate::http) async fn lease_keys(call: Call) -> Result<Response> {
     let (lease_id, size, start) = (call.lease_id()?, page_size(&call)?, page_start(&call, b"")?);
-    let request = LeaseTimeToLiveRequest {
+    let mut request = LeaseTimeToLiveRequest {
         id: lease_to_etcd(LeaseId(lease_id.unsigned_abs())),
-        keys: true,
+        keys: false,
     };
+    // Without a quorum, fail before taking a turn, so that stale lists don't have to wait.
+    call_etcd::<LeaseTimeToLiveResponse>(&call.api, call.action.rpc, &request).await?;
+    let _turn = turn(&call).await;
+    request.keys = true;
     let LeaseTimeToLiveResponse { ttl, mut keys, .. } = call_etcd(&call.api, call.action.rpc, &request).await?;
     if ttl < 0 {
         let error = ApiError::new(Reason::LeaseNotFound, format!("lease {lease_id} not found"));
@@ -75,12 +80,18 @@ pub(in crate::http) async fn lease_keys(call: Call) -> Result<Response> {
     keys.retain(|key| !call.mounts.is_mounted_key(key));
     keys.sort_unstable();
     let rest = &keys[keys.partition_point(|key| *key < start)..];
+    let mut name_bytes = 0;
+    let fitting = rest.iter().take(size).take_while(|key| {
+        name_bytes += key.len();
+        name_bytes <= PAGE_NAMES_MAX_BYTES
+    });
+    let size = fitting.count();
     let list = LeaseKeyList {
         total: to_i32(keys.len()),
         keys: rest.iter().take(size).map(|key| format_key(key)).collect(),
         next_page_token: page_token(rest.get(size)),
     };
-    respond(&call, &list).await
+    respond(&call, list).await
 }
 
 #[derive(Default)]
@@ -98,17 +109,26 @@ impl Page {
     /// Reads the page, and returns the first key of the next one.
     async fn fill(&mut self, reader: &Reader, mut cursor: Cursor) -> Result<Option<Vec<u8>>> {
         let (mut chunks, chunk_size) = (0, self.folders_from.map_or(self.size + 1, |_| CHUNK_MAX_KEYS));
+        let mut name_bytes = 0;
         while let Some(chunk) = reader.next_chunk(&mut cursor, chunk_size).await? {
             chunks += 1;
             let ends_in_folder = chunk.last().is_some_and(|kv| self.folder_of(&kv.key).is_some());
             for kv in chunk {
                 let folder = self.folder_of(&kv.key);
-                let is_full = self.folders.len() + self.keys.len() == self.size || chunks > PAGE_MAX_CHUNKS;
+                let is_full = self.folders.len() + self.keys.len() == self.size
+                    || chunks > PAGE_MAX_CHUNKS
+                    || name_bytes >= PAGE_NAMES_MAX_BYTES;
                 match (folder, self.folders.last_mut()) {
                     (Some(folder), Some((last, count))) if folder == last.as_slice() => *count += 1,
                     _ if is_full => return Ok(Some(kv.key)),
-                    (Some(folder), _) => self.folders.push((folder.into(), 1)),
-                    (None, _) => self.keys.push(kv),
+                    (Some(folder), _) => {
+                        name_bytes += folder.len();
+                        self.folders.push((folder.into(), 1));
+                    }
+                    (None, _) => {
+                        name_bytes += kv.key.len();
+                        self.keys.push(kv);
+                    }
                 }
             }
             // The folder may be large, so the rest of it is counted instead of read.
@@ -142,6 +162,8 @@ impl<'a> Previews<'a> {
     pub(super) async fn add_to(&mut self, keys: &[KeyValue]) -> Result<Vec<StoredKey>> {
         let mut previewed = Vec::new();
         for kv in keys {
+            // These reads rarely have to wait, and the thread also serves renewals.
+            tokio::task::consume_budget().await;
             if self.read_bytes < PREVIEWED_MAX_BYTES
                 && let Some(kv) = self.reader.get(&kv.key).await?
             {

@@ -15,7 +15,7 @@ use super::{
     reader::{CHUNK_MAX_KEYS, Cursor, Reader},
     respond,
     text::format_key,
-    to_i32,
+    to_i32, turn,
 };
 use crate::{
     http::{
@@ -41,6 +41,7 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     let prefix = key_param(&call, params::KEY_PREFIX)?;
     let (start, size) = (page_start(&call, &prefix)?, page_size(&call)?);
     let reader = Reader::open(&call, &prefix).await?;
+    let _turn = turn(&call).await;
     if reader.count(Cursor::new(&prefix, &prefix)).await? > EXAMINED_MAX_KEYS {
         let description = format!("selects more than {EXAMINED_MAX_KEYS} keys; use a longer one");
         return Err(Error::invalid("prefix", description));
@@ -73,7 +74,7 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
         locks,
         next_page_token: page_token(page.next),
     };
-    respond(&call, &list).await
+    respond(&call, list).await
 }
 
 /// Returns `NAME/` for a key `NAME/LEASE`, and otherwise the key.

@@ -29,12 +29,28 @@ use super::{
     grpc, openapi,
     params::{self, Param},
 };
-use crate::model::limits::{KEY_MAX_BYTES, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::{
+    fair_queue::{FairQueue, Turn, for_client},
+    model::limits::{KEY_MAX_BYTES, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
+};
+
+/// A page of keys ends once their names have this size.
+const PAGE_NAMES_MAX_BYTES: usize = 1 << 20;
+
+/// The queue for lists, each of which may take tens of MiB while it is built.
+static LISTS: FairQueue = FairQueue::new(4);
+
+/// Waits for the caller's turn. Call this after the first read, which authenticates it and may wait for a quorum.
+async fn turn(call: &Call) -> Turn<'static> {
+    for_client(call.api.connection().client_key(), LISTS.turn()).await
+}
 
 /// Returns the URL's response message as JSON.
-async fn respond(call: &Call, message: &impl Message) -> Result<Response> {
+async fn respond(call: &Call, message: impl Message) -> Result<Response> {
     let descriptor = openapi::response_message(call.action);
-    let json = grpc::to_json(descriptor, message.encode_to_vec().into()).await?;
+    let encoded = call.api.connection().charge_bytes(message.encode_to_vec().into());
+    drop(message);
+    let json = grpc::to_json(descriptor, encoded).await?;
     Ok(grpc::json_response(json))
 }
 

@@ -15,18 +15,25 @@ pub(super) const PREVIEW_BYTES: usize = 128;
 
 /// Returns a key as text. Uses `\xHH` for control characters, invalid UTF-8, and a backslash before an `x`.
 pub(super) fn format_key(key: &[u8]) -> String {
-    let escape = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
+    let escape = |text: &mut String, bytes: &[u8]| {
+        let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+        text.extend(
+            bytes
+                .iter()
+                .flat_map(|byte| ['\\', 'x', digit(byte >> 4), digit(byte & 15)]),
+        );
+    };
     let mut text = String::with_capacity(key.len());
     for chunk in key.utf8_chunks() {
         for (index, character) in chunk.valid().char_indices() {
             let rest = &chunk.valid().as_bytes()[index..];
             if character.is_control() || rest.starts_with(b"\\x") {
-                text += &escape(&rest[..character.len_utf8()]);
+                escape(&mut text, &rest[..character.len_utf8()]);
             } else {
                 text.push(character);
             }
         }
-        text += &escape(chunk.invalid());
+        escape(&mut text, chunk.invalid());
     }
     text
 }
