@@ -55,7 +55,7 @@ pub use requests::{CachedOutcome, DedupEntry};
 pub use settings::{Format, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, SnapshotItem};
 pub use state::State;
-pub use summary::{NamespaceSummary, ServiceSummary};
+pub use summary::{NamespaceSummary, ServiceCountsView, ServiceSummary};
 pub use txn::{Compare, CompareTarget, EXAMINED_KEYS_MAX, KeyWrite, PutKey, Relation, Txn};
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::{
 use imbl::ordmap::DiffItem;
 
 use super::{
-    Change, NamespaceSummary, ServiceSummary, State,
+    Change, NamespaceSummary, ServiceCountsView, ServiceSummary, State,
     leases::{Lease, LeaseKeys},
     sort_key::{SortKey, lower_bound},
     summary::{ServiceCounts, status_index},
@@ -87,14 +87,38 @@ impl State {
         self.summaries.by_status[status_index(status)]
     }
 
+    /// Returns the number of services in one namespace, or in all.
+    pub fn service_count(&self, namespace: Option<&Namespace>) -> usize {
+        match namespace {
+            Some(namespace) => self
+                .summaries
+                .namespaces
+                .get(namespace)
+                .map_or(0, |it| it.services as usize),
+            None => self.summaries.services.len(),
+        }
+    }
+
+    pub fn counts_view(&self) -> ServiceCountsView {
+        ServiceCountsView(self.summaries.services.clone())
+    }
+
     /// Returns the services that have changed since `older`, in order. The counts of a removed service are 0.
-    pub fn services_changed_since(&self, older: &State) -> Vec<ServiceSummary> {
-        let differences = older.summaries.services.diff(&self.summaries.services);
-        let summaries = differences.map(|difference| match difference {
-            DiffItem::Add(key, counts) | DiffItem::Update { new: (key, counts), .. } => self.summary(key, counts),
-            DiffItem::Remove(key, _) => self.summary(key, &ServiceCounts::default()),
-        });
-        summaries.collect()
+    pub fn services_changed_since(
+        &self,
+        older: &ServiceCountsView,
+        namespace: Option<&Namespace>,
+    ) -> Vec<ServiceSummary> {
+        let removed = ServiceCounts::default();
+        let changed = older
+            .0
+            .diff(&self.summaries.services)
+            .map(|difference| match difference {
+                DiffItem::Add(key, counts) | DiffItem::Update { new: (key, counts), .. } => (key, counts),
+                DiffItem::Remove(key, _) => (key, &removed),
+            });
+        let selected = changed.filter(|(key, _)| namespace.is_none_or(|namespace| *namespace == key.0));
+        selected.map(|(key, counts)| self.summary(key, counts)).collect()
     }
 
     fn summary(&self, (namespace, service): &ServiceKey, counts: &ServiceCounts) -> ServiceSummary {

@@ -30,6 +30,10 @@ pub struct NamespaceSummary {
     pub instances: u32,
 }
 
+/// The counts of all services at one revision. Unlike a state, it keeps no records in memory.
+#[derive(Debug)]
+pub struct ServiceCountsView(pub(super) OrdMap<ServiceKey, ServiceCounts>);
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ServiceCounts {
     /// The number of instances, indexed by [`status_index`].

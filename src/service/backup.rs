@@ -9,11 +9,13 @@ use tokio::{sync::mpsc, time::Instant};
 use tonic::Status;
 
 use super::{
-    call::{ResponseStream, header, reserve, spawn_stream},
+    call::header,
+    caller::Caller,
     status::read_error,
+    stream::{ResponseStream, spawn_stream},
 };
 use crate::{
-    node::{Freshness, Node, NodeError},
+    node::{Freshness, NodeError},
     quota::Quota,
     wire::{request::ReadOptions, v1},
 };
@@ -38,10 +40,11 @@ impl Write for ChunkSender {
 }
 
 pub(super) async fn save(
-    node: &Node,
+    caller: &Caller,
     backups: &Quota,
     deadline: Instant,
 ) -> Result<ResponseStream<v1::SaveSnapshotResponse>, Status> {
+    let node = caller.authorize_admin("save a backup")?;
     let busy = || read_error(NodeError::Overloaded { call_kind: "backups" });
     let permit = backups.try_acquire().ok_or_else(busy)?;
     // After a linearizable read, the local state includes every write that was acknowledged before the call.
@@ -58,14 +61,13 @@ pub(super) async fn save(
         backup.write(BufWriter::with_capacity(CHUNK_BYTES, ChunkSender(chunks_tx)))
     });
     let stop = node.stopping();
-    Ok(spawn_stream(1, |responses| async move {
+    Ok(spawn_stream(caller.clone(), 1, |responses| async move {
         let send = async {
             while let Some(data) = chunks.recv().await {
                 response.data = data;
-                let permit = reserve(&responses, "backup")
-                    .await
-                    .map_err(|error| error.into_status())?;
-                permit.send(mem::take(&mut response));
+                responses
+                    .send("backup", response.data.len(), mem::take(&mut response))
+                    .await?;
             }
             // With a receiver, the encoder only fails if the runtime shuts down.
             let is_complete = matches!(encoder.await, Ok(Ok(())));

@@ -1,32 +1,23 @@
-//! Deadlines, response headers and response streams, which all handlers share.
+//! Deadlines, response headers and scans, which all handlers share.
 
-use std::{future, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{
-    StreamExt as _, TryStreamExt as _,
-    stream::{self, BoxStream},
-};
 use http::HeaderMap;
 use prost::Message;
-use tokio::{sync::mpsc, time::Instant};
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::Instant;
 use tonic::{Status, metadata::MetadataMap};
-use tracing::Instrument as _;
 
-use super::status::{read_error, with_quota};
+use super::status::read_error;
 use crate::{
     blocking::SerialQueue,
     metrics::Stage,
     model::Revision,
     node::{CALL_TIMEOUT, Freshness, Node, NodeError},
     registry::State,
-    wire::{ApiError, Reason, request::ReadOptions, time::duration_to_proto, v1},
+    wire::{request::ReadOptions, time::duration_to_proto, v1},
 };
 
-/// A stream is closed if its client reads nothing for this long, which frees the buffered messages.
-const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum margin between the node's deadline and the caller's. Below this cap, the margin is 10% of the caller's
 /// timeout. The margin leaves time to send an error response before the caller gives up.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
@@ -37,7 +28,6 @@ tokio::task_local! {
 }
 
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
-pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns the node's deadline for a call: shortly before the caller's, and at most [`CALL_TIMEOUT`] from now.
 pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
@@ -133,44 +123,6 @@ pub(super) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 's
     SCANS.run(work).await.map_err(|_| read_error(NodeError::ShuttingDown))
 }
 
-/// Waits for space in a stream's buffer. Fails if the client disconnects or reads nothing for [`STALL_TIMEOUT`].
-pub(super) async fn reserve<'a, T>(tx: &'a mpsc::Sender<T>, name: &str) -> Result<mpsc::Permit<'a, T>, Box<ApiError>> {
-    if let Ok(Ok(permit)) = tokio::time::timeout(STALL_TIMEOUT, tx.reserve()).await {
-        return Ok(permit);
-    }
-    // Either the wait timed out or the client disconnected. Report a timeout in both cases, because a disconnected
-    // client won't receive the error anyway.
-    let seconds = STALL_TIMEOUT.as_secs();
-    let message = format!("{name} closed: the client has not read any responses for {seconds} s");
-    let error = ApiError::new(Reason::Overloaded, message);
-    Err(with_quota(error, name, format!("{seconds} s without reading")).into())
-}
-
-/// Spawns `task` and returns a stream of its responses, buffering up to `capacity` of them. The task's result becomes
-/// the stream's final status, which is delivered even if the buffer is full. Dropping the stream aborts the task.
-pub(super) fn spawn_stream<T, F>(capacity: usize, task: impl FnOnce(mpsc::Sender<T>) -> F) -> ResponseStream<T>
-where
-    T: Send + 'static,
-    F: Future<Output = Result<(), Status>> + Send + 'static,
-{
-    let (sender, receiver) = mpsc::channel(capacity);
-    let task = AbortOnDropHandle::new(tokio::spawn(task(sender).in_current_span()));
-    let error = stream::once(task).filter_map(|joined| {
-        // Joining only fails if the runtime is shutting down.
-        let result = joined.unwrap_or_else(|_| Err(read_error(NodeError::ShuttingDown)));
-        future::ready(result.err())
-    });
-    ReceiverStream::new(receiver).map(Ok).chain(error.map(Err)).boxed()
-}
-
-/// Flattens batches of responses. A whole batch becomes ready at once, so the transport can send it in one frame.
-pub(super) fn flatten_batches<T: Send + 'static>(batches: ResponseStream<Vec<T>>) -> ResponseStream<T> {
-    batches
-        .map_ok(|batch| stream::iter(batch).map(Ok))
-        .try_flatten()
-        .boxed()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -227,69 +179,5 @@ mod tests {
             deadline(&MetadataMap::new())
         };
         assert_eq!(with_caller_deadline(callers, handler).await, callers);
-    }
-
-    #[tokio::test]
-    async fn final_status_is_sent_after_all_messages() {
-        let stream = spawn_stream(2, |responses| async move {
-            for number in 0..5 {
-                responses.reserve().await.unwrap().send(number);
-            }
-            Err(Status::aborted("closed"))
-        });
-        let got: Vec<_> = stream
-            .map(|response| response.map_err(|status| status.message().to_owned()))
-            .collect()
-            .await;
-        assert_eq!(got, [Ok(0), Ok(1), Ok(2), Ok(3), Ok(4), Err("closed".to_owned())]);
-    }
-
-    #[tokio::test]
-    async fn batches_are_flattened() {
-        let batches = spawn_stream(2, |responses| async move {
-            for batch in [vec![0, 1], vec![], vec![2]] {
-                responses.reserve().await.unwrap().send(batch);
-            }
-            Err(Status::aborted("closed"))
-        });
-        let got: Vec<_> = flatten_batches(batches)
-            .map(|response| response.map_err(|status| status.message().to_owned()))
-            .collect()
-            .await;
-        assert_eq!(got, [Ok(0), Ok(1), Ok(2), Err("closed".to_owned())]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn stalled_client_gets_overloaded_error() {
-        let (error_tx, mut error_rx) = mpsc::channel(1);
-        let start = Instant::now();
-        let stream = spawn_stream(2, |responses| async move {
-            loop {
-                match reserve(&responses, "test").await {
-                    Ok(permit) => permit.send(7),
-                    Err(error) => {
-                        error_tx.send(error.reason).await.unwrap();
-                        return Err(error.into_status());
-                    }
-                }
-            }
-        });
-        assert_eq!(error_rx.recv().await, Some(Reason::Overloaded));
-        assert_eq!(start.elapsed(), STALL_TIMEOUT);
-        let got: Vec<_> = stream.collect().await;
-        assert_eq!(got.len(), 3);
-        let status = got[2].as_ref().unwrap_err();
-        assert_eq!(ApiError::from_status(status).unwrap().reason, Reason::Overloaded);
-    }
-
-    #[tokio::test]
-    async fn dropped_stream_stops_its_task() {
-        let (tx, mut rx) = mpsc::channel::<()>(1);
-        let stream: ResponseStream<()> = spawn_stream(1, |_responses| async move {
-            let _tx = tx;
-            future::pending().await
-        });
-        drop(stream);
-        assert_eq!(rx.recv().await, None);
     }
 }

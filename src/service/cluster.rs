@@ -185,8 +185,7 @@ impl Cluster for ClusterService {
 
     async fn save_snapshot(&self, request: Request<v1::SaveSnapshotRequest>) -> RpcResult<Self::SaveSnapshotStream> {
         let caller = Caller::of(&request);
-        let node = caller.authorize_admin("save a backup")?;
-        let stream = backup::save(node, &self.backups, deadline(request.metadata())).await?;
+        let stream = backup::save(&caller, &self.backups, deadline(request.metadata())).await?;
         Ok(respond(caller, stream))
     }
 

@@ -5,14 +5,17 @@ use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
-use tokio::{sync::mpsc, time::Instant};
-use tonic::{Status, Streaming};
+use tokio::time::Instant;
+use tonic::{Response, Status, Streaming};
 
 use super::{
-    call::{ResponseStream, encode, flatten_batches, header, reserve, spawn_stream},
+    call::{encode, header},
     caller::{CallError, Caller, Denied},
+    connection::Charge,
     renewal_share,
     status::{invalid_write_error, map_stream_error, write_error},
+    stream::{Sender, spawn_stream},
+    stream_body::{Streamed, append, respond_with},
 };
 use crate::{
     model::{LeaseId, Revision, Role, limits::RENEWAL_IDS_MAX},
@@ -33,6 +36,9 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
+/// The estimated memory of an in-flight request, and of each of its lease ids.
+const REQUEST_BYTES: usize = 1 << 10;
+const LEASE_ID_BYTES: usize = 48;
 
 /// The time for which a renewal waits for its token's share, or for this node to catch up. It is then unconfirmed.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,7 +88,7 @@ pub(super) async fn renew_valid_ids(
         Err(CallError::Failed(_)) => return Ok((node.revision(), None)),
         result => result?,
     };
-    // A stream only notices a revocation while its client reads.
+    // The token may have been revoked during these waits.
     caller.check_not_revoked()?;
     let valid = ids.iter_mut().filter_map(|id| {
         id.take_if(|id| missing.contains(id));
@@ -139,19 +145,26 @@ fn response(
 pub(super) fn stream(
     caller: Caller,
     requests: Streaming<v1::RenewRequest>,
-) -> Result<ResponseStream<raw::RenewResponse>, Denied> {
+) -> Result<Response<Streamed<raw::RenewResponse>>, Denied> {
     let node = caller.authorize_any(Role::Write)?.clone();
-    Ok(flatten_batches(spawn_stream(
-        MAX_BUFFERED_BATCHES,
-        |responses| async move { serve(&node, &caller, requests, responses).await },
-    )))
+    let batches = spawn_stream(caller.clone(), MAX_BUFFERED_BATCHES, |responses| {
+        let caller = caller.clone();
+        async move { serve(&node, &caller, requests, responses).await }
+    });
+    Ok(respond_with(caller, batches, |batch, frame| frame.extend(batch)))
 }
 
+/// Charges the caller's connection for a request that is in flight on a stream.
+pub(super) fn charge_request(caller: &Caller, lease_count: usize) -> Charge {
+    caller.connection().charge(REQUEST_BYTES + lease_count * LEASE_ID_BYTES)
+}
+
+/// Sends the responses in encoded batches, each of which goes into one frame.
 async fn serve(
     node: &Node,
     caller: &Caller,
     mut requests: Streaming<v1::RenewRequest>,
-    responses: mpsc::Sender<Vec<raw::RenewResponse>>,
+    responses: Sender<Vec<u8>>,
 ) -> Result<(), Status> {
     let stop = node.stopping();
     let mut shutdown = pin!(stop.cancelled());
@@ -163,24 +176,24 @@ async fn serve(
             () = &mut shutdown => return Err(write_error(NodeError::ShuttingDown)),
             Some(results) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
                 ids_in_flight -= results.iter().map(|(count, _)| count).sum::<usize>();
-                let (mut batch, mut header, mut failure) = (Vec::with_capacity(results.len()), None, None);
-                for (_, (renew, result)) in results {
-                    match result {
-                        Ok((revision, outcomes)) => batch.push(response(node, &renew, revision, outcomes, &mut header)),
+                let (mut batch, mut header, mut failure) = (Vec::new(), None, None);
+                for (_, (renew, result, _charge)) in results {
+                    let (revision, outcomes) = match result {
+                        Ok(renewed) => renewed,
                         // Overload doesn't close the stream: the renewals are reported as unconfirmed.
-                        Err(CallError::Failed(NodeError::Overloaded { .. })) => {
-                            batch.push(response(node, &renew, node.revision(), None, &mut header));
+                        Err(CallError::Failed(NodeError::Overloaded { .. })) => (node.revision(), None),
+                        Err(error) => {
+                            failure = Some(error.into_status(write_error));
+                            continue;
                         }
-                        Err(error) => failure = Some(error.into_status(write_error)),
-                    }
+                    };
+                    append(&response(node, &renew, revision, outcomes, &mut header), &[], &mut batch);
                 }
                 // Backpressure: if the client stops reading responses, the node stops reading requests, and the
                 // client's leases expire.
                 tokio::select! {
                     () = &mut shutdown => return Err(write_error(NodeError::ShuttingDown)),
-                    permit = reserve(&responses, "renewal stream") => {
-                        permit.map_err(|error| error.into_status())?.send(batch);
-                    }
+                    sent = responses.send("renewal stream", batch.capacity(), batch) => sent?,
                 }
                 failure.map_or(Ok(()), Err)?;
             }
@@ -190,9 +203,10 @@ async fn serve(
                     let mut renew = request::renew(request).map_err(invalid_write_error)?;
                     let count = renew.requested_ids.len();
                     ids_in_flight += count;
+                    let charge = charge_request(caller, count);
                     in_flight.push(async move {
                         let result = renew_valid_ids(caller, &mut renew.lease_ids).await;
-                        (count, (renew, result))
+                        (count, (renew, result, charge))
                     });
                 }
             }

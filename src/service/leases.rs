@@ -9,7 +9,7 @@ use super::{
     paging::{dispatch_page_request, serve_page},
     registry::{unexpected_outcome, write},
     status::{invalid_write_error, not_found, read_error},
-    stream_body::{Streamed, respond},
+    stream_body::Streamed,
 };
 use crate::{
     model::Role,
@@ -142,7 +142,6 @@ impl Leases for LeasesService {
 
     async fn keep_alive(&self, request: Request<Streaming<v1::RenewRequest>>) -> RpcResult<Self::KeepAliveStream> {
         let caller = Caller::of(&request);
-        let responses = keep_alive::stream(caller.clone(), request.into_inner())?;
-        Ok(respond(caller, responses))
+        Ok(keep_alive::stream(caller, request.into_inner())?)
     }
 }

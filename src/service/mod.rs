@@ -30,7 +30,8 @@
 //! | `etcd` | etcd's API, on the keys of mounts |
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
-//! | `call`, `stream_body` | deadlines, response headers, response streams |
+//! | `call` | deadlines, response headers and scans |
+//! | `stream`, `stream_body` | the task and the queue of a response stream, and its encoding |
 //! | `forward_handler` | requests that other nodes forward to this one |
 //! | `request_body` | the timeout for receiving a request message, and the admission of late ones |
 
@@ -58,6 +59,7 @@ mod renewal_share;
 mod request_body;
 mod shares;
 mod status;
+mod stream;
 mod stream_body;
 mod stream_limits;
 mod watch;

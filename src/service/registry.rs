@@ -16,7 +16,7 @@ use super::{
     stream_body::{Streamed, respond},
     watch::serve_watch,
     watch_many::serve_watch_many,
-    watch_services::{serve_watch_services, summary_to_proto},
+    watch_services::{read_services, serve_watch_services, summary_to_proto},
 };
 use crate::{
     model::{InstanceId, Role},
@@ -159,7 +159,9 @@ impl Registry for RegistryService {
             &request,
             page,
             |header, page| async move {
-                let summaries = page.state.services(namespace.as_ref(), page.after());
+                // The extra service reveals whether there is another page.
+                let summaries = read_services(page.state.clone(), namespace, page.after().cloned(), page.size() + 1);
+                let summaries = summaries.await.map_err(read_error)?.into_iter();
                 let (services, next_page_token) = page.fill(summaries.map(|summary| {
                     let message = summary_to_proto(&summary);
                     ((summary.namespace, summary.service), message)

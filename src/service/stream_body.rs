@@ -1,4 +1,4 @@
-//! Encodes the responses of streams, and ends a stream when its caller's token is revoked.
+//! Encodes the responses of streams, and withholds them once the caller's token is revoked.
 //!
 //! tonic's encoder keeps its buffer for as long as a stream is open, so an idle watch would hold as much memory as its
 //! largest message. Handlers therefore give tonic an empty stream, and [`Api`](super::Api) replaces the body.
@@ -11,8 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{
-    FutureExt as _, StreamExt as _,
-    future::BoxFuture,
+    StreamExt as _,
     stream::{self, Empty},
 };
 use http::HeaderMap;
@@ -21,10 +20,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Status, body::Body};
 
-use super::{
-    call::ResponseStream,
-    caller::{Caller, Denied},
-};
+use super::{caller::Caller, stream::ResponseStream};
 
 /// The size of gRPC's message header: a flag for compression, and the length.
 const HEADER_BYTES: usize = 5;
@@ -39,13 +35,24 @@ pub(super) fn respond<T: Message + 'static>(
     caller: Caller,
     messages: ResponseStream<T>,
 ) -> tonic::Response<Streamed<T>> {
-    respond_with(caller, messages, |message, frame| {
-        frame.reserve(message.encoded_len());
-        message.encode_raw(frame);
-    })
+    respond_with(caller, messages, |message, frame| append(&message, &[], frame))
 }
 
-/// Like [`respond`], for messages that `encode` turns into a `T`.
+/// Appends a message with its header to a frame. `more_fields` are already encoded.
+pub(super) fn append(message: &impl Message, more_fields: &[u8], frame: &mut Vec<u8>) {
+    let length = message.encoded_len() + more_fields.len();
+    frame.reserve(HEADER_BYTES + length);
+    frame.push(0);
+    frame.extend(
+        u32::try_from(length)
+            .expect("handlers limit their messages to a few MiB")
+            .to_be_bytes(),
+    );
+    message.encode_raw(frame);
+    frame.extend_from_slice(more_fields);
+}
+
+/// Like [`respond`], for items that `encode` turns into messages of type `T` with [`append`].
 pub(super) fn respond_with<T, M: 'static>(
     caller: Caller,
     messages: ResponseStream<M>,
@@ -54,7 +61,7 @@ pub(super) fn respond_with<T, M: 'static>(
     let body = Body::new(StreamBody {
         messages: Some(messages),
         encode,
-        revoked: caller.revoked().boxed(),
+        caller,
         status: None,
     });
     let mut response = tonic::Response::new(stream::empty());
@@ -78,7 +85,7 @@ struct StreamBody<T> {
     /// `None` once the stream has ended.
     messages: Option<ResponseStream<T>>,
     encode: fn(T, &mut Vec<u8>),
-    revoked: BoxFuture<'static, Denied>,
+    caller: Caller,
     /// The final status, until it has been sent.
     status: Option<Status>,
 }
@@ -87,22 +94,14 @@ impl<T> StreamBody<T> {
     /// Appends the messages that are ready to `frame`. Returns the final status if the stream has ended.
     fn fill(&mut self, frame: &mut Vec<u8>, cx: &mut Context<'_>) -> Option<Status> {
         let messages = self.messages.as_mut()?;
-        if let Poll::Ready(denied) = self.revoked.poll_unpin(cx) {
-            return Some(denied.into());
-        }
         while frame.len() < FRAME_TARGET_BYTES
             && let Poll::Ready(next) = messages.poll_next_unpin(cx)
         {
-            let message = match next {
-                Some(Ok(message)) => message,
+            match next {
+                Some(Ok(message)) => (self.encode)(message, frame),
                 Some(Err(status)) => return Some(status),
                 None => return Some(Status::ok("")),
-            };
-            frame.extend([0; HEADER_BYTES]);
-            let start = frame.len();
-            (self.encode)(message, frame);
-            let length = u32::try_from(frame.len() - start).expect("handlers limit their messages to a few MiB");
-            frame[start - size_of::<u32>()..start].copy_from_slice(&length.to_be_bytes());
+            }
         }
         None
     }
@@ -118,7 +117,11 @@ impl<T> http_body::Body for StreamBody<T> {
             (self.messages, self.status) = (None, Some(status));
         }
         if !frame.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(frame.into()))));
+            // The stream's task may not have noticed a revocation yet.
+            match self.caller.check_not_revoked() {
+                Ok(()) => return Poll::Ready(Some(Ok(Frame::data(frame.into())))),
+                Err(denied) => (self.messages, self.status) = (None, Some(denied.into())),
+            }
         }
         if self.messages.is_some() {
             return Poll::Pending;

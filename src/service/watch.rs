@@ -8,23 +8,21 @@
 //! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
 //! sends its first change immediately.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{convert::Infallible, future, pin::pin, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
-use tokio::{
-    sync::mpsc::{self, Permit},
-    time::Instant,
-};
+use tokio::time::Instant;
 use tonic::{Request, Status};
 use tracing::Instrument as _;
 
 use super::{
-    call::{ResponseStream, deadline, encode, header, reserve, spawn_stream},
+    call::{deadline, encode, header},
     caller::Caller,
     paging::{collect_instance_page, fill},
     shares::{Holder, Share},
     status::{read_error, with_quota},
+    stream::{self, Permit, ResponseStream, spawn_stream},
     stream_limits::{self, Reservation},
 };
 use crate::{
@@ -43,7 +41,7 @@ use crate::{
     },
 };
 
-/// The maximum number of messages that a stream buffers.
+/// The maximum number of messages that a stream with several watches buffers.
 pub(super) const STREAM_BUFFER_LEN: usize = 4;
 /// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
 const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
@@ -69,7 +67,7 @@ const BUSY_BATCH_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
 const MAX_BUSY_BATCH_WINDOW: Duration = Duration::from_millis(50);
 
 type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
-pub(super) type Sender = mpsc::Sender<SharedWatchResponse>;
+pub(super) type Sender = stream::Sender<SharedWatchResponse>;
 
 /// Serves one watch on its own stream. If the watch can't start, the call fails.
 pub(super) async fn serve_watch(
@@ -82,7 +80,7 @@ pub(super) async fn serve_watch(
     let stop = node.stopping();
     let watch = RunningWatch::open(node, caller.holder(), 0, request, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;
-    Ok(spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
+    Ok(spawn_stream(caller.clone(), 1, |tx| async move {
         let error = tokio::select! {
             biased;
             () = stop.cancelled() => api_error(NodeError::ShuttingDown),
@@ -189,7 +187,7 @@ impl RunningWatch {
         let busy = is_busy(changes.len(), self.sent_at.elapsed());
         let mut next = 0;
         while next < changes.len() {
-            let permit = self.reserve(tx).await?;
+            let permit = self.reserve(tx, Some(&changes)).await?;
             let response = encode_changes(&changes, &mut next, self.node.position(revision));
             self.send(permit, revision, response);
         }
@@ -205,7 +203,7 @@ impl RunningWatch {
         let position = self.node.position(state.revision());
         let mut after = None;
         loop {
-            let permit = self.reserve(tx).await?;
+            let permit = self.reserve(tx, None).await?;
             let page = collect_instance_page(
                 state,
                 self.watch.selector(),
@@ -227,30 +225,29 @@ impl RunningWatch {
     }
 
     /// Waits for space in the stream's buffer. Fails if the watch meanwhile keeps too many old records in memory.
-    async fn reserve<'a>(&self, tx: &'a Sender) -> Result<Permit<'a, SharedWatchResponse>> {
-        if let Ok(permit) = tx.try_reserve() {
+    /// If the wait is long, the connection is charged for the `unsent` changes.
+    async fn reserve<'a>(&self, tx: &'a Sender, unsent: Option<&Changes>) -> Result<Permit<'a, SharedWatchResponse>> {
+        if let Some(permit) = tx.try_reserve() {
             return Ok(permit);
         }
-        let too_far_behind = async {
-            while self.watch.replaced_bytes() <= REPLACED_MAX_BYTES {
-                tokio::time::sleep(REPLACED_CHECK_INTERVAL).await;
-            }
-            let message = "watch closed: the client reads too slowly for the rate at which instances change";
-            with_quota(
-                ApiError::new(Reason::Overloaded, message),
-                "watch",
-                "memory for old records",
-            )
+        let charge_unsent = async {
+            tokio::time::sleep(REPLACED_CHECK_INTERVAL).await;
+            let _charge = unsent.map(|changes| tx.connection.charge(changes.bytes_per_holder()));
+            future::pending().await
         };
-        tokio::select! {
-            biased;
-            permit = reserve(tx, "watch") => permit,
-            error = too_far_behind => Err(error.into()),
-        }
+        let wait = async {
+            tokio::select! {
+                biased;
+                permit = tx.reserve("watch") => permit,
+                error = too_far_behind(|| self.watch.replaced_bytes()) => Err(error),
+                never = charge_unsent => never,
+            }
+        };
+        Box::pin(wait).await
     }
 
     async fn send_progress(&mut self, tx: &Sender) -> Result<()> {
-        let permit = reserve(tx, "watch").await?;
+        let permit = tx.reserve("watch").await?;
         let position = self.node.position(self.watch.position());
         let response = new_response(Kind::Progress, Vec::new(), position, false);
         self.send(permit, position.revision, response);
@@ -275,9 +272,28 @@ impl RunningWatch {
         }
         response.per_watcher.header = encode(&self.header);
         response.per_watcher.watch_id = self.watch_id;
-        permit.send(response);
+        permit.send(heap_bytes(&response), response);
         self.sent_at = now;
     }
+}
+
+/// Returns an error once too many records have been replaced since the state that a watch keeps in memory.
+pub(super) async fn too_far_behind(replaced_bytes: impl Fn() -> u64) -> Box<ApiError> {
+    while replaced_bytes() <= REPLACED_MAX_BYTES {
+        tokio::time::sleep(REPLACED_CHECK_INTERVAL).await;
+    }
+    let message = "watch closed: the client reads too slowly for the rate at which instances change";
+    with_quota(
+        ApiError::new(Reason::Overloaded, message),
+        "watch",
+        "memory for old records",
+    )
+    .into()
+}
+
+/// Returns the memory that a queued response may hold. It shares its records, but may outlive their other holders.
+pub(super) fn heap_bytes(response: &SharedWatchResponse) -> usize {
+    response.encoded_len() + size_of_val(response.per_watcher.changes.as_slice())
 }
 
 /// Builds a response without a watch id or header. If `more` is true, further responses follow, so the resume position

@@ -12,12 +12,14 @@ use tokio::{task::JoinSet, time::Instant};
 use tonic::{Status, Streaming};
 
 use super::{
-    call::{ResponseStream, encode, spawn_stream, stale_header},
+    call::{encode, stale_header},
     caller::{Caller, Denied},
     status::{map_stream_error, read_error, with_quota},
-    watch::{RunningWatch, STREAM_BUFFER_LEN, Sender, api_error},
+    stream::{ResponseStream, spawn_stream},
+    watch::{RunningWatch, STREAM_BUFFER_LEN, Sender, api_error, heap_bytes},
 };
 use crate::{
+    fair_queue::for_client,
     model::{Role, limits::WATCHES_PER_STREAM_MAX},
     node::{CALL_TIMEOUT, Node, NodeError},
     wire::{
@@ -36,7 +38,7 @@ pub(super) fn serve_watch_many(
     requests: Streaming<v1::WatchManyRequest>,
 ) -> Result<ResponseStream<SharedWatchResponse>, Denied> {
     let node = caller.authorize_any(Role::Read)?.clone();
-    Ok(spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
+    Ok(spawn_stream(caller.clone(), STREAM_BUFFER_LEN, |tx| async move {
         let stop = node.stopping();
         let mut stream = WatchManyStream {
             node,
@@ -75,30 +77,30 @@ impl WatchManyStream {
                 () = stop.cancelled() => {
                     self.tasks.shutdown().await;
                     for &watch_id in self.watches.keys() {
-                        self.send_canceled(watch_id, Some(api_error(NodeError::ShuttingDown))).await;
+                        self.send_canceled(watch_id, Some(api_error(NodeError::ShuttingDown))).await?;
                     }
                     return Err(read_error(NodeError::ShuttingDown));
                 }
                 // Joining can't fail, because a panic aborts the process.
                 Some(Ok((watch_id, error))) = self.tasks.join_next() => {
                     self.watches.remove(&watch_id);
-                    self.send_canceled(watch_id, error).await;
+                    self.send_canceled(watch_id, error).await?;
                 }
                 request = requests.message(), if !half_closed => match request.map_err(map_stream_error)? {
                     None => half_closed = true,
-                    Some(request) => self.handle(request::watch_many(request).map_err(read_error)?).await,
+                    Some(request) => self.handle(request::watch_many(request).map_err(read_error)?).await?,
                 }
             }
         }
         Ok(())
     }
 
-    async fn handle(&mut self, request: WatchMany) {
+    async fn handle(&mut self, request: WatchMany) -> Result<(), Status> {
         match request {
             WatchMany::Create { watch_id, watch } => {
                 if let Err(error) = self.create(watch_id, watch) {
                     // Waiting for buffer space applies backpressure to a client that doesn't read.
-                    self.send_canceled(watch_id, Some(error)).await;
+                    self.send_canceled(watch_id, Some(error)).await?;
                 }
             }
             WatchMany::Cancel { watch_id } => {
@@ -107,6 +109,7 @@ impl WatchManyStream {
                 }
             }
         }
+        Ok(())
     }
 
     fn create(&mut self, watch_id: i64, request: Result<request::Watch, FieldErrors>) -> Result<(), Box<ApiError>> {
@@ -127,25 +130,24 @@ impl WatchManyStream {
         let (abort_handle, registration) = AbortHandle::new_pair();
         self.watches.insert(watch_id, abort_handle);
         self.tasks.spawn(async move {
-            let run = async {
+            let run = for_client(tx.connection.client_key(), async {
                 match RunningWatch::open(node, holder, watch_id, request, Instant::now() + CALL_TIMEOUT).await {
                     Ok(watch) => watch.run(&tx).await,
                     Err(error) => error,
                 }
-            };
+            });
             (watch_id, Abortable::new(run, registration).await.ok())
         });
         Ok(())
     }
 
     /// Sends CANCELED, the final message of a watch. Its status is OK if `error` is `None`.
-    async fn send_canceled(&self, watch_id: i64, error: Option<Box<ApiError>>) {
-        let Ok(permit) = self.tx.reserve().await else { return };
+    async fn send_canceled(&self, watch_id: i64, error: Option<Box<ApiError>>) -> Result<(), Status> {
         let mut response = SharedWatchResponse::default();
         response.per_watcher.watch_id = watch_id;
         response.per_watcher.header = encode(&stale_header(&self.node));
         response.per_watcher.kind = v1::watch_response::Kind::Canceled.into();
         response.per_watcher.status = Some(error.map(|error| error.into_proto()).unwrap_or_default());
-        permit.send(response);
+        self.tx.send("watch", heap_bytes(&response), response).await
     }
 }

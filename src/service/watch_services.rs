@@ -2,26 +2,29 @@
 //!
 //! The stream compares the counts in the current state with those that it sent last. It uses a watch only to wake up,
 //! so its cost depends on the number of changed services, not on the number of changes.
+//!
+//! A summary may require a scan of its service, so summaries are never built on the async threads.
 
 use std::{convert::Infallible, time::Duration};
 
-use tokio::{
-    sync::mpsc::Sender,
-    time::{Instant, sleep, timeout_at},
-};
+use prost::Message as _;
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Status};
 
 use super::{
-    call::{ResponseStream, deadline, header, reserve, spawn_stream},
+    admission::admit_large_page,
+    call::{deadline, header},
     caller::Caller,
     status::read_error,
+    stream::{Permit, ResponseStream, Sender, spawn_stream},
     stream_limits::reserve_watch,
-    watch::{age_check_delay, api_error, check_age, ensure_recent},
+    watch::{age_check_delay, api_error, check_age, ensure_recent, too_far_behind},
 };
 use crate::{
-    model::Role,
+    blocking::SerialQueue,
+    model::{Namespace, Revision, Role, ServiceKey},
     node::{Freshness, Node, NodeError},
-    registry::{ServiceSummary, State},
+    registry::{ServiceCountsView, ServiceSummary, State},
     watch::Watch,
     wire::{
         ApiError,
@@ -35,6 +38,9 @@ use crate::{
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of services in one message. With the longest names, they take about 550 KiB.
 const SERVICES_PER_MESSAGE_MAX: usize = 1_000;
+const SMALL_PAGE_MAX_SERVICES: usize = 256;
+
+static SUMMARIES: SerialQueue = SerialQueue::new();
 
 type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
 
@@ -52,7 +58,7 @@ pub(super) async fn serve_watch_services(
         .watch_from_now(request.selector.clone())
         .map_err(read_error)?
         .uncounted();
-    Ok(spawn_stream(1, |tx| async move {
+    Ok(spawn_stream(caller.clone(), 1, |tx| async move {
         let (stop, _share) = (node.stopping(), share);
         let stream = ServicesStream { node, request, tx };
         let error = match stop.run_until_cancelled(stream.serve(watch)).await {
@@ -69,22 +75,35 @@ struct ServicesStream {
     tx: Sender<v1::WatchServicesResponse>,
 }
 
-/// A state, with the time at which it was read and its age at that time.
+/// The revision of a state, with the time at which it was read and its age at that time.
 struct Sample {
-    state: State,
+    revision: Revision,
     read_at: Instant,
     age: Option<Duration>,
 }
 
+impl Sample {
+    fn take(node: &Node) -> (Self, State) {
+        // Read the age first, so that it is an upper bound for the state.
+        let (read_at, age, state) = (Instant::now(), node.age(), node.state());
+        let revision = state.revision();
+        (Self { revision, read_at, age }, state.trim_for_listing())
+    }
+}
+
 impl ServicesStream {
     async fn serve(&self, mut watch: Watch) -> Result<Infallible> {
-        let namespace = self.request.selector.namespace.as_ref();
-        let mut sent = self.sample();
-        self.send(Kind::Snapshot, &sent, sent.state.services(namespace, None))
-            .await?;
+        let (mut sample, state) = Sample::take(&self.node);
+        tokio::select! {
+            biased;
+            result = self.send_snapshot(&sample, &state) => result?,
+            error = too_far_behind(|| self.node.hub().view().state.replaced_bytes_since(&state)) => return Err(error),
+        }
+        let mut counts = state.counts_view();
+        drop(state);
         loop {
             sleep(STEP_INTERVAL).await;
-            self.wait_for_change(&mut watch, sent.read_at).await?;
+            self.wait_for_change(&watch, sample.read_at).await?;
             // Discard the unread changes. The new watch opens before the state is read, so no change is missed.
             drop(watch);
             watch = self
@@ -92,56 +111,101 @@ impl ServicesStream {
                 .watch_from_now(self.request.selector.clone())
                 .map_err(api_error)?
                 .uncounted();
-            let current = self.sample();
-            let mut changed = current.state.services_changed_since(&sent.state);
-            changed.retain(|summary| namespace.is_none_or(|namespace| *namespace == summary.namespace));
-            let kind = if changed.is_empty() {
-                Kind::Progress
-            } else {
-                Kind::Changes
-            };
-            self.send(kind, &current, changed.into_iter()).await?;
-            sent = current;
+            (sample, counts) = self.send_changes(counts).await?;
         }
     }
 
-    fn sample(&self) -> Sample {
-        // Read the age first, so that it is an upper bound for the state.
-        let (read_at, age) = (Instant::now(), self.node.age());
-        let state = self.node.state().trim_for_listing();
-        Sample { state, read_at, age }
-    }
-
-    /// Waits until an instance changes or a progress message is due. Fails if the node's state becomes too old.
-    async fn wait_for_change(&self, watch: &mut Watch, sent_at: Instant) -> Result<()> {
-        let progress_at = sent_at + self.request.progress_interval;
+    async fn send_snapshot(&self, sample: &Sample, state: &State) -> Result<()> {
+        let mut after = None;
         loop {
-            let check_at = Instant::now() + age_check_delay(check_age(&self.node, self.request.max_age)?);
-            if timeout_at(check_at.min(progress_at), watch.next()).await.is_ok() || progress_at <= check_at {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Sends one step, in as many messages as necessary.
-    async fn send(&self, kind: Kind, sample: &Sample, services: impl Iterator<Item = ServiceSummary>) -> Result<()> {
-        let mut services = services.peekable();
-        loop {
-            let permit = reserve(&self.tx, "watch").await?;
-            let page = services.by_ref().take(SERVICES_PER_MESSAGE_MAX);
-            let page = page.map(|summary| summary_to_proto(&summary)).collect();
-            let age = sample.age.map(|age| age + sample.read_at.elapsed());
-            let more = services.peek().is_some();
-            permit.send(v1::WatchServicesResponse {
-                header: Some(header(&self.node, sample.state.revision(), Freshness::Stale(age))),
-                kind: kind.into(),
-                services: page,
-                more,
-            });
+            let permit = self.tx.reserve("watch").await?;
+            let namespace = self.request.selector.namespace.clone();
+            let services = read_services(state.clone(), namespace, after, SERVICES_PER_MESSAGE_MAX + 1).await;
+            let services = services.map_err(api_error)?;
+            let page = &services[..services.len().min(SERVICES_PER_MESSAGE_MAX)];
+            let more = page.len() < services.len();
+            self.send(permit, Kind::Snapshot, sample, page, more);
             if !more {
                 return Ok(());
             }
+            after = page.last().map(|last| (last.namespace.clone(), last.service.clone()));
         }
+    }
+
+    /// Sends the services whose counts differ from those that were `sent`, or else a progress message.
+    async fn send_changes(&self, sent: ServiceCountsView) -> Result<(Sample, ServiceCountsView)> {
+        let (node, namespace) = (self.node.clone(), self.request.selector.namespace.clone());
+        let step = SUMMARIES.run(move || {
+            let (sample, state) = Sample::take(&node);
+            (
+                sample,
+                state.counts_view(),
+                state.services_changed_since(&sent, namespace.as_ref()),
+            )
+        });
+        let (sample, counts, changed) = step.await.map_err(|_| api_error(NodeError::ShuttingDown))?;
+        let _unsent = self.tx.connection.charge(size_of_val(changed.as_slice()));
+        if changed.is_empty() {
+            self.send(self.tx.reserve("watch").await?, Kind::Progress, &sample, &[], false);
+        }
+        let mut pages = changed.chunks(SERVICES_PER_MESSAGE_MAX);
+        while let Some(page) = pages.next() {
+            let permit = self.tx.reserve("watch").await?;
+            admit_page(page.len()).await;
+            self.send(permit, Kind::Changes, &sample, page, pages.len() > 0);
+        }
+        Ok((sample, counts))
+    }
+
+    /// Waits until an instance changes or a progress message is due. Fails if the node's state becomes too old.
+    async fn wait_for_change(&self, watch: &Watch, sent_at: Instant) -> Result<()> {
+        let progress_at = sent_at + self.request.progress_interval;
+        loop {
+            let check_at = Instant::now() + age_check_delay(check_age(&self.node, self.request.max_age)?);
+            if timeout_at(check_at.min(progress_at), watch.changed()).await.is_ok() || progress_at <= check_at {
+                return Ok(());
+            }
+        }
+    }
+
+    fn send(
+        &self,
+        permit: Permit<'_, v1::WatchServicesResponse>,
+        kind: Kind,
+        sample: &Sample,
+        page: &[ServiceSummary],
+        more: bool,
+    ) {
+        let age = sample.age.map(|age| age + sample.read_at.elapsed());
+        let response = v1::WatchServicesResponse {
+            header: Some(header(&self.node, sample.revision, Freshness::Stale(age))),
+            kind: kind.into(),
+            services: page.iter().map(summary_to_proto).collect(),
+            more,
+        };
+        permit.send(
+            response.encoded_len() + size_of_val(response.services.as_slice()),
+            response,
+        );
+    }
+}
+
+/// Returns the summaries of at most `count` services, starting after `after`.
+pub(super) async fn read_services(
+    state: State,
+    namespace: Option<Namespace>,
+    after: Option<ServiceKey>,
+    count: usize,
+) -> Result<Vec<ServiceSummary>, NodeError> {
+    admit_page(count.min(state.service_count(namespace.as_ref()))).await;
+    let read = move || state.services(namespace.as_ref(), after.as_ref()).take(count).collect();
+    SUMMARIES.run(read).await.map_err(|_| NodeError::ShuttingDown)
+}
+
+/// Makes a page wait for its turn if it has many services, because it is encoded on the async threads.
+async fn admit_page(service_count: usize) {
+    if service_count > SMALL_PAGE_MAX_SERVICES {
+        drop(admit_large_page().await);
     }
 }
 

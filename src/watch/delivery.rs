@@ -55,10 +55,26 @@ pub struct Changes(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     list: Vec<WatchChange>,
+    record_bytes: usize,
     encoded: OnceLock<Bytes>,
 }
 
 impl Changes {
+    /// Creates a batch that may be the last holder of records with this encoded size.
+    pub(super) fn new(list: Vec<WatchChange>, record_bytes: usize) -> Self {
+        let encoded = OnceLock::new();
+        Self(Arc::new(Inner {
+            list,
+            record_bytes,
+            encoded,
+        }))
+    }
+
+    /// Estimates the memory that these changes keep alive, divided among the watchers that hold them.
+    pub fn bytes_per_holder(&self) -> usize {
+        (size_of_val(self.0.list.as_slice()) + self.0.record_bytes) / Arc::strong_count(&self.0)
+    }
+
     /// Returns true if other watchers may also receive these changes.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
@@ -71,9 +87,9 @@ impl Changes {
 }
 
 impl From<Vec<WatchChange>> for Changes {
+    /// Creates a batch whose records also belong to a state that the watch keeps.
     fn from(list: Vec<WatchChange>) -> Self {
-        let encoded = OnceLock::new();
-        Self(Arc::new(Inner { list, encoded }))
+        Self::new(list, 0)
     }
 }
 

@@ -210,7 +210,7 @@ impl WatcherGroup {
         let changes: Vec<_> = self.unread.range(start..end).map(read).collect();
         let last = &self.unread[end - 1];
         Step {
-            changes: changes.into(),
+            changes: Changes::new(changes, self.unread.range(start..end).map(|it| it.bytes as usize).sum()),
             revision: history.get(last.offset).revision,
             reaches_end: end == self.unread.len(),
             last_offset: last.offset,

@@ -625,6 +625,17 @@ impl Watch {
         }
     }
 
+    /// Waits until there is an unread change, without building a delivery. Cancel-safe.
+    pub async fn changed(&self) {
+        loop {
+            let notification = self.notify.notified();
+            if !self.is_up_to_date() {
+                return;
+            }
+            notification.await;
+        }
+    }
+
     /// Returns true if the next delivery has to catch up, which may take a while.
     pub fn is_lagged(&self) -> bool {
         self.group_has_lagged.load(Ordering::Relaxed) && self.hub.inner.lock().groups[self.group_id].is_lagged(self.id)

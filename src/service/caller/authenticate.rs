@@ -21,7 +21,7 @@ use crate::{
         call_kind::CallKind,
         connection::{Connection, Origin},
     },
-    wire::{Reason, request::ReadOptions},
+    wire::{ApiError, Reason, request::ReadOptions},
 };
 
 /// The metadata key in which etcd's clients send their token.
@@ -159,7 +159,7 @@ impl Caller {
             Identity::Anonymous(_) => rules.anonymous() >= self.0.record.lock().highest_role,
             Identity::Token(token) => rules
                 .token(&token.secret_hash)
-                .is_some_and(|it| it.grants == token.grants),
+                .is_some_and(|it| Arc::ptr_eq(it, token) || it.grants == token.grants),
             Identity::UnknownToken => false,
         }
     }
@@ -185,6 +185,10 @@ impl Caller {
             Some(token) => format!("token {} has been revoked", token.name),
             None => "this cluster now requires a token for this call".into(),
         };
+        // Both the task and the response of a stream may notice it, but the audit log has one line for each call.
+        if std::mem::replace(&mut self.0.record.lock().is_revoked, true) {
+            return self.rejection(ApiError::new(Reason::TokenInvalid, message));
+        }
         self.deny(Reason::TokenInvalid, message)
     }
 

@@ -57,6 +57,7 @@ enum Identity {
 #[derive(Default)]
 struct Record {
     highest_role: Option<Role>,
+    is_revoked: bool,
     /// The description of an administrative call that hasn't been written to the audit log yet.
     admin_action: Option<String>,
 }
@@ -112,9 +113,13 @@ impl Caller {
         self.deny_with(ApiError::new(reason, message))
     }
 
-    fn deny_with(&self, mut error: ApiError) -> Denied {
-        error.outcome = Some(WriteOutcome::NotApplied);
+    fn deny_with(&self, error: ApiError) -> Denied {
         self.0.audit_rejection(&error);
+        self.rejection(error)
+    }
+
+    fn rejection(&self, mut error: ApiError) -> Denied {
+        error.outcome = Some(WriteOutcome::NotApplied);
         Denied {
             error: error.into(),
             is_etcd_client: self.0.is_etcd_client,

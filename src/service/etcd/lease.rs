@@ -19,9 +19,10 @@ use crate::{
     node::NodeError,
     registry::{Outcome, RenewalOutcome},
     service::{
-        call::{RpcResult, deadline, reserve, scan, spawn_stream},
-        keep_alive::renew_valid_ids,
+        call::{RpcResult, deadline, scan},
+        keep_alive::{charge_request, renew_valid_ids},
         registry::unexpected_outcome,
+        stream::spawn_stream,
         stream_body::{Streamed, respond},
     },
     wire::{
@@ -108,17 +109,16 @@ impl Lease for EtcdApi {
         let stop = call.node.stopping();
         Ok(respond(
             call.caller.clone(),
-            spawn_stream(RENEWALS_IN_FLIGHT_MAX, |tx| async move {
-                let renewals = requests
-                    .into_inner()
-                    .map(|request| async { call.renew(request?.id).await });
+            spawn_stream(call.caller.clone(), RENEWALS_IN_FLIGHT_MAX, |tx| async move {
+                let renewals = requests.into_inner().map(|request| {
+                    let charge = charge_request(&call.caller, 1);
+                    async { call.renew(request?.id).await.map(|response| (response, charge)) }
+                });
                 let mut responses = renewals.buffered(RENEWALS_IN_FLIGHT_MAX);
                 let serve = async {
                     while let Some(response) = responses.next().await {
-                        reserve(&tx, "keep-alive stream")
-                            .await
-                            .map_err(|error| error.into_status())?
-                            .send(response?);
+                        let (response, _charge) = response?;
+                        tx.send("keep-alive stream", 0, response).await?;
                     }
                     Ok(())
                 };

@@ -7,9 +7,7 @@
 use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 
 use futures_util::future::select_all;
-use prost::Message as _;
 use tokio::{
-    sync::mpsc::Sender,
     task::{consume_budget, yield_now},
     time::{Instant, interval_at, sleep},
 };
@@ -23,10 +21,10 @@ use crate::{
     },
     node::NodeError,
     service::{
-        call::{RpcResult, reserve, spawn_stream},
-        connection::Charge,
+        call::RpcResult,
         shares::Share,
-        stream_body::{Streamed, respond_with},
+        stream::{Sender, spawn_stream},
+        stream_body::{Streamed, append, respond_with},
         stream_limits::reserve_watch,
         watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
     },
@@ -57,7 +55,7 @@ impl Watch for EtcdApi {
             .is_some_and(|value| value == "true");
         let call = self.authorize_any(&requests, Role::Read)?;
         let (caller, stop) = (call.caller.clone(), call.node.stopping());
-        let responses = spawn_stream(STREAM_BUFFER_LEN, |tx| async move {
+        let responses = spawn_stream(caller.clone(), STREAM_BUFFER_LEN, |tx| async move {
             let stream = WatchStream {
                 call,
                 tx,
@@ -127,15 +125,11 @@ impl Watcher {
 struct QueuedResponse {
     without_events: WatchResponse,
     events: EncodedEvents,
-    /// Responses aren't shared with other watches, so the connection is charged for them while they are queued.
-    _charge: Charge,
 }
 
 impl QueuedResponse {
     fn encode(self, frame: &mut Vec<u8>) {
-        frame.reserve(self.without_events.encoded_len() + self.events.as_bytes().len());
-        self.without_events.encode_raw(frame);
-        frame.extend_from_slice(self.events.as_bytes());
+        append(&self.without_events, self.events.as_bytes(), frame);
     }
 }
 
@@ -349,20 +343,16 @@ impl WatchStream {
         response: WatchResponse,
         events: EncodedEvents,
     ) -> Result<(), Status> {
-        let _charge = self.call.caller.connection().charge(events.as_bytes().len());
-        let permit = reserve(&self.tx, "watch").await.map_err(|error| error.into_status())?;
         let header = self.call.header(revision);
         let without_events = WatchResponse {
             header,
             watch_id,
             ..response
         };
-        permit.send(QueuedResponse {
-            without_events,
-            events,
-            _charge,
-        });
-        Ok(())
+        let bytes = events.as_bytes().len();
+        self.tx
+            .send("watch", bytes, QueuedResponse { without_events, events })
+            .await
     }
 }
 

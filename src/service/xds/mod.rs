@@ -17,14 +17,15 @@ use std::{collections::BTreeSet, future, iter, time::Duration};
 
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::{sync::mpsc::Sender, time::Instant};
+use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
 use self::session::{Changed, Session};
 use super::{
-    call::{RpcResult, reserve, spawn_stream},
+    call::RpcResult,
     caller::{Caller, Denied},
     status::{map_stream_error, read_error},
+    stream::{Sender, spawn_stream},
     stream_body::{Streamed, respond},
     stream_limits::{self, Reservation},
 };
@@ -64,7 +65,7 @@ impl AggregatedDiscoveryService for XdsService {
         let node = caller.authorize_any(Role::Read)?.clone();
         Ok(respond(
             caller.clone(),
-            spawn_stream(1, |tx| async move {
+            spawn_stream(caller.clone(), 1, |tx| async move {
                 let stop = node.stopping();
                 let result = stop
                     .run_until_cancelled(serve(&node, &caller, requests.into_inner(), &tx))
@@ -131,12 +132,10 @@ async fn serve(
         let (responses, bytes);
         (responses, bytes, session) = build.await.map_err(|_| read_error(NodeError::ShuttingDown))?;
         reserve_memory(&mut memory, caller, bytes)?;
-        let _unsent = caller
-            .connection()
-            .charge(responses.iter().map(Message::encoded_len).sum());
-        for response in responses {
-            let permit = reserve(tx, "xDS stream").await;
-            permit.map_err(|error| error.into_status())?.send(response);
+        let unsent = Vec::from_iter(responses.iter().map(|it| tx.connection.charge(it.encoded_len())));
+        for (response, charge) in responses.into_iter().zip(unsent) {
+            drop(charge);
+            tx.send("xDS stream", response.encoded_len(), response).await?;
         }
         tokio::time::sleep(UPDATE_PAUSE).await;
     }

@@ -1,0 +1,212 @@
+//! The task of a streaming call, and the queue between it and the response.
+//!
+//! All streams start with [`spawn_stream`], which enforces two rules whether or not the client reads: the connection is
+//! charged for each queued message, and the task ends when the caller's token is revoked.
+
+use std::{future, pin::pin, sync::Arc, time::Duration};
+
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    stream::{self, BoxStream},
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use tracing::Instrument as _;
+
+use super::{
+    caller::Caller,
+    connection::{Charge, Connection},
+    status::{read_error, with_quota},
+};
+use crate::{
+    fair_queue::for_client,
+    node::NodeError,
+    wire::{ApiError, Reason},
+};
+
+/// A stream is closed if its client reads nothing for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The time that a client has to read the end of a stream whose token is revoked. It then loses its connection, because
+/// the stream still counts towards the node's limits.
+const REVOKED_READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
+
+/// Queues the messages of a stream.
+#[derive(Clone)]
+pub(super) struct Sender<T> {
+    queue: mpsc::Sender<(T, Charge)>,
+    pub(super) connection: Arc<Connection>,
+}
+
+/// The space for one message in a stream's queue.
+pub(super) struct Permit<'a, T> {
+    slot: mpsc::Permit<'a, (T, Charge)>,
+    connection: &'a Arc<Connection>,
+}
+
+impl<T> Sender<T> {
+    pub(super) fn try_reserve(&self) -> Option<Permit<'_, T>> {
+        let (slot, connection) = (self.queue.try_reserve().ok()?, &self.connection);
+        Some(Permit { slot, connection })
+    }
+
+    /// Waits for space in the queue. Fails if the client disconnects or reads nothing for [`STALL_TIMEOUT`].
+    pub(super) async fn reserve(&self, name: &str) -> Result<Permit<'_, T>, Box<ApiError>> {
+        if let Ok(Ok(slot)) = timeout(STALL_TIMEOUT, self.queue.reserve()).await {
+            let connection = &self.connection;
+            return Ok(Permit { slot, connection });
+        }
+        // A disconnected client won't receive the error, so it needs no text of its own.
+        let seconds = STALL_TIMEOUT.as_secs();
+        let message = format!("{name} closed: the client has not read any responses for {seconds} s");
+        let error = ApiError::new(Reason::Overloaded, message);
+        Err(with_quota(error, name, format!("{seconds} s without reading")).into())
+    }
+
+    /// Queues a message that holds `heap_bytes` of memory. The connection is also charged while this waits for space.
+    pub(super) async fn send(&self, name: &str, heap_bytes: usize, message: T) -> Result<(), Status> {
+        let charge = self.connection.charge(size_of::<T>() + heap_bytes);
+        let permit = self.reserve(name).await.map_err(|error| error.into_status())?;
+        permit.slot.send((message, charge));
+        Ok(())
+    }
+}
+
+impl<T> Permit<'_, T> {
+    /// Queues a message that holds `heap_bytes` of memory.
+    pub(super) fn send(self, heap_bytes: usize, message: T) {
+        self.slot
+            .send((message, self.connection.charge(size_of::<T>() + heap_bytes)));
+    }
+}
+
+/// Spawns `task` and returns a stream of its responses, queuing up to `capacity` of them. The task's result becomes
+/// the stream's final status, which is delivered even if the queue is full. Dropping the stream aborts the task.
+pub(super) fn spawn_stream<T, F>(
+    caller: Caller,
+    capacity: usize,
+    task: impl FnOnce(Sender<T>) -> F,
+) -> ResponseStream<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let connection = Arc::clone(caller.connection());
+    spawn_until(connection, caller.revoked().map(Status::from), capacity, task)
+}
+
+fn spawn_until<T, F>(
+    connection: Arc<Connection>,
+    revoked: impl Future<Output = Status> + Send + 'static,
+    capacity: usize,
+    task: impl FnOnce(Sender<T>) -> F,
+) -> ResponseStream<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let ((queue, messages), (result_tx, result_rx)) = (mpsc::channel(capacity), oneshot::channel());
+    let sender = Sender {
+        queue,
+        connection: Arc::clone(&connection),
+    };
+    // Without the box, the async block would reserve space for the task twice.
+    let task = Box::pin(for_client(connection.client_key(), task(sender)));
+    let supervise = async move {
+        let mut revoked = pin!(revoked);
+        let (result, is_revoked) = tokio::select! {
+            biased;
+            status = &mut revoked => (Err(status), true),
+            result = task => (result, false),
+        };
+        // If the receiver is gone, this task is being aborted.
+        let _ = result_tx.send(result);
+        if !is_revoked {
+            revoked.await;
+        }
+        sleep(REVOKED_READ_TIMEOUT).await;
+        connection.evict();
+    };
+    let handle = AbortOnDropHandle::new(tokio::spawn(supervise.in_current_span()));
+    let error = stream::once(result_rx).filter_map(move |received| {
+        let _handle = &handle;
+        // The task only ends without a result if the runtime is shutting down.
+        let result = received.unwrap_or_else(|_| Err(read_error(NodeError::ShuttingDown)));
+        future::ready(result.err())
+    });
+    let messages = ReceiverStream::new(messages).map(|(message, _charge)| Ok(message));
+    messages.chain(error.map(Err)).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::service::Origin;
+
+    /// Starts a stream that sends numbers until it fails. The receiver completes when its task ends.
+    fn count(connection: Arc<Connection>, revoked_after: Duration) -> (ResponseStream<u32>, oneshot::Receiver<()>) {
+        let (running, ended) = oneshot::channel();
+        let revoked = sleep(revoked_after).map(|()| Status::unauthenticated("revoked"));
+        let stream = spawn_until(connection, revoked, 2, |tx| async move {
+            let _running = running;
+            for number in 0..5 {
+                tx.send("test", 0, number).await?;
+            }
+            Err(Status::aborted("closed"))
+        });
+        (stream, ended)
+    }
+
+    fn connect() -> Arc<Connection> {
+        Connection::new(Origin::UNKNOWN_CLIENT)
+    }
+
+    #[tokio::test]
+    async fn final_status_is_sent_after_all_messages() {
+        let (stream, _) = count(connect(), Duration::MAX);
+        let got: Vec<_> = stream.map(|it| it.map_err(|status| status.code())).collect().await;
+        assert_eq!(got, [Ok(0), Ok(1), Ok(2), Ok(3), Ok(4), Err(tonic::Code::Aborted)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_client_gets_overloaded_error() {
+        let (start, (stream, ended)) = (Instant::now(), count(connect(), Duration::MAX));
+        ended.await.unwrap_err();
+        assert_eq!(start.elapsed(), STALL_TIMEOUT);
+        let got: Vec<_> = stream.collect().await;
+        assert_eq!(got.len(), 3);
+        let status = got[2].as_ref().unwrap_err();
+        assert_eq!(ApiError::from_status(status).unwrap().reason, Reason::Overloaded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn revocation_ends_an_unread_stream_and_its_connection() {
+        for revoked_after in [STALL_TIMEOUT / 2, STALL_TIMEOUT * 2] {
+            let (start, connection) = (Instant::now(), connect());
+            let (_stream, ended) = count(Arc::clone(&connection), revoked_after);
+            ended.await.unwrap_err();
+            assert_eq!(start.elapsed(), revoked_after.min(STALL_TIMEOUT));
+            connection.evicted().await;
+            assert_eq!(start.elapsed(), revoked_after + REVOKED_READ_TIMEOUT);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dropped_stream_stops_its_task() {
+        let connection = connect();
+        let (stream, ended) = count(Arc::clone(&connection), Duration::ZERO);
+        drop(stream);
+        ended.await.unwrap_err();
+        timeout(2 * REVOKED_READ_TIMEOUT, connection.evicted())
+            .await
+            .unwrap_err();
+    }
+}
