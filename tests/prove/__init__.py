@@ -23,6 +23,7 @@ CHECK_MODULES = (
     "error_codes",
     "bad_input",
     "security",
+    "unread",
     "overload",
     "misconfiguration",
     "failures",

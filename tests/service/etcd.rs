@@ -329,3 +329,22 @@ async fn large_requests_do_not_stop_renewals() {
         result = timeout(4 * TIMEOUT, load) => result.unwrap(),
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sorting_by_value_renders_a_limited_amount() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    let lease = client.lease_grant(600, None).await.unwrap().id();
+    register_many(&cluster, 5_000, 4_000, lease).await;
+    let first_by = |target| {
+        Some(
+            GetOptions::new()
+                .with_prefix()
+                .with_limit(1)
+                .with_sort(target, SortOrder::Ascend),
+        )
+    };
+    client.get(PREFIX, first_by(SortTarget::Mod)).await.unwrap();
+    let error = client.get(PREFIX, first_by(SortTarget::Value)).await.unwrap_err();
+    assert!(error.to_string().contains("read a smaller range"), "{error}");
+}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from urllib.parse import urlencode
 
@@ -208,3 +209,17 @@ def only_stale_reads_work_without_a_quorum(harness):
         assert_equal(len(get(server, "/v1/key/versions", key=key, stale="true")["versions"]), 1, "versions")
         (lock,) = get(server, "/v1/locks", stale="true")["locks"]
         assert_equal(lock["contenders"][0]["lease"]["ttl"], "1800s", "TTL of the holder")
+
+
+@check("keys-long-names")
+def lists_of_long_keys_take_bounded_memory(harness):
+    with closing(harness.new_cluster("long-names", size=1).start()) as cluster, ThreadPoolExecutor(30) as pool:
+        server, stored = cluster["n1"], [f"{number:04}".ljust(KEY_MAX_BYTES, "x") for number in range(2_000)]
+        Keys(server).put_all(stored)
+        before = server.resident_mib(peak=True)
+        counts = set(pool.map(lambda _: len(get(server, "/v1/keys", page_size=5_000)["keys"]), range(30)))
+        growth = server.resident_mib(peak=True) - before
+        require(growth < 250, f"the node's memory grew by {growth:.0f} MiB")
+        assert_equal(counts, {(1 << 20) // KEY_MAX_BYTES}, "keys on a page")
+        require(names(server, page_size=5_000) == stored, "the pages don't have each key once")
+    return f"30 lists at once took {growth:.0f} MiB"
