@@ -13,7 +13,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use roster_api::transport::ByteStream;
-use tokio::{net::TcpListener, sync::Semaphore};
+use tokio::net::TcpListener;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Status, body::Body};
 use tower::{Service, service_fn};
@@ -33,11 +33,7 @@ use crate::{
 /// The maximum number of client connections. The file descriptor limit may lower it.
 const CLIENT_CONNECTIONS_MAX: usize = 20_000;
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
-/// The input that HTTP/2 buffers for a stream whose handler doesn't read. A connection buffers twice as much.
-const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-/// That input can't be charged to a connection, so only a few connections get this window, which speeds up uploads.
-const LARGE_STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const LARGE_WINDOW_CONNECTIONS_MAX: usize = 128;
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 /// The size of an HTTP/1 connection's buffer, which limits the URL and the headers of a request.
 const HTTP1_BUFFER_MAX_BYTES: usize = 64 << 10;
@@ -214,11 +210,6 @@ async fn serve_connection<S>(connection: impl ByteStream, service: S, stop: Canc
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
-    static LARGE_WINDOWS: Semaphore = Semaphore::const_new(LARGE_WINDOW_CONNECTIONS_MAX);
-    let large_window = LARGE_WINDOWS.try_acquire();
-    let window_bytes = large_window
-        .as_ref()
-        .map_or(STREAM_WINDOW_BYTES, |_| LARGE_STREAM_WINDOW_BYTES);
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -230,8 +221,8 @@ where
         .timer(TokioTimer::new())
         .auto_date_header(false)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        .initial_stream_window_size(window_bytes)
-        .initial_connection_window_size(2 * window_bytes)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(2 * STREAM_WINDOW_BYTES)
         .max_header_list_size(HEADERS_MAX_BYTES)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
