@@ -65,6 +65,7 @@ impl PacedInput {
         }
         ready!(result)?;
         self.chunk = Bytes::copy_from_slice(chunk.filled());
+        self.connection.count_input(self.chunk.len());
         if is_free {
             self.free_bytes -= self.chunk.len();
         } else {
@@ -93,7 +94,10 @@ impl ReadFilter for PacedInput {
         if self.chunk.is_empty() && self.turn.is_none() {
             if self.is_authenticated && !must_wait(&self.connection) && !has_backlog() {
                 self.free_bytes = CHUNK_BYTES;
-                return stream.poll_read(cx, buffer);
+                let start = buffer.filled().len();
+                ready!(stream.poll_read(cx, buffer))?;
+                self.connection.count_input(buffer.filled().len() - start);
+                return Poll::Ready(Ok(()));
             }
             ready!(self.poll_chunk(stream, cx))?;
         }

@@ -30,6 +30,7 @@ use super::{
     request_body::has_request_stream,
     shares::{Holder, Share, Shares},
     stream_limits::PUBLIC_STREAMS_MAX,
+    unread_input::{TrackedBody, UnreadInput},
 };
 use crate::model::Token;
 
@@ -91,6 +92,7 @@ pub struct Connection {
     /// holds its share of the connections.
     share: OnceLock<Share>,
     unread_bytes: AtomicUsize,
+    pub(super) unread_input: Mutex<UnreadInput>,
     eviction: CancellationToken,
 }
 
@@ -117,6 +119,7 @@ impl Connection {
             limit,
             share: OnceLock::new(),
             unread_bytes: AtomicUsize::new(0),
+            unread_input: Mutex::default(),
             eviction: CancellationToken::new(),
         });
         if let Origin::Client(_) = origin {
@@ -185,6 +188,15 @@ impl Connection {
         charge
     }
 
+    pub(super) fn replace_charge(&self, old_bytes: usize, new_bytes: usize) {
+        // Atomic additions wrap around, so this also subtracts.
+        let difference = new_bytes.wrapping_sub(old_bytes);
+        if difference != 0 {
+            self.unread_bytes.fetch_add(difference, Relaxed);
+            UNREAD_BYTES.fetch_add(difference, Relaxed);
+        }
+    }
+
     /// Charges the connection for `data`, until the result and all its clones are dropped.
     pub(crate) fn charge_bytes(self: &Arc<Self>, data: Bytes) -> Bytes {
         self.charge(data.len()).attach_to(data)
@@ -209,12 +221,13 @@ impl Connection {
             _body: Arc::clone(&charge),
         };
         let request = request.map(|body| {
-            body.map_frame(move |frame| {
+            TrackedBody::new(body, &self, messages.is_some()).map_frame(move |frame| {
                 let data = frame.data_ref().map_or(&[][..], |data| data);
                 bytes = messages
                     .as_mut()
                     .map_or(bytes + data.len(), |messages| messages.receive(data));
                 charge.resize(bytes);
+                self.count_consumed(data.len());
                 frame
             })
         });
@@ -353,12 +366,7 @@ pub(super) struct Charge {
 
 impl Charge {
     fn resize(&self, bytes: usize) {
-        // Atomic additions wrap around, so this also subtracts.
-        let difference = bytes.wrapping_sub(self.bytes.swap(bytes, Relaxed));
-        if difference != 0 {
-            self.connection.unread_bytes.fetch_add(difference, Relaxed);
-            UNREAD_BYTES.fetch_add(difference, Relaxed);
-        }
+        self.connection.replace_charge(self.bytes.swap(bytes, Relaxed), bytes);
     }
 
     fn attach_to(self, data: Bytes) -> Bytes {

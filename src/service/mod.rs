@@ -20,6 +20,7 @@
 //! | `call_kind`, `admission` | the kinds of methods, and which of them wait when the node is overloaded |
 //! | `renewal_share`, `heavy_writes` | the limits on the pending renewals of a token, and on large writes |
 //! | `connection`, `stream_limits` | the limits on unread responses, on streams and on their subscriptions |
+//! | `unread_input` | the charge for input that waits for a stream's handler |
 //! | `shares`, `cluster_shares` | the part of a node's or the cluster's limits that one token may hold |
 //! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
@@ -62,6 +63,7 @@ mod status;
 mod stream;
 mod stream_body;
 mod stream_limits;
+mod unread_input;
 mod watch;
 mod watch_many;
 mod watch_services;
