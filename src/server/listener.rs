@@ -8,7 +8,7 @@ use futures_util::TryFutureExt as _;
 use http::{Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
+    rt::{TokioIo, TokioTimer},
     server::conn::auto::Builder,
     service::TowerToHyperService,
 };
@@ -25,7 +25,7 @@ use crate::{
     http::ClientPort,
     listen::listen,
     quota::{AddressQuota, Quota},
-    service::{self, EvictionQueue, Origin},
+    service::{self, EvictionQueue, Origin, Sliced, SlicedExecutor},
     throttle::Throttle,
     transport::{Acceptor, Connection, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, SettingsLimit, Tls},
 };
@@ -142,7 +142,7 @@ pub(super) async fn serve(
             let (service, stop) = (service.clone(), stop.child_token());
             tasks.spawn(async move {
                 tokio::select! {
-                    () = serve_client(connection, &client, &service, stop) => {}
+                    _ = Sliced::new(Arc::clone(&client), serve_client(connection, &client, &service, stop)) => {}
                     () = client.evicted() => {}
                 }
                 drop(permit);
@@ -171,8 +171,9 @@ async fn serve_client(
         Some(Ok(Handshake::Complete)) => serve_api(connection, Arc::clone(client), service, stop).await,
         Some(Ok(Handshake::Missing)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
+            let executor = SlicedExecutor(Arc::clone(client));
             // The connection is of no use, so don't let the client keep it open.
-            let _ = tokio::time::timeout(HEADER_TIMEOUT, serve_connection(connection, refuse, stop)).await;
+            let _ = tokio::time::timeout(HEADER_TIMEOUT, serve_connection(connection, executor, refuse, stop)).await;
         }
         Some(Err(error)) => tracing::debug!(%error, "client handshake failed"),
         None => {}
@@ -196,21 +197,22 @@ pub(super) async fn serve_api(
     service: &ClientPort,
     stop: CancellationToken,
 ) {
+    let executor = SlicedExecutor(Arc::clone(&connection));
     let mut service = service.on_connection(Arc::clone(&connection));
     let service = service_fn(move |request| {
         let (request, call) = Arc::clone(&connection).charge_request(request);
         let response = service.call(request);
         response.map_ok(|response| response.map(|body| call.charge_response(body)))
     });
-    serve_connection(stream, service, stop).await;
+    serve_connection(stream, executor, service, stop).await;
 }
 
 /// Serves HTTP/1 or HTTP/2 on a connection, until it closes or `stop` is cancelled.
-async fn serve_connection<S>(connection: impl ByteStream, service: S, stop: CancellationToken)
+async fn serve_connection<S>(connection: impl ByteStream, executor: SlicedExecutor, service: S, stop: CancellationToken)
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
-    let mut builder = Builder::new(TokioExecutor::new());
+    let mut builder = Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())

@@ -30,6 +30,7 @@ use super::{
     request_body::has_request_stream,
     shares::{Holder, Share, Shares},
     stream_limits::PUBLIC_STREAMS_MAX,
+    time_slice::TimeSlice,
     unread_input::{TrackedBody, UnreadInput},
 };
 use crate::model::Token;
@@ -101,6 +102,7 @@ struct FirstCaller {
     /// Stands for the token, if there is one.
     token_key: Option<u64>,
     holder: Option<Holder>,
+    time_slice: Option<Arc<TimeSlice>>,
 }
 
 impl Connection {
@@ -142,7 +144,11 @@ impl Connection {
     pub(super) fn set_authenticated(&self, token: Option<&Token>, holder: impl FnOnce() -> Option<Holder>) {
         if self.first_caller.get().is_none() {
             let (token_key, holder) = (token.map(|token| token.as_lease_owner().0), holder());
-            self.first_caller.get_or_init(|| FirstCaller { token_key, holder });
+            self.first_caller.get_or_init(|| FirstCaller {
+                token_key,
+                holder,
+                time_slice: holder.map(TimeSlice::of),
+            });
             self.try_protect();
         }
     }
@@ -171,8 +177,16 @@ impl Connection {
         self.eviction.cancelled().await;
     }
 
+    pub(super) fn time_slice(&self) -> Option<&Arc<TimeSlice>> {
+        self.first_caller.get()?.time_slice.as_ref()
+    }
+
+    pub(super) fn is_evicted(&self) -> bool {
+        self.eviction.is_cancelled()
+    }
+
     pub(super) fn evict(&self) {
-        if !self.eviction.is_cancelled() {
+        if !self.is_evicted() {
             self.eviction.cancel();
             EVICTIONS.fetch_add(1, Relaxed);
         }

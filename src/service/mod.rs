@@ -22,6 +22,7 @@
 //! | `connection`, `stream_limits` | the limits on unread responses, on streams and on their subscriptions |
 //! | `unread_input` | the charge for input that waits for a stream's handler |
 //! | `shares`, `cluster_shares` | the part of a node's or the cluster's limits that one token may hold |
+//! | `time_slice` | the part of the async threads' time that one token may use |
 //! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
@@ -63,6 +64,7 @@ mod status;
 mod stream;
 mod stream_body;
 mod stream_limits;
+mod time_slice;
 mod unread_input;
 mod watch;
 mod watch_many;
@@ -75,4 +77,5 @@ pub use self::{
     api::{Api, Readiness, claims_token},
     connection::{Connection, EvictionQueue, Origin, PendingCall, evicted_connections, unread_bytes},
     shares::Share,
+    time_slice::{Sliced, SlicedExecutor},
 };

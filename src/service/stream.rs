@@ -22,6 +22,7 @@ use super::{
     caller::Caller,
     connection::{Charge, Connection},
     status::{read_error, with_quota},
+    time_slice::Sliced,
 };
 use crate::{
     fair_queue::for_client,
@@ -118,7 +119,7 @@ where
     };
     // Without the box, the async block would reserve space for the task twice.
     let task = Box::pin(for_client(connection.client_key(), task(sender)));
-    let supervise = async move {
+    let supervise = Sliced::new(Arc::clone(&connection), async move {
         let mut revoked = pin!(revoked);
         let (result, is_revoked) = tokio::select! {
             biased;
@@ -132,11 +133,11 @@ where
         }
         sleep(REVOKED_READ_TIMEOUT).await;
         connection.evict();
-    };
+    });
     let handle = AbortOnDropHandle::new(tokio::spawn(supervise.in_current_span()));
     let error = stream::once(result_rx).filter_map(move |received| {
         let _handle = &handle;
-        // The task only ends without a result if the runtime is shutting down.
+        // The task only ends without a result if the connection is evicted, or the runtime is shutting down.
         let result = received.unwrap_or_else(|_| Err(read_error(NodeError::ShuttingDown)));
         future::ready(result.err())
     });

@@ -144,7 +144,7 @@ impl RunningWatch {
 
     async fn serve(&mut self, tx: &Sender) -> Result<Infallible> {
         if self.watch.is_lagged() {
-            drop(self.node.hub().scan_turn().await);
+            self.node.hub().scan_turn().await;
         }
         // The first message is sent immediately, to tell the client that the watch is open.
         match self.watch.try_next() {

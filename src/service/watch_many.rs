@@ -5,7 +5,7 @@
 //!
 //! A watch id is released before its CANCELED message is sent, so the client can reuse the id immediately.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::{AbortHandle, Abortable};
 use tokio::{task::JoinSet, time::Instant};
@@ -16,6 +16,7 @@ use super::{
     caller::{Caller, Denied},
     status::{map_stream_error, read_error, with_quota},
     stream::{ResponseStream, spawn_stream},
+    time_slice::Sliced,
     watch::{RunningWatch, STREAM_BUFFER_LEN, Sender, api_error, heap_bytes},
 };
 use crate::{
@@ -136,7 +137,8 @@ impl WatchManyStream {
                     Err(error) => error,
                 }
             });
-            (watch_id, Abortable::new(run, registration).await.ok())
+            let result = Sliced::new(Arc::clone(&tx.connection), Abortable::new(run, registration)).await;
+            (watch_id, result.and_then(Result::ok))
         });
         Ok(())
     }

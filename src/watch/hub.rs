@@ -21,6 +21,7 @@ use super::{
     index::{GroupId, GroupIndex},
 };
 use crate::{
+    fair_queue::{FairQueue, with_priority},
     model::{InstanceKey, LogIndex, Revision, Selector, limits},
     registry::{AccessRules, Change, KeyChange, State},
 };
@@ -131,7 +132,7 @@ pub struct Hub {
     keys_changed_tx: tokio::sync::watch::Sender<()>,
     /// Signals changes of the access rules, before any watch is woken.
     access_changed_tx: tokio::sync::watch::Sender<()>,
-    scan_turn: tokio::sync::Mutex<()>,
+    scan_turn: FairQueue,
 }
 
 #[derive(Debug, Default)]
@@ -257,11 +258,10 @@ impl Hub {
         self.keys_changed_tx.subscribe()
     }
 
-    /// Waits until a watch may scan the history. Watches take turns, and let the runtime do its other work in between.
-    pub async fn scan_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        let turn = self.scan_turn.lock().await;
-        tokio::task::yield_now().await;
-        turn
+    /// Waits until a watch may scan the history. Clients take turns, and let the runtime do its other work in between.
+    pub async fn scan_turn(&self) {
+        let _turn = self.scan_turn.turn().await;
+        with_priority(tokio::task::yield_now()).await;
     }
 
     /// Opens a watch. Fails if the node has reached its limit of watches, or hasn't reached the start revision.
@@ -613,7 +613,7 @@ impl Watch {
             let notification = notify.notified();
             self.mark_sent();
             if self.is_lagged() {
-                drop(Box::pin(self.hub.scan_turn()).await);
+                Box::pin(self.hub.scan_turn()).await;
             }
             if let Some(delivery) = self.try_next() {
                 return delivery;

@@ -51,7 +51,11 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
     Layer { name: "storage", imports: &["metrics", "model"], banned: &["tonic", "openraft", "tokio::net"] },
-    Layer { name: "watch", imports: &["model", "registry"], banned: &["tonic", "openraft", "rocksdb", "tokio::net"] },
+    Layer {
+        name: "watch",
+        imports: &["fair_queue", "model", "registry"],
+        banned: &["tonic", "openraft", "rocksdb", "tokio::net"],
+    },
     Layer { name: "transport", imports: &["blocking", "model", "quota", "throttle"], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "peer",

@@ -33,9 +33,10 @@ use super::{
     call_kind::CallKind,
     connection::{self, Connection, Origin, UNREAD_MAX_BYTES},
     status::with_quota,
+    time_slice::take_longest_wait,
 };
 use crate::{
-    fair_queue::{self, FairQueue},
+    fair_queue::{self, FairQueue, with_priority},
     metrics::Stage,
     wire::{ApiError, Reason, WriteOutcome},
 };
@@ -152,8 +153,8 @@ pub(super) async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: 
     let (now, _stage) = (Instant::now(), Stage::Admission.start());
     let wait = async {
         let _first_of_connection = connection.turns[lane as usize].lock().await;
-        let _first_in_lane = LANES[lane as usize].lock().await;
-        wait_for_slot(1).await;
+        let _first_in_lane = with_priority(LANES[lane as usize].lock()).await;
+        with_priority(wait_for_slot(1)).await;
     };
     let result = timeout_at(now + WAIT_TIMEOUT.min((deadline - now) / 2), wait).await;
     if result.is_ok() {
@@ -205,13 +206,18 @@ pub(super) async fn admit_large_page() -> fair_queue::Turn<'static> {
     // Calls in the lanes get a slot after each step, so that they don't have to wait for a whole page.
     let steps = if is_overloaded() { LARGE_PAGE_COST } else { 1 };
     for _ in 0..steps {
-        wait_for_slot(LARGE_PAGE_COST / steps).await;
+        with_priority(wait_for_slot(LARGE_PAGE_COST / steps)).await;
     }
-    while connection::unread_bytes() > UNREAD_MAX_BYTES {
-        sleep(PROBE_INTERVAL).await;
+    while is_memory_exhausted() {
+        with_priority(sleep(PROBE_INTERVAL)).await;
     }
     LARGE_PAGES.fetch_add(1, Relaxed);
     turn
+}
+
+/// Returns true while connections hold more memory than they may. Large messages then have to [`admit_large_page`].
+pub(super) fn is_memory_exhausted() -> bool {
+    connection::unread_bytes() > UNREAD_MAX_BYTES
 }
 
 /// Returns the number of calls that this process has rejected because of overload.
@@ -243,7 +249,8 @@ pub async fn monitor_load() -> Infallible {
         lingering += f64::from(LARGE_PAGES.swap(0, Relaxed) * LARGE_PAGE_COST);
         let probe = Probe {
             now,
-            delay: now - (since + interval),
+            // The timer doesn't notice a token's backlog, but that token's renewals do.
+            delay: (now - (since + interval)).max(take_longest_wait()),
             calls_per_second: f64::from(started) / (now - since).as_secs_f64(),
             pending_calls: f64::from(PENDING.load(Relaxed)) + lingering,
             threads,

@@ -2,7 +2,7 @@
 
 use tokio::{runtime::Handle, task::yield_now};
 
-use crate::fair_queue::{FairQueue, for_client};
+use crate::fair_queue::{FairQueue, for_client, with_priority};
 
 /// The number of tasks that tokio moves to its shared queue when the queue of a thread is full.
 const BACKLOG_TASKS: usize = 128;
@@ -22,7 +22,7 @@ impl PacedQueue {
         let _turn = for_client(client_key, self.0.turn()).await;
         // tokio resumes a task that yields once it has polled the sockets, which it also does while other tasks wait.
         for _ in 0..YIELDS_MAX {
-            yield_now().await;
+            with_priority(yield_now()).await;
             if !has_backlog() {
                 break;
             }
