@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
 use roster_api::{CLUSTER_ID_KEY, is_same_lineage};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, body::Body, server::NamedService as _, service::Routes};
 use tonic_health::{
     ServingStatus::{NotServing, Serving},
@@ -51,6 +51,7 @@ use crate::{
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
         etcd::kv_server::KvServer,
+        etcd_errors,
         server_stubs::{
             auth_server::AuthServer, cluster_server::ClusterServer, leases_server::LeasesServer,
             registry_server::RegistryServer,
@@ -61,6 +62,8 @@ use crate::{
 
 /// The size limit for requests to the services that need no token. They only contain a name.
 const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
+/// The longest time that a read may take. It keeps an old state in memory while it waits for its turn.
+const READ_HANDLER_TIMEOUT: Duration = READ_TIMEOUT.saturating_add(Duration::from_secs(2));
 /// A shorter wait before a call's handler isn't deducted from its timeout.
 const NEGLIGIBLE_WAIT: Duration = Duration::from_micros(100);
 
@@ -115,6 +118,23 @@ struct Services {
     xds: XdsServer<XdsService>,
     etcd_kv: KvServer<EtcdApi>,
     etcd_others: Router,
+}
+
+impl Services {
+    fn call<B>(&self, service: &str, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, Infallible>>
+    where
+        B: http_body::Body<Data = Bytes, Error = BoxError> + Send + 'static,
+    {
+        match service {
+            REGISTRY_SERVICE => self.registry.clone().call(request),
+            LEASES_SERVICE => self.leases.clone().call(request),
+            CLUSTER_SERVICE => self.cluster.clone().call(request),
+            AUTH_SERVICE => self.auth.clone().call(request),
+            XDS_SERVICE => self.xds.clone().call(request),
+            ETCD_KV_SERVICE => self.etcd_kv.clone().call(request),
+            _ => Box::pin(route(&self.etcd_others, request)),
+        }
+    }
 }
 
 impl Default for Api {
@@ -323,17 +343,15 @@ impl Api {
         let stream = reserve_stream(uri.path(), || caller.holder()).map_err(|error| error.into_status())?;
         head.extensions.insert(caller.clone());
         let request = Request::from_parts(head, wrap_body(body, lane));
-        let response = match service {
-            REGISTRY_SERVICE => services.registry.clone().call(request),
-            LEASES_SERVICE => services.leases.clone().call(request),
-            CLUSTER_SERVICE => services.cluster.clone().call(request),
-            AUTH_SERVICE => services.auth.clone().call(request),
-            XDS_SERVICE => services.xds.clone().call(request),
-            ETCD_KV_SERVICE => services.etcd_kv.clone().call(request),
-            _ => Box::pin(route(&services.etcd_others, request)),
-        };
+        let response = services.call(service, request);
         let response = for_client(self.connection.client_key(), response);
-        let Ok(mut response) = with_caller_deadline(caller_deadline, response).await;
+        let response = with_caller_deadline(caller_deadline, response);
+        let Ok(mut response) = if kind == CallKind::Read || service == ETCD_KV_SERVICE {
+            let result = timeout(READ_HANDLER_TIMEOUT, response).await;
+            result.map_err(|_| read_timed_out(is_etcd))?
+        } else {
+            response.await
+        };
         caller.audit(|| Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()));
         if kind.is_read() {
             caller.check_not_revoked()?;
@@ -373,6 +391,16 @@ fn is_for_other_cluster(headers: &http::HeaderMap, cluster_id: &str) -> bool {
 fn wrong_cluster(cluster_id: &str) -> Status {
     let description = format!("this node belongs to another cluster: {cluster_id}");
     status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied)
+}
+
+fn read_timed_out(is_etcd: bool) -> Status {
+    let error = admission::reject(Lane::Reads);
+    // The read may be part of a transaction that has been applied, so etcd's error must leave the outcome open.
+    if is_etcd {
+        Status::unavailable(etcd_errors::TIMED_OUT)
+    } else {
+        error.into_status()
+    }
 }
 
 fn not_ready() -> Status {

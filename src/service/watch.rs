@@ -17,6 +17,7 @@ use tonic::{Request, Status};
 use tracing::Instrument as _;
 
 use super::{
+    admission::{admit_large_page, is_memory_exhausted},
     call::{deadline, encode, header},
     caller::Caller,
     paging::{collect_instance_page, fill},
@@ -45,6 +46,8 @@ use crate::{
 pub(super) const STREAM_BUFFER_LEN: usize = 4;
 /// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
 const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
+/// Larger messages wait while the memory for responses is exhausted, because one write can wake all watches.
+pub(super) const TINY_MESSAGE_MAX_BYTES: usize = 4 << 10;
 /// The maximum number of changes in one message.
 const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
 /// A watch that waits for its client ends once records of this size have been replaced since the state that it keeps.
@@ -189,6 +192,11 @@ impl RunningWatch {
         while next < changes.len() {
             let permit = self.reserve(tx, Some(&changes)).await?;
             let response = encode_changes(&changes, &mut next, self.node.position(revision));
+            if is_memory_exhausted() && heap_bytes(&response) > TINY_MESSAGE_MAX_BYTES {
+                let own_bytes = size_of_val(response.per_watcher.changes.as_slice());
+                let _unsent = tx.connection.charge(changes.bytes_per_holder() + own_bytes);
+                drop(Box::pin(admit_large_page()).await);
+            }
             self.send(permit, revision, response);
         }
         drop(changes);
@@ -210,9 +218,12 @@ impl RunningWatch {
                 after,
                 MAX_CHANGES_PER_MESSAGE,
                 MAX_CHANGE_BYTES_PER_MESSAGE,
-            )
-            .await;
-            let page = page.map_err(api_error)?;
+            );
+            let page = tokio::select! {
+                biased;
+                page = page => page.map_err(api_error)?,
+                error = too_far_behind(|| self.watch.replaced_bytes()) => return Err(error),
+            };
             let changes = page.elements.iter().map(|instance| encoded_put(instance)).collect();
             let mut response = new_response(Kind::Snapshot, changes, position, page.has_more);
             response.per_watcher.reset = reset.take().map(reset_to_proto);

@@ -11,7 +11,10 @@ use crate::{
     model::{KeyRange, Revision},
     mount::etcd::revision_of,
     node::{Node, NodeError},
-    service::admission::admit_large_page,
+    service::{
+        admission::{admit_large_page, is_memory_exhausted},
+        watch::TINY_MESSAGE_MAX_BYTES,
+    },
     watch::KeyCursor,
     wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
@@ -80,9 +83,12 @@ impl EventFilter {
         end: Revision,
         mounted_after: Option<Revision>,
     ) -> Result<Step, Status> {
-        let step = self
-            .limited_step(node, after, end, mounted_after, SMALL_RESPONSE_MAX_BYTES)
-            .await?;
+        let small_bytes = if is_memory_exhausted() {
+            TINY_MESSAGE_MAX_BYTES
+        } else {
+            SMALL_RESPONSE_MAX_BYTES
+        };
+        let step = self.limited_step(node, after, end, mounted_after, small_bytes).await?;
         if !matches!(step, Err(StepError::TooLarge { .. })) {
             return Ok(step);
         }

@@ -14,6 +14,7 @@ use crate::{
     service::{
         admission::admit_large_page,
         call::{RpcResult, deadline, scan},
+        connection::Charge,
         paging::SMALL_PAGE_MAX_BYTES,
         registry::unexpected_outcome,
     },
@@ -151,6 +152,20 @@ fn key_values(operation: &ResponseOp) -> &[KeyValue] {
     }
 }
 
+/// Returns the memory that pairs take, and the size of the values that they share with the state.
+fn measure<'a>(kvs: impl Iterator<Item = &'a KeyValue>) -> (usize, usize) {
+    let (mut copied_bytes, mut shared_bytes) = (0, 0);
+    for kv in kvs {
+        copied_bytes += size_of::<KeyValue>() + kv.key.len();
+        if kv.value.is_unique() {
+            copied_bytes += kv.value.len();
+        } else {
+            shared_bytes += kv.value.len();
+        }
+    }
+    (copied_bytes, shared_bytes)
+}
+
 fn has_delete(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
     operations.any(|operation| matches!(operation.request, Some(Operation::RequestDeleteRange(_))))
@@ -178,19 +193,17 @@ impl AuthorizedCall {
     /// Makes a large response wait for its turn. The values of stored keys are only copied once it is encoded, so a
     /// burst of small requests could otherwise take any amount of memory.
     async fn admit_response(&self, kvs: impl Iterator<Item = &KeyValue>) {
-        let (mut copied_bytes, mut shared_bytes) = (0, 0);
-        for kv in kvs {
-            copied_bytes += size_of::<KeyValue>() + kv.key.len();
-            if kv.value.is_unique() {
-                copied_bytes += kv.value.len();
-            } else {
-                shared_bytes += kv.value.len();
-            }
-        }
+        let (copied_bytes, shared_bytes) = measure(kvs);
         if copied_bytes + shared_bytes > SMALL_PAGE_MAX_BYTES {
             let _charge = self.caller.connection().charge(copied_bytes);
             drop(admit_large_page().await);
         }
+    }
+
+    /// Charges the connection for a part of a transaction's response, while the other parts are built.
+    pub(super) fn charge_part(&self, part: &ResponseOp) -> Charge {
+        let (copied_bytes, _) = measure(key_values(part).iter());
+        self.caller.connection().charge(copied_bytes)
     }
 
     /// Classifies a transaction by its ranges, and fails if they cover both kinds of keys. A range that is wider than a

@@ -88,7 +88,9 @@ impl AuthorizedCall {
         let (mut revision, mut responses) = (state.revision(), Vec::new());
         let branch = if succeeded { &request.success } else { &request.failure };
         let is_conditional = !request.compare.is_empty();
+        let mut charges = Vec::new();
         for operation in branch.iter().filter_map(|operation| operation.request.as_ref()) {
+            charges.extend(responses.last().map(|part| self.charge_part(part)));
             let response = match operation {
                 Operation::RequestRange(request) => {
                     OpResponse::ResponseRange(self.read_in_txn(&state, revision, request.clone(), deadline).await?)

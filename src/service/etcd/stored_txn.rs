@@ -151,7 +151,9 @@ impl AuthorizedCall {
             KeyCursor::after(revision)
         };
         let (mut responses, mut bytes, mut deleted) = (Vec::new(), 0, outcome.deleted.iter().copied());
+        let mut charges = Vec::new();
         for operation in branch {
+            charges.extend(responses.last().map(|part| self.charge_part(part)));
             let response = match operation {
                 Operation::RequestPut(put) => {
                     deleted.next();
