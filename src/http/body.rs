@@ -1,6 +1,6 @@
 //! Receives the body of a request, with the same limits as a gRPC message.
 
-use std::io::Read as _;
+use std::{io::Read as _, sync::Arc};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -10,25 +10,33 @@ use http::{HeaderValue, StatusCode, header, request::Parts};
 use tonic::Status;
 
 use super::{
-    budget,
     error::{Error, Result},
     grpc,
 };
-use crate::{model::limits::MESSAGE_MAX_BYTES, service::READ_TIMEOUT};
+use crate::{
+    model::limits::MESSAGE_MAX_BYTES,
+    service::{Api, READ_TIMEOUT},
+};
 
 /// The highest compression ratio that gzip can achieve.
 const GZIP_RATIO_MAX: usize = 1_032;
 
-pub(super) async fn read_body(head: &Parts, body: Body) -> Result<Bytes> {
+pub(super) async fn read_body(api: &Api, head: &Parts, body: Body) -> Result<Bytes> {
     let Ok(result) = tokio::time::timeout(READ_TIMEOUT, receive(body)).await else {
         let description = format!("not fully received within {} s", READ_TIMEOUT.as_secs());
         return Err(Error::invalid("body", description).with_status(StatusCode::REQUEST_TIMEOUT));
     };
-    let bytes = budget::hold_request(result?)?;
+    let bytes = Bytes::from(result?);
     match head.headers.get(header::CONTENT_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(bytes),
         // Some Connect clients compress all requests by default.
-        Some(b"gzip") => grpc::run_conversion(bytes.len() * GZIP_RATIO_MAX, move || decompress(&bytes)).await?,
+        Some(b"gzip") => {
+            let connection = Arc::clone(api.connection());
+            grpc::convert(bytes.len() * GZIP_RATIO_MAX, move || {
+                Ok(connection.charge_bytes(decompress(&bytes)?))
+            })
+            .await?
+        }
         Some(_) => Err(Status::unimplemented("Content-Encoding: must be gzip or identity").into()),
     }
 }
@@ -49,7 +57,7 @@ fn decompress(compressed: &[u8]) -> Result<Bytes> {
         .take(MESSAGE_MAX_BYTES as u64 + 1)
         .read_to_end(&mut bytes);
     check_size(result.map_err(|error| Error::invalid("body", format!("invalid gzip data: {error}")))?)?;
-    Ok(budget::hold_request(bytes)?)
+    Ok(bytes.into())
 }
 
 fn check_size(bytes: usize) -> Result<()> {

@@ -51,7 +51,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
         ));
     }
     let timeout = timeout(&head)?;
-    let mut request = read_body(&head, body).await?;
+    let mut request = read_body(&api, &head, body).await?;
     if is_json {
         request = grpc::from_json(method.input(), request).await?;
     }

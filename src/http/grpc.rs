@@ -18,10 +18,7 @@ use tonic::{
 };
 use tower::ServiceExt as _;
 
-use super::{
-    budget,
-    error::{Error, Result},
-};
+use super::error::{Error, Result};
 use crate::{
     blocking::SerialQueue,
     service::{Api, Connection},
@@ -124,7 +121,7 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
     if json.is_empty() {
         return Ok(json);
     }
-    let conversion = run_conversion(json.len() * PARSING_COST_FACTOR, move || {
+    let conversion = convert(json.len() * PARSING_COST_FACTOR, move || {
         let mut parser = serde_json::Deserializer::from_slice(&json);
         let mut track = serde_path_to_error::Track::new();
         let result = DynamicMessage::deserialize(
@@ -141,7 +138,7 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
             Error::invalid(truncate(&field), truncate(&error.to_string()))
         })?;
         parser.end().map_err(|error| Error::invalid("body", error))?;
-        Ok(budget::hold_request(message.encode_to_vec())?)
+        Ok(message.encode_to_vec().into())
     });
     conversion.await?
 }
@@ -156,17 +153,8 @@ pub(super) fn decode(descriptor: MessageDescriptor, encoded: Bytes) -> DynamicMe
     DynamicMessage::decode(descriptor, encoded).expect("the node's own response is valid")
 }
 
-/// Converts a message of `size_bytes`. A large message counts towards the budget while it waits for its turn.
+/// Runs a conversion that processes about `size_bytes`. It may wait, so the connection must be charged for its input.
 pub(super) async fn convert<T: Send + 'static>(
-    size_bytes: usize,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T> {
-    let _reservation = budget::reserve(size_bytes)?;
-    run_conversion(size_bytes, work).await
-}
-
-/// Runs a conversion that processes about `size_bytes`.
-pub(super) async fn run_conversion<T: Send + 'static>(
     size_bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {

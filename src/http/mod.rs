@@ -12,14 +12,12 @@
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
 //! | `body` | request bodies, their limits and their compression |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
-//! | `budget` | the limit on the memory of messages that wait for their conversion |
 //! | `error` | errors and their HTTP statuses |
 //! | `browser` | protection against requests from foreign web pages |
 //! | `openapi`, `ui` | the OpenAPI document and the files of the web UI |
 
 mod body;
 mod browser;
-mod budget;
 mod call;
 mod connect;
 mod drains;

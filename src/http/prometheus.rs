@@ -8,7 +8,6 @@ use roster_client::host_port;
 use serde::Serialize;
 
 use super::{
-    budget,
     call::Call,
     error::{Error, Result},
     grpc, params,
@@ -36,7 +35,7 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
         page_token: String::new(),
     };
     let port_name = call.query.parse_one(params::PORT, parse_port_name)?;
-    let (mut groups, mut bytes, mut reservations) = (Vec::new(), 0, Vec::new());
+    let (mut groups, mut bytes, mut charges) = (Vec::new(), 0, Vec::new());
     loop {
         let encoded = grpc::call_encoded(&call.api, call.action.rpc, request.encode_to_vec().into(), None).await?;
         let port_name = port_name.clone();
@@ -53,7 +52,7 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
         });
         let (page, next_page_token) = conversion.await?;
         let page_bytes = page.iter().map(Vec::len).sum();
-        reservations.push(budget::reserve(page_bytes)?);
+        charges.push(call.api.connection().charge(page_bytes));
         bytes += page_bytes;
         if bytes > RESPONSE_MAX_BYTES {
             let description = format!(
@@ -65,7 +64,6 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
         groups.extend(page);
         if next_page_token.is_empty() {
             let json = [b"[", groups.join(&b',').as_slice(), b"]\n"].concat();
-            drop((groups, reservations));
             return Ok(grpc::json_response(json));
         }
         request.page_token = next_page_token;

@@ -201,7 +201,7 @@ pub(super) async fn serve(port: ClientPort, head: Parts, body: Body) -> Result<R
         }
     };
     let query = Query::parse(head.uri.query().unwrap_or_default(), action.params)?;
-    let body = read_body(&head, body).await?;
+    let body = read_body(&port.api, &head, body).await?;
     if route.body.is_none() && !matches!(body.trim_ascii(), b"" | b"{}") {
         return Err(Error::invalid("body", "must be empty for this URL"));
     }

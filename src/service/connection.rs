@@ -193,7 +193,7 @@ impl Connection {
     }
 
     /// Charges the connection for memory, until the result is dropped.
-    pub(super) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+    pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         let charge = Charge {
             connection: Arc::clone(self),
             bytes: AtomicUsize::new(0),
@@ -373,7 +373,7 @@ impl MessageBuffer {
     }
 }
 
-pub(super) struct Charge {
+pub(crate) struct Charge {
     connection: Arc<Connection>,
     bytes: AtomicUsize,
 }
