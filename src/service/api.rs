@@ -60,8 +60,8 @@ use crate::{
     },
 };
 
-/// The size limit for requests to the services that need no token. They only contain a name.
-const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
+/// The size limit for requests to the services that need no token. They only contain a name or a password.
+pub(super) const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
 /// The longest time that a read may take. It keeps an old state in memory while it waits for its turn.
 const READ_HANDLER_TIMEOUT: Duration = READ_TIMEOUT.saturating_add(Duration::from_secs(2));
 /// A shorter wait before a call's handler isn't deducted from its timeout.

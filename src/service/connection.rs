@@ -10,7 +10,7 @@ use std::{
     hash::BuildHasher as _,
     net::{IpAddr, Ipv4Addr},
     sync::{
-        Arc, OnceLock, Weak,
+        Arc, LazyLock, OnceLock, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -178,7 +178,11 @@ impl Connection {
     }
 
     pub(super) fn time_slice(&self) -> Option<&Arc<TimeSlice>> {
-        self.first_caller.get()?.time_slice.as_ref()
+        static UNAUTHENTICATED: LazyLock<Arc<TimeSlice>> = LazyLock::new(TimeSlice::new);
+        match self.first_caller.get() {
+            Some(caller) => caller.time_slice.as_ref(),
+            None => matches!(self.origin, Origin::Client(_)).then(|| &*UNAUTHENTICATED),
+        }
     }
 
     pub(super) fn is_evicted(&self) -> bool {

@@ -46,16 +46,20 @@ pub(super) struct TimeSlice {
 }
 
 impl TimeSlice {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            used_ns: AtomicU64::new(0),
+            woken: Semaphore::new(WAKE_BATCH),
+            restart: Default::default(),
+        })
+    }
+
     /// Returns the slice that all connections of a token share.
     pub(super) fn of(holder: Holder) -> Arc<Self> {
         static SLICES: Mutex<BTreeMap<Holder, Weak<TimeSlice>>> = Mutex::new(BTreeMap::new());
         let mut slices = SLICES.lock();
         slices.get(&holder).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let slice = Arc::new(Self {
-                used_ns: AtomicU64::new(0),
-                woken: Semaphore::new(WAKE_BATCH),
-                restart: Default::default(),
-            });
+            let slice = Self::new();
             slices.retain(|_, slice| slice.strong_count() > 0);
             slices.insert(holder, Arc::downgrade(&slice));
             slice

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, service::Routes};
 
 use super::{
+    api::PUBLIC_REQUEST_MAX_BYTES,
     call::{RpcResult, scan},
     caller::{CallError, Caller, Denied},
     registry::validate_write,
@@ -81,7 +82,7 @@ pub(super) fn services() -> (KvServer<EtcdApi>, Router) {
         .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(ClusterServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(MaintenanceServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
-        .add_service(AuthServer::new(api).max_decoding_message_size(MESSAGE_MAX_BYTES));
+        .add_service(AuthServer::new(api).max_decoding_message_size(PUBLIC_REQUEST_MAX_BYTES));
     let advice = "etcd's snapshots are not supported: use `roster snapshot save`, which includes the keys";
     let snapshot = any(async move || Status::unimplemented(advice).into_http::<axum::body::Body>());
     let router = routes.prepare().into_axum_router();
