@@ -24,6 +24,7 @@ CHECK_MODULES = (
     "bad_input",
     "security",
     "unread",
+    "bursts",
     "overload",
     "misconfiguration",
     "failures",
