@@ -83,6 +83,7 @@ impl Registry {
             .map(|request| applier.apply_request(request))
             .collect();
         let (changes, key_changes) = (applier.changes, applier.key_changes);
+        self.state.drains.make_room();
         self.expiry_heap.compact(&self.state.leases);
         ApplyResult {
             renewals,

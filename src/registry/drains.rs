@@ -3,7 +3,7 @@
 //! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
 //! [`DRAIN_RETENTION`], and a new record with that key starts drained.
 
-use std::{collections::BTreeSet, ops::Bound::Unbounded, time::Duration};
+use std::{iter, ops::Bound::Unbounded, time::Duration};
 
 use imbl::{OrdMap, OrdSet};
 
@@ -48,12 +48,9 @@ impl Drains {
         self.by_expiry.extend(expires_at.map(|time| (time, key.clone())));
     }
 
-    /// Remembers the drain of a removed instance, counting from `clock`.
+    /// Remembers the drain of a removed instance, counting from `clock`. The entry must end with [`Self::make_room`].
     pub(super) fn remember(&mut self, key: &InstanceKey, clock: LeaseTime) {
         self.insert(key, Some(clock.after(DRAIN_RETENTION)));
-        if self.remembered_count() > REMEMBERED_DRAINS_MAX {
-            self.make_room();
-        }
     }
 
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
@@ -77,23 +74,26 @@ impl Drains {
         self.by_expiry.len()
     }
 
-    /// Forgets the oldest drains among those with the most common prefix. Grants are prefixes too, so a team that fills
-    /// the table only loses its own drains.
-    fn make_room(&mut self) {
-        let mut drains = Vec::from_iter(self.by_expiry.iter().map(|drain| (drain.1.to_string(), drain.clone())));
-        drains.sort_unstable();
-        let mut group = drains.as_slice();
-        while let [(first, _), .., (last, _)] = group {
-            let depth = first.bytes().zip(last.bytes()).take_while(|(a, b)| a == b).count();
-            let parts = group.chunk_by(|(a, _), (b, _)| a.as_bytes().get(depth) == b.as_bytes().get(depth));
-            match parts.max_by_key(|part| part.len()) {
-                Some(largest) if largest.len() >= FORGOTTEN_AT_ONCE => group = largest,
-                _ => break,
-            }
+    /// Enforces the limit by forgetting the oldest drains among those with the most common prefix. Grants are prefixes
+    /// too, so a team that fills the table only loses its own drains.
+    ///
+    /// This sorts all drains, so it runs once per entry, however many instances the entry has removed.
+    pub(super) fn make_room(&mut self) {
+        if self.remembered_count() <= REMEMBERED_DRAINS_MAX {
+            return;
         }
-        let oldest_first = BTreeSet::from_iter(group.iter().map(|(_, drain)| drain));
-        for (_, key) in oldest_first.into_iter().take(FORGOTTEN_AT_ONCE) {
-            self.remove(key);
+        let oldest_first = Vec::from_iter(self.by_expiry.iter().map(|(_, key)| key.clone()));
+        let mut by_name = Vec::from_iter(oldest_first.iter().map(ToString::to_string).zip(0..));
+        by_name.sort_unstable();
+        let mut is_forgotten = vec![false; oldest_first.len()];
+        while by_name.len() > REMEMBERED_DRAINS_MAX {
+            let mut ranks = Vec::from_iter(largest_group(&by_name).iter().map(|(_, rank)| *rank));
+            ranks.select_nth_unstable(FORGOTTEN_AT_ONCE - 1);
+            for &rank in &ranks[..FORGOTTEN_AT_ONCE] {
+                self.remove(&oldest_first[rank]);
+                is_forgotten[rank] = true;
+            }
+            by_name.retain(|(_, rank)| !is_forgotten[*rank]);
         }
     }
 
@@ -111,6 +111,24 @@ impl Drains {
         }
         removed.is_some()
     }
+}
+
+/// Narrows sorted names down to those with the most common prefix, as long as [`FORGOTTEN_AT_ONCE`] remain.
+fn largest_group(mut group: &[(String, usize)]) -> &[(String, usize)] {
+    while let [(first, _), .., (last, _)] = group {
+        let depth = first.bytes().zip(last.bytes()).take_while(|(a, b)| a == b).count();
+        let mut rest = group;
+        let parts = iter::from_fn(|| {
+            let byte = rest.first()?.0.as_bytes().get(depth);
+            let len = rest.partition_point(|(name, _)| name.as_bytes().get(depth) == byte);
+            rest.split_off(..len)
+        });
+        match parts.max_by_key(|part| part.len()) {
+            Some(largest) if largest.len() >= FORGOTTEN_AT_ONCE => group = largest,
+            _ => break,
+        }
+    }
+    group
 }
 
 impl State {
@@ -167,7 +185,7 @@ mod tests {
     use crate::{
         model::{LeaseMode, Status},
         registry::{
-            Command, RegisterEffect, Update,
+            Command, Entry, RegisterEffect, Registry, Update,
             fixture::{RegistryHarness, key, own_lease, spec, update},
         },
     };
@@ -222,9 +240,24 @@ mod tests {
                     drains.remember(kept.last().unwrap(), LeaseTime(number));
                 }
             }
+            drains.make_room();
             assert!(drains.remembered_count() <= REMEMBERED_DRAINS_MAX);
         }
         assert!(drains.remembered_count() > REMEMBERED_DRAINS_MAX - FORGOTTEN_AT_ONCE);
         assert!(kept.iter().all(|key| drains.contains(key)));
+    }
+
+    #[test]
+    fn limit_is_enforced_once_per_entry() {
+        let mut state = State::default();
+        state.drains.remember(&key("other/1"), LeaseTime(0));
+        for number in 1..2 * REMEMBERED_DRAINS_MAX {
+            state.drains.remember(&key(&format!("pay/{number}")), LeaseTime(1));
+        }
+        assert_eq!(state.drains.remembered_count(), 2 * REMEMBERED_DRAINS_MAX);
+        let mut registry = Registry::from_state(state);
+        registry.apply(&Entry::default());
+        assert_eq!(registry.state().drains.remembered_count(), REMEMBERED_DRAINS_MAX);
+        assert!(registry.state().drains.contains(&key("other/1")));
     }
 }
