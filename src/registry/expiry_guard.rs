@@ -6,13 +6,16 @@
 //! The guard has no mode that it could be stuck in. It decides about each lease once, when the lease runs out, and
 //! fixes the time at which it expires anyway. Nothing but a renewal can postpone that time.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use super::{REMOVALS_PER_ENTRY, State, apply::Applier};
 use crate::model::{InstanceKey, LeaseId, LeaseTime, Namespace, ServiceKey, ServiceName, Ttl};
 
 /// Once an entry has examined services with this many instances, it examines no further one.
 pub(super) const EXAMINED_INSTANCES_PER_ENTRY: usize = 50_000;
+/// A restored lease isn't kept if it runs out again in less than this time. Otherwise, one late renewal per second
+/// would change all of its records twice. Leases with at least the default TTL can't run out that soon.
+const COOLDOWN: Duration = Duration::from_secs(15);
 
 /// The service that a guard applies to, or `None` for each service of the namespace without a guard of its own.
 pub type GuardScope = (Namespace, Option<ServiceName>);
@@ -96,6 +99,10 @@ impl Applier<'_> {
         let (Some(until), Some(lease)) = (state.keep_limit(id), state.leases.get(id)) else {
             return false;
         };
+        let restored_at = state.leases.restored_at.get(&id);
+        if restored_at.is_some_and(|&time| lease.deadline.since(time) < COOLDOWN) {
+            return false;
+        }
         let keys: Vec<_> = state.lease_instances(id, None).cloned().collect();
         if !keys
             .iter()
@@ -124,6 +131,7 @@ impl Applier<'_> {
                 && let Some(deadline) = self.state.leases.expiry(id)
             {
                 self.expiry_heap.push(deadline, id);
+                self.state.leases.restored_at.insert(id, self.state.clock);
                 let keys: Vec<_> = self.state.lease_instances(id, None).cloned().collect();
                 let is_marked = |key: &InstanceKey| self.state.instance(key).is_some_and(|record| record.marks.kept);
                 let marked: Vec<_> = keys.into_iter().filter(is_marked).collect();

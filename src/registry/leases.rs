@@ -69,6 +69,8 @@ pub(super) struct Leases {
     deadlines: LeaseMap<Lease, 63>,
     /// The leases that the expiry guard keeps beyond their deadlines, each with the time at which it expires anyway.
     pub(super) kept: OrdMap<LeaseId, LeaseTime>,
+    /// The leases that were renewed while they were kept, each with the last time that this happened.
+    pub(super) restored_at: OrdMap<LeaseId, LeaseTime>,
 }
 
 impl Default for Leases {
@@ -84,6 +86,7 @@ impl Leases {
             keys: LeaseMap::new(),
             deadlines: LeaseMap::new(),
             kept: OrdMap::new(),
+            restored_at: OrdMap::new(),
         }
     }
 
@@ -97,6 +100,7 @@ impl Leases {
             deadlines: LeaseMap::from_ascending(deadlines),
             keys: LeaseMap::from_ascending(leases.into_iter().map(|(id, keys, ..)| (id, keys))),
             kept: OrdMap::new(),
+            restored_at: OrdMap::new(),
         }
     }
 
@@ -153,6 +157,7 @@ impl Leases {
     /// Removes a lease, and returns the keys of its instances.
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<LeaseKeys> {
         self.kept.remove(&id);
+        self.restored_at.remove(&id);
         self.deadlines.remove(id);
         self.keys.remove(id)
     }

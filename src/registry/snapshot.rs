@@ -69,6 +69,8 @@ pub enum SnapshotItem {
         deadline: LeaseTime,
         /// The time until which the expiry guard keeps the lease, if it does.
         kept_until: Option<LeaseTime>,
+        /// The last time that the lease was renewed while it was kept.
+        restored_at: Option<LeaseTime>,
     },
     Instance(Arc<Instance>),
     Tombstone {
@@ -101,6 +103,7 @@ impl State {
             own: keys.is_dedicated(),
             deadline: lease.deadline,
             kept_until: self.leases.kept_until(lease_id),
+            restored_at: self.leases.restored_at.get(&lease_id).copied(),
         };
         let drain = |(key, expires_at): (&InstanceKey, LeaseTime)| SnapshotItem::Drain {
             key: key.clone(),
@@ -147,8 +150,9 @@ impl State {
                     ttl,
                     deadline,
                     kept_until,
+                    restored_at,
                     ..
-                } => (*deadline, *kept_until) = (self.clock.after(ttl.as_duration()), None),
+                } => (*deadline, *kept_until, *restored_at) = (self.clock.after(ttl.as_duration()), None, None),
                 _ => {}
             }
             Ok(item)
@@ -262,8 +266,17 @@ impl StateBuilder {
                 own,
                 deadline,
                 kept_until,
+                restored_at,
             } => {
                 self.add_lease(lease_id, ttl, own, deadline)?;
+                ensure!(
+                    restored_at <= Some(self.state.clock),
+                    "lease {lease_id} was restored in the future"
+                );
+                self.state
+                    .leases
+                    .restored_at
+                    .extend(restored_at.map(|time| (lease_id, time)));
                 kept_until.map_or(Ok(()), |until| self.keep_lease(lease_id, deadline, until))
             }
             SnapshotItem::Instance(instance) => self.add_instance(instance),
@@ -470,8 +483,10 @@ impl StateBuilder {
         });
         let leases = leases.collect::<Result<_, InvalidSnapshot>>()?;
         let kept = mem::take(&mut self.state.leases.kept);
+        let restored_at = mem::take(&mut self.state.leases.restored_at);
         self.state.leases = Leases::from_ascending(self.state.leases.next_id(), leases);
         self.state.leases.kept = kept;
+        self.state.leases.restored_at = restored_at;
         self.request_ids.sort_unstable();
         let are_unique = self.request_ids.is_sorted_by(|a, b| a < b);
         ensure!(are_unique, "duplicate request id");

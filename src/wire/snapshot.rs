@@ -90,12 +90,14 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             own,
             deadline,
             kept_until,
+            restored_at,
         } => Item::Lease(internal::LeaseItem {
             lease_id: lease_id.0,
             ttl_ms: ttl.as_ms(),
             own: *own,
             deadline_ns: deadline.0,
             kept_until_ns: kept_until.map(|time| time.0),
+            restored_at_ns: restored_at.map(|time| time.0),
         }),
         SnapshotItem::Instance(instance) => Item::Instance(internal::InstanceItem {
             instance: Some(Box::new(instance_to_proto(instance))),
@@ -163,12 +165,14 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             own,
             deadline_ns,
             kept_until_ns,
+            restored_at_ns,
         })) => SnapshotItem::Lease {
             lease_id: LeaseId(lease_id),
             ttl: decode_ttl("lease.ttl_ms", ttl_ms)?,
             own,
             deadline: LeaseTime(deadline_ns),
             kept_until: kept_until_ns.map(LeaseTime),
+            restored_at: restored_at_ns.map(LeaseTime),
         },
         Some(Item::Instance(internal::InstanceItem { instance })) => {
             let instance = instance.ok_or_else(|| missing_field("instance.instance"))?;

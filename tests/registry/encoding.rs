@@ -214,6 +214,7 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
                 own,
                 deadline: LeaseTime(deadline),
                 kept_until: until.map(LeaseTime),
+                restored_at: until.map(|time| LeaseTime(time / 2)),
             }
         }),
         (key(), any::<u64>().prop_map(LeaseTime)).prop_map(|(key, expires_at)| SnapshotItem::Drain { key, expires_at }),

@@ -166,3 +166,18 @@ fn keeping_and_restoring_are_spread_over_entries() {
     assert_eq!(counts(&harness), (300, 0));
     assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(2_001_000_000)));
 }
+
+#[test]
+fn restored_lease_is_only_kept_after_the_cooldown() {
+    for (renewals, expected) in [(1, (0, 0)), (14, (0, 0)), (15, (2, 2))] {
+        let mut harness = guarded(&[(None, 30)]);
+        let id = lease_with(&mut harness, &["api/1", "api/2"]);
+        for number in 0..renewals {
+            harness.advance_to(2_000 + number * 1_000);
+            harness.renew(id);
+        }
+        assert_eq!(counts(&harness), (2, 0));
+        harness.advance_to(20_000);
+        assert_eq!(counts(&harness), expected, "{renewals} renewals");
+    }
+}

@@ -172,6 +172,7 @@ fn inconsistent_snapshot_items_are_rejected() {
     };
     let lease = |id: u64, own: bool, deadline: u64| SnapshotItem::Lease {
         kept_until: None,
+        restored_at: None,
         lease_id: LeaseId(id),
         ttl: ttl(3),
         own,
@@ -188,6 +189,7 @@ fn inconsistent_snapshot_items_are_rejected() {
         own: true,
         deadline: LeaseTime(deadline),
         kept_until: Some(LeaseTime(until)),
+        restored_at: None,
     };
     let drain = |name: &str, expires_at: u64| SnapshotItem::Drain {
         key: key(name),

@@ -31,6 +31,7 @@ struct Lease {
     deadline: LeaseTime,
     own: bool,
     kept_until: Option<LeaseTime>,
+    restored_at: Option<LeaseTime>,
 }
 
 impl Lease {
@@ -222,7 +223,11 @@ impl NaiveModel {
     /// `verdicts` holds the results of `is_mass_expiry` in this entry, by service.
     fn keep_lease(&mut self, id: LeaseId, verdicts: &mut BTreeMap<roster::model::ServiceKey, bool>) -> bool {
         let (keys, lease) = (self.attached_keys(id), &self.leases[&id]);
-        let may_keep = lease.kept_until.is_none() && self.lease_size(id, &self.stored_keys) == keys.len();
+        let is_too_soon = lease
+            .restored_at
+            .is_some_and(|time| lease.deadline.since(time).as_secs() < 15);
+        let may_keep =
+            !is_too_soon && lease.kept_until.is_none() && self.lease_size(id, &self.stored_keys) == keys.len();
         let Some(until) = self.keep_limit(id).filter(|_| may_keep) else {
             return false;
         };
@@ -321,7 +326,9 @@ impl NaiveModel {
             return RenewalOutcome::NotFound;
         };
         lease.deadline = self.clock.after(lease.ttl.as_duration());
-        lease.kept_until = None;
+        if lease.kept_until.take().is_some() {
+            lease.restored_at = Some(self.clock);
+        }
         let ttl = lease.ttl;
         RenewalOutcome::Renewed { ttl, instances }
     }
@@ -590,6 +597,7 @@ impl NaiveModel {
                 deadline,
                 own,
                 kept_until: None,
+                restored_at: None,
             },
         );
     }
