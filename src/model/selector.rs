@@ -4,6 +4,11 @@ use std::collections::BTreeSet;
 
 use super::{Instance, InstanceKey, Namespace, ServiceName};
 
+/// The number of bytes that can be compared in one unit of [`Selector::cost`].
+const COMPARED_BYTES_PER_COST: usize = 512;
+/// The approximate number of comparisons in the slowest lookup among the values of a condition.
+const COMPARISONS_PER_LOOKUP: usize = 24;
+
 /// The services that a selector covers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Scope {
@@ -110,6 +115,8 @@ impl Selector {
         let cost = |condition: &Match| match condition.field {
             MatchField::Tag => 16,
             MatchField::Port => 4,
+            // The values of the other fields are short.
+            MatchField::Metadata(_) => 1 + condition.op.compared_bytes() / COMPARED_BYTES_PER_COST,
             _ => 1,
         };
         1 + self.matches.iter().map(cost).sum::<usize>()
@@ -126,6 +133,16 @@ impl Selector {
     pub fn selects_with_any_status(&self, instance: &Instance) -> bool {
         let holds = |condition: &Match| condition.field == MatchField::Status || condition.matches(instance);
         self.covers(instance.key()) && self.matches.iter().all(holds)
+    }
+}
+
+impl MatchOp {
+    /// Estimates the bytes that testing one value compares, if all values only differ at their ends.
+    fn compared_bytes(&self) -> usize {
+        let (Self::In(values) | Self::NotIn(values)) = self else {
+            return 0;
+        };
+        values.iter().map(String::len).max().unwrap_or(0) * values.len().min(COMPARISONS_PER_LOOKUP)
     }
 }
 
@@ -312,5 +329,20 @@ mod tests {
         };
         assert!(selector(vec![zone.clone()]).selects(&instance()));
         assert!(!selector(vec![zone, tag]).selects(&instance()));
+    }
+
+    #[test]
+    fn long_values_cost_more() {
+        let cost = |count: usize, len: usize| {
+            let field = MatchField::Metadata("team".into());
+            let op = MatchOp::NotIn((0..count).map(|number| format!("{number:0len$}")).collect());
+            let matches = vec![Match { field, op }];
+            Selector {
+                matches,
+                ..select_all()
+            }
+            .cost()
+        };
+        assert_eq!([cost(3, 20), cost(1, 4_096), cost(256, 4_096)], [2, 10, 194]);
     }
 }
