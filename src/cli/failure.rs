@@ -79,7 +79,7 @@ impl Failure {
     /// Returns the message as one line. Control characters are replaced, because the text may come from a server.
     pub(super) fn message(&self) -> String {
         let line = self.to_string().replace(['\n', '\r', '\t'], " ");
-        line.replace(char::is_control, "?")
+        line.replace(super::table::is_control_char, "?")
     }
 
     pub(super) fn to_error_object(&self) -> ErrorObject {

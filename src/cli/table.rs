@@ -2,11 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use comfy_table::{ColumnConstraint, ContentArrangement, Width, presets};
 use roster_api::time::{duration_from_proto, format_duration};
 
 /// The number of spaces between two columns.
-const COLUMN_GAP: u16 = 2;
+const COLUMN_GAP: usize = 2;
+/// A cell that is wider than this only shifts the rest of its own row, so that one record can't inflate all rows.
+const ALIGNED_WIDTH_MAX: usize = 128;
 
 /// A table with one row per item, built column by column.
 pub(super) struct Table<'a, T> {
@@ -44,28 +45,41 @@ impl<'a, T> Table<'a, T> {
 /// possible.
 #[derive(Debug, Default)]
 pub(super) struct ColumnAligner {
-    widths: Vec<u16>,
+    widths: Vec<usize>,
 }
 
 impl ColumnAligner {
     pub(super) fn lines(&mut self, rows: &[impl AsRef<[String]>]) -> Vec<String> {
-        let mut table = comfy_table::Table::new();
-        table.load_style(presets::NOTHING);
-        table.set_content_arrangement(ContentArrangement::Disabled);
-        for row in rows {
-            table.add_row(row.as_ref().iter().map(|cell| escape_control_chars(cell)));
+        for row in rows.iter().map(AsRef::as_ref) {
+            self.widths.resize(self.widths.len().max(row.len()), 0);
+            for (cell, width) in row.iter().zip(&mut self.widths) {
+                let cell_width = display_width(&escape_control_chars(cell));
+                if cell_width <= ALIGNED_WIDTH_MAX {
+                    *width = cell_width.max(*width).max(1);
+                }
+            }
         }
-        let content_widths = table.column_max_content_widths();
-        self.widths.resize(self.widths.len().max(content_widths.len()), 0);
-        for ((column, width), content_width) in table.column_iter_mut().zip(&mut self.widths).zip(content_widths) {
-            *width = content_width.max(*width);
-            column.set_padding((0, COLUMN_GAP));
-            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(
-                width.saturating_add(COLUMN_GAP),
-            )));
-        }
-        table.lines().map(|line| line.trim_end().to_owned()).collect()
+        rows.iter().map(|row| self.line(row.as_ref())).collect()
     }
+
+    fn line(&self, row: &[String]) -> String {
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(&self.widths) {
+            let cell = escape_control_chars(cell);
+            line.push_str(&cell);
+            line.push_str(&" ".repeat(width.saturating_sub(display_width(&cell)) + COLUMN_GAP));
+        }
+        line.trim_end().to_owned()
+    }
+}
+
+/// Returns the number of terminal columns that escaped text takes.
+fn display_width(text: &str) -> usize {
+    if text.is_ascii() {
+        return text.len();
+    }
+    let widths = comfy_table::Table::new().add_row([text]).column_max_content_widths();
+    widths.into_iter().map(usize::from).sum()
 }
 
 pub(super) fn or_dash(text: &str) -> String {
@@ -96,11 +110,17 @@ pub(super) fn age_or_dash(timestamp: Option<prost_types::Timestamp>, now: System
     }
 }
 
+/// Returns true for control characters, including Unicode's line separators and those that reorder text.
+pub(super) fn is_control_char(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// Escapes control characters, so that a cell can't inject newlines or terminal escape sequences.
 pub(super) fn escape_control_chars(text: &str) -> String {
     let mut output = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() {
+        if is_control_char(c) {
             output.extend(c.escape_default());
         } else {
             output.push(c);
@@ -192,5 +212,17 @@ mod tests {
         assert_eq!(age_or_dash(Some(timestamp(40)), now), "1m");
         assert_eq!(age_or_dash(Some(timestamp(400)), now), "0ms");
         assert_eq!(age_or_dash(None, now), "-");
+    }
+
+    #[test]
+    fn long_cell_does_not_widen_other_rows() {
+        let long = "x".repeat(70_000);
+        let lines = ColumnAligner::default().lines(&[row(&[&long, "1"]), row(&["a", "2"])]);
+        assert_eq!(lines, [format!("{long}  1"), "a  2".into()]);
+    }
+
+    #[test]
+    fn bidirectional_controls_are_escaped() {
+        assert_eq!(escape_control_chars("a\u{202e}b\u{2066}"), r"a\u{202e}b\u{2066}");
     }
 }
