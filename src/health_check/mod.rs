@@ -5,6 +5,7 @@
 
 mod probe;
 mod publish;
+mod resolver;
 mod tracker;
 
 use std::{convert::Infallible, pin::pin, time::Duration};

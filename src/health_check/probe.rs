@@ -16,9 +16,12 @@ use tokio::{
     net::TcpStream,
     process::{Child, Command},
 };
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 use tower::ServiceExt as _;
+
+use super::resolver;
 
 const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
 pub(super) const NO_FILE_DESCRIPTORS: &str = "no file descriptors";
@@ -147,11 +150,15 @@ impl Probe {
 }
 
 async fn connect(address: &str) -> Result<TcpStream, String> {
-    TcpStream::connect(address).await.map_err(|error| match error.kind() {
+    let reason = |error: &io::Error| match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".into(),
-        _ if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => NO_FILE_DESCRIPTORS.into(),
+        _ if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) => NO_FILE_DESCRIPTORS.into(),
         _ => failed("cannot connect")(error),
-    })
+    };
+    let addresses = resolver::resolve(address).await.map_err(|error| reason(&error))?;
+    TcpStream::connect(addresses.as_slice())
+        .await
+        .map_err(|error| reason(&error))
 }
 
 async fn http_get(address: &str, path: &str) -> Result<(), String> {
@@ -183,7 +190,17 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
 async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed("invalid address"))?;
     let endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
-    let channel = endpoint.connect().await.map_err(failed("cannot connect"))?;
+    let stream = connect(address).await?;
+    stream.set_nodelay(true).map_err(failed("cannot connect"))?;
+    let mut stream = Some(TokioIo::new(stream));
+    let connector = tower::service_fn(move |_: Uri| std::future::ready(stream.take().ok_or("connection closed")));
+    let probe_ended = CancellationToken::new();
+    let endpoint = endpoint.executor(ProbeExecutor(probe_ended.clone()));
+    let _guard = probe_ended.drop_guard();
+    let channel = endpoint
+        .connect_with_connector(connector)
+        .await
+        .map_err(failed("cannot connect"))?;
     let response = HealthClient::new(channel.map_response(without_error_details))
         .max_decoding_message_size(RESPONSE_MAX_BYTES.into())
         .check(HealthCheckRequest {
@@ -197,6 +214,16 @@ async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     match response.get_ref().status() {
         ServingStatus::Serving => Ok(()),
         status => Err(format!("grpc {}", status.as_str_name())),
+    }
+}
+
+/// Runs the tasks of a gRPC connection until its probe ends. A graceful close would wait forever for a target that
+/// doesn't read.
+struct ProbeExecutor(CancellationToken);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for ProbeExecutor {
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
     }
 }
 
@@ -399,5 +426,27 @@ mod tests {
                 .unwrap(),
             0
         );
+    }
+
+    #[tokio::test]
+    async fn grpc_probe_disconnects_target_that_never_reads() {
+        const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+        const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0pingping";
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, pings) = (listener.local_addr().unwrap().to_string(), PING.repeat(1_000));
+        let fill_buffers = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(SETTINGS).await.unwrap();
+            while let Ok(result) = tokio::time::timeout(Duration::from_millis(500), stream.write_all(&pings)).await {
+                result.unwrap();
+            }
+            stream
+        };
+        let mut stream = tokio::select! {
+            result = grpc_check(&address, "") => panic!("the probe ended: {result:?}"),
+            stream = fill_buffers => stream,
+        };
+        let closed = async { while stream.write_all(&pings).await.is_ok() {} };
+        tokio::time::timeout(TIMEOUT, closed).await.unwrap();
     }
 }

@@ -1,0 +1,102 @@
+//! Resolves the host names of probes on a limited number of threads.
+//!
+//! A lookup can't be cancelled, so it outlives a probe that times out. Without a limit, a silent name server would
+//! occupy all blocking threads. Probes of the same host share a lookup, so that one such name can't use up the limit.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{SocketAddr, ToSocketAddrs as _},
+    sync::Arc,
+};
+
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+const LOOKUPS_MAX: usize = 64;
+
+type Addresses = Result<Vec<SocketAddr>, Arc<io::Error>>;
+
+/// Returns the socket addresses of `HOST:PORT`. An IP address never waits for a lookup.
+pub(super) async fn resolve(address: &str) -> Addresses {
+    static RESOLVER: Resolver = Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect()));
+    if let Ok(address) = address.parse() {
+        return Ok(vec![address]);
+    }
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    let port = port.parse::<u16>().map_err(io::Error::other)?;
+    let mut addresses = RESOLVER.look_up(host).await?;
+    for address in &mut addresses {
+        address.set_port(port);
+    }
+    Ok(addresses)
+}
+
+struct Resolver {
+    blocking_lookup: fn(&str) -> Addresses,
+    permits: Semaphore,
+    running: Mutex<BTreeMap<String, Shared<BoxFuture<'static, Addresses>>>>,
+}
+
+impl Resolver {
+    const fn new(blocking_lookup: fn(&str) -> Addresses) -> Self {
+        Self {
+            blocking_lookup,
+            permits: Semaphore::const_new(LOOKUPS_MAX),
+            running: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    async fn look_up(&'static self, host: &str) -> Addresses {
+        let permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        // If the host is already being looked up, dropping this closure returns the permit.
+        let start = move || {
+            let host = host.to_owned();
+            let task = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                let addresses = (self.blocking_lookup)(&host);
+                self.running.lock().remove(&host);
+                addresses
+            });
+            async move { task.await.map_err(io::Error::other)? }.boxed().shared()
+        };
+        let lookup = self.running.lock().entry(host.into()).or_insert_with(start).clone();
+        lookup.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{sync::RwLock, task::unconstrained};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn abandoned_lookups_are_shared_and_limited() {
+        static NAME_SERVER: RwLock<()> = RwLock::const_new(());
+        static RESOLVER: Resolver = Resolver::new(|_| {
+            drop(NAME_SERVER.blocking_read());
+            Ok(Vec::new())
+        });
+        let silence = NAME_SERVER.write().await;
+        for (hosts, expected) in [(1, 1), (1_000, LOOKUPS_MAX)] {
+            for number in 0..1_000 {
+                let host = (number % hosts).to_string();
+                assert!(unconstrained(RESOLVER.look_up(&host)).now_or_never().is_none());
+            }
+            assert_eq!(RESOLVER.running.lock().len(), expected);
+            assert_eq!(RESOLVER.permits.available_permits(), LOOKUPS_MAX - expected);
+        }
+        drop(silence);
+        RESOLVER.look_up("other").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn resolved_name_keeps_its_port() {
+        assert_eq!(resolve("localhost:81").await.unwrap()[0].port(), 81);
+    }
+}
