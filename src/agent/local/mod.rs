@@ -1,5 +1,6 @@
 //! The services that the agent keeps registered: those of Consul clients, and those in its configuration file.
 
+mod capacity;
 mod check;
 mod host;
 mod reconcile;
@@ -25,13 +26,14 @@ use tokio::{
     time::timeout,
 };
 
+use self::{
+    capacity::{Capacity, Reservation},
+    host::start_checks,
+    store::{FILE, Store},
+};
 pub(super) use self::{
     check::{Check, CheckKind, CheckSpec, CheckStatus},
     host::{Host, LocalService, Registration, ServiceDefinition},
-};
-use self::{
-    host::start_checks,
-    store::{FILE, Store},
 };
 use super::{
     Config, StartError,
@@ -39,15 +41,11 @@ use super::{
     error::{Error, Result},
 };
 use crate::{
-    blocking,
     model::{Instance, InstanceKey, Namespace},
     throttle::Throttle,
     wire::{Reason, instance::key_to_proto, text::truncate, v1},
 };
 
-/// The maximum number of services. One request renews all of their leases.
-const SERVICES_MAX: usize = 5_000;
-const CHECKS_MAX: usize = 10_000;
 /// The time for which a registration waits for its first probes, so that a healthy service is listed at once.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +71,8 @@ pub(super) struct LocalState {
     name: String,
     namespace: Namespace,
     hosts: Mutex<BTreeMap<String, Host>>,
-    store: Option<Arc<AsyncMutex<Store>>>,
+    capacity: Capacity,
+    store: Option<Store>,
     /// The locks that order the changes and writes of each service. Services share them by their hash.
     locks: [AsyncMutex<()>; LOCKS],
     hasher: RandomState,
@@ -125,7 +124,8 @@ impl LocalState {
             name: config.name.clone(),
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),
-            store: store.map(|store| Arc::new(AsyncMutex::new(store))),
+            capacity: Capacity::default(),
+            store,
             locks: std::array::from_fn(|_| AsyncMutex::default()),
             hasher: RandomState::new(),
         };
@@ -156,7 +156,7 @@ impl LocalState {
         let key = definition.validate(&self.namespace, host).map_err(Error::Invalid)?;
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
-        self.ensure_capacity(usize::from(old.is_none()), checks.len())?;
+        let reservation = self.reserve(usize::from(old.is_none()), checks.len())?;
         let new_checks = start_checks(checks, old.as_ref());
         // A check without a result keeps its initial status.
         let _ = timeout(
@@ -183,6 +183,7 @@ impl LocalState {
             let service = LocalService::new(definition, checks, old, incarnation);
             Ok((service.checks.clone(), host.services.insert(id.clone(), service)))
         })?;
+        drop(reservation);
         if let Err(error) = self.save_and_write(host, &id).await {
             self.with_host(host, |host| host.undo_registration(&id, old, &registered));
             self.save().await?;
@@ -222,7 +223,7 @@ impl LocalState {
 
     /// Adds a check to a service, or to all services of the host. It replaces any check with its id.
     pub(super) async fn add_check(&self, host: &str, service_id: Option<&str>, spec: CheckSpec) -> Result<()> {
-        self.ensure_capacity(0, 1)?;
+        let reservation = self.reserve(0, 1)?;
         let (id, check) = (spec.id.clone(), Check::from(spec));
         let _ = timeout(FIRST_PROBE_TIMEOUT, check.wait_for_result()).await;
         let affected = self.with_host(host, |host| {
@@ -236,6 +237,7 @@ impl LocalState {
                 .insert(id.clone(), check);
             Ok(host.find_check(&id).map(|(_, affected)| affected).unwrap_or_default())
         })?;
+        drop(reservation);
         self.save().await?;
         self.reconcile_all(host, affected).await
     }
@@ -304,29 +306,20 @@ impl LocalState {
         guard.map_err(|_| Error::Busy)
     }
 
-    fn ensure_capacity(&self, new_services: usize, new_checks: usize) -> Result<()> {
-        let hosts = self.hosts.lock();
-        let services: usize = hosts.values().map(|host| host.services.len()).sum();
-        let checks = hosts.values().flat_map(Host::all_checks).count();
-        if services + new_services > SERVICES_MAX || checks + new_checks > CHECKS_MAX {
-            let limits = format!("{SERVICES_MAX} services and {CHECKS_MAX} checks");
-            return Err(Error::Invalid(format!(
-                "an agent holds at most {limits}: use more agents"
-            )));
-        }
-        Ok(())
+    fn reserve(&self, services: usize, checks: usize) -> Result<Reservation<'_>> {
+        self.capacity.reserve(self.hosts.lock().values(), services, checks)
     }
 
     async fn save(&self) -> io::Result<()> {
         let Some(store) = &self.store else { return Ok(()) };
-        // Encode while holding the lock, so that an older state can't overwrite a newer one.
-        let store = Arc::clone(store).lock_owned().await;
-        let json = serde_json::to_vec(&Saved {
-            name: self.name.clone(),
-            hosts: &*self.hosts.lock(),
-        })?;
+        let encode = || {
+            serde_json::to_vec(&Saved {
+                name: self.name.clone(),
+                hosts: &*self.hosts.lock(),
+            })
+        };
         static ERRORS: Throttle = Throttle::new(Duration::from_secs(30));
-        let result = blocking::run(move || store.save(&json)).await?;
+        let result = store.save(encode).await;
         if let Some(error) = result.as_ref().err().filter(|_| ERRORS.allow()) {
             tracing::error!(%error, "cannot save the registrations: new ones fail until --data-dir is writable");
         }

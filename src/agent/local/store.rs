@@ -3,15 +3,31 @@
 use std::{
     fs::{self, File},
     io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
+
+use crate::blocking;
 
 pub(super) const FILE: &str = "services.json";
 const NEW_FILE: &str = "services.json.new";
 
 pub(super) struct Store {
+    /// The number of saves that have been requested.
+    requested: AtomicU64,
+    writer: Arc<Mutex<Writer>>,
+}
+
+struct Writer {
+    /// The number of requested saves that the file covers.
+    saved: u64,
     path: PathBuf,
     /// The open directory, which is locked against other agents.
     directory: File,
@@ -36,16 +52,76 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
             Err(error) => return Err(error),
         };
+        // A file that a crash has left would keep its mode.
+        let _ = fs::remove_file(path.join(NEW_FILE));
         let path = path.to_owned();
-        Ok((Self { path, directory }, value))
+        let writer = Arc::new(Mutex::new(Writer {
+            saved: 0,
+            path,
+            directory,
+        }));
+        let requested = AtomicU64::new(0);
+        Ok((Self { requested, writer }, value))
     }
 
+    /// Saves the current state, which `encode` returns. Calls that wait together share one write.
+    pub(super) async fn save(&self, encode: impl FnOnce() -> serde_json::Result<Vec<u8>>) -> io::Result<()> {
+        let number = self.requested.fetch_add(1, Ordering::SeqCst) + 1;
+        let mut writer = Arc::clone(&self.writer).lock_owned().await;
+        if writer.saved >= number {
+            return Ok(());
+        }
+        let covered = self.requested.load(Ordering::SeqCst);
+        // Encode while holding the lock, so that an older state can't overwrite a newer one.
+        let json = encode()?;
+        blocking::run(move || writer.write(&json).map(|()| writer.saved = covered)).await?
+    }
+}
+
+impl Writer {
     /// Replaces the file atomically and durably. Blocks on disk I/O.
-    pub(super) fn save(&self, json: &[u8]) -> io::Result<()> {
-        let mut file = File::create(self.path.join(NEW_FILE))?;
+    fn write(&self, json: &[u8]) -> io::Result<()> {
+        // The URLs and commands of checks may contain secrets.
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(self.path.join(NEW_FILE))?;
         file.write_all(json)?;
         file.sync_all()?;
         fs::rename(self.path.join(NEW_FILE), self.path.join(FILE))?;
         self.directory.sync_all()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, os::unix::fs::MetadataExt as _};
+
+    use futures_util::future::{join, try_join_all};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_owner_can_read_the_file() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join(NEW_FILE), "left by a crash").unwrap();
+        let (store, ()) = Store::open(directory.path()).unwrap();
+        store.save(|| Ok(Vec::new())).await.unwrap();
+        assert_eq!(directory.path().join(FILE).metadata().unwrap().mode() & 0o777, 0o600);
+    }
+
+    #[tokio::test]
+    async fn waiting_saves_share_one_write() {
+        let (directory, writes) = (tempfile::tempdir().unwrap(), Cell::new(0));
+        let (store, ()) = Store::open(directory.path()).unwrap();
+        let save = || store.save(|| serde_json::to_vec(&writes.replace(writes.get() + 1)));
+        let busy = store.writer.lock().await;
+        let (result, ()) = join(try_join_all((0..20).map(|_| save())), async { drop(busy) }).await;
+        result.unwrap();
+        assert_eq!(writes.get(), 1);
+        save().await.unwrap();
+        assert_eq!(writes.get(), 2);
     }
 }
