@@ -54,6 +54,7 @@ mod snapshot;
 mod state_machine;
 mod stats;
 mod status;
+mod term_limit;
 mod timings;
 mod types;
 

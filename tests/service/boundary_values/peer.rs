@@ -2,7 +2,7 @@
 //! calls, and any call addressed to another node or cluster. No call may change the term, the leader or the revision.
 //!
 //! Raft trusts cluster members, so a well-formed message with a higher term would legitimately depose the leader. The
-//! messages in this test therefore carry a stale term or no term.
+//! messages in this test therefore carry a stale term, no term, or one that is too far ahead.
 
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use roster::wire::{
@@ -204,6 +204,7 @@ async fn invalid_peer_messages_change_nothing() {
             send_variant(&channel, &path, variant, &call_metadata).await;
         }
     }
+    send_largest_term(&channel, &call_metadata).await;
     println!("{sent} messages");
     assert!(sent > 200, "{sent} messages");
 
@@ -217,6 +218,32 @@ async fn invalid_peer_messages_change_nothing() {
         assert_eq!(new.1, old.1, "the revision has changed\n{}", cluster.logs());
     }
     cluster.assert_equal_states().await;
+}
+
+/// Sends the term after which no election would be possible.
+async fn send_largest_term(channel: &Channel, call_metadata: &CallMetadata) {
+    use prost::Message as _;
+    let vote = Some(internal::Vote {
+        term: 1 << 60,
+        node_id: call_metadata.from.parse().expect("a valid node id"),
+        committed: true,
+    });
+    let append = internal::AppendRequest {
+        vote,
+        ..Default::default()
+    };
+    let request_vote = internal::VoteRequest {
+        vote,
+        ..Default::default()
+    };
+    for (method, bytes) in [
+        ("Append", append.encode_to_vec()),
+        ("Vote", request_vote.encode_to_vec()),
+    ] {
+        let path = format!("/roster.internal.v1.Peer/{method}");
+        let response = raw::call(channel, &path, vec![bytes], call_metadata.metadata(), raw::CALL_TIMEOUT).await;
+        assert_eq!(response.expect_err(method).code(), Code::FailedPrecondition);
+    }
 }
 
 async fn send_variant(channel: &Channel, path: &str, variant: &Variant, call_metadata: &CallMetadata) {
