@@ -8,6 +8,10 @@
 //!
 //! Adapters only translate. They store no instances, and use neither each other nor server code. The parsers are
 //! public for the fuzz targets.
+//!
+//! Each adapter has its own threads, because its clients and the size of the registry determine how busy it is. The
+//! renewals of local services have their own thread and connections. The view, the probes and the writes of local
+//! services run on the caller's runtime.
 
 mod backend;
 mod config;
@@ -19,21 +23,27 @@ mod local;
 mod memory;
 pub mod redis;
 mod snapshot;
+mod threads;
 mod view;
 pub mod zookeeper;
 
 use std::{convert::Infallible, io, net::SocketAddr, path::PathBuf, sync::Arc};
 
-use futures_util::{FutureExt as _, future::select_all};
+use futures_util::FutureExt as _;
 use roster_client::Client;
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::{
+    net::{TcpListener, UdpSocket},
+    runtime::Handle,
+};
 
-use self::{backend::Backend, local::LocalState, view::View};
+use self::{backend::Backend, local::LocalState, threads::Threads, view::View};
 pub use self::{
     config::{Config, Protocol, Settings},
     snapshot::Snapshot,
 };
 use crate::{blocking::SerialQueue, listen::listen};
+
+const THREADS_PER_ADAPTER: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -52,6 +62,8 @@ pub enum StartError {
     },
     #[error("{0}")]
     InvalidService(String),
+    #[error("cannot start the agent's threads: {0}")]
+    Threads(#[source] io::Error),
 }
 
 /// The state that all connections share.
@@ -60,34 +72,89 @@ struct Context {
     backend: Arc<Backend>,
     local: LocalState,
     sessions: zookeeper::Sessions,
+    /// The runtime of the view and the local services.
+    main_runtime: Handle,
+}
+
+/// The sockets of an adapter, and the threads that serve them.
+struct Listener {
+    protocol: Protocol,
+    address: SocketAddr,
+    tcp: TcpListener,
+    udp: Option<UdpSocket>,
+    threads: Threads,
+}
+
+impl Listener {
+    fn bind(protocol: Protocol, address: SocketAddr, threads: Threads) -> io::Result<Self> {
+        // A socket belongs to the runtime in which it is created.
+        let runtime = threads.handle().clone();
+        let _entered = runtime.enter();
+        let tcp = listen(address)?;
+        let address = tcp.local_addr()?;
+        let bind_udp = || {
+            let socket = std::net::UdpSocket::bind(address)?;
+            socket.set_nonblocking(true)?;
+            UdpSocket::from_std(socket)
+        };
+        let udp = (protocol == Protocol::Dns).then(bind_udp).transpose()?;
+        Ok(Self {
+            protocol,
+            address,
+            tcp,
+            udp,
+            threads,
+        })
+    }
+
+    /// Serves up to `limit` connections until the returned threads are dropped.
+    fn spawn(self, context: Arc<Context>, limit: usize) -> Threads {
+        let Self {
+            protocol,
+            address,
+            tcp,
+            udp,
+            threads,
+        } = self;
+        tracing::info!(protocol = protocol.name(), %address, connections = limit, "listening");
+        if let Some(socket) = udp {
+            threads.handle().spawn(dns::serve_udp(socket, Arc::clone(&context)));
+        }
+        let handle = move |connection| match protocol {
+            Protocol::Consul => consul::serve(connection, Arc::clone(&context)).boxed(),
+            Protocol::Dns => dns::serve_tcp(connection, Arc::clone(&context)).boxed(),
+            Protocol::Redis => redis::serve(connection, Arc::clone(&context)).boxed(),
+            Protocol::Zookeeper => zookeeper::serve(connection, Arc::clone(&context)).boxed(),
+        };
+        threads
+            .handle()
+            .spawn(connection::serve(protocol.name(), limit, tcp, handle));
+        threads
+    }
 }
 
 /// An agent whose ports are bound.
 pub struct Agent {
     context: Arc<Context>,
-    listeners: Vec<(Protocol, SocketAddr, TcpListener)>,
-    dns_socket: Option<UdpSocket>,
+    listeners: Vec<Listener>,
+    renewal_thread: Threads,
 }
 
 impl Agent {
     /// Binds the ports, and loads the registrations of the previous run.
     pub async fn start(config: Config, client: Client) -> Result<Self, StartError> {
-        let (mut listeners, mut dns_socket) = (Vec::new(), None);
+        let mut listeners = Vec::new();
         for &(protocol, address) in &config.listeners {
-            let bind = async {
-                let listener = listen(address)?;
-                let address = listener.local_addr()?;
-                if protocol == Protocol::Dns {
-                    dns_socket = Some(UdpSocket::bind(address).await?);
-                }
-                Ok((protocol, address, listener))
-            };
-            listeners.push(bind.await.map_err(|error| StartError::Listen {
+            let threads = Threads::start(protocol.name(), THREADS_PER_ADAPTER).map_err(StartError::Threads)?;
+            let listener = Listener::bind(protocol, address, threads);
+            listeners.push(listener.map_err(|error| StartError::Listen {
                 protocol,
                 address,
                 error,
             })?);
         }
+        let renewal_thread = Threads::start("renewals", 1).map_err(StartError::Threads)?;
+        let client = client.with_runtime(Handle::current());
         let view = View::new(client.clone());
         let backend = Arc::new(Backend { client, view });
         let local = LocalState::open(&config, Arc::clone(&backend)).await?;
@@ -96,17 +163,20 @@ impl Agent {
             backend,
             local,
             sessions: Default::default(),
+            main_runtime: Handle::current(),
         });
         Ok(Self {
             context,
             listeners,
-            dns_socket,
+            renewal_thread,
         })
     }
 
     pub fn addresses(&self) -> Vec<(Protocol, SocketAddr)> {
         let listeners = self.listeners.iter();
-        listeners.map(|(protocol, address, _)| (*protocol, *address)).collect()
+        listeners
+            .map(|listener| (listener.protocol, listener.address))
+            .collect()
     }
 
     /// Returns a future that completes once the running agent has loaded the registry.
@@ -118,29 +188,32 @@ impl Agent {
     /// Serves clients until the future is dropped. The agent's instances then stay until their leases expire, so that a
     /// restart leaves no gap.
     pub async fn run(self) -> Infallible {
-        let context = &self.context;
-        let mut tasks = vec![context.local.run().boxed(), context.backend.view.run().boxed()];
-        tasks.push(log_readiness(context).boxed());
-        tasks.extend(self.dns_socket.map(|socket| dns::serve_udp(socket, context).boxed()));
-        let limit = connection::limit(self.listeners.len());
-        for (protocol, address, listener) in self.listeners {
-            tracing::info!(protocol = protocol.name(), %address, connections = limit, "listening");
-            let handle = move |connection| match protocol {
-                Protocol::Consul => consul::serve(connection, Arc::clone(context)).boxed(),
-                Protocol::Dns => dns::serve_tcp(connection, Arc::clone(context)).boxed(),
-                Protocol::Redis => redis::serve(connection, Arc::clone(context)).boxed(),
-                Protocol::Zookeeper => zookeeper::serve(connection, Arc::clone(context)).boxed(),
-            };
-            tasks.push(connection::serve(protocol.name(), limit, listener, handle).boxed());
+        let Self {
+            context,
+            listeners,
+            renewal_thread,
+        } = self;
+        let limit = connection::limit(listeners.len());
+        let spawn = |listener: Listener| listener.spawn(Arc::clone(&context), limit);
+        let _adapter_threads: Vec<_> = listeners.into_iter().map(spawn).collect();
+        renewal_thread.handle().spawn(renew_leases(Arc::clone(&context)));
+        tokio::select! {
+            never = context.local.run() => never,
+            never = context.backend.view.run() => never,
+            never = log_readiness(&context) => never,
         }
-        select_all(tasks).await.0
     }
 }
 
-/// Runs work on a large part of the view, one job at a time, so that it can't delay renewals and other clients.
+/// Runs work on a large part of the view, one job at a time, so that it can't delay other clients.
 async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> error::Result<T> {
     static SCANS: SerialQueue = SerialQueue::new();
     Ok(SCANS.run(work).await?)
+}
+
+async fn renew_leases(context: Arc<Context>) -> Infallible {
+    let client = context.backend.client.with_runtime(Handle::current());
+    context.local.renew_leases(&client).await
 }
 
 async fn log_readiness(context: &Context) -> Infallible {

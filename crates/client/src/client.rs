@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use roster_api::transport::Connector;
-use tokio::time::Instant;
+use tokio::{runtime::Handle, time::Instant};
 use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
@@ -41,6 +41,8 @@ pub struct Options {
     pub clock: Clock,
     /// The seed for the backoff jitter; random if `None`. For tests that must be reproducible.
     pub jitter_seed: Option<u64>,
+    /// The runtime that drives the connections. By default, each runs on the runtime of its first call.
+    pub runtime: Option<Handle>,
 }
 
 impl Default for Options {
@@ -56,6 +58,7 @@ impl Default for Options {
             token: None,
             clock: Clock::default(),
             jitter_seed: None,
+            runtime: None,
         }
     }
 }
@@ -98,6 +101,15 @@ impl Client {
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         let mut client = self.clone();
         client.options.timeout = timeout;
+        client
+    }
+
+    /// Returns a client with separate connections, which `runtime` drives. Work on other runtimes can't delay its calls.
+    /// It still shares the discovered members and the current node.
+    #[must_use]
+    pub fn with_runtime(&self, runtime: Handle) -> Self {
+        let mut client = self.clone();
+        client.options.runtime = Some(runtime);
         client
     }
 

@@ -1,12 +1,15 @@
 //! Per-node connections and round-robin failover.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use roster_api::{CLUSTER_ID_KEY, error::Reason};
-use tokio::time::Instant;
+use tokio::{
+    runtime::{self, Handle},
+    time::Instant,
+};
 use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::random_u64};
@@ -23,7 +26,8 @@ pub(crate) struct Node {
     /// For a discovered node, the id of the cluster that it was discovered in.
     cluster_id: Option<AsciiMetadataValue>,
     token: Option<Token>,
-    channel: OnceLock<Channel>,
+    /// One channel for each value of [`Options::runtime`].
+    channels: Mutex<Vec<(Option<runtime::Id>, Channel)>>,
 }
 
 impl Node {
@@ -32,19 +36,24 @@ impl Node {
             endpoint,
             cluster_id,
             token: options.token.clone(),
-            channel: OnceLock::new(),
+            channels: Mutex::default(),
         })
     }
 
     /// Returns the channel to the node. It connects on first use, and reconnects after a failure.
     pub(crate) fn channel(&self, options: &Options) -> Result<Channel, Error> {
-        if let Some(channel) = self.channel.get() {
+        let runtime_id = options.runtime.as_ref().map(Handle::id);
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, channel)) = channels.iter().find(|(id, _)| *id == runtime_id) {
             return Ok(channel.clone());
         }
         let transport = self.endpoint.transport(options.connect_timeout);
         let transport = transport.map_err(|error| self.error(ErrorKind::Unreachable(error.to_string())))?;
         let connector = self.endpoint.connector(&options.connector);
-        Ok(self.channel.get_or_init(|| connector.channel(&transport)).clone())
+        let _entered = options.runtime.as_ref().map(Handle::enter);
+        let channel = connector.channel(&transport);
+        channels.push((runtime_id, channel.clone()));
+        Ok(channel)
     }
 
     /// Wraps a message for this node. Another cluster that has taken over a discovered address rejects the request.

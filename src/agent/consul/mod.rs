@@ -149,13 +149,15 @@ impl Caller {
         // A write runs to its end even if the client disconnects, because it changes both the agent and the registry.
         static WRITES: Semaphore = Semaphore::const_new(WRITES_MAX);
         let permit = WRITES.acquire().await.expect("the semaphore is never closed");
+        // The probes that a write starts must not time out because this adapter is busy.
+        let runtime = self.context.main_runtime.clone();
         let write = async move {
             let _permit = permit;
             self.write(&path, &params, &body)
                 .await
                 .map(|()| JsonResponse::default())
         };
-        tokio::spawn(write.in_current_span()).await?
+        runtime.spawn(write.in_current_span()).await?
     }
 
     async fn write(&self, path: &str, params: &Params, body: &[u8]) -> Result<()> {

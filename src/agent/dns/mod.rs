@@ -70,12 +70,12 @@ struct Endpoint<'a> {
     weight: u32,
 }
 
-pub(super) async fn serve_udp(socket: UdpSocket, context: &Context) -> Infallible {
+pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infallible {
     let mut buffer = [0; UDP_MAX_BYTES as usize];
     loop {
         let exchange = async {
             let (length, client) = socket.recv_from(&mut buffer).await?;
-            match respond(context, &buffer[..length], client.ip(), true) {
+            match respond(&context, &buffer[..length], client.ip(), true) {
                 Some(response) => socket.send_to(&response, client).await.map(drop),
                 None => Ok(()),
             }
@@ -83,7 +83,7 @@ pub(super) async fn serve_udp(socket: UdpSocket, context: &Context) -> Infallibl
         if let Err(error) = exchange.await {
             tracing::debug!(%error, "DNS exchange failed");
         }
-        // The other adapters accept their connections in the same task.
+        // Let the TCP connections have their turn.
         tokio::task::yield_now().await;
     }
 }

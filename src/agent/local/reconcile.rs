@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 impl LocalState {
-    /// Renews the leases, and keeps the records up to date.
+    /// Keeps the records up to date.
     pub(in crate::agent) async fn run(&self) -> Infallible {
         self.backend.view.wait_until_loaded().await;
         // If a record has expired, the agent was gone for long, and the saved status of a check means nothing.
@@ -40,14 +40,12 @@ impl LocalState {
                 .then(|| service.checks.values().cloned().collect::<Vec<_>>())
         });
         expired.iter().flatten().for_each(Check::discard_saved_status);
-        tokio::select! {
-            never = self.renew_leases() => never,
-            never = self.reconcile_periodically() => never,
-        }
+        self.reconcile_periodically().await
     }
 
-    async fn renew_leases(&self) -> Infallible {
-        let client = self.backend.client.with_timeout(RENEW_INTERVAL);
+    pub(in crate::agent) async fn renew_leases(&self, client: &Client) -> Infallible {
+        self.backend.view.wait_until_loaded().await;
+        let client = client.with_timeout(RENEW_INTERVAL);
         let warnings = Throttle::new(WARNING_INTERVAL);
         loop {
             let lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {

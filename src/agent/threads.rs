@@ -1,0 +1,28 @@
+//! Separate threads for the parts of the agent that must not delay each other.
+
+use std::io;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// A runtime that async code may drop, which cancels its tasks.
+pub(super) struct Threads(Option<Runtime>);
+
+impl Threads {
+    pub(super) fn start(name: &str, count: usize) -> io::Result<Self> {
+        let mut builder = Builder::new_multi_thread();
+        builder.thread_name(name).worker_threads(count).enable_all();
+        Ok(Self(Some(builder.build()?)))
+    }
+
+    pub(super) fn handle(&self) -> &Handle {
+        self.0.as_ref().expect("only `drop` takes the runtime").handle()
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
