@@ -44,7 +44,7 @@ pub struct Snapshot {
     pub(super) cluster_id: String,
     pub(super) revision: Revision,
     pub(super) services: OrdMap<ServiceKey, ServiceInstances>,
-    /// The services by their namespace and name in lower case.
+    /// The services by their [`spelling_key`].
     spellings: OrdMap<(String, String), OrdSet<ServiceKey>>,
     /// An upper bound on the revision of the last change of any instance.
     changed_at: Revision,
@@ -98,9 +98,16 @@ impl Snapshot {
         service: &str,
     ) -> impl DoubleEndedIterator<Item = &ServiceKey> + use<'_> {
         self.spellings
-            .get(&(namespace.into(), service.into()))
+            .get(&spelling_key(namespace, service))
             .into_iter()
             .flatten()
+    }
+
+    /// Returns true if `suffix` is the end of a service's name, as `greeter` is for `helloworld.Greeter`.
+    pub(super) fn has_name_below(&self, namespace: &str, suffix: &str) -> bool {
+        let start = spelling_key(namespace, &format!(".{suffix}"));
+        let next = self.spellings.range(start.clone()..).next();
+        next.is_some_and(|(key, _)| key.0 == start.0 && key.1.starts_with(&start.1))
     }
 
     pub(super) fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
@@ -226,9 +233,7 @@ impl Snapshot {
     }
 
     fn update_spellings(&mut self, key: &InstanceKey, has_instances: bool) {
-        let name = [key.namespace.as_str(), key.service.as_str()]
-            .map(str::to_ascii_lowercase)
-            .into();
+        let name = spelling_key(key.namespace.as_str(), key.service.as_str());
         let mut services = self.spellings.remove(&name).unwrap_or_default();
         services.remove(&key.service_key());
         services.extend(has_instances.then(|| key.service_key()));
@@ -282,6 +287,12 @@ fn service_path_changes(old: &Instances, new: &Instances, mount: &Mount) -> Arc<
     changes.collect()
 }
 
+/// Returns the names in lower case. The service's name is reversed, so that names with the same end are adjacent.
+fn spelling_key(namespace: &str, service: &str) -> (String, String) {
+    let reversed = service.chars().rev().map(|character| character.to_ascii_lowercase());
+    (namespace.to_ascii_lowercase(), reversed.collect())
+}
+
 fn is_within(path: &str, ancestor: &str) -> bool {
     (path.strip_prefix(ancestor)).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -314,7 +325,7 @@ mod tests {
         let (mut next, revision) = (snapshot.clone(), snapshot.revision.next());
         let key = Some(v1::InstanceKey {
             namespace: String::new(),
-            service: "web".into(),
+            service: "shop.Web".into(),
             id: id.into(),
         });
         let instance = exists.then(|| v1::Instance {
@@ -356,5 +367,15 @@ mod tests {
             assert_eq!(ids, expected, "{id} {exists}");
             snapshot = next;
         }
+    }
+
+    #[test]
+    fn suffixes_match_whole_labels_of_existing_services() {
+        let snapshot = after(&Snapshot::default(), "a", true);
+        assert!(snapshot.has_name_below("default", "web"));
+        for (namespace, suffix) in [("default", "eb"), ("default", "shop.web"), ("a", "web")] {
+            assert!(!snapshot.has_name_below(namespace, suffix), "{namespace} {suffix}");
+        }
+        assert!(!after(&snapshot, "a", false).has_name_below("default", "web"));
     }
 }

@@ -15,7 +15,7 @@ use std::{
 use bytes::{Buf as _, BytesMut};
 use domain::{
     base::{
-        Message, MessageBuilder, Name, Rtype, Serial, StaticCompressor, ToName, Ttl,
+        Header, Message, MessageBuilder, Name, Rtype, Serial, StaticCompressor, ToName, Ttl,
         iana::{Class, Opcode, OptRcode, Rcode},
         message_builder::AnswerBuilder,
     },
@@ -41,6 +41,8 @@ const UDP_MIN_BYTES: u16 = 512;
 /// The largest UDP message that is not fragmented on common networks.
 const UDP_MAX_BYTES: u16 = 1_232;
 const OPT_RECORD_BYTES: usize = 11;
+/// The maximum number of records in each section of a request.
+const SECTION_RECORDS_MAX: u16 = 8;
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const AMBIGUITY_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -134,6 +136,12 @@ impl Responder<'_> {
         let request = Message::from_octets(request)
             .ok()
             .filter(|request| !request.header().qr())?;
+        // With compression, a message can have thousands of long names. Don't parse or repeat them.
+        let counts = request.header_counts();
+        let records = [counts.ancount(), counts.nscount(), counts.arcount()];
+        if counts.qdcount() > 1 || records.iter().any(|count| *count > SECTION_RECORDS_MAX) {
+            return Some(format_error(request.header()));
+        }
         let edns = request.opt();
         let size = match &edns {
             _ if !self.is_udp => u16::MAX,
@@ -271,7 +279,9 @@ impl Responder<'_> {
             Target::Service(lookups) => lookups,
         };
         let Some((lookup, key)) = service else {
-            return is_parent_of_service(snapshot, &lookups[0]).then(Vec::new);
+            return snapshot
+                .has_name_below(&lookups[0].namespace, &lookups[0].service)
+                .then(Vec::new);
         };
         let endpoints = snapshot.service_instances(key).filter_map(|instance| {
             let (host, port) = lookup.endpoint(instance)?;
@@ -322,16 +332,16 @@ impl Responder<'_> {
     }
 }
 
-/// Returns true if the name is the end of a service's name, as `Greeter` is for `helloworld.Greeter`.
-fn is_parent_of_service(snapshot: &Snapshot, lookup: &Lookup) -> bool {
-    snapshot.services.keys().any(|(namespace, service)| {
-        let mut suffixes = service
-            .as_str()
-            .match_indices('.')
-            .map(|(dot, _)| &service.as_str()[dot + 1..]);
-        suffixes.any(|suffix| suffix.eq_ignore_ascii_case(&lookup.service))
-            && namespace.as_str().eq_ignore_ascii_case(&lookup.namespace)
-    })
+/// Returns a FORMERR response that only has a header.
+fn format_error(request: Header) -> Vec<u8> {
+    let mut response = MessageBuilder::new_vec();
+    let header = response.header_mut();
+    header.set_id(request.id());
+    header.set_qr(true);
+    header.set_opcode(request.opcode());
+    header.set_rd(request.rd());
+    header.set_rcode(Rcode::FORMERR);
+    response.finish()
 }
 
 /// Puts one endpoint with a port for each IPv4 address first. The A records, which have no duplicates, are then in the
@@ -363,4 +373,27 @@ fn soa(zone: Zone) -> Soa<OwnedName> {
         Ttl::DAY,
         NEGATIVE_TTL,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_questions_get_only_a_header() {
+        let responder = Responder {
+            snapshot: None,
+            namespace: &Namespace::default(),
+            ttl: Duration::ZERO,
+            client: [127, 0, 0, 1].into(),
+            is_udp: false,
+            rejects_ambiguity: false,
+        };
+        let mut request = vec![0, 7, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
+        request.extend(b"\x01a\0\0\x01\0\x01".repeat(256));
+        assert_eq!(
+            responder.respond(&request).unwrap(),
+            [0, 7, 0x80, 1, 0, 0, 0, 0, 0, 0, 0, 0]
+        );
+    }
 }
