@@ -118,7 +118,22 @@ impl Snapshot {
         if let Some(key) = only_service(selector) {
             return Box::new(self.service_instances(&key));
         }
-        Box::new(self.instances().filter(|instance| selector.covers(instance.key())))
+        if selector.covers_nothing() {
+            return Box::new(std::iter::empty());
+        }
+        Box::new(self.services.values().flat_map(|service| {
+            service
+                .instances
+                .values()
+                .take_while(|instance| selector.covers(instance.key()))
+        }))
+    }
+
+    /// Returns true if [`Self::select`] visits at most `limit` services, and returns at most as many instances.
+    pub(super) fn is_small_selection(&self, selector: &Selector, limit: usize) -> bool {
+        let has_few_services =
+            self.services.len() <= limit || selector.covers_nothing() || only_service(selector).is_some();
+        has_few_services && self.select(selector).nth(limit).is_none()
     }
 
     /// Returns an upper bound on the revision of the last change of the selected instances. It never decreases.

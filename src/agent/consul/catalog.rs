@@ -23,7 +23,7 @@ use crate::{
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// A response about more instances than this is built outside the async threads.
+/// A read that visits more instances than this runs outside the async threads.
 const INLINE_INSTANCES_MAX: usize = 200;
 
 /// A read. The strings are the last segment of the path.
@@ -59,19 +59,20 @@ pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -
         params.all("tag").map(String::from).collect::<Vec<_>>(),
     );
     let snapshot = wait(context, &selector, params).await?;
-    let selected = snapshot.select(&selector).filter(|instance| {
-        let has_tag = |tag: &String| instance.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
-        (!is_passing || instance.is_serving()) && tags.iter().all(has_tag)
-    });
-    let instances: Vec<_> = selected.cloned().collect();
+    let is_small = snapshot.is_small_selection(&selector, INLINE_INSTANCES_MAX);
     let context = Arc::clone(context);
-    let is_small = instances.len() <= INLINE_INSTANCES_MAX;
-    let render = move || render(&context, &read, &instances);
-    let body = if is_small { render() } else { scan(render).await? };
-    Ok(JsonResponse {
-        body,
-        index: Some((index(&snapshot, &selector), snapshot.age().unwrap_or_default())),
-    })
+    let respond = move || {
+        let selected = snapshot.select(&selector).filter(|instance| {
+            let has_tag = |tag: &String| instance.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
+            (!is_passing || instance.is_serving()) && tags.iter().all(has_tag)
+        });
+        let instances: Vec<_> = selected.map(Arc::as_ref).collect();
+        JsonResponse {
+            body: render(&context, &read, &instances),
+            index: Some((index(&snapshot, &selector), snapshot.age().unwrap_or_default())),
+        }
+    };
+    if is_small { Ok(respond()) } else { scan(respond).await }
 }
 
 /// Returns the index of a result: the revision of its last change, plus one. An index of 0 would make clients spin, and
@@ -136,9 +137,9 @@ fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
         .unwrap_or_else(|| vec![output::service_check(instance)])
 }
 
-fn render(context: &Context, read: &Read, instances: &[Arc<Instance>]) -> String {
+fn render(context: &Context, read: &Read, instances: &[&Instance]) -> String {
     let own_node = (context.config.name.as_str(), context.config.address.as_str());
-    let instances = instances.iter().map(Arc::as_ref);
+    let instances = instances.iter().copied();
     let nodes = || {
         // Any instance can name any node. The oldest one determines the address, so that a newcomer can't change it.
         let mut newest_first = Vec::from_iter(instances.clone());
