@@ -12,11 +12,12 @@ use crate::{
 };
 
 /// Returns the service id and the node of a record. Ids from Consul have the form `ID:HOST`. Any other record, such as
-/// `10.0.0.7:8080`, is on a node that is named after its address.
+/// `10.0.0.7:8080`, is on a node that is named after the address that clients see, so that an update can't give
+/// an existing node another address.
 pub(super) fn id_and_node(instance: &Instance) -> (&str, &str) {
     let id = instance.key().id.as_str();
     let parts = id.rsplit_once(':').filter(|(_, host)| host.parse::<u16>().is_err());
-    parts.unwrap_or((id, &instance.spec.address))
+    parts.unwrap_or((id, instance.spec.host()))
 }
 
 pub(super) fn node(name: &str, address: &str) -> Json {
