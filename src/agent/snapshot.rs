@@ -179,6 +179,16 @@ impl Snapshot {
         paths.collect()
     }
 
+    /// Returns true if there is a visible path at or below `path`.
+    pub(super) fn has_visible_path(&self, mount: &Mount, path: &str) -> bool {
+        mount.selector_below(path).is_some_and(|selector| {
+            let serving = self.select(&selector).filter(|instance| instance.is_serving());
+            serving
+                .filter_map(|instance| mount.path_of(&instance.spec))
+                .any(|other| is_within(&other, path))
+        })
+    }
+
     /// Returns the records at `path`.
     pub(super) fn entry(&self, mount: &Mount, path: &str) -> PathRecords {
         let selector = mount.selector_below(path);

@@ -80,7 +80,7 @@ impl ConnectionState {
     /// Returns the type of a key, or `None` if it is empty.
     fn type_of(&self, key: &str) -> Result<Option<&'static str>> {
         let snapshot = self.context.backend.view.snapshot()?;
-        let exists = |mount: &&Mount| !snapshot.visible_paths(mount, key, 1).is_empty();
+        let exists = |mount: &&Mount| snapshot.has_visible_path(mount, key);
         let mount = self.mount_of(key).filter(exists);
         Ok(mount.map(|mount| {
             if mount.adapter() == Adapter::RedisHash {

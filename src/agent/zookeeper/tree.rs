@@ -36,6 +36,14 @@ impl<'a> Tree<'a> {
         }
     }
 
+    /// Returns true if `path` is among the children of its parent. This doesn't visit the other children.
+    pub(super) fn is_listed(self, path: &str) -> bool {
+        let (parent, name) = path.rsplit_once('/').unwrap_or_default();
+        self.mounts
+            .of(Adapter::Zookeeper)
+            .any(|mount| mount.constant_child(parent) == Some(name) || self.snapshot.has_visible_path(mount, path))
+    }
+
     /// Returns the node at `path` if it is above the instances of a mount.
     pub(super) fn inner_node(self, path: &str) -> Option<Node> {
         let prefix = if path == "/" { "" } else { path };

@@ -85,8 +85,8 @@ impl Watches {
         let changes: Vec<_> = mounts
             .flat_map(|mount| tree.snapshot.path_changes(older, mount, is_watched))
             .collect();
-        // For each ancestor of a created or deleted node, whether it is the parent.
-        let mut ancestors = BTreeMap::new();
+        // For each ancestor of a created or deleted node, the children that lead there, and whether each is that node.
+        let mut ancestors: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
         for (event, path) in changes
             .iter()
             .flat_map(|change| events_of(change).iter().copied().zip(iter::repeat(&change.path)))
@@ -101,17 +101,22 @@ impl Watches {
                 self.events.push((event, path.clone()));
             }
             if event != Event::DataChanged {
-                ancestors.extend(
-                    self_and_ancestors(path)
-                        .skip(1)
-                        .zip(iter::once(true).chain(iter::repeat(false))),
-                );
+                for (child, parent) in self_and_ancestors(path).zip(self_and_ancestors(path).skip(1)) {
+                    ancestors
+                        .entry(parent)
+                        .or_default()
+                        .insert(child, child == path.as_str());
+                }
             }
         }
-        for (path, is_parent) in ancestors {
-            let children = |snapshot| Tree { snapshot, ..tree }.inner_node(path).map(|node| node.children);
+        let older = Tree {
+            snapshot: older,
+            ..tree
+        };
+        let has_changed = |(child, is_leaf): (&str, bool)| is_leaf || older.is_listed(child) != tree.is_listed(child);
+        for (path, children) in ancestors {
             if (self.has(WatchKind::Children, path) || self.has(WatchKind::Persistent, path))
-                && (is_parent || children(older) != children(tree.snapshot))
+                && children.into_iter().any(has_changed)
             {
                 self.remove(&[WatchKind::Children], path);
                 self.events.push((Event::ChildrenChanged, path.into()));
