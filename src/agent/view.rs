@@ -29,7 +29,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const AGE_WARNING_THRESHOLD: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The number of snapshots that are kept for slow cursors. A slower one skips some.
+/// The number of snapshots that are kept for slow cursors. A slower one skips to the newest.
 const CURSOR_BACKLOG: usize = 256;
 
 /// The current snapshot, and the task that updates it.
@@ -185,7 +185,8 @@ impl Cursor {
                 Ok(next) if next.sequence > self.snapshot.sequence => {
                     return std::mem::replace(&mut self.snapshot, next);
                 }
-                Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
+                Ok(_) => {}
+                Err(broadcast::error::RecvError::Lagged(_)) => self.skip_backlog(),
                 Err(broadcast::error::RecvError::Closed) => return std::future::pending().await,
             }
         }
@@ -198,9 +199,39 @@ impl Cursor {
                 Ok(next) if next.sequence > self.snapshot.sequence => {
                     return Some(std::mem::replace(&mut self.snapshot, next));
                 }
-                Ok(_) | Err(broadcast::error::TryRecvError::Lagged(_)) => {}
+                Ok(_) => {}
+                Err(broadcast::error::TryRecvError::Lagged(_)) => self.skip_backlog(),
                 Err(_) => return None,
             }
         }
+    }
+
+    /// Discards all waiting snapshots but the newest. At the oldest, the cursor would lag again at once, and a cursor
+    /// that skips can't share its work with the others.
+    fn skip_backlog(&mut self) {
+        while self.changes.len() > 1 {
+            drop(self.changes.try_recv());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lagging_cursor_skips_to_the_newest_snapshot() {
+        let (sender, changes) = broadcast::channel(4);
+        let mut cursor = Cursor {
+            snapshot: Arc::default(),
+            changes,
+        };
+        let mut snapshot = Snapshot::default();
+        for _ in 0..10 {
+            snapshot.sequence += 1;
+            sender.send(Arc::new(snapshot.clone())).unwrap();
+        }
+        assert_eq!(cursor.try_advance().unwrap().sequence, 0);
+        assert_eq!(cursor.snapshot.sequence, 10);
     }
 }

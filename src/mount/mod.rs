@@ -249,19 +249,30 @@ impl Mount {
         Some(segments?.join("/")).filter(|path| path.len() <= PATH_MAX_BYTES)
     }
 
-    /// Returns some of the fields in a record's path. It is a cheap way to rule out that two records share a path.
-    pub fn path_fingerprint(&self) -> impl Fn(&InstanceSpec) -> [&str; 2] + use<> {
-        let (has_id, has_host) = (self.path_has(Placeholder::Id), self.path_has(Placeholder::Host));
+    /// Returns the fields in a record's path, except for the namespace and the service. It is a cheap way to rule out
+    /// that two records share a path.
+    pub fn path_fingerprint(&self) -> impl Fn(&InstanceSpec) -> (Option<u16>, [Option<&str>; 4]) + use<> {
+        use Placeholder::{Host, Id, Port, Version, Zone};
+        let [port, id, host, version, zone] = [Port, Id, Host, Version, Zone].map(|field| self.path_has(field));
         move |spec| {
-            let id = if has_id { spec.key.id.as_str() } else { "" };
-            [id, if has_host { spec.host() } else { "" }]
+            let texts = [
+                id.then(|| spec.key.id.as_str()),
+                host.then(|| spec.host()),
+                version.then(|| spec.version.as_str()),
+                zone.then(|| spec.zone.as_str()),
+            ];
+            (spec.ports.first().filter(|_| port).map(|port| port.number), texts)
         }
     }
 
     /// Returns the records among `instances` that have this path.
     pub fn entry<'a>(&self, path: &str, instances: impl Iterator<Item = &'a Arc<Instance>>) -> PathRecords {
         let fields = self.path_fingerprint();
-        let candidates = instances.filter(|instance| fields(&instance.spec).iter().all(|text| path.contains(text)));
+        let candidates = instances.filter(|instance| {
+            let (port, texts) = fields(&instance.spec);
+            texts.iter().flatten().all(|text| path.contains(text))
+                && port.is_none_or(|port| path.contains(&port.to_string()))
+        });
         self.entries(candidates).remove(path).unwrap_or_default()
     }
 

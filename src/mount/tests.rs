@@ -168,3 +168,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn fingerprint_covers_each_field_of_the_path() {
+    let mount = etcd_mount("/s/{service}/{zone}/{version}/{host}:{port}", "''");
+    let spec = |path: &str| mount.parse_record(&format!("/s/web/{path}"), b"").unwrap();
+    let fields = mount.path_fingerprint();
+    for other in ["x/v/h:1", "z/x/h:1", "z/v/x:1", "z/v/h:2"] {
+        assert_ne!(fields(&spec("z/v/h:1")), fields(&spec(other)));
+    }
+}
