@@ -81,6 +81,28 @@ pub(super) struct PathChange {
     pub(super) after: Option<Arc<Instance>>,
 }
 
+/// A change of an instance. It takes much less memory than its message.
+pub(super) enum Change {
+    Put(Arc<Instance>),
+    Remove(Box<InstanceKey>),
+}
+
+impl Change {
+    pub(super) fn from_proto(change: v1::Change) -> Option<Self> {
+        let key = change
+            .instance
+            .as_ref()
+            .map_or(change.removed, |instance| instance.key.clone());
+        let key = key_from_proto(key).ok()?;
+        match change.instance.map(instance_from_proto) {
+            Some(Ok(instance)) => return Some(Self::Put(Arc::new(instance))),
+            Some(Err(error)) => tracing::warn!(%key, %error, "hiding an instance that this version cannot read"),
+            None => {}
+        }
+        Some(Self::Remove(Box::new(key)))
+    }
+}
+
 impl Snapshot {
     pub(super) fn instance(&self, key: &InstanceKey) -> Option<&Arc<Instance>> {
         self.services.get(&key.service_key())?.instances.get(&key.id)
@@ -226,29 +248,28 @@ impl Snapshot {
 
     /// Applies the changes that lead to `revision`.
     pub fn apply<'a>(&mut self, changes: impl IntoIterator<Item = &'a v1::Change>, revision: Revision) {
+        self.apply_changes(changes.into_iter().cloned().filter_map(Change::from_proto), revision);
+    }
+
+    fn apply_changes(&mut self, changes: impl IntoIterator<Item = Change>, revision: Revision) {
         for change in changes {
-            let key = change
-                .instance
-                .as_ref()
-                .map_or(&change.removed, |instance| &instance.key);
-            let Ok(key) = key_from_proto(key.clone()) else { continue };
+            let key: &InstanceKey = match &change {
+                Change::Put(instance) => instance.key(),
+                Change::Remove(key) => key,
+            };
             let service = self.services.entry(key.service_key()).or_default();
             let was_empty = service.instances.is_empty();
             service.changed_at = revision;
-            match change.instance.clone().map(instance_from_proto) {
-                Some(Ok(instance)) => drop(service.instances.insert(key.id.clone(), Arc::new(instance))),
-                Some(Err(error)) => {
-                    tracing::warn!(%key, %error, "hiding an instance that this version cannot read");
-                    service.instances.remove(&key.id);
-                }
-                None => drop(service.instances.remove(&key.id)),
-            }
+            match &change {
+                Change::Put(instance) => service.instances.insert(key.id.clone(), Arc::clone(instance)),
+                Change::Remove(_) => service.instances.remove(&key.id),
+            };
             if service.instances.is_empty() {
                 self.services.remove(&key.service_key());
                 self.emptied_at = revision;
-                self.update_spellings(&key, false);
+                self.update_spellings(key, false);
             } else if was_empty {
-                self.update_spellings(&key, true);
+                self.update_spellings(key, true);
             }
         }
         (self.revision, self.changed_at) = (revision, revision);
@@ -267,7 +288,8 @@ impl Snapshot {
         }
     }
 
-    pub(super) fn apply_step(&mut self, step: &Step) {
+    /// Applies a step, whose `changes` have been taken from its messages.
+    pub(super) fn apply_step(&mut self, step: &Step, changes: Vec<Change>) {
         let Some(last) = step.messages.last() else { return };
         self.note_progress(last);
         if step.snapshot {
@@ -275,7 +297,7 @@ impl Snapshot {
             self.spellings.clear();
             self.emptied_at = self.revision;
         }
-        self.apply(step.changes(), self.revision);
+        self.apply_changes(changes, self.revision);
     }
 
     pub(super) fn note_progress(&mut self, message: &v1::WatchResponse) {

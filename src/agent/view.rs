@@ -3,7 +3,7 @@
 //! One watch keeps the copy current. It never goes back in time: a new agent shows nothing until it has caught up with a
 //! linearizable read, and the watch resumes where it stopped. Without a quorum, the last state stays readable.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
 
 use roster_api::time::duration_to_proto;
 use roster_client::{Client, WatchEvent, Watcher};
@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     error::{Error, Result},
-    snapshot::Snapshot,
+    snapshot::{Change, Snapshot},
 };
 use crate::{throttle::Throttle, wire::v1};
 
@@ -117,9 +117,16 @@ impl View {
         let watcher = Watcher::new(self.client.clone(), request);
         let mut watcher = watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT);
         let mut next = self.snapshot().as_deref().cloned().unwrap_or_default();
+        let mut changes = Vec::new();
         loop {
-            match watcher.next().await? {
-                WatchEvent::Step(step) => next.apply_step(&step),
+            let event = watcher.next_with(|index, received| {
+                if index == 0 {
+                    changes.clear();
+                }
+                changes.extend(take(received).into_iter().filter_map(Change::from_proto));
+            });
+            match event.await? {
+                WatchEvent::Step(step) => next.apply_step(&step, take(&mut changes)),
                 WatchEvent::Progress(message) => next.note_progress(&message),
                 WatchEvent::Interrupted(error) => self.warn_if_outdated(&error),
                 WatchEvent::Resumed(node) => tracing::info!(%node, "watch resumed"),

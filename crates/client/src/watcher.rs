@@ -137,10 +137,18 @@ impl Watcher {
     /// Waits for the next event. Fails if no node can serve the watch, for example because its selector or position is
     /// invalid. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
-        self.next_event().await.or_else(|error| self.fail_over(error))
+        self.next_with(|_, _| {}).await
     }
 
-    async fn next_event(&mut self) -> Result<WatchEvent, Error> {
+    /// Like [`Watcher::next`], but calls `receive` with the changes of each message as it arrives. A caller that converts
+    /// the changes can take them, so that a large step is never in memory twice. The step and the view then lack them.
+    ///
+    /// `receive` also gets the message's index in its step. At index 0, discard the changes of any incomplete step.
+    pub async fn next_with(&mut self, receive: impl FnMut(usize, &mut Vec<v1::Change>)) -> Result<WatchEvent, Error> {
+        self.next_event(receive).await.or_else(|error| self.fail_over(error))
+    }
+
+    async fn next_event(&mut self, mut receive: impl FnMut(usize, &mut Vec<v1::Change>)) -> Result<WatchEvent, Error> {
         loop {
             let message = match self.pending_message.take() {
                 Some(message) => message,
@@ -152,7 +160,7 @@ impl Watcher {
             }
             match message.kind() {
                 Kind::Snapshot | Kind::Changes => {
-                    if let Some(step) = self.add_to_step(message)? {
+                    if let Some(step) = self.add_to_step(message, &mut receive)? {
                         return Ok(WatchEvent::Step(step));
                     }
                 }
@@ -210,11 +218,16 @@ impl Watcher {
     }
 
     /// Buffers a message. If the message completes a step, applies the step to the view and returns it.
-    fn add_to_step(&mut self, message: v1::WatchResponse) -> Result<Option<Step>, Error> {
+    fn add_to_step(
+        &mut self,
+        mut message: v1::WatchResponse,
+        receive: impl FnOnce(usize, &mut Vec<v1::Change>),
+    ) -> Result<Option<Step>, Error> {
         let (kind, more, position) = (message.kind(), message.more, message.position.clone());
         if message.reset.is_some() || self.buffer.first().is_some_and(|first| first.kind() != kind) {
             self.buffer.clear();
         }
+        receive(self.buffer.len(), &mut message.changes);
         self.buffer.push(message);
         if more && self.buffer.len() < STEP_MESSAGES_MAX {
             return Ok(None);
