@@ -6,6 +6,8 @@ use std::{
     sync::OnceLock,
 };
 
+use tokio::sync::{Semaphore, SemaphorePermit};
+
 use super::resp::Reply;
 use crate::{
     agent::{
@@ -24,11 +26,18 @@ pub(super) const PATTERN_MAX_BYTES: usize = 512;
 /// The limit for the total [`matching_cost`] of a connection's patterns. Any single pattern fits.
 const MATCHING_COST_MAX: usize = PATTERN_MAX_BYTES * BACKTRACKING_COST;
 const BACKTRACKING_COST: usize = 64;
+/// The part of each connection's cost that isn't counted in [`SHARED_COST`], so that nobody can deny it to the others.
+const FREE_COST: usize = 1 << 10;
+const SHARED_COST_MAX: usize = 32 * MATCHING_COST_MAX;
+
+/// Limits the cost of the patterns of all connections together.
+static SHARED_COST: Semaphore = Semaphore::const_new(SHARED_COST_MAX);
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
     channels: BTreeSet<String>,
     patterns: BTreeSet<String>,
+    reserved_cost: Option<SemaphorePermit<'static>>,
     /// The state that the messages so far lead to. `None` without subscriptions.
     cursor: Option<Cursor>,
 }
@@ -47,10 +56,11 @@ impl Subscriptions {
                 let limits = format!("{SUBSCRIPTIONS_MAX} subscriptions of {PATTERN_MAX_BYTES} bytes each");
                 return Err(Error::Invalid(format!("a connection can have at most {limits}")));
             }
+            let cursor = context.backend.view.cursor()?;
             if is_pattern {
-                self.check_matching_cost(names)?;
+                self.reserve_matching_cost(names, &SHARED_COST)?;
             }
-            self.cursor = Some(self.cursor.take().map_or_else(|| context.backend.view.cursor(), Ok)?);
+            self.cursor.get_or_insert(cursor);
         }
         let names: Vec<String> = match names {
             [] => self.names(is_pattern).iter().cloned().collect(),
@@ -64,6 +74,9 @@ impl Subscriptions {
             };
             replies.push(vec![command.into(), name.into(), Reply::count(self.count())]);
         }
+        if is_pattern && is_removal {
+            self.reserve_matching_cost(&[], &SHARED_COST)?;
+        }
         if replies.is_empty() {
             replies.push(vec![command.into(), Reply::Null, Reply::count(self.count())]);
         }
@@ -73,13 +86,28 @@ impl Subscriptions {
         Ok(Reply::Pushes(replies))
     }
 
-    fn check_matching_cost(&self, added: &[&str]) -> Result<()> {
+    /// Grows or shrinks the reservation to fit the current patterns and `added`.
+    fn reserve_matching_cost(&mut self, added: &[&str], budget: &'static Semaphore) -> Result<()> {
         let current = self.patterns.iter().map(String::as_str);
         let patterns = BTreeSet::from_iter(current.chain(added.iter().copied()));
-        if patterns.into_iter().map(matching_cost).sum::<usize>() > MATCHING_COST_MAX {
+        let cost: usize = patterns.into_iter().map(matching_cost).sum();
+        let too_slow = |subject| {
             let advice = "use fewer or shorter ones, or put `*` only at their end";
-            return Err(Error::Invalid(format!("the patterns take too long to match: {advice}")));
+            Error::Invalid(format!("{subject} take too long to match: {advice}"))
+        };
+        if cost > MATCHING_COST_MAX {
+            return Err(too_slow("the patterns"));
         }
+        let needed = cost.saturating_sub(FREE_COST);
+        let held = self.reserved_cost.as_ref().map_or(0, SemaphorePermit::num_permits);
+        let missing = u32::try_from(needed.saturating_sub(held)).expect("the cost is limited");
+        let mut permit = budget
+            .try_acquire_many(missing)
+            .map_err(|_| too_slow("the patterns of all connections"))?;
+        if let Some(held) = self.reserved_cost.take() {
+            permit.merge(held);
+        }
+        self.reserved_cost = permit.split(needed);
         Ok(())
     }
 
@@ -194,11 +222,11 @@ mod tests {
     #[test]
     fn expensive_patterns_are_limited_for_each_connection() {
         let check = |current: Vec<String>, added: &str| {
-            let subscriptions = Subscriptions {
+            let mut subscriptions = Subscriptions {
                 patterns: current.into_iter().collect(),
                 ..Default::default()
             };
-            subscriptions.check_matching_cost(&[added])
+            subscriptions.reserve_matching_cost(&[added], &SHARED_COST)
         };
         let expensive = |last: char| format!("*{}{last}", "[".repeat(PATTERN_MAX_BYTES - 2));
         assert!(check(vec![expensive('a')], &expensive('a')).is_ok());
@@ -215,5 +243,17 @@ mod tests {
         for pattern in ["", "a:b", "a:b:c?", "*b", "a:[^b]:c", r"a:b:\*", "[a"] {
             assert!(!matches_glob(pattern, "a:b:c"), "{pattern}");
         }
+    }
+
+    #[test]
+    fn connections_share_a_limit_on_expensive_patterns() {
+        static BUDGET: Semaphore = Semaphore::const_new(MATCHING_COST_MAX);
+        let expensive = "*".repeat(PATTERN_MAX_BYTES);
+        let (mut first, mut second) = (Subscriptions::default(), Subscriptions::default());
+        first.reserve_matching_cost(&[&expensive], &BUDGET).unwrap();
+        assert!(second.reserve_matching_cost(&[&expensive], &BUDGET).is_err());
+        first.reserve_matching_cost(&["*:register"], &BUDGET).unwrap();
+        assert_eq!(BUDGET.available_permits(), MATCHING_COST_MAX);
+        second.reserve_matching_cost(&[&expensive], &BUDGET).unwrap();
     }
 }
