@@ -104,7 +104,7 @@ impl Client {
         client
     }
 
-    /// Returns a client with separate connections, which `runtime` drives. Work on other runtimes can't delay its calls.
+    /// Returns a client with separate connections, which `runtime` drives. Other runtimes can't delay its calls.
     /// It still shares the discovered members and the current node.
     #[must_use]
     pub fn with_runtime(&self, runtime: Handle) -> Self {

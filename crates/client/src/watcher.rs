@@ -140,7 +140,7 @@ impl Watcher {
         self.next_with(|_, _| {}).await
     }
 
-    /// Like [`Watcher::next`], but calls `receive` with the changes of each message as it arrives. A caller that converts
+    /// Like [`Watcher::next`], but calls `receive` with the changes of each new message. A caller that converts
     /// the changes can take them, so that a large step is never in memory twice. The step and the view then lack them.
     ///
     /// `receive` also gets the message's index in its step. At index 0, discard the changes of any incomplete step.
