@@ -2,6 +2,6 @@
 
 from ..support import run_suite
 # Importing a module registers its checks.
-from . import examples, drains, faults, large_services, bad_connections  # noqa: F401
+from . import examples, drains, faults, isolation, large_services, bad_connections  # noqa: F401
 
 run_suite()
