@@ -167,7 +167,7 @@ mod tests {
     }
 
     fn connect() -> Arc<Connection> {
-        Connection::new(Origin::UNKNOWN_CLIENT)
+        Connection::new(Origin::AdminSocket)
     }
 
     #[tokio::test]

@@ -113,6 +113,8 @@ impl<F: Future> Future for Sliced<F> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
         let Some(slice) = this.connection.time_slice() else {
+            // The connection may have been authenticated during a wait, which must not keep its place in the queue.
+            *this.wait = None;
             return this.task.poll(cx).map(Some);
         };
         if this.wait.is_none() && !*this.has_priority && slice.is_used_up() {
@@ -193,5 +195,17 @@ mod tests {
         spawn(23, async { drop(turn) });
         second.await.unwrap();
         assert!(burst.iter().filter(|task| task.is_finished()).count() < 10);
+    }
+
+    #[tokio::test]
+    async fn authentication_during_a_wait_frees_the_queue() {
+        let connection = Connection::new(Origin::UNKNOWN_CLIENT);
+        let mut task = Sliced::new(Arc::clone(&connection), std::future::pending::<()>());
+        let slice = TimeSlice::new();
+        slice.used_ns.store(u64::MAX, Relaxed);
+        task.wait = Some(Arc::clone(&slice).wait().boxed());
+        assert!((&mut task).now_or_never().is_none() && slice.restart.try_lock().is_err());
+        connection.set_authenticated(None, || None);
+        assert!((&mut task).now_or_never().is_none() && slice.restart.try_lock().is_ok());
     }
 }
