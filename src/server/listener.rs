@@ -2,7 +2,7 @@
 //!
 //! The server closes a connection that doesn't start a request in time, and detects dead clients with HTTP/2 pings.
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::poll_fn, io, sync::Arc, time::Duration};
 
 use futures_util::TryFutureExt as _;
 use http::{Request, Response, StatusCode, header};
@@ -25,14 +25,13 @@ use crate::{
     http::ClientPort,
     listen::listen,
     quota::{AddressQuota, Quota},
-    service::{self, EvictionQueue, Origin, Sliced, SlicedExecutor},
+    service::{self, EvictionQueue, Origin, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor},
     throttle::Throttle,
     transport::{Acceptor, Connection, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, SettingsLimit, Tls},
 };
 
 /// The maximum number of client connections. The file descriptor limit may lower it.
 const CLIENT_CONNECTIONS_MAX: usize = 20_000;
-const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 /// The size of an HTTP/1 connection's buffer, which limits the URL and the headers of a request.
@@ -202,7 +201,7 @@ pub(super) async fn serve_api(
     let service = service_fn(move |request| {
         let (request, call) = Arc::clone(&connection).charge_request(request);
         let response = service.call(request);
-        response.map_ok(|response| response.map(|body| call.charge_response(body)))
+        response.map_ok(|response| call.charge_response(response))
     });
     serve_connection(stream, executor, service, stop).await;
 }
@@ -212,6 +211,7 @@ async fn serve_connection<S>(connection: impl ByteStream, executor: SlicedExecut
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
+    let client = Arc::clone(&executor.0);
     let mut builder = Builder::new(executor);
     builder
         .http1()
@@ -232,8 +232,13 @@ where
     let connection = TokioIo::new(SettingsLimit::new().wrap(connection));
     let connection = builder.serve_connection(connection, TowerToHyperService::new(service));
     tokio::pin!(connection);
+    let serve = poll_fn(|cx| {
+        let poll = connection.as_mut().poll(cx);
+        client.release_sent_headers();
+        poll
+    });
     let result = tokio::select! {
-        result = connection.as_mut() => result,
+        result = serve => result,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
             tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))

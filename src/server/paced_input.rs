@@ -82,6 +82,10 @@ impl PacedInput {
 }
 
 impl ReadFilter for PacedInput {
+    fn after_write(&self, is_pending: bool) {
+        self.connection.set_socket_full(is_pending);
+    }
+
     fn poll_read(
         &mut self,
         stream: Pin<&mut impl AsyncRead>,

@@ -18,7 +18,8 @@ use std::{
 
 use bytes::Bytes;
 use foldhash::fast::FixedState;
-use http::Request;
+use http::{HeaderMap, Request, Response};
+use http_body::{Body as _, Frame};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
@@ -32,9 +33,11 @@ use super::{
     stream_limits::PUBLIC_STREAMS_MAX,
     time_slice::TimeSlice,
     unread_input::{TrackedBody, UnreadInput},
+    unsent_headers::UnsentHeaders,
 };
 use crate::model::Token;
 
+pub const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 /// The limit on the unread responses and incomplete requests of all connections. Bursts may reach twice as much.
 pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
 /// The estimated memory of a call's task and stream.
@@ -93,6 +96,7 @@ pub struct Connection {
     /// holds its share of the connections.
     share: OnceLock<Share>,
     unread_bytes: AtomicUsize,
+    pub(super) unsent_headers: Mutex<UnsentHeaders>,
     pub(super) unread_input: Mutex<UnreadInput>,
     eviction: CancellationToken,
 }
@@ -122,6 +126,7 @@ impl Connection {
             share: OnceLock::new(),
             unread_bytes: AtomicUsize::new(0),
             unread_input: Mutex::default(),
+            unsent_headers: Mutex::default(),
             eviction: CancellationToken::new(),
         });
         if let Origin::Client(_) = origin {
@@ -234,8 +239,9 @@ impl Connection {
     {
         let mut messages = has_request_stream(request.uri().path()).then(MessageBuffer::default);
         let (mut bytes, charge) = (0, Arc::new(self.charge(0)));
+        let path_bytes = request.uri().path_and_query().map_or(0, |path| path.as_str().len());
         let call = PendingCall {
-            head: self.charge(CALL_OVERHEAD_BYTES + head_bytes(&request)),
+            head: self.charge(CALL_OVERHEAD_BYTES + path_bytes + header_bytes(request.headers())),
             _body: Arc::clone(&charge),
         };
         let request = request.map(|body| {
@@ -253,10 +259,18 @@ impl Connection {
     }
 }
 
-fn head_bytes<B>(request: &Request<B>) -> usize {
-    let headers = request.headers().iter();
-    let headers = headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
-    request.uri().path_and_query().map_or(0, |path| path.as_str().len()) + headers.sum::<usize>()
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // Only the charges for unsent headers can be left.
+        UNREAD_BYTES.fetch_sub(*self.unread_bytes.get_mut(), Relaxed);
+    }
+}
+
+fn header_bytes(headers: &HeaderMap) -> usize {
+    let headers = headers.iter();
+    headers
+        .map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len())
+        .sum()
 }
 
 /// The charges for a call that has no response yet.
@@ -267,15 +281,22 @@ pub struct PendingCall {
 
 impl PendingCall {
     /// Replaces the charges with one for each frame of the response, which lasts until that frame has been sent.
-    pub fn charge_response(self, body: Body) -> Body {
+    pub fn charge_response(self, response: Response<Body>) -> Response<Body> {
         let connection = Arc::clone(&self.head.connection);
+        if response.body().is_end_stream() {
+            connection.charge_headers(CALL_OVERHEAD_BYTES + header_bytes(response.headers()));
+            return response;
+        }
         // Even the smallest unread response keeps its call in memory.
-        let mut overhead = CALL_OVERHEAD_BYTES;
-        let mut charge = move |data: Bytes| {
-            let bytes = data.len() + std::mem::replace(&mut overhead, FRAME_OVERHEAD_BYTES);
-            connection.charge(bytes).attach_to(data)
+        let mut next_overhead = CALL_OVERHEAD_BYTES;
+        let charge = move |frame: Frame<Bytes>| {
+            let overhead = std::mem::replace(&mut next_overhead, FRAME_OVERHEAD_BYTES);
+            if let Some(trailers) = frame.trailers_ref() {
+                connection.charge_headers(overhead + header_bytes(trailers));
+            }
+            frame.map_data(|data| connection.charge(overhead + data.len()).attach_to(data))
         };
-        Body::new(body.map_frame(move |frame| frame.map_data(&mut charge)))
+        response.map(|body| Body::new(body.map_frame(charge)))
     }
 }
 
@@ -543,9 +564,24 @@ mod tests {
         let (request, call) = Arc::clone(&connection).charge_request(Request::new("x".repeat(9_000)));
         request.collect().await.unwrap();
         assert!(charged() > CALL_OVERHEAD_BYTES + 9_000);
-        let frame = call.charge_response(Body::new("ok".to_owned())).frame().await;
+        let frame = call
+            .charge_response(Response::new(Body::new("ok".to_owned())))
+            .frame()
+            .await;
         assert_eq!(charged(), CALL_OVERHEAD_BYTES + 2);
         drop(frame);
         assert_eq!(charged(), 0);
+    }
+
+    #[test]
+    fn error_is_charged_while_the_socket_is_full() {
+        let connection = Connection::new(Origin::UNKNOWN_CLIENT);
+        let (_, call) = Arc::clone(&connection).charge_request(Request::new(Body::empty()));
+        call.charge_response(tonic::Status::aborted("x".repeat(9_000)).into_http());
+        for (is_full, expected) in [(true, 9_000..20_000), (false, 0..1)] {
+            connection.set_socket_full(is_full);
+            connection.release_sent_headers();
+            assert!(expected.contains(&connection.unread_bytes.load(Relaxed)));
+        }
     }
 }

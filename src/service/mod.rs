@@ -20,7 +20,7 @@
 //! | `call_kind`, `admission` | the kinds of methods, and which of them wait when the node is overloaded |
 //! | `renewal_share`, `heavy_writes` | the limits on the pending renewals of a token, and on large writes |
 //! | `connection`, `stream_limits` | the limits on unread responses, on streams and on their subscriptions |
-//! | `unread_input` | the charge for input that waits for a stream's handler |
+//! | `unread_input`, `unsent_headers` | the charges for what HTTP/2 buffers |
 //! | `shares`, `cluster_shares` | the part of a node's or the cluster's limits that one token may hold |
 //! | `time_slice` | the part of the async threads' time that one token may use |
 //! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
@@ -66,6 +66,7 @@ mod stream_body;
 mod stream_limits;
 mod time_slice;
 mod unread_input;
+mod unsent_headers;
 mod watch;
 mod watch_many;
 mod watch_services;
@@ -75,7 +76,9 @@ pub(crate) use self::request_body::READ_TIMEOUT;
 pub use self::{
     admission::{PacedQueue, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
     api::{Api, Readiness, claims_token},
-    connection::{Connection, EvictionQueue, Origin, PendingCall, evicted_connections, unread_bytes},
+    connection::{
+        Connection, EvictionQueue, Origin, PendingCall, STREAMS_PER_CONNECTION_MAX, evicted_connections, unread_bytes,
+    },
     shares::Share,
     time_slice::{Sliced, SlicedExecutor},
 };

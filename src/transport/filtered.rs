@@ -19,6 +19,9 @@ pub(crate) trait ReadFilter: Sized + Unpin {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>>;
 
+    /// Observes whether a write has to wait.
+    fn after_write(&self, _is_pending: bool) {}
+
     fn wrap<S: ByteStream>(self, stream: S) -> Filtered<S, Self> {
         Filtered { stream, filter: self }
     }
@@ -38,7 +41,9 @@ impl<S: ByteStream, F: ReadFilter> AsyncRead for Filtered<S, F> {
 
 impl<S: ByteStream, F: ReadFilter> AsyncWrite for Filtered<S, F> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let poll = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.filter.after_write(poll.is_pending());
+        poll
     }
 
     fn poll_write_vectored(
@@ -46,7 +51,9 @@ impl<S: ByteStream, F: ReadFilter> AsyncWrite for Filtered<S, F> {
         cx: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
+        let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, buffers);
+        self.filter.after_write(poll.is_pending());
+        poll
     }
 
     fn is_write_vectored(&self) -> bool {
