@@ -182,7 +182,6 @@ impl Raft {
         let progress = Arc::new(ApplyProgress::new(options.snapshot_after_bytes));
         let acknowledgements = Acknowledgements::from_bytes(&log.marker(Marker::Acknowledged).unwrap_or_default());
         let network = Network {
-            term_limit: Arc::clone(&log.term_limit),
             node_id,
             peers,
             acknowledgements: Arc::new(acknowledgements.map_err(|error| StartError::Restore(error.to_string()))?),

@@ -21,7 +21,6 @@ use super::{
     codec::{self, CodecError},
     entry_cache::EntryCache,
     fatal::FatalErrorSlot,
-    term_limit::TermLimit,
     types::{LogEntry, LogId, TypeConfig, Vote},
 };
 use crate::{
@@ -44,7 +43,6 @@ pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     entry_cache: Arc<Mutex<EntryCache>>,
     latest_vote: Arc<Mutex<Option<Vote>>>,
-    pub(super) term_limit: Arc<TermLimit>,
     /// Receives the fatal error if a newer version of Roster wrote the log.
     pub(super) fatal: FatalErrorSlot,
 }
@@ -55,7 +53,6 @@ impl Log {
             store,
             entry_cache: Arc::default(),
             latest_vote: Arc::default(),
-            term_limit: Arc::default(),
             fatal,
         }
     }
@@ -244,7 +241,6 @@ impl RaftLogReader<TypeConfig> for Log {
         let message = internal::Vote::decode(bytes).map_err(CodecError::from)?;
         let vote = codec::vote_from_proto(Some(&message))?;
         self.latest_vote.lock().get_or_insert(vote);
-        self.term_limit.initialize(&vote);
         Ok(Some(vote))
     }
 }
@@ -280,7 +276,6 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         *self.latest_vote.lock() = Some(*vote);
-        self.term_limit.initialize(vote);
         let bytes: Bytes = codec::vote_to_proto(vote).encode_to_vec().into();
         write_durably(|done| self.store.set_marker(Marker::Vote, bytes, Some(done))).await
     }

@@ -30,7 +30,7 @@ use super::{
     disk_space::{DiskSpace, DiskSpaceTracker},
     quarantine::Acknowledgements,
     snapshot::SnapshotData,
-    term_limit::TermLimit,
+    term_limit,
     types::{NodeAddress, Snapshot, TypeConfig, Vote},
 };
 use crate::{
@@ -62,7 +62,10 @@ pub(super) struct Network {
     pub(super) peers: Arc<Peers>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
     pub(super) disks: Arc<DiskSpaceTracker>,
-    pub(super) term_limit: Arc<TermLimit>,
+}
+
+fn check_term(vote: &Vote) -> RpcResult<()> {
+    term_limit::check(vote).map_err(|status| rpc_error(&status))
 }
 
 impl Network {
@@ -75,10 +78,6 @@ impl Network {
             target: NodeId(target),
             class,
         }
-    }
-
-    fn check_term(&self, vote: &Vote) -> RpcResult<()> {
-        self.term_limit.check(vote).map_err(|status| rpc_error(&status))
     }
 
     /// Decodes a follower's response to an append sent in `term`, and records its acknowledgement and disk space.
@@ -108,7 +107,7 @@ impl Network {
             Err(StreamAppendError::Conflict(id)) if self.acknowledgements.report_conflict(from, term, *id) => {
                 return Err(quarantine_error(from).into());
             }
-            Err(StreamAppendError::HigherVote(vote)) => self.check_term(vote)?,
+            Err(StreamAppendError::HigherVote(vote)) => check_term(vote)?,
             Ok(None) | Err(_) => {}
         }
         Ok(result)
@@ -186,7 +185,7 @@ impl RaftConnection {
         let response = self.call(RPCTypes::Vote, option.hard_ttl(), rpc).await?;
         let last = codec::optional_log_id_from_proto(response.last_log_id.as_ref())?;
         let vote = codec::vote_from_proto(response.vote.as_ref())?;
-        self.network.check_term(&vote)?;
+        check_term(&vote)?;
         if !Acknowledgements::verify_voter_log(self.target, last_acked_commit, last) {
             return Err(Unreachable::from_string(format!("node {} lost acknowledged log entries", self.target)).into());
         }
@@ -257,7 +256,7 @@ impl NetSnapshot<TypeConfig> for RaftConnection {
             let status = match tokio::time::timeout(SNAPSHOT_TIMEOUT, client.install_snapshot(request)).await {
                 Ok(Ok(response)) => {
                     let vote = codec::vote_from_proto(response.get_ref().vote.as_ref())?;
-                    return self.network.check_term(&vote).map(|()| vote);
+                    return check_term(&vote).map(|()| vote);
                 }
                 Ok(Err(status)) => status,
                 Err(_elapsed) => return Err(self.timeout_error(RPCTypes::InstallSnapshot, SNAPSHOT_TIMEOUT).into()),
