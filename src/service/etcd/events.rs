@@ -161,6 +161,14 @@ impl EventFilter {
                 last = change.revision;
                 push_mounted_until(&mut events, last);
                 if self.wants(change.after.is_some()) && self.has_stored_key(node, change.key()) {
+                    // Check this first, because each watch would otherwise copy a large value in vain.
+                    let versions = change
+                        .after
+                        .iter()
+                        .chain(change.before.iter().filter(|_| self.with_previous));
+                    if versions.map(|version| version.value.len()).sum::<usize>() > max_bytes {
+                        return Err(StepError::TooLarge { until: last });
+                    }
                     events.push_change(change, self.with_previous);
                 }
                 if events.as_bytes().len() > max_bytes {
