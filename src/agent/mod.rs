@@ -21,6 +21,7 @@ pub mod dns;
 mod error;
 mod local;
 mod memory;
+mod path_index;
 pub mod redis;
 mod snapshot;
 mod threads;
@@ -155,7 +156,7 @@ impl Agent {
         }
         let renewal_thread = Threads::start("renewals", 1).map_err(StartError::Threads)?;
         let client = client.with_runtime(Handle::current());
-        let view = View::new(client.clone());
+        let view = View::new(client.clone(), config.mounts.clone());
         let backend = Arc::new(Backend { client, view });
         let local = LocalState::open(&config, Arc::clone(&backend)).await?;
         let context = Arc::new(Context {

@@ -2,20 +2,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ptr,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
-use parking_lot::Mutex;
 use roster_api::time::duration_from_proto;
 use roster_client::Step;
 use tokio::time::Instant;
 
+use super::path_index::PathIndex;
 use crate::{
     model::{Instance, InstanceId, InstanceKey, Revision, Scope, Selector, ServiceKey},
-    mount::{Mount, PathRecords},
+    mount::{Mount, Mounts, PathRecords},
     wire::{
         instance::{instance_from_proto, key_from_proto},
         v1,
@@ -56,21 +55,7 @@ pub struct Snapshot {
     pub(super) sequence: u64,
     /// The Redis channels and messages for the change that has led to this snapshot. All subscribers share them.
     pub(super) messages: OnceLock<Vec<(String, String)>>,
-    change_cache: ChangeCache,
-}
-
-/// The path changes since the previous snapshot. Finding them visits all instances of a service, so clients share them.
-#[derive(Debug, Default)]
-struct ChangeCache(Mutex<BTreeMap<ChangeKey, Arc<[PathChange]>>>);
-
-/// The address of a mount, and a service.
-type ChangeKey = (usize, ServiceKey);
-
-impl Clone for ChangeCache {
-    /// Returns an empty cache, because a copy of a snapshot may change.
-    fn clone(&self) -> Self {
-        Self::default()
-    }
+    paths: PathIndex,
 }
 
 /// A change of the record that clients see at a path.
@@ -104,6 +89,14 @@ impl Change {
 }
 
 impl Snapshot {
+    /// Creates an empty snapshot that can tell the [`Self::path_changes`] of these mounts.
+    pub(super) fn new(mounts: Mounts) -> Self {
+        Self {
+            paths: PathIndex::new(mounts),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn instance(&self, key: &InstanceKey) -> Option<&Arc<Instance>> {
         self.services.get(&key.service_key())?.instances.get(&key.id)
     }
@@ -227,21 +220,11 @@ impl Snapshot {
         let (empty, mut changes) = (ServiceInstances::default(), Vec::new());
         for difference in older.services.diff(&self.services) {
             let [old, new] = sides(&difference).map(|service| &service.unwrap_or(&empty).instances);
-            let mut paths = changed_instances(old, new).filter_map(|instance| mount.path_of(&instance.spec));
-            if !paths.any(|path| is_wanted(&path)) {
-                continue;
+            let paths = changed_instances(old, new).filter_map(|instance| mount.path_of(&instance.spec));
+            for path in BTreeSet::from_iter(paths.filter(|path| is_wanted(path))) {
+                let [before, after] = [older, self].map(|snapshot| snapshot.paths.visible(mount, &path).cloned());
+                changes.extend((before != after).then_some(PathChange { path, before, after }));
             }
-            let service = match difference {
-                DiffItem::Add(service, _) | DiffItem::Remove(service, _) => service,
-                DiffItem::Update { new, .. } => new.0,
-            };
-            let key = (ptr::from_ref(mount).addr(), service.clone());
-            let compute = || service_path_changes(old, new, mount);
-            let all = match older.sequence + 1 == self.sequence {
-                true => Arc::clone(self.change_cache.0.lock().entry(key).or_insert_with(compute)),
-                false => compute(),
-            };
-            changes.extend(all.iter().filter(|change| is_wanted(&change.path)).cloned());
         }
         changes
     }
@@ -260,10 +243,16 @@ impl Snapshot {
             let service = self.services.entry(key.service_key()).or_default();
             let was_empty = service.instances.is_empty();
             service.changed_at = revision;
-            match &change {
+            let before = match &change {
                 Change::Put(instance) => service.instances.insert(key.id.clone(), Arc::clone(instance)),
                 Change::Remove(_) => service.instances.remove(&key.id),
             };
+            if let Some(before) = &before {
+                self.paths.update(before, false);
+            }
+            if let Change::Put(after) = &change {
+                self.paths.update(after, true);
+            }
             if service.instances.is_empty() {
                 self.services.remove(&key.service_key());
                 self.emptied_at = revision;
@@ -275,7 +264,6 @@ impl Snapshot {
         (self.revision, self.changed_at) = (revision, revision);
         self.sequence += 1;
         self.messages.take();
-        self.change_cache = ChangeCache::default();
     }
 
     fn update_spellings(&mut self, key: &InstanceKey, has_instances: bool) {
@@ -295,6 +283,7 @@ impl Snapshot {
         if step.snapshot {
             self.services.clear();
             self.spellings.clear();
+            self.paths.clear();
             self.emptied_at = self.revision;
         }
         self.apply_changes(changes, self.revision);
@@ -316,22 +305,6 @@ impl Snapshot {
 /// Returns the old and the new version of each instance that differs.
 fn changed_instances<'a>(old: &'a Instances, new: &'a Instances) -> impl Iterator<Item = &'a Arc<Instance>> {
     old.diff(new).flat_map(|difference| sides(&difference)).flatten()
-}
-
-/// Compares two versions of a service. This visits all instances, because several may have the same path.
-fn service_path_changes(old: &Instances, new: &Instances, mount: &Mount) -> Arc<[PathChange]> {
-    let fields = mount.path_fingerprint();
-    let (paths, changed_fields): (BTreeSet<_>, BTreeSet<_>) = changed_instances(old, new)
-        .filter_map(|instance| Some((mount.path_of(&instance.spec)?, fields(&instance.spec))))
-        .unzip();
-    let entries = [old, new].map(|instances| {
-        mount.entries((instances.values()).filter(|instance| changed_fields.contains(&fields(&instance.spec))))
-    });
-    let changes = paths.into_iter().filter_map(|path| {
-        let [before, after] = entries.each_ref().map(|entries| entries.get(&path)?.visible().cloned());
-        (before != after).then_some(PathChange { path, before, after })
-    });
-    changes.collect()
 }
 
 /// Returns the names in lower case. The service's name is reversed, so that names with the same end are adjacent.
@@ -365,7 +338,7 @@ fn sides<'a, K, V>(difference: &DiffItem<'a, 'a, K, V>) -> [Option<&'a V>; 2] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mount::{Adapter, MountConfig, Mounts};
+    use crate::mount::{Adapter, MountConfig};
 
     /// Returns the snapshot after a change of the instance `id`, which is at `h:1`.
     fn after(snapshot: &Snapshot, id: &str, exists: bool) -> Snapshot {
@@ -400,7 +373,7 @@ mod tests {
     fn path_stays_while_another_record_shares_it() {
         let mounts = Mounts::new(MountConfig::agent_defaults()).unwrap();
         let mount = mounts.of(Adapter::Zookeeper).next().unwrap();
-        let mut snapshot = Snapshot::default();
+        let mut snapshot = Snapshot::new(mounts.clone());
         for (id, exists, expected) in [
             ("a", true, Some([None, Some("a")])),
             ("b", true, Some([Some("a"), Some("b")])),

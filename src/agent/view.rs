@@ -16,7 +16,7 @@ use super::{
     error::{Error, Result},
     snapshot::{Change, Snapshot},
 };
-use crate::{throttle::Throttle, wire::v1};
+use crate::{mount::Mounts, throttle::Throttle, wire::v1};
 
 /// A revision that changes no instance, such as a new lease, only reaches the view with a progress message. Writes wait
 /// for the view, so the interval is as short as the API allows.
@@ -35,6 +35,7 @@ const CURSOR_BACKLOG: usize = 256;
 /// The current snapshot, and the task that updates it.
 pub(super) struct View {
     client: Client,
+    mounts: Mounts,
     /// `None` until the agent has loaded the registry.
     current: watch::Sender<Option<Arc<Snapshot>>>,
     changes: broadcast::Sender<Arc<Snapshot>>,
@@ -42,9 +43,10 @@ pub(super) struct View {
 }
 
 impl View {
-    pub(super) fn new(client: Client) -> Self {
+    pub(super) fn new(client: Client, mounts: Mounts) -> Self {
         Self {
             client,
+            mounts,
             current: watch::Sender::new(None),
             changes: broadcast::Sender::new(CURSOR_BACKLOG),
             warnings: Throttle::new(WARNING_INTERVAL),
@@ -116,7 +118,11 @@ impl View {
         };
         let watcher = Watcher::new(self.client.clone(), request);
         let mut watcher = watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT);
-        let mut next = self.snapshot().as_deref().cloned().unwrap_or_default();
+        let mut next = self
+            .snapshot()
+            .as_deref()
+            .cloned()
+            .unwrap_or_else(|_| Snapshot::new(self.mounts.clone()));
         let mut changes = Vec::new();
         loop {
             let event = watcher.next_with(|index, received| {

@@ -155,7 +155,7 @@ impl Subscriptions {
     }
 }
 
-/// Returns the channel and the text of each message. This visits all instances of the services that have changed.
+/// Returns the channel and the text of each message.
 fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Vec<(String, String)> {
     let (mounts, mut messages) = (context.config.mounts.of(Adapter::RedisHash), Vec::new());
     for mount in mounts.filter(|mount| mount.publishes()) {

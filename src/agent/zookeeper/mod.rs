@@ -149,6 +149,8 @@ impl Handler<'_> {
         }
         while let Some(previous) = self.cursor.try_advance() {
             self.fire_watches(&previous);
+            // The same task renews the session.
+            tokio::task::yield_now().await;
         }
         if let Request::SetWatches { zxid, watches } = request {
             return Ok(self.restore_watches(zxid, watches).await.map(|()| Writer::default()));
