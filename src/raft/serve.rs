@@ -152,7 +152,7 @@ fn disk_full() -> Status {
     Status::resource_exhausted("no space left on this node's disk")
 }
 
-/// Verifies that the sender is the candidate or leader named in the message's vote.
+/// Verifies that the sender is the candidate or leader named in the message's vote, and that its term is plausible.
 fn check_sender(from: NodeId, vote: &Vote) -> Result<(), Status> {
     term_limit::check(vote)?;
     if vote.leader_id.voted_for == from.0 {

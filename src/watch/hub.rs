@@ -415,13 +415,24 @@ impl Hub {
     pub fn count_watchers(&self, key: &InstanceKey, revision: Revision) -> Option<WatcherCount> {
         let view = Some(self.view()).filter(|view| view.state.revision() >= revision)?;
         let record = view.state.instance(key);
-        let selects = |group: &&WatcherGroup| {
-            group.selector.covers(key) && record.is_none_or(|record| group.selector.selects_with_any_status(record))
+        let groups: Vec<_> = {
+            let inner = self.inner.lock();
+            let groups = inner.index.candidates(key).map(|id| &inner.groups[id]);
+            groups
+                .map(|group| {
+                    (
+                        Arc::clone(&group.selector),
+                        Vec::from_iter(group.has_sent(revision, &inner.history)),
+                    )
+                })
+                .collect()
         };
+        // Matching can take a second, so it must not hold the lock.
+        let selected = groups.into_iter().filter(|(selector, _)| {
+            selector.covers(key) && record.is_none_or(|record| selector.selects_with_any_status(record))
+        });
         let mut count = WatcherCount::default();
-        let inner = self.inner.lock();
-        let groups = inner.index.candidates(key).map(|id| &inner.groups[id]).filter(selects);
-        for has_sent in groups.flat_map(|group| group.has_sent(revision, &inner.history)) {
+        for has_sent in selected.flat_map(|(_, watchers)| watchers) {
             count.watchers += 1;
             count.seen += u32::from(has_sent);
         }
