@@ -50,6 +50,8 @@ const FRAME_OVERHEAD_BYTES: usize = 384;
 const USUAL_MESSAGE_MAX_BYTES: usize = 16 << 10;
 /// The time that a new connection has for its first call. Otherwise, new connections could keep evicting each other.
 const EVICTION_MIN_AGE: Duration = Duration::from_secs(1);
+/// The polls that are enough for a handshake and a first call. They don't wait behind floods without a token.
+const FIRST_CALL_POLLS_MAX: usize = 64;
 /// Authenticated connections only make room while less than this fraction of the limit is new and unauthenticated.
 const NEW_CONNECTIONS_DIVISOR: usize = 8;
 
@@ -95,6 +97,7 @@ pub struct Connection {
     /// Protects this connection from making room for others. It is set once it has been authenticated, unless its token
     /// holds its share of the connections.
     share: OnceLock<Share>,
+    unauthenticated_polls: AtomicUsize,
     unread_bytes: AtomicUsize,
     pub(super) unsent_headers: Mutex<UnsentHeaders>,
     pub(super) unread_input: Mutex<UnreadInput>,
@@ -124,6 +127,7 @@ impl Connection {
             first_caller: OnceLock::new(),
             limit,
             share: OnceLock::new(),
+            unauthenticated_polls: AtomicUsize::new(0),
             unread_bytes: AtomicUsize::new(0),
             unread_input: Mutex::default(),
             unsent_headers: Mutex::default(),
@@ -182,11 +186,15 @@ impl Connection {
         self.eviction.cancelled().await;
     }
 
+    /// Returns the time slice for the next poll of one of this connection's tasks.
     pub(super) fn time_slice(&self) -> Option<&Arc<TimeSlice>> {
+        static NEW: LazyLock<Arc<TimeSlice>> = LazyLock::new(TimeSlice::new);
         static UNAUTHENTICATED: LazyLock<Arc<TimeSlice>> = LazyLock::new(TimeSlice::new);
         match self.first_caller.get() {
             Some(caller) => caller.time_slice.as_ref(),
-            None => matches!(self.origin, Origin::Client(_)).then(|| &*UNAUTHENTICATED),
+            None if self.is_authenticated() => None,
+            None if self.unauthenticated_polls.fetch_add(1, Relaxed) < FIRST_CALL_POLLS_MAX => Some(&NEW),
+            None => Some(&UNAUTHENTICATED),
         }
     }
 

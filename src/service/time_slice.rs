@@ -22,7 +22,9 @@ use tokio::{sync::Semaphore, task::yield_now};
 use super::{connection::Connection, shares::Holder};
 use crate::fair_queue::take_priority;
 
-const SLICE: Duration = Duration::from_millis(2);
+const SLICE_NS: u64 = 2_000_000;
+/// A longer poll is more likely due to a pause of the process than to its work.
+const OVERDRAFT_MAX_NS: u64 = 100 * SLICE_NS;
 /// The number of waiting tasks that are woken at a time. With one, a token would get a single poll in each round.
 const WAKE_BATCH: usize = 64;
 
@@ -67,7 +69,7 @@ impl TimeSlice {
     }
 
     fn is_used_up(&self) -> bool {
-        Duration::from_nanos(self.used_ns.load(Relaxed)) >= SLICE
+        self.used_ns.load(Relaxed) >= SLICE_NS
     }
 
     async fn wait(self: Arc<Self>) {
@@ -75,9 +77,12 @@ impl TimeSlice {
         let _woken = self.woken.acquire().await.expect("the semaphore is never closed");
         if self.is_used_up() {
             let _restart = self.restart.lock().await;
-            if self.is_used_up() {
+            // A long poll takes several rounds to pay off, or it would get more time than many short ones.
+            self.used_ns.fetch_min(OVERDRAFT_MAX_NS, Relaxed);
+            let rounds = self.used_ns.load(Relaxed) / SLICE_NS;
+            for _ in 0..rounds {
                 yield_now().await;
-                self.used_ns.store(0, Relaxed);
+                self.used_ns.fetch_sub(SLICE_NS, Relaxed);
             }
         }
         LONGEST_WAIT_NS.fetch_max(elapsed_ns(since), Relaxed);
@@ -168,7 +173,7 @@ mod tests {
     fn burst(token: u64) -> Vec<JoinHandle<Option<()>>> {
         let work = async || {
             let started_at = Instant::now();
-            while started_at.elapsed() < SLICE {}
+            while elapsed_ns(started_at) < SLICE_NS {}
         };
         (0..100).map(|_| spawn(token, work())).collect()
     }
@@ -207,5 +212,20 @@ mod tests {
         assert!((&mut task).now_or_never().is_none() && slice.restart.try_lock().is_err());
         connection.set_authenticated(None, || None);
         assert!((&mut task).now_or_never().is_none() && slice.restart.try_lock().is_ok());
+    }
+
+    #[test]
+    fn long_poll_costs_as_many_rounds_as_it_has_taken_slices() {
+        let slice = TimeSlice::new();
+        slice.used_ns.store(30 * SLICE_NS, Relaxed);
+        let mut wait = slice.wait().boxed();
+        assert_eq!((0..).find(|_| (&mut wait).now_or_never().is_some()), Some(30));
+    }
+
+    #[test]
+    fn new_connection_does_not_share_the_slice_of_a_flood() {
+        let [new, flooding] = [Origin::UNKNOWN_CLIENT; 2].map(Connection::new);
+        let flood = (0..1_000).fold(None, |_, _| flooding.time_slice()).unwrap();
+        assert!(!Arc::ptr_eq(new.time_slice().unwrap(), flood));
     }
 }
