@@ -6,12 +6,17 @@
 //! The guard has no mode that it could be stuck in. It decides about each lease once, when the lease runs out, and
 //! fixes the time at which it expires anyway. Nothing but a renewal can postpone that time.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use super::{REMOVALS_PER_ENTRY, State, apply::Applier};
-use crate::model::{InstanceKey, LeaseId, LeaseTime, Namespace, ServiceKey, ServiceName, Ttl};
+use crate::model::{Instance, InstanceKey, LeaseId, LeaseTime, Namespace, ServiceKey, ServiceName, Ttl};
 
-/// Once an entry has examined services with this many instances, it examines no further one.
+/// Once an entry has examined services with this many instances, it examines no further one. A larger service is
+/// judged by this many of its instances.
 pub(super) const EXAMINED_INSTANCES_PER_ENTRY: usize = 50_000;
 /// A restored lease isn't kept if it runs out again in less than this time. Otherwise, one late renewal per second
 /// would change all of its records twice. Leases with at least the default TTL can't run out that soon.
@@ -51,9 +56,13 @@ impl Verdicts {
     /// and the deadlines of the others are at least two thirds of the TTL away. Instances that were kept earlier don't
     /// count at all: they would either prolong one mass expiry through all later crashes, or hide the next one.
     fn is_mass_expiry(&mut self, state: &State, key: &InstanceKey, deadline: LeaseTime) -> bool {
+        // A shared lease can't be postponed once it is being decided, but may span any number of services.
+        if self.examined_instances >= 2 * EXAMINED_INSTANCES_PER_ENTRY {
+            return self.by_service.get(&key.service_key()) == Some(&true);
+        }
         *self.by_service.entry(key.service_key()).or_insert_with(|| {
             let (mut total, mut running_out) = (0, 0);
-            for instance in state.service_instances(&key.namespace, &key.service) {
+            for instance in state.service_instances_from(key).take(EXAMINED_INSTANCES_PER_ENTRY) {
                 let lease = instance.lease_id().and_then(|id| state.leases.get(id));
                 let runs_out = lease.is_some_and(|lease| {
                     lease.deadline.since(deadline).max(deadline.since(lease.deadline)) <= lease.ttl.as_duration() / 2
@@ -69,6 +78,18 @@ impl Verdicts {
 }
 
 impl State {
+    /// Returns the instances of a service, starting at `key` and wrapping around.
+    fn service_instances_from<'a>(&'a self, key: &'a InstanceKey) -> impl Iterator<Item = &'a Arc<Instance>> {
+        let later = self
+            .instances
+            .range::<_, InstanceKey>(key..)
+            .take_while(|(other, _)| other.service == key.service && other.namespace == key.namespace);
+        let earlier = self
+            .service_instances(&key.namespace, &key.service)
+            .take_while(|record| record.key().id < key.id);
+        later.map(|(_, record)| record).chain(earlier)
+    }
+
     fn expiry_guard(&self, key: &InstanceKey) -> Option<&ExpiryGuard> {
         let find = |service| self.settings.expiry_guards.get(&(key.namespace.clone(), service));
         find(Some(key.service.clone())).or_else(|| find(None))
@@ -112,8 +133,8 @@ impl Applier<'_> {
         }
         self.state.leases.kept.insert(id, until);
         self.state.revision = self.next_revision();
+        self.state.to_restore.remove(&id);
         for key in &keys {
-            self.state.to_restore.remove(key);
             self.mark(key, |marks| marks.kept = true);
         }
         true
@@ -132,10 +153,9 @@ impl Applier<'_> {
             {
                 self.expiry_heap.push(deadline, id);
                 self.state.leases.restored_at.insert(id, self.state.clock);
-                let keys: Vec<_> = self.state.lease_instances(id, None).cloned().collect();
-                let is_marked = |key: &InstanceKey| self.state.instance(key).is_some_and(|record| record.marks.kept);
-                let marked: Vec<_> = keys.into_iter().filter(is_marked).collect();
-                self.state.to_restore.extend(marked);
+                if self.state.marked_as_kept.contains_key(&id) {
+                    self.state.to_restore.insert(id);
+                }
             }
         }
     }
@@ -146,8 +166,12 @@ impl Applier<'_> {
             return;
         }
         self.state.revision = self.next_revision();
-        let keys = self.state.to_restore.iter().take(REMOVALS_PER_ENTRY as usize);
-        for key in keys.cloned().collect::<Vec<_>>() {
+        let marked = self
+            .state
+            .to_restore
+            .iter()
+            .flat_map(|id| &self.state.marked_as_kept[id]);
+        for key in BTreeSet::from_iter(marked.take(REMOVALS_PER_ENTRY as usize).cloned()) {
             self.mark(&key, |marks| marks.kept = false);
         }
     }

@@ -364,9 +364,8 @@ impl StateBuilder {
             .is_some();
         match (instance.marks.kept, has_kept_lease) {
             (true, false) if instance.lease.is_none() => bail!("permanent instance {key} is marked as kept"),
-            (true, false) => drop(self.state.to_restore.insert(key.clone())),
             (false, true) => bail!("instance {key} has a kept lease, but isn't marked as kept"),
-            (true, true) | (false, false) => {}
+            (true, _) | (false, false) => {}
         }
         self.last_instance_key = Some(key.clone());
         // Switch to the interned key to save memory. This requires sole ownership of the record, which is the case for

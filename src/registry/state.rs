@@ -34,8 +34,10 @@ pub struct State {
     pub(super) owned_leases: OrdMap<LeaseOwner, u64>,
     pub(super) tombstones: Tombstones,
     pub(super) drains: Drains,
-    /// The instances that are still marked as kept, although their leases have been renewed.
-    pub(super) to_restore: OrdSet<InstanceKey>,
+    /// The instances that are marked as kept, by their lease.
+    pub(super) marked_as_kept: OrdMap<LeaseId, OrdSet<InstanceKey>>,
+    /// The leases that have been renewed, but still have such instances.
+    pub(super) to_restore: OrdSet<LeaseId>,
     /// The number of instances that are marked as kept.
     pub(super) kept_instances: usize,
     pub(super) requests: DedupTable,
@@ -98,7 +100,7 @@ impl State {
         if instance.marks.drained {
             self.drains.insert(instance.key(), None);
         }
-        self.update_kept(before.as_deref(), instance.marks.kept);
+        self.update_kept(before.as_deref(), Some(instance));
         self.record_bytes += estimated_bytes(instance);
         self.account_for_replaced_record(before.as_deref());
         before
@@ -112,19 +114,32 @@ impl State {
         if before.marks.drained {
             self.drains.remember(key, self.clock);
         }
-        self.update_kept(Some(&before), false);
+        self.update_kept(Some(&before), None);
         self.account_for_replaced_record(Some(&before));
         Some(before)
     }
 
-    fn update_kept(&mut self, before: Option<&Instance>, is_kept: bool) {
-        match before.filter(|before| before.marks.kept) {
-            Some(before) if !is_kept => {
-                self.kept_instances -= 1;
-                self.to_restore.remove(before.key());
+    fn update_kept(&mut self, before: Option<&Instance>, after: Option<&Instance>) {
+        let [before, after] = [before, after].map(|record| {
+            let record = record.filter(|record| record.marks.kept)?;
+            Some((record.lease_id()?, record.key()))
+        });
+        if let Some((id, key)) = before
+            && let Some(keys) = self.marked_as_kept.get_mut(&id)
+        {
+            self.kept_instances -= 1;
+            keys.remove(key);
+            if keys.is_empty() {
+                self.marked_as_kept.remove(&id);
+                self.to_restore.remove(&id);
             }
-            Some(_) => {}
-            None => self.kept_instances += usize::from(is_kept),
+        }
+        if let Some((id, key)) = after {
+            self.kept_instances += 1;
+            self.marked_as_kept.entry(id).or_default().insert(key.clone());
+            if self.leases.kept_until(id).is_none() {
+                self.to_restore.insert(id);
+            }
         }
     }
 

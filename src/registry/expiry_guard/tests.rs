@@ -181,3 +181,38 @@ fn restored_lease_is_only_kept_after_the_cooldown() {
         assert_eq!(counts(&harness), expected, "{renewals} renewals");
     }
 }
+
+#[test]
+fn large_service_is_judged_by_a_sample() {
+    let mut registry = guarded(&[(None, 30)]).registry;
+    let instances = (0..EXAMINED_INSTANCES_PER_ENTRY + 9)
+        .map(|id| spec(&format!("api/{id}")))
+        .collect();
+    let lease_mode = LeaseMode::Permanent;
+    let requests = vec![Command::BatchRegister(BatchRegister { instances, lease_mode }).into()];
+    registry.apply(&Entry {
+        requests,
+        ..Entry::default()
+    });
+    let mut verdicts = Verdicts::default();
+    assert!(!verdicts.is_mass_expiry(registry.state(), &key("api/5"), LeaseTime(0)));
+    assert_eq!(verdicts.examined_instances, EXAMINED_INSTANCES_PER_ENTRY);
+}
+
+#[test]
+fn renewal_queues_a_lease_instead_of_its_instances() {
+    let mut harness = guarded(&[(None, 30)]);
+    let names = Vec::from_iter((0..300).map(|id| format!("api/{id}")));
+    let id = lease_with(&mut harness, &Vec::from_iter(names.iter().map(String::as_str)));
+    harness.advance_to(1_001);
+    harness.apply(&[id], Vec::new());
+    assert_eq!(
+        (counts(&harness), harness.registry.state().to_restore.len()),
+        ((300, 50), 1)
+    );
+    harness.advance_to(1_002);
+    assert_eq!(
+        (counts(&harness), harness.registry.state().to_restore.len()),
+        ((300, 0), 0)
+    );
+}

@@ -246,12 +246,11 @@ impl NaiveModel {
 
     fn restore_renewed_instances(&mut self) {
         let is_renewed = |record: &&Arc<Instance>| record.marks.kept && !self.is_kept(record.lease_id().unwrap());
-        let renewed = self
-            .records
-            .values()
-            .filter(is_renewed)
-            .take(REMOVALS_PER_ENTRY as usize);
-        let keys: Vec<_> = renewed.map(|record| record.key().clone()).collect();
+        let mut renewed = Vec::from_iter(self.records.values().filter(is_renewed));
+        renewed.sort_by_key(|record| record.lease_id());
+        renewed.truncate(REMOVALS_PER_ENTRY as usize);
+        let mut keys: Vec<_> = renewed.iter().map(|record| record.key().clone()).collect();
+        keys.sort();
         if !keys.is_empty() {
             self.mark(&keys, |marks| marks.kept = false);
         }
