@@ -23,7 +23,7 @@ use crate::support::{View, next_message, proto_duration, service_selector};
 /// so several checks happen during the stall.
 const CLIENT_STALL_DURATION: Duration = Duration::from_millis(1_500);
 /// The capacity of the send buffer, in messages. A single client read may drain the whole buffer.
-const SEND_BUFFER_LEN: u64 = 4;
+const SEND_BUFFER_LEN: u64 = 1;
 
 /// Watches `web`, starting with a snapshot.
 async fn open_watch(client: &mut RegistryClient<Api>, progress: Duration) -> Streaming<WatchResponse> {
