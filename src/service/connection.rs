@@ -259,7 +259,6 @@ impl Connection {
                     .as_mut()
                     .map_or(bytes + data.len(), |messages| messages.receive(data));
                 charge.resize(bytes);
-                self.count_consumed(data.len());
                 frame
             })
         });

@@ -15,6 +15,9 @@ use parking_lot::Mutex;
 
 use super::connection::Connection;
 
+/// About the most that HTTP/2's own limits let a connection keep: 8,000 small frames, each with a buffer of 16 KiB.
+const CHARGE_MAX_BYTES: usize = 128 << 20;
+
 /// The part of a connection's input that may still be buffered.
 #[derive(Debug, Default)]
 pub(super) struct UnreadInput {
@@ -26,12 +29,16 @@ pub(super) struct UnreadInput {
 impl Connection {
     /// Records that input has arrived from the socket.
     pub fn count_input(&self, bytes: usize) {
-        self.update_input(|input| input.bytes += bytes);
+        self.update_input(|input| input.bytes = CHARGE_MAX_BYTES.min(input.bytes + bytes));
     }
 
-    /// Records that a handler has taken input.
-    pub(super) fn count_consumed(&self, bytes: usize) {
-        self.update_input(|input| input.bytes = input.bytes.saturating_sub(bytes));
+    /// Records that a stream has taken input. That only frees memory if no other stream has a part of the same buffer.
+    fn count_consumed(&self, bytes: usize) {
+        self.update_input(|input| {
+            if input.streams == 1 {
+                input.bytes = input.bytes.saturating_sub(bytes);
+            }
+        });
     }
 
     fn update_input(&self, update: impl FnOnce(&mut UnreadInput)) {
@@ -130,7 +137,9 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
                 let is_woken = state.waker.is_none();
                 reader.set_unread(&mut state, is_woken);
             }
-            Poll::Ready(Some(Ok(frame))) if frame.is_data() => {}
+            Poll::Ready(Some(Ok(frame))) if let Some(data) = frame.data_ref() => {
+                reader.connection.count_consumed(data.len())
+            }
             Poll::Ready(_) => self.stop_tracking(),
         }
         poll
@@ -168,6 +177,9 @@ mod tests {
             tx.try_send(Ok(Frame::data(Bytes::from("x")))).unwrap();
             assert_eq!([receive(), receive()], [1_000, 2_000]);
         }
+        let mut other = TrackedBody::new("x".repeat(2_000), &connection, true);
+        while other.frame().now_or_never().flatten().is_some() {}
+        assert_eq!(receive(), 3_000, "another stream must not cancel the charge");
         drop(body);
         assert_eq!(receive(), 0);
     }
