@@ -14,9 +14,11 @@ use crate::{
     agent::{
         Context,
         error::{Error, Result},
+        memory::RESPONSE_MAX_BYTES,
         scan,
         snapshot::Snapshot,
     },
+    blocking::SerialQueue,
     model::{Instance, Scope, Selector, Status, Text},
     wire::text::{parse_digits, parse_duration, truncate},
 };
@@ -25,6 +27,10 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A read that visits more instances than this runs outside the async threads.
 const INLINE_INSTANCES_MAX: usize = 200;
+/// Reads of larger services and of the whole namespace have their own queue, because they can take seconds.
+const USUAL_INSTANCES_MAX: usize = 5_000;
+
+static LONG_READS: SerialQueue = SerialQueue::new();
 
 /// A read. The strings are the last segment of the path.
 #[derive(Clone, Debug)]
@@ -60,6 +66,8 @@ pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -
     );
     let snapshot = wait(context, &selector, params).await?;
     let is_small = snapshot.is_small_selection(&selector, INLINE_INSTANCES_MAX);
+    let is_usual =
+        matches!(selector.scope, Scope::Services(_)) && snapshot.is_small_selection(&selector, USUAL_INSTANCES_MAX);
     let context = Arc::clone(context);
     let respond = move || {
         let selected = snapshot.select(&selector).filter(|instance| {
@@ -67,12 +75,20 @@ pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -
             (!is_passing || instance.is_serving()) && tags.iter().all(has_tag)
         });
         let instances: Vec<_> = selected.map(Arc::as_ref).collect();
-        JsonResponse {
-            body: render(&context, &read, &instances),
+        let mut body = render(&context, &read, &instances)?;
+        body.shrink_to_fit();
+        Ok(JsonResponse {
+            body,
             index: Some((index(&snapshot, &selector), snapshot.age().unwrap_or_default())),
-        }
+        })
     };
-    if is_small { Ok(respond()) } else { scan(respond).await }
+    if is_small {
+        respond()
+    } else if is_usual {
+        scan(respond).await?
+    } else {
+        LONG_READS.run(respond).await?
+    }
 }
 
 /// Returns the index of a result: the revision of its last change, plus one. An index of 0 would make clients spin, and
@@ -137,7 +153,7 @@ fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
         .unwrap_or_else(|| vec![output::service_check(instance)])
 }
 
-fn render(context: &Context, read: &Read, instances: &[&Instance]) -> String {
+fn render(context: &Context, read: &Read, instances: &[&Instance]) -> Result<String> {
     let own_node = (context.config.name.as_str(), context.config.address.as_str());
     let instances = instances.iter().copied();
     let nodes = || {
@@ -162,13 +178,33 @@ fn render(context: &Context, read: &Read, instances: &[&Instance]) -> String {
                 let tags = services.entry(spec.key.service.as_str()).or_default();
                 tags.extend(spec.tags.iter().map(Text::as_str));
             }
-            json!(services).to_string()
+            join(
+                ['{', '}'],
+                services
+                    .iter()
+                    .map(|(name, tags)| format!("{}:{}", json!(name), json!(tags))),
+            )
         }
     }
 }
 
 /// Encodes the elements one at a time, because a tree of JSON values takes much more memory than its text.
-fn array(elements: impl Iterator<Item = Json>) -> String {
-    let elements: Vec<String> = elements.map(|element| element.to_string()).collect();
-    format!("[{}]", elements.join(","))
+fn array(elements: impl Iterator<Item = Json>) -> Result<String> {
+    join(['[', ']'], elements.map(|element| element.to_string()))
+}
+
+fn join([open, close]: [char; 2], elements: impl Iterator<Item = String>) -> Result<String> {
+    let mut text = String::from(open);
+    for element in elements {
+        if text.len() + element.len() >= RESPONSE_MAX_BYTES {
+            let limit = RESPONSE_MAX_BYTES >> 20;
+            return Err(Error::Invalid(format!(
+                "the response would exceed {limit} MiB: select a service or a tag"
+            )));
+        }
+        text.extend((text.len() > 1).then_some(','));
+        text.push_str(&element);
+    }
+    text.push(close);
+    Ok(text)
 }
