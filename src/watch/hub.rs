@@ -428,9 +428,9 @@ impl Hub {
                 .collect()
         };
         // Matching can take a second, so it must not hold the lock.
-        let selected = groups.into_iter().filter(|(selector, _)| {
-            selector.covers(key) && record.is_none_or(|record| selector.selects_with_any_status(record))
-        });
+        let selected = groups
+            .into_iter()
+            .filter(|(selector, _)| record.is_none_or(|record| selector.selects_with_any_status(record)));
         let mut count = WatcherCount::default();
         for has_sent in selected.flat_map(|(_, watchers)| watchers) {
             count.watchers += 1;
@@ -524,7 +524,7 @@ impl Inner {
             if previous.is_none_or(|previous| previous.service != key.service || previous.namespace != key.namespace) {
                 group_ids.clear();
                 let candidates = self.index.candidates(key).inspect(|_| cost += 1);
-                group_ids.extend(candidates.filter(|&id| self.groups[id].selector.covers(key)));
+                group_ids.extend(candidates.filter(|&id| self.groups[id].has_active_watchers()));
             }
             // If even the lookups cost too much, give up on all groups.
             let gives_up = cost > 4 * limits.publish_cost;

@@ -1,20 +1,24 @@
 //! Finds the watcher groups that a change may affect.
 
 use std::{
-    collections::{BTreeSet, HashMap, hash_map::Entry},
+    collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry},
+    iter,
+    ops::Bound::{Included, Unbounded},
     sync::Arc,
 };
 
 use crate::model::{InstanceKey, Namespace, Scope, Selector, ServiceName};
 
 pub(super) type GroupId = usize;
-/// A namespace and a service. `None` is a wildcard.
-type Topic = (Option<Namespace>, Option<ServiceName>);
+/// A service in one namespace, or in all.
+type Topic = (Option<Namespace>, ServiceName);
+type GroupsByPrefix = BTreeMap<String, BTreeSet<GroupId>>;
 
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
     by_selector: HashMap<Arc<Selector>, GroupId>,
     by_topic: HashMap<Topic, BTreeSet<GroupId>>,
+    by_prefix: BTreeMap<Option<Namespace>, GroupsByPrefix>,
 }
 
 impl GroupIndex {
@@ -25,6 +29,10 @@ impl GroupIndex {
     pub(super) fn insert(&mut self, selector: Arc<Selector>, id: GroupId) {
         for topic in topics(&selector) {
             self.by_topic.entry(topic).or_default().insert(id);
+        }
+        if let Some(prefix) = prefix(&selector) {
+            let prefixes = self.by_prefix.entry(selector.namespace.clone()).or_default();
+            prefixes.entry(prefix.into()).or_default().insert(id);
         }
         self.by_selector.insert(selector, id);
     }
@@ -38,31 +46,68 @@ impl GroupIndex {
                 }
             }
         }
+        if let Some(prefix) = prefix(selector)
+            && let Some(prefixes) = self.by_prefix.get_mut(&selector.namespace)
+            && let Some(groups) = prefixes.get_mut(prefix)
+        {
+            groups.remove(&id);
+            if groups.is_empty() {
+                prefixes.remove(prefix);
+            }
+            if prefixes.is_empty() {
+                self.by_prefix.remove(&selector.namespace);
+            }
+        }
         self.by_selector.remove(selector);
     }
 
-    /// Returns the groups whose selectors may match `key`, without duplicates. Service prefixes aren't indexed, so the
-    /// caller must check them.
+    /// Returns the groups whose selectors cover `key`, without duplicates.
     pub(super) fn candidates(&self, key: &InstanceKey) -> impl Iterator<Item = GroupId> {
-        [Some(&key.namespace), None]
-            .into_iter()
-            .flat_map(|namespace| {
-                [
-                    (namespace.cloned(), Some(key.service.clone())),
-                    (namespace.cloned(), None),
-                ]
-            })
-            .filter_map(|topic| self.by_topic.get(&topic))
-            .flatten()
-            .copied()
+        let groups = [Some(key.namespace.clone()), None].into_iter().flat_map(|namespace| {
+            let prefixes = self.by_prefix.get(&namespace).into_iter();
+            let by_prefix = prefixes.flat_map(|prefixes| with_prefix_of(prefixes, key.service.as_str()));
+            self.by_topic
+                .get(&(namespace, key.service.clone()))
+                .into_iter()
+                .chain(by_prefix)
+        });
+        groups.flatten().copied()
     }
 }
 
+/// Returns the groups for each prefix of `name`, which must be ASCII, without visiting the other prefixes one by one.
+fn with_prefix_of<'a>(prefixes: &'a GroupsByPrefix, name: &str) -> impl Iterator<Item = &'a BTreeSet<GroupId>> {
+    let mut max_len = Some(name.len());
+    iter::from_fn(move || {
+        loop {
+            let (nearest, groups) = prefixes
+                .range::<str, _>((Unbounded, Included(&name[..max_len?])))
+                .next_back()?;
+            let common = nearest.bytes().zip(name.bytes()).take_while(|(a, b)| a == b).count();
+            if common == nearest.len() {
+                max_len = common.checked_sub(1);
+                return Some(groups);
+            }
+            max_len = Some(common);
+        }
+    })
+}
+
 fn topics(selector: &Selector) -> Vec<Topic> {
-    let topic = |service| (selector.namespace.clone(), service);
     match &selector.scope {
-        Scope::Services(services) => services.iter().cloned().map(Some).map(topic).collect(),
-        Scope::Prefix(_) | Scope::All => vec![topic(None)],
+        Scope::Services(services) => services
+            .iter()
+            .map(|service| (selector.namespace.clone(), service.clone()))
+            .collect(),
+        Scope::Prefix(_) | Scope::All => Vec::new(),
+    }
+}
+
+fn prefix(selector: &Selector) -> Option<&str> {
+    match &selector.scope {
+        Scope::Services(_) => None,
+        Scope::Prefix(prefix) => Some(prefix),
+        Scope::All => Some(""),
     }
 }
 
@@ -103,8 +148,8 @@ mod tests {
     fn candidates_exclude_other_services_and_namespaces() {
         let candidates = |service| Vec::from_iter(index().candidates(&spec(service, "a", "z").key));
         assert_eq!(candidates("web"), [0, 3, 5, 2]);
-        assert_eq!(candidates("api"), [0, 1, 3, 2]);
-        assert_eq!(candidates("db"), [3, 2]);
+        assert_eq!(candidates("api"), [0, 1, 2]);
+        assert_eq!(candidates("db"), [2]);
     }
 
     #[test]
@@ -114,6 +159,15 @@ mod tests {
             assert_eq!(index.get(selector), Some(id));
             index.remove(selector, id);
         }
-        assert!(index.by_selector.is_empty() && index.by_topic.is_empty());
+        assert!(index.by_selector.is_empty() && index.by_topic.is_empty() && index.by_prefix.is_empty());
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn all_prefixes_of_a_name_are_found(texts in proptest::collection::btree_set("[a-c]{0,4}", 0..30), name in "[a-c]{1,5}") {
+            let prefixes = GroupsByPrefix::from_iter(texts.into_iter().zip((0..).map(|id| [id].into())));
+            let expected = prefixes.iter().rev().filter(|(prefix, _)| name.starts_with(*prefix));
+            assert!(with_prefix_of(&prefixes, &name).eq(expected.map(|(_, groups)| groups)));
+        }
     }
 }
