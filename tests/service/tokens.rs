@@ -803,3 +803,23 @@ async fn audit_log_has_one_escaped_line_per_call() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejection_quotes_only_the_start_of_a_prefix() {
+    let secured = Secured::start(1).await;
+    let secret = secured.token("team", &["--write=web"]);
+    let key = |last| format!("/roster/default/{}{last}", "x".repeat(1_000)).into_bytes();
+    let range = roster::wire::etcd::RangeRequest {
+        key: key('a'),
+        range_end: key('b'),
+        ..Default::default()
+    };
+    let status = secured
+        .open::<()>(0, &secret, "/etcdserverpb.KV/Range", range, false)
+        .await
+        .unwrap_err();
+    assert!(
+        status.code() == Code::PermissionDenied && status.message().len() < 500,
+        "{status}"
+    );
+}

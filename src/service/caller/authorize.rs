@@ -213,7 +213,7 @@ impl Caller {
     fn authorize_prefix(&self, role: Role, namespace: Option<&Namespace>, prefix: &str) -> Result<&Node, Denied> {
         let is_allowed = self.has_services(role, |pattern| pattern.covers_prefix(namespace, prefix));
         self.decide(is_allowed, role, || match namespace {
-            Some(namespace) => format!("{namespace}/{prefix}*"),
+            Some(namespace) => format!("{namespace}/{}*", truncate(prefix)),
             None => "services of all namespaces".into(),
         })
     }
