@@ -3,6 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -161,6 +162,8 @@ fn render(context: &Context, read: &Read, instances: &[&Instance]) -> Result<Str
         let mut newest_first = Vec::from_iter(instances.clone());
         newest_first.sort_by_key(|instance| Reverse(instance.create_revision));
         let nodes = (newest_first.into_iter()).map(|instance| (output::id_and_node(instance).1, instance.spec.host()));
+        // A node that is named after an IP address has that address, whatever an id claims.
+        let nodes = nodes.map(|(name, host)| (name, name.parse::<IpAddr>().map_or(host, |_| name)));
         nodes.chain([own_node]).collect::<BTreeMap<_, _>>()
     };
     let service_checks = || instances.clone().flat_map(|instance| checks(context, instance));
