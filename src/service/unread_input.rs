@@ -138,7 +138,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
                 reader.set_unread(&mut state, is_woken);
             }
             Poll::Ready(Some(Ok(frame))) if let Some(data) = frame.data_ref() => {
-                reader.connection.count_consumed(data.len())
+                reader.connection.count_consumed(data.len());
             }
             Poll::Ready(_) => self.stop_tracking(),
         }

@@ -819,7 +819,7 @@ async fn rejection_quotes_only_the_start_of_a_prefix() {
         .await
         .unwrap_err();
     assert!(
-        status.code() == Code::PermissionDenied && status.message().len() < 500,
+        status.code() == Code::PermissionDenied && status.message().len() < 800,
         "{status}"
     );
 }

@@ -130,6 +130,7 @@ def loading_the_registry_takes_little_extra_memory(harness):
 @check("node-address")
 def port_cannot_change_the_address_of_a_node(harness):
     cluster, agent = harness.healthy_cluster(), shared_agent(harness)
+    consul.add_instance(cluster, "node-thief/a:10.6.0.1", "10.6.6.6")
     consul.add_instance(cluster, "node-thief/a", "10.6.0.1", ports=[{"number": 80, "address": "10.6.6.6"}])
     consul.add_instance(cluster, "node-owner/a", "10.6.0.1")
     nodes = consul.call(agent, "GET", "catalog/nodes?consistent").ok()
