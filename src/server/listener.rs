@@ -27,7 +27,7 @@ use crate::{
     quota::{AddressQuota, Quota},
     service::{self, EvictionQueue, Origin, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor},
     throttle::Throttle,
-    transport::{Acceptor, Connection, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, SettingsLimit, Tls},
+    transport::{Acceptor, Connection, FrameLimits, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, Tls},
 };
 
 /// The maximum number of client connections. The file descriptor limit may lower it.
@@ -229,7 +229,7 @@ where
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let connection = TokioIo::new(SettingsLimit::new().wrap(connection));
+    let connection = TokioIo::new(FrameLimits::new().wrap(connection));
     let connection = builder.serve_connection(connection, TowerToHyperService::new(service));
     tokio::pin!(connection);
     let serve = poll_fn(|cx| {

@@ -8,7 +8,7 @@
 //! | `credentials` | reads certificates and keys, and builds TLS configurations |
 //! | `filtered` | streams whose reads pass through a filter, such as the next two |
 //! | `reverified` | closes connections between nodes whose certificates are no longer valid |
-//! | `settings_limit` | closes client connections that flood a node with SETTINGS frames |
+//! | `frame_limits` | closes client connections that flood a node with SETTINGS frames or trailers |
 //! | `issue` | creates a CA and certificates for nodes |
 //!
 //! ADR 22 gives the rationale.
@@ -17,17 +17,17 @@ mod accept;
 mod config;
 mod credentials;
 mod filtered;
+mod frame_limits;
 mod handshake;
 mod issue;
 mod reverified;
-mod settings_limit;
 mod tls;
 
 pub(crate) use accept::{Acceptor, Connection, Port};
 pub use config::TlsConfig;
 pub(crate) use credentials::CA_FILE;
 pub(crate) use filtered::ReadFilter;
+pub(crate) use frame_limits::FrameLimits;
 pub(crate) use handshake::{Handshake, PLAIN_TEXT_REFUSED, peer_connector};
 pub(crate) use issue::{Authority, NODE_VALIDITY};
-pub(crate) use settings_limit::SettingsLimit;
 pub use tls::{Tls, TlsError};

@@ -1,8 +1,8 @@
-//! Closes HTTP/2 connections that flood a node with SETTINGS frames.
+//! Closes HTTP/2 connections that flood a node with SETTINGS frames or trailers.
 //!
 //! For each frame that changes the initial window, h2 visits all streams of the connection. It has no limit for that,
 //! and does it before admission control sees anything. So 15 bytes from a caller without a token can cost as much time
-//! as a call.
+//! as a call. Trailers have no flow control, and a few compressed bytes can keep 16 KiB in memory on each stream.
 
 use std::{
     io,
@@ -22,29 +22,45 @@ use super::ReadFilter;
 /// and a stalled node reads those of several seconds at once.
 const SETTINGS_MAX: u32 = 200;
 const PERIOD: Duration = Duration::from_secs(10);
+/// The most requests with trailers on one connection. gRPC's clients never send any, and no handler reads them.
+const TRAILERS_MAX: u32 = 8;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
+const HEADERS_TYPE: u8 = 1;
 const SETTINGS_TYPE: u8 = 4;
 
-/// Fails all reads once the client has sent too many SETTINGS frames. HTTP/1 passes unchanged.
-pub(crate) struct SettingsLimit {
+/// Fails all reads once the client has sent too many such frames. HTTP/1 passes unchanged.
+pub(crate) struct FrameLimits {
     frames: FrameScanner,
     period_start: Instant,
     settings_in_period: u32,
+    last_stream: u32,
+    trailers: u32,
 }
 
-impl SettingsLimit {
+impl FrameLimits {
     pub(crate) fn new() -> Self {
         Self {
             frames: FrameScanner::Preface { received: 0 },
             period_start: Instant::now(),
             settings_in_period: 0,
+            last_stream: 0,
+            trailers: 0,
         }
     }
 
     fn inspect(&mut self, data: &[u8]) -> io::Result<()> {
-        let settings = self.frames.count_settings(data);
+        let mut settings = 0;
+        self.frames.scan(data, |kind, stream| match kind {
+            SETTINGS_TYPE => settings += 1,
+            HEADERS_TYPE if stream > self.last_stream => self.last_stream = stream,
+            HEADERS_TYPE => self.trailers = self.trailers.saturating_add(1),
+            _ => {}
+        });
+        if self.trailers > TRAILERS_MAX {
+            return Err(io::Error::other("too many requests with trailers"));
+        }
         if settings > 0 && self.period_start.elapsed() >= PERIOD {
             (self.period_start, self.settings_in_period) = (Instant::now(), 0);
         }
@@ -77,9 +93,8 @@ impl FrameScanner {
         received: 0,
     };
 
-    /// Consumes the next bytes of the connection, and returns the number of SETTINGS headers that end in them.
-    fn count_settings(&mut self, mut data: &[u8]) -> u32 {
-        let mut settings = 0;
+    /// Consumes the next bytes of the connection, and reports the type and stream of each header that ends in them.
+    fn scan(&mut self, mut data: &[u8], mut on_frame: impl FnMut(u8, u32)) {
         while !data.is_empty() {
             let mut take = |max: usize| data.split_off(..max.min(data.len())).unwrap_or_default();
             match self {
@@ -98,8 +113,9 @@ impl FrameScanner {
                     bytes[*received..][..part.len()].copy_from_slice(part);
                     *received += part.len();
                     if *received == FRAME_HEADER_BYTES {
-                        let [high, middle, low, kind, ..] = *bytes;
-                        settings += u32::from(kind == SETTINGS_TYPE);
+                        let [high, middle, low, kind, _flags, stream @ ..] = *bytes;
+                        // The highest bit is reserved.
+                        on_frame(kind, u32::from_be_bytes(stream) & (u32::MAX >> 1));
                         let remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
                         *self = Self::Payload { remaining };
                     }
@@ -113,11 +129,10 @@ impl FrameScanner {
                 Self::OtherProtocol => break,
             }
         }
-        settings
     }
 }
 
-impl ReadFilter for SettingsLimit {
+impl ReadFilter for FrameLimits {
     fn poll_read(
         &mut self,
         stream: Pin<&mut impl AsyncRead>,
@@ -143,24 +158,35 @@ mod tests {
         let data_frame = [&[0, 0, 9, 0, 0, 0, 0, 0, 1], &EMPTY_SETTINGS[..]].concat();
         let connection = [PREFACE, &EMPTY_SETTINGS, &data_frame, &EMPTY_SETTINGS].concat();
         for read_bytes in 1..=connection.len() {
-            let mut scanner = FrameScanner::Preface { received: 0 };
-            let counts = connection.chunks(read_bytes).map(|read| scanner.count_settings(read));
-            assert_eq!(counts.sum::<u32>(), 2, "reads of {read_bytes} bytes");
+            let mut limit = FrameLimits::new();
+            connection
+                .chunks(read_bytes)
+                .for_each(|read| limit.inspect(read).unwrap());
+            assert_eq!(limit.settings_in_period, 2, "reads of {read_bytes} bytes");
         }
     }
 
     #[test]
     fn http1_has_no_limit() {
         let request = [b"PUT /v1/keys/a HTTP/1.1\r\n\r\n", &EMPTY_SETTINGS.repeat(1_000)[..]].concat();
-        SettingsLimit::new().inspect(&request).unwrap();
+        FrameLimits::new().inspect(&request).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn limit_applies_to_each_period() {
-        let (mut limit, allowed) = (SettingsLimit::new(), EMPTY_SETTINGS.repeat(SETTINGS_MAX as usize));
+        let (mut limit, allowed) = (FrameLimits::new(), EMPTY_SETTINGS.repeat(SETTINGS_MAX as usize));
         limit.inspect(&[PREFACE, &allowed].concat()).unwrap();
         tokio::time::advance(PERIOD).await;
         limit.inspect(&allowed).unwrap();
         limit.inspect(&EMPTY_SETTINGS).unwrap_err();
+    }
+
+    #[test]
+    fn only_a_few_requests_may_have_trailers() {
+        let headers =
+            |count| Vec::from_iter((0..count).flat_map(|n: u8| [0, 0, 0, HEADERS_TYPE, 0, 0, 0, 0, 2 * n + 1]));
+        let mut limit = FrameLimits::new();
+        limit.inspect(&[PREFACE, &headers(100), &headers(8)].concat()).unwrap();
+        limit.inspect(&headers(1)).unwrap_err();
     }
 }
