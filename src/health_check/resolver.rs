@@ -2,6 +2,7 @@
 //!
 //! A lookup can't be cancelled, so it outlives a probe that times out. Without a limit, a silent name server would
 //! occupy all blocking threads. Probes of the same host share a lookup, so that one such name can't use up the limit.
+//! At the limit, a host keeps its last addresses, so that other names can't make its probes fail.
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 const LOOKUPS_MAX: usize = 64;
+const REMEMBERED_HOSTS_MAX: usize = 10_000;
 
 type Addresses = Result<Vec<SocketAddr>, Arc<io::Error>>;
 
@@ -39,6 +41,7 @@ pub(super) async fn resolve(address: &str) -> Addresses {
 struct Resolver {
     blocking_lookup: fn(&str) -> Addresses,
     permits: Semaphore,
+    last_addresses: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
     running: Mutex<BTreeMap<String, Shared<BoxFuture<'static, Addresses>>>>,
 }
 
@@ -47,11 +50,17 @@ impl Resolver {
         Self {
             blocking_lookup,
             permits: Semaphore::const_new(LOOKUPS_MAX),
+            last_addresses: Mutex::new(BTreeMap::new()),
             running: Mutex::new(BTreeMap::new()),
         }
     }
 
     async fn look_up(&'static self, host: &str) -> Addresses {
+        if self.permits.available_permits() == 0
+            && let Some(addresses) = self.last_addresses.lock().get(host)
+        {
+            return Ok(addresses.clone());
+        }
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         // If the host is already being looked up, dropping this closure returns the permit.
         let start = move || {
@@ -60,12 +69,24 @@ impl Resolver {
                 let _permit = permit;
                 let addresses = (self.blocking_lookup)(&host);
                 self.running.lock().remove(&host);
+                self.remember(host, &addresses);
                 addresses
             });
             async move { task.await.map_err(io::Error::other)? }.boxed().shared()
         };
         let lookup = self.running.lock().entry(host.into()).or_insert_with(start).clone();
         lookup.await
+    }
+
+    fn remember(&self, host: String, addresses: &Addresses) {
+        let mut last = self.last_addresses.lock();
+        last.remove(&host);
+        if let Ok(addresses) = addresses {
+            if last.len() >= REMEMBERED_HOSTS_MAX {
+                last.pop_first();
+            }
+            last.insert(host, addresses.clone());
+        }
     }
 }
 
@@ -82,6 +103,7 @@ mod tests {
             drop(NAME_SERVER.blocking_read());
             Ok(Vec::new())
         });
+        RESOLVER.look_up("known").await.unwrap();
         let silence = NAME_SERVER.write().await;
         for (hosts, expected) in [(1, 1), (1_000, LOOKUPS_MAX)] {
             for number in 0..1_000 {
@@ -91,6 +113,7 @@ mod tests {
             assert_eq!(RESOLVER.running.lock().len(), expected);
             assert_eq!(RESOLVER.permits.available_permits(), LOOKUPS_MAX - expected);
         }
+        assert!(RESOLVER.look_up("known").now_or_never().is_some());
         drop(silence);
         RESOLVER.look_up("other").await.unwrap();
     }
