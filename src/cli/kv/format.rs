@@ -29,6 +29,12 @@ pub(super) fn text(bytes: &[u8]) -> String {
         .collect()
 }
 
+/// Returns the lines of a value like [`text`], but keeps tabs. The value may be another team's, and contain escape codes.
+pub(super) fn terminal_lines(value: &[u8]) -> impl Iterator<Item = String> {
+    let lines = value.strip_suffix(b"\n").unwrap_or(value).split(|byte| *byte == b'\n');
+    lines.map(|line| Vec::from_iter(line.split(|byte| *byte == b'\t').map(text)).join("\t"))
+}
+
 /// Returns a line of a table, followed by a value. Values aren't cells, because they may be very long.
 pub(super) fn append_value_column(line: &str, width: usize, value: &[u8], is_wide: bool) -> String {
     let mut value = text(value);
@@ -119,5 +125,10 @@ mod tests {
             append_value_column("k", 2, value.as_bytes(), true),
             format!("k   {value}")
         );
+    }
+
+    #[test]
+    fn terminal_gets_layout_but_no_escape_codes() {
+        assert!(terminal_lines(b"a:\n\tb\x1b[2J\n").eq(["a:", "\tb\\u{1b}[2J"]));
     }
 }

@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::{
     KeysArgs,
-    format::{key_json, lease_id, text, with_values},
+    format::{key_json, lease_id, terminal_lines, text, with_values},
 };
 use crate::{
     cli::{etcd, failure::Failure, output::Output, session::Session, table::Table},
@@ -92,9 +92,11 @@ impl GetArgs {
             return output.print_lines(kvs.iter().map(|kv| text(&kv.key)));
         }
         if let ([kv], false) = (&kvs[..], self.keys.prefix || is_wide) {
-            output.print_bytes(&kv.value)?;
-            let needs_newline = io::stdout().is_terminal() && !kv.value.ends_with(b"\n");
-            return if needs_newline { output.print_line("") } else { Ok(()) };
+            return if io::stdout().is_terminal() {
+                output.print_lines(terminal_lines(&kv.value))
+            } else {
+                output.print_bytes(&kv.value)
+            };
         }
         let table = Table::new(kvs)
             .column("KEY", |kv| text(&kv.key))
