@@ -76,9 +76,8 @@ impl Backend {
 
     /// Removes records, each unless it has changed.
     pub(super) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
-        let requests: Vec<_> = records.iter().map(|record| Ok(requests::delete(record))).collect();
-        stream::iter(requests)
-            .try_for_each_concurrent(CONCURRENCY, |request| self.deregister(request))
+        stream::iter((0..records.len()).map(Ok))
+            .try_for_each_concurrent(CONCURRENCY, |index| self.deregister(requests::delete(&records[index])))
             .await
             .map_err(fenced_to_conflict)
     }

@@ -151,36 +151,28 @@ impl Hash<'_> {
             let records = self.records(&snapshot);
             let exists = records.iter().any(|(_, record)| record.is_serving());
             let is_last_written = |path: &str| last_written.iter().any(|field| self.path(field) == path);
-            let moves: Vec<(&InstanceSpec, LeaseMode)> = if self.mount.expire() == Expire::Field {
-                let is_outdated = |record: &Instance| record.lease.is_some_and(|(_, own)| own != ttl);
-                let records = records
-                    .iter()
-                    .filter(|(path, record)| is_outdated(record) && is_last_written(path));
-                records
-                    .map(|(_, record)| (&record.spec, LeaseMode::Dedicated { ttl }))
-                    .collect()
-            } else {
-                let own: Vec<_> = records
-                    .iter()
-                    .filter(|(path, record)| self.was_written_here(path, record, is_last_written(path)))
-                    .collect();
-                let Some((_, first)) = own.first() else {
-                    return Ok(exists);
-                };
-                let lease_id = self.grant(&snapshot, &first.key().namespace, ttl).await?;
-                let others = own
-                    .into_iter()
-                    .filter(|(_, record)| record.lease_id() != Some(lease_id));
-                others
-                    .map(|(_, record)| (&record.spec, LeaseMode::Shared { lease_id }))
-                    .collect()
+            let is_affected = |(path, record): &(String, Arc<Instance>)| match self.mount.expire() {
+                Expire::Field => record.lease.is_some_and(|(_, own)| own != ttl) && is_last_written(path),
+                Expire::Key => self.was_written_here(path, record, is_last_written(path)),
+            };
+            // Thousands of connections may be waiting below, so keep nothing but pointers.
+            let mut moves = Vec::from_iter(records.into_iter().filter(is_affected).map(|(_, record)| record));
+            moves.shrink_to_fit();
+            let lease = match (self.mount.expire(), moves.first()) {
+                (_, None) => return Ok(exists),
+                (Expire::Field, _) => LeaseMode::Dedicated { ttl },
+                (Expire::Key, Some(first)) => {
+                    let lease_id = self.grant(&snapshot, &first.key().namespace, ttl).await?;
+                    moves.retain(|record| record.lease_id() != Some(lease_id));
+                    LeaseMode::Shared { lease_id }
+                }
             };
             let (snapshot, mut moves) = (&snapshot, moves.into_iter());
             // The lease may only be revoked while no other record is being moved to it.
-            if let Some((spec, lease)) = moves.next() {
-                self.put(snapshot, spec, lease).await?;
+            if let Some(record) = moves.next() {
+                self.put(snapshot, &record.spec, lease).await?;
             }
-            let put = |(spec, lease)| self.backend.put(snapshot, spec, lease);
+            let put = |record: Arc<Instance>| async move { self.backend.put(snapshot, &record.spec, lease).await };
             stream::iter(moves)
                 .map(Ok)
                 .try_for_each_concurrent(CONCURRENCY, put)

@@ -153,7 +153,8 @@ pub(super) async fn remove(
                 records.push(Arc::clone(record));
             }
         }
-        async move { backend.remove(&records).await.map(|()| visible.len()) }
+        let count = visible.len();
+        async move { backend.remove(&records).await.map(|()| count) }
     };
     backend.retry_on_conflict(attempt).await
 }
