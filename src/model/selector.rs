@@ -6,6 +6,7 @@ use super::{Instance, InstanceKey, Namespace, ServiceName};
 
 /// The number of bytes that can be compared in one unit of [`Selector::cost`].
 const COMPARED_BYTES_PER_COST: usize = 512;
+const COMPARISONS_PER_COST: usize = 4;
 /// The approximate number of comparisons in the slowest lookup among the values of a condition.
 const COMPARISONS_PER_LOOKUP: usize = 24;
 
@@ -113,11 +114,12 @@ impl Selector {
     /// Estimates the worst case of [`Self::selects`], in units of about 50 ns.
     pub fn cost(&self) -> usize {
         let cost = |condition: &Match| match condition.field {
-            MatchField::Tag => 16,
-            MatchField::Port => 4,
-            // The values of the other fields are short.
-            MatchField::Metadata(_) => 1 + condition.op.compared_bytes() / COMPARED_BYTES_PER_COST,
-            _ => 1,
+            MatchField::Tag => 16 * condition.op.comparisons(),
+            MatchField::Port => 4 * condition.op.comparisons(),
+            _ => {
+                1 + (condition.op.comparisons() / COMPARISONS_PER_COST)
+                    .max(condition.op.compared_bytes() / COMPARED_BYTES_PER_COST)
+            }
         };
         1 + self.matches.iter().map(cost).sum::<usize>()
     }
@@ -137,12 +139,20 @@ impl Selector {
 }
 
 impl MatchOp {
+    /// Estimates the comparisons that testing one value takes.
+    fn comparisons(&self) -> usize {
+        match self {
+            Self::In(values) | Self::NotIn(values) => values.len().clamp(1, COMPARISONS_PER_LOOKUP),
+            Self::Exists => 1,
+        }
+    }
+
     /// Estimates the bytes that testing one value compares, if all values only differ at their ends.
     fn compared_bytes(&self) -> usize {
         let (Self::In(values) | Self::NotIn(values)) = self else {
             return 0;
         };
-        values.iter().map(String::len).max().unwrap_or(0) * values.len().min(COMPARISONS_PER_LOOKUP)
+        values.iter().map(String::len).max().unwrap_or(0) * self.comparisons()
     }
 }
 
@@ -344,5 +354,21 @@ mod tests {
             .cost()
         };
         assert_eq!([cost(3, 20), cost(1, 4_096), cost(256, 4_096)], [2, 10, 194]);
+    }
+
+    #[test]
+    fn each_tag_is_compared_with_many_values() {
+        let cost = |count: usize| {
+            let op = MatchOp::NotIn((0..count).map(|number| number.to_string()).collect());
+            Selector {
+                matches: vec![Match {
+                    field: MatchField::Tag,
+                    op,
+                }],
+                ..select_all()
+            }
+            .cost()
+        };
+        assert_eq!([cost(1), cost(256)], [17, 385]);
     }
 }

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// A watcher that has fallen behind during a snapshot or a catch-up may exceed [`HubLimits::catch_up_cost`] by this
-/// factor, so that it isn't reset in a loop. With one tag condition, that covers a full history.
+/// factor, so that it isn't reset in a loop. With one tag, that covers a full history.
 const REPEATED_CATCH_UP_FACTOR: usize = 10;
 
 /// The limits on a node's history and watches. Sizes refer to encoded records.
