@@ -1028,4 +1028,38 @@ mod tests {
             assert_eq!((history.pins, history.retained_bytes), (0, 0));
         }
     }
+
+    #[test]
+    fn counting_watchers_does_not_match_under_the_lock() {
+        let (hub, mut registry) = (Hub::new(HubLimits::default()), Registry::new());
+        publish_weight(&hub, &mut registry, 1);
+        let matches = vec![in_zone("a").matches.remove(0); 20_000];
+        let watch = hub
+            .watch(
+                Selector {
+                    matches,
+                    ..select_all()
+                },
+                Start::Now,
+            )
+            .unwrap();
+        let holders = Arc::strong_count(watch.selector());
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let counter = scope.spawn(|| {
+                (0..50_000)
+                    .take_while(|_| !is_done.load(Ordering::Relaxed))
+                    .for_each(|_| assert_eq!(count(&hub, 1), Some((0, 1))))
+            });
+            // The counter holds the selector while it matches.
+            while hub
+                .inner
+                .try_lock()
+                .is_none_or(|_inner| Arc::strong_count(watch.selector()) == holders)
+            {
+                assert!(!counter.is_finished(), "the lock was never free during a match");
+            }
+            is_done.store(true, Ordering::Relaxed);
+        });
+    }
 }
