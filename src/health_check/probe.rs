@@ -13,6 +13,7 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
     net::TcpStream,
     process::{Child, Command},
 };
@@ -27,6 +28,8 @@ const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMA
 pub(super) const NO_FILE_DESCRIPTORS: &str = "no file descriptors";
 /// The most that a probe buffers of a response. An agent runs thousands of probes, and their targets aren't trusted.
 const RESPONSE_MAX_BYTES: u16 = 16 << 10;
+/// The most that a probe reads. A target could otherwise occupy a thread with endless interim responses or pings.
+const INPUT_MAX_BYTES: u64 = 64 << 10;
 const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
 
 /// A probe as the user wrote it. It may leave the host and the port to the instance.
@@ -161,6 +164,11 @@ async fn connect(address: &str) -> Result<TcpStream, String> {
         .map_err(|error| reason(&error))
 }
 
+fn limit_input(stream: TcpStream) -> TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin> {
+    let (input, output) = stream.into_split();
+    TokioIo::new(tokio::io::join(input.take(INPUT_MAX_BYTES), output))
+}
+
 async fn http_get(address: &str, path: &str) -> Result<(), String> {
     let request = Request::get(path)
         .header(header::HOST, address)
@@ -168,7 +176,7 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
     let request = request.body(String::new()).map_err(failed("invalid address"))?;
     let handshake = hyper::client::conn::http1::Builder::new()
         .max_buf_size(RESPONSE_MAX_BYTES.into())
-        .handshake(TokioIo::new(connect(address).await?));
+        .handshake(limit_input(connect(address).await?));
     let (mut sender, connection) = handshake.await.map_err(failed("http error"))?;
     let response = sender.send_request(request);
     tokio::pin!(response);
@@ -192,7 +200,7 @@ async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     let endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
     let stream = connect(address).await?;
     stream.set_nodelay(true).map_err(failed("cannot connect"))?;
-    let mut stream = Some(TokioIo::new(stream));
+    let mut stream = Some(limit_input(stream));
     let connector = tower::service_fn(move |_: Uri| std::future::ready(stream.take().ok_or("connection closed")));
     let probe_ended = CancellationToken::new();
     let endpoint = endpoint.executor(ProbeExecutor(probe_ended.clone()));
@@ -281,10 +289,7 @@ fn failed<E: Display>(reason: &str) -> impl FnOnce(E) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::{
-        io::{AsyncReadExt as _, AsyncWriteExt as _},
-        net::TcpListener,
-    };
+    use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
     use super::*;
 
@@ -434,19 +439,13 @@ mod tests {
         const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0pingping";
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, pings) = (listener.local_addr().unwrap().to_string(), PING.repeat(1_000));
-        let fill_buffers = async {
+        let flood = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             stream.write_all(SETTINGS).await.unwrap();
-            while let Ok(result) = tokio::time::timeout(Duration::from_millis(500), stream.write_all(&pings)).await {
-                result.unwrap();
-            }
-            stream
+            while stream.write_all(&pings).await.is_ok() {}
         };
-        let mut stream = tokio::select! {
-            result = grpc_check(&address, "") => panic!("the probe ended: {result:?}"),
-            stream = fill_buffers => stream,
-        };
-        let closed = async { while stream.write_all(&pings).await.is_ok() {} };
-        tokio::time::timeout(TIMEOUT, closed).await.unwrap();
+        let both = async { tokio::join!(grpc_check(&address, ""), flood) };
+        let (result, ()) = tokio::time::timeout(TIMEOUT, both).await.unwrap();
+        result.unwrap_err();
     }
 }
