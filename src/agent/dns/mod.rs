@@ -43,6 +43,9 @@ const UDP_MAX_BYTES: u16 = 1_232;
 const OPT_RECORD_BYTES: usize = 11;
 /// The maximum number of records in each section of a request.
 const SECTION_RECORDS_MAX: u16 = 8;
+/// A larger service doesn't fit into any message. Its answers have a rotating sample, which is much faster to order.
+const COMPLETE_INSTANCES_MAX: usize = 4_096;
+const SAMPLE_INSTANCES: usize = 256;
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const AMBIGUITY_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -283,17 +286,27 @@ impl Responder<'_> {
                 .has_name_below(&lookups[0].namespace, &lookups[0].service)
                 .then(Vec::new);
         };
-        let endpoints = snapshot.service_instances(key).filter_map(|instance| {
-            let (host, port) = lookup.endpoint(instance)?;
-            Some(Endpoint {
-                host,
-                address: host.parse().ok(),
-                port: port.map(|port| port.number),
-                weight: instance.spec.weight,
-            })
-        });
-        let mut endpoints: Vec<_> = endpoints.collect();
         let offset = ROTATIONS.offset((self.client, key), kind == Rtype::SRV);
+        let count = snapshot.services.get(key)?.instances.len();
+        let (start, limit) = if count > COMPLETE_INSTANCES_MAX {
+            (offset.wrapping_mul(SAMPLE_INSTANCES) % count, SAMPLE_INSTANCES)
+        } else {
+            (0, count)
+        };
+        let instances = || snapshot.service_instances(key);
+        let endpoints = instances()
+            .skip(start)
+            .chain(instances().take(start))
+            .filter_map(|instance| {
+                let (host, port) = lookup.endpoint(instance)?;
+                Some(Endpoint {
+                    host,
+                    address: host.parse().ok(),
+                    port: port.map(|port| port.number),
+                    weight: instance.spec.weight,
+                })
+            });
+        let mut endpoints: Vec<_> = endpoints.take(limit).collect();
         let offset = offset.checked_rem(endpoints.len())?;
         endpoints.rotate_left(offset);
         Some(order_for_pairing(endpoints))

@@ -35,8 +35,8 @@ impl ConnectionState {
                 if name == "hset" { Reply::count(added) } else { Reply::OK }
             }
             ("hdel", [_, ..], _) => Reply::count(hash.remove(arguments).await?),
-            ("hget", [field], _) => hash.fields()?.remove(*field).into(),
-            ("hexists", [field], _) => Reply::Integer(hash.fields()?.contains_key(*field).into()),
+            ("hget", [field], _) => hash.field(field)?.into(),
+            ("hexists", [field], _) => Reply::Integer(hash.field(field)?.is_some().into()),
             ("hmget", [_, ..], _) => {
                 let fields = hash.fields()?;
                 let values = || arguments.iter().map(|field| fields.get(*field));
@@ -76,6 +76,11 @@ impl Hash<'_> {
             Some((path.split_off(self.key.len() + 1), value))
         });
         Ok(fields.collect())
+    }
+
+    fn field(self, name: &str) -> Result<Option<String>> {
+        let entry = self.backend.view.snapshot()?.entry(self.mount, &self.path(name));
+        Ok(entry.visible().map(|record| self.mount.value_of(record)))
     }
 
     /// Sets fields, and also the TTL if there is one. Returns the number of new fields.
