@@ -19,8 +19,8 @@ use crate::model::{Instance, InstanceKey, LeaseId, LeaseTime, Namespace, Service
 /// judged by this many of its instances.
 pub(super) const EXAMINED_INSTANCES_PER_ENTRY: usize = 50_000;
 /// A restored lease isn't kept if it runs out again in less than this time. Otherwise, one late renewal per second
-/// would change all of its records twice. Leases with at least the default TTL can't run out that soon.
-const COOLDOWN: Duration = Duration::from_secs(15);
+/// would change all of its records twice. A longer time would leave ordinary TTLs unprotected on a flapping link.
+const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// The service that a guard applies to, or `None` for each service of the namespace without a guard of its own.
 pub type GuardScope = (Namespace, Option<ServiceName>);

@@ -169,7 +169,7 @@ fn keeping_and_restoring_are_spread_over_entries() {
 
 #[test]
 fn restored_lease_is_only_kept_after_the_cooldown() {
-    for (renewals, expected) in [(1, (0, 0)), (14, (0, 0)), (15, (2, 2))] {
+    for (renewals, expected) in [(1, (0, 0)), (4, (0, 0)), (5, (2, 2))] {
         let mut harness = guarded(&[(None, 30)]);
         let id = lease_with(&mut harness, &["api/1", "api/2"]);
         for number in 0..renewals {

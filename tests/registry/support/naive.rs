@@ -225,7 +225,7 @@ impl NaiveModel {
         let (keys, lease) = (self.attached_keys(id), &self.leases[&id]);
         let is_too_soon = lease
             .restored_at
-            .is_some_and(|time| lease.deadline.since(time).as_secs() < 15);
+            .is_some_and(|time| lease.deadline.since(time).as_secs() < 5);
         let may_keep =
             !is_too_soon && lease.kept_until.is_none() && self.lease_size(id, &self.stored_keys) == keys.len();
         let Some(until) = self.keep_limit(id).filter(|_| may_keep) else {
