@@ -1049,7 +1049,7 @@ mod tests {
             let counter = scope.spawn(|| {
                 (0..50_000)
                     .take_while(|_| !is_done.load(Ordering::Relaxed))
-                    .for_each(|_| assert_eq!(count(&hub, 1), Some((0, 1))))
+                    .for_each(|_| assert_eq!(count(&hub, 1), Some((0, 1))));
             });
             // The counter holds the selector while it matches.
             while hub
