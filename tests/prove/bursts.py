@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import struct
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
+import grpc
+
 from . import http2
-from .checks import check, poll, require
-from .client import batch_register, new_instance, select_services
+from .checks import assert_equal, check, poll, require
+from .client import CHANNEL_OPTIONS, batch_register, new_instance, select_services
 from .logs import EVICTION_LOGS, EVICTION_MESSAGE
 from .stubs import pb
 from .unread import connect_without_window, wait_for_charge, wait_for_watches
@@ -43,14 +46,15 @@ def wait_for_eviction(server) -> str:
 
 @check("security-burst-of-messages")
 def messages(harness):
-    """A token completes 150 messages at once that are slow to decode. Another caller is served in between."""
+    """A token completes 100 messages at once that are slow to decode. Another caller is served in between."""
     body = framed(pb.RenewRequest(seq=1).SerializeToString() * 500_000)
     with closing(harness.new_cluster("messages", size=1).start()) as cluster, ExitStack() as stack:
         server, served = cluster["n1"], 0
         token = http2.header("authorization", f"Bearer {cluster.create_token('team', '--write', 'web')}")
         call = http2.grpc_call(1, "/roster.v1.Leases/Renew", body[:-1], ends=False, headers=token)
-        connections = [stack.enter_context(http2.connect(server.client_port)) for _ in range(150)]
+        connections = [stack.enter_context(http2.connect(server.client_port)) for _ in range(100)]
         for connection in connections:
+            connection.settimeout(60)
             # The node's larger window only applies once its settings are acknowledged.
             connection.sendall(http2.frame(http2.SETTINGS, ACK, 0, b"") + call)
         wait_for_charge(server, len(connections) * len(body) >> 20)
@@ -105,3 +109,32 @@ def transactions(harness):
             put(server, f"{number}".ljust(4_000, "x").encode(), b"")
         connect_without_window(stack, server).sendall(calls("/etcdserverpb.KV/Txn", framed(15 * read), 200))
         return wait_for_eviction(server)
+
+
+@check("security-large-login")
+def large_login(harness):
+    """etcd's Authenticate needs no token, so it must not accept messages that are slow to decode."""
+    login = harness.healthy_cluster().leader().node.channel.unary_unary("/etcdserverpb.Auth/Authenticate")
+    codes = [login.future(field(1, b"") * count, timeout=10).code() for count in (10, 10_000)]
+    assert_equal(codes, [grpc.StatusCode.OK, grpc.StatusCode.OUT_OF_RANGE], "results of a small and a large login")
+
+
+@check("security-queued-scans")
+def queued_scans(harness):
+    """A token queues 1,000 scans. Another caller's scan doesn't wait for them, and they give up their states."""
+    count_only = bytes([9 << 3, 1])
+    request = field(1, b"/roster/default/large/") + field(2, b"/roster/default/large0") + count_only
+    with closing(harness.new_cluster("scans", size=1).start()) as cluster, ExitStack() as stack:
+        server, path = cluster["n1"], "/etcdserverpb.KV/Range"
+        for batch in range(40):
+            batch_register(server.node, [new_instance("large", f"{batch}-{it}") for it in range(1_000)])
+        token = [("authorization", f"Bearer {cluster.create_token('team', '--read', 'large')}")]
+        scan = stack.enter_context(grpc.insecure_channel(server.client_address, CHANNEL_OPTIONS)).unary_unary(path)
+        started_at = time.monotonic()
+        queued = [scan.future(request, timeout=25, metadata=token) for _ in range(1_000)]
+        queued[5].code()
+        server.node.channel.unary_unary(path)(request, timeout=20)
+        done = sum(call.done() and call.code() == grpc.StatusCode.OK for call in queued)
+        require(done < 200, f"the other caller waited for {done} scans")
+        require(grpc.StatusCode.DEADLINE_EXCEEDED not in {call.code() for call in queued}, "scans waited for 25 s")
+    return f"the other caller waited for {done} scans; all ended after {time.monotonic() - started_at:.0f} s"

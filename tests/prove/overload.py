@@ -23,6 +23,7 @@ import grpc
 from . import http2
 from .checks import assert_equal, check, poll, require
 from .client import batch_register, new_instance, parse_error, select_services, to_duration
+from .logs import EVICTION_LOGS
 from .operations import Authority
 from .stubs import pb
 
@@ -198,7 +199,7 @@ ATTACKS = {
 }
 
 
-@check("overload-cannot-bypass-admission", timeout_s=240)
+@check("overload-cannot-bypass-admission", timeout_s=240, expected_logs=EVICTION_LOGS)
 def overload_cannot_bypass_admission(harness):
     """Leases of 2 s live through floods that are built to get around admission control."""
     results = {}

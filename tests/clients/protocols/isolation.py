@@ -135,3 +135,24 @@ def port_cannot_change_the_address_of_a_node(harness):
     consul.add_instance(cluster, "node-owner/a", "10.6.0.1")
     nodes = consul.call(agent, "GET", "catalog/nodes?consistent").ok()
     assert_equal([node["Address"] for node in nodes if node["Node"] == "10.6.0.1"], ["10.6.0.1"], "addresses")
+
+
+@check("large-answers", timeout_s=240)
+def small_commands_do_not_copy_a_large_service(harness):
+    with closing(start_cluster(harness, "answers", size=1)) as cluster, ExitStack() as stack:
+        for batch in range(20):
+            addresses = [f"10.0.{batch}.{number}" for number in range(250)]
+            batch_register(cluster["n1"].node, [new_instance("big", "i" * 240 + it, address=it) for it in addresses])
+        agent = stack.enter_context(consul.own_agent(harness, cluster))
+        before = peak_kib(agent)
+        query = dns.message.make_query("big.service.consul", "A")
+        assert_equal(len(dns.query.tcp(query, "127.0.0.1", 5, agent.ports["dns"]).answer[0]), 256, "sampled addresses")
+
+        port = ("127.0.0.1", agent.ports["redis"])
+        writers = [stack.enter_context(socket.create_connection(port, 120)) for _ in range(100)]
+        for writer in writers:
+            writer.sendall(b"*2\r\n$3\r\nDEL\r\n$11\r\nservice:big\r\n")
+        poll("the removals are under way", lambda: cluster["n1"].metric("roster_revision") > 200, 60)
+        growth_mib = (peak_kib(agent) - before) >> 10
+        require(growth_mib < 120, f"100 pending removals took {growth_mib} MiB")
+    return f"100 pending removals took {growth_mib} MiB"
