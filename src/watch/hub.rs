@@ -1,6 +1,7 @@
 //! The hub, which publishes each new state with its changes, and the watches that read those changes.
 
 use std::{
+    cell::Cell,
     collections::BinaryHeap,
     fmt,
     sync::{
@@ -417,7 +418,8 @@ impl Hub {
         let record = view.state.instance(key);
         let groups: Vec<_> = {
             let inner = self.inner.lock();
-            let groups = inner.index.candidates(key).map(|id| &inner.groups[id]);
+            let search_cost = Cell::new(0);
+            let groups = inner.index.candidates(key, &search_cost).map(|id| &inner.groups[id]);
             groups
                 .map(|group| {
                     (
@@ -523,8 +525,10 @@ impl Inner {
             let previous = (offset > start).then(|| history.get(offset - 1).key());
             if previous.is_none_or(|previous| previous.service != key.service || previous.namespace != key.namespace) {
                 group_ids.clear();
-                let candidates = self.index.candidates(key).inspect(|_| cost += 1);
+                let search_cost = Cell::new(0);
+                let candidates = self.index.candidates(key, &search_cost).inspect(|_| cost += 1);
                 group_ids.extend(candidates.filter(|&id| self.groups[id].has_active_watchers()));
+                cost += search_cost.get();
             }
             // If even the lookups cost too much, give up on all groups.
             let gives_up = cost > 4 * limits.publish_cost;

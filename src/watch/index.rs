@@ -1,6 +1,7 @@
 //! Finds the watcher groups that a change may affect.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry},
     iter,
     ops::Bound::{Included, Unbounded},
@@ -61,11 +62,12 @@ impl GroupIndex {
         self.by_selector.remove(selector);
     }
 
-    /// Returns the groups whose selectors cover `key`, without duplicates.
-    pub(super) fn candidates(&self, key: &InstanceKey) -> impl Iterator<Item = GroupId> {
+    /// Returns the groups whose selectors cover `key`, without duplicates. Adds the [cost](Selector::cost) of the
+    /// search to `cost`.
+    pub(super) fn candidates(&self, key: &InstanceKey, cost: &Cell<usize>) -> impl Iterator<Item = GroupId> {
         let groups = [Some(key.namespace.clone()), None].into_iter().flat_map(|namespace| {
             let prefixes = self.by_prefix.get(&namespace).into_iter();
-            let by_prefix = prefixes.flat_map(|prefixes| with_prefix_of(prefixes, key.service.as_str()));
+            let by_prefix = prefixes.flat_map(|prefixes| with_prefix_of(prefixes, key.service.as_str(), cost));
             self.by_topic
                 .get(&(namespace, key.service.clone()))
                 .into_iter()
@@ -76,7 +78,11 @@ impl GroupIndex {
 }
 
 /// Returns the groups for each prefix of `name`, which must be ASCII, without visiting the other prefixes one by one.
-fn with_prefix_of<'a>(prefixes: &'a GroupsByPrefix, name: &str) -> impl Iterator<Item = &'a BTreeSet<GroupId>> {
+fn with_prefix_of<'a>(
+    prefixes: &'a GroupsByPrefix,
+    name: &str,
+    cost: &Cell<usize>,
+) -> impl Iterator<Item = &'a BTreeSet<GroupId>> {
     let mut max_len = Some(name.len());
     iter::from_fn(move || {
         loop {
@@ -84,6 +90,8 @@ fn with_prefix_of<'a>(prefixes: &'a GroupsByPrefix, name: &str) -> impl Iterator
                 .range::<str, _>((Unbounded, Included(&name[..max_len?])))
                 .next_back()?;
             let common = nearest.bytes().zip(name.bytes()).take_while(|(a, b)| a == b).count();
+            // Each step compares the common part with several other prefixes.
+            cost.update(|cost| cost + common);
             if common == nearest.len() {
                 max_len = common.checked_sub(1);
                 return Some(groups);
@@ -146,7 +154,7 @@ mod tests {
 
     #[test]
     fn candidates_exclude_other_services_and_namespaces() {
-        let candidates = |service| Vec::from_iter(index().candidates(&spec(service, "a", "z").key));
+        let candidates = |service| Vec::from_iter(index().candidates(&spec(service, "a", "z").key, &Cell::new(0)));
         assert_eq!(candidates("web"), [0, 3, 5, 2]);
         assert_eq!(candidates("api"), [0, 1, 2]);
         assert_eq!(candidates("db"), [2]);
@@ -167,7 +175,15 @@ mod tests {
         fn all_prefixes_of_a_name_are_found(texts in proptest::collection::btree_set("[a-c]{0,4}", 0..30), name in "[a-c]{1,5}") {
             let prefixes = GroupsByPrefix::from_iter(texts.into_iter().zip((0..).map(|id| [id].into())));
             let expected = prefixes.iter().rev().filter(|(prefix, _)| name.starts_with(*prefix));
-            assert!(with_prefix_of(&prefixes, &name).eq(expected.map(|(_, groups)| groups)));
+            assert!(with_prefix_of(&prefixes, &name, &Cell::new(0)).eq(expected.map(|(_, groups)| groups)));
         }
+    }
+
+    #[test]
+    fn prefixes_that_almost_match_count_towards_the_cost() {
+        let prefixes = GroupsByPrefix::from_iter((0..200).map(|len| ("b".repeat(len) + "a", [len].into())));
+        let cost = Cell::new(0);
+        assert_eq!(with_prefix_of(&prefixes, &"b".repeat(200), &cost).count(), 0);
+        assert_eq!(cost.get(), 199 * 200 / 2);
     }
 }
