@@ -55,6 +55,8 @@ pub struct Snapshot {
     pub(super) sequence: u64,
     /// The Redis channels and messages for the change that has led to this snapshot. All subscribers share them.
     pub(super) messages: OnceLock<Vec<(String, String)>>,
+    /// Likewise, the changes of ZooKeeper's nodes.
+    pub(super) node_changes: OnceLock<Vec<PathChange>>,
     paths: PathIndex,
 }
 
@@ -264,6 +266,7 @@ impl Snapshot {
         (self.revision, self.changed_at) = (revision, revision);
         self.sequence += 1;
         self.messages.take();
+        self.node_changes.take();
     }
 
     fn update_spellings(&mut self, key: &InstanceKey, has_instances: bool) {

@@ -81,10 +81,20 @@ impl Watches {
     /// Fires the watches for the changes from `older` to `tree`.
     pub(super) fn fire(&mut self, tree: Tree<'_>, older: &Snapshot) {
         let is_watched = |path: &str| self_and_ancestors(path).any(|path| self.kinds.contains_key(path));
-        let mounts = tree.mounts.of(Adapter::Zookeeper);
-        let changes: Vec<_> = mounts
-            .flat_map(|mount| tree.snapshot.path_changes(older, mount, is_watched))
-            .collect();
+        let find_changes = |is_wanted: &dyn Fn(&str) -> bool| {
+            let mounts = tree.mounts.of(Adapter::Zookeeper);
+            Vec::from_iter(mounts.flat_map(|mount| tree.snapshot.path_changes(older, mount, is_wanted)))
+        };
+        let changes = if older.sequence + 1 == tree.snapshot.sequence {
+            let shared = tree.snapshot.node_changes.get_or_init(|| find_changes(&|_| true));
+            shared
+                .iter()
+                .filter(|change| is_watched(&change.path))
+                .cloned()
+                .collect()
+        } else {
+            find_changes(&is_watched)
+        };
         // For each ancestor of a created or deleted node, the children that lead there, and whether each is that node.
         let mut ancestors: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
         for (event, path) in changes

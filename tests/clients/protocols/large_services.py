@@ -57,3 +57,25 @@ def change_does_not_visit_its_service(harness):
     summary = f"{CHANGES} changes took {one:.2f} s of CPU time in a small service, and {many:.2f} s in a large one"
     require(many < FACTOR_MAX * one, summary)
     return summary
+
+
+@check("large-changes", timeout_s=240)
+def sessions_share_the_work_for_a_change(harness):
+    host = ".".join(["a" * 60] * 3)
+    with closing(start_cluster(harness, "changes", size=1)) as cluster, ExitStack() as stack:
+        agent, sessions, costs = stack.enter_context(closing(Agent(harness, cluster.endpoints).start())), [], []
+        for count in (1, WATCHERS):
+            while len(sessions) < count:
+                sessions.append(stack.enter_context(closing(Connection(agent))))
+                sessions[-1].call(GetChildren("/services/quiet", watcher=True))
+            before = agent.process.cpu_seconds()
+            for weight in range(1, 11):
+                batch = [new_instance("busy", f"{it}", address=f"h{it}.{host}", weight=weight) for it in range(1_000)]
+                batch_register(cluster["n1"].node, batch)
+                sessions[0].call(Sync("/"))
+            for session in sessions:
+                session.call(Sync("/"))
+            costs.append(agent.process.cpu_seconds() - before)
+    summary = f"the changes took {costs[0]:.2f} s of CPU time with 1 session, and {costs[1]:.2f} s with {WATCHERS}"
+    require(costs[1] < 10 * costs[0], summary)
+    return summary
