@@ -73,8 +73,8 @@ def sessions_share_the_work_for_a_change(harness):
                 batch = [new_instance("busy", f"{it}", address=f"h{it}.{host}", weight=weight) for it in range(1_000)]
                 batch_register(cluster["n1"].node, batch)
                 sessions[0].call(Sync("/"))
-            for session in sessions:
-                session.call(Sync("/"))
+                for session in sessions:
+                    session.call(GetChildren("/services/quiet", watcher=True))
             costs.append(agent.process.cpu_seconds() - before)
     summary = f"the changes took {costs[0]:.2f} s of CPU time with 1 session, and {costs[1]:.2f} s with {WATCHERS}"
     require(costs[1] < 10 * costs[0], summary)
