@@ -170,6 +170,15 @@ def flood_with_access(server, path: str, headers: bytes) -> None:
     http2.flood(lambda: http2.connect(server.client_port), ATTACK_CONNECTIONS, frames, ATTACK_S)
 
 
+def send_unless_evicted(connection: socket.socket, frames: bytes) -> bool:
+    """Returns False if the node has closed the connection, which it does once unread responses take too much memory."""
+    try:
+        connection.sendall(frames)
+    except ConnectionError:
+        return False
+    return True
+
+
 def hold_back_messages(server) -> None:
     """Starts 100,000 lists of 250 instances, and then completes all their requests at once."""
     batch_register(server.node, [new_instance("held", str(number)) for number in range(250)])
@@ -179,12 +188,12 @@ def hold_back_messages(server) -> None:
     with ExitStack() as stack:
         connections = [stack.enter_context(http2.connect(server.client_port)) for _ in range(ATTACK_CONNECTIONS)]
         for connection in connections:
-            connection.sendall(starts)
+            send_unless_evicted(connection, starts)
         for connection in connections:
-            connection.sendall(http2.grpc_call(2 * streams + 3, GET_CALLER, EMPTY_MESSAGE))
+            send_unless_evicted(connection, http2.grpc_call(2 * streams + 3, GET_CALLER, EMPTY_MESSAGE))
             http2.wait_for_response(connection)
-        for connection in connections:
-            connection.sendall(ends)
+        completed = [send_unless_evicted(connection, ends) for connection in connections]
+        require(any(completed), "the node closed all connections before the attack")
         for connection in connections:
             http2.wait_for_response(connection)
 
