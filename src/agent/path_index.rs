@@ -1,10 +1,6 @@
-//! Finds the record that a path shows, without visiting the other instances of its service.
+//! Finds the record and the children of a path, without visiting the other instances of its service.
 
-use std::{
-    hash::{BuildHasher as _, RandomState},
-    ptr,
-    sync::{Arc, LazyLock},
-};
+use std::{iter, ptr, sync::Arc};
 
 use imbl::OrdMap;
 
@@ -13,13 +9,43 @@ use crate::{
     mount::{Adapter, Mount, Mounts},
 };
 
-/// The serving records by the hash of their path, and then in the order of [`crate::mount::PathRecords::visible`].
-/// It only covers the mounts whose changes clients can follow.
+/// The serving records by their path. It only covers the mounts whose changes clients can follow.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PathIndex {
     mounts: Option<Mounts>,
-    /// The id is only `None` in the bounds of a search.
-    records: OrdMap<(u64, Revision, Option<InstanceId>), Arc<Instance>>,
+    records: OrdMap<Key, Arc<Instance>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The address of the mount, which all copies of [`Mounts`] share.
+    mount: usize,
+    path: Arc<str>,
+    /// Of the records at a path, clients see the one with the highest rank, as in
+    /// [`crate::mount::PathRecords::visible`]. It is only `None` in the bounds of a search.
+    rank: Option<(Revision, InstanceId)>,
+}
+
+impl Key {
+    /// Returns a key that sorts before all records at `path`.
+    fn before(mount: &Mount, path: &str) -> Self {
+        Self {
+            mount: ptr::from_ref(mount).addr(),
+            path: path.into(),
+            rank: None,
+        }
+    }
+
+    /// Returns a key that sorts after all records at `path`, and before all longer paths.
+    fn after(mount: &Mount, path: &str) -> Self {
+        Self::before(mount, &format!("{path}\0"))
+    }
+
+    /// Returns a key that sorts after all paths below `path`.
+    fn after_descendants(mount: &Mount, path: &str) -> Self {
+        // In ASCII, `0` follows the slash.
+        Self::before(mount, &format!("{path}0"))
+    }
 }
 
 impl PathIndex {
@@ -43,7 +69,10 @@ impl PathIndex {
             let Some(path) = mount.path_of(&record.spec) else {
                 continue;
             };
-            let key = (hash(mount, &path), record.mod_revision, Some(record.key().id.clone()));
+            let key = Key {
+                rank: Some((record.mod_revision, record.key().id.clone())),
+                ..Key::before(mount, &path)
+            };
             if exists {
                 self.records.insert(key, Arc::clone(record));
             } else {
@@ -52,17 +81,30 @@ impl PathIndex {
         }
     }
 
+    /// Returns the record that clients see at `path`.
     pub(super) fn visible(&self, mount: &Mount, path: &str) -> Option<&Arc<Instance>> {
-        let hash = hash(mount, path);
-        let candidates = self
-            .records
-            .range((hash, Revision(0), None)..(hash, Revision(u64::MAX), None));
-        let mut newest_first = candidates.rev().map(|(_, record)| record);
-        newest_first.find(|record| mount.path_of(&record.spec).is_some_and(|own| own == path))
+        let mut records = self.records.range(Key::before(mount, path)..Key::after(mount, path));
+        records.next_back().map(|(_, record)| record)
     }
-}
 
-fn hash(mount: &Mount, path: &str) -> u64 {
-    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    HASHER.hash_one((ptr::from_ref(mount), path))
+    /// Returns the names of the children of `parent` that lead to a record. It visits at most two records for each.
+    pub(super) fn children<'a>(&'a self, mount: &Mount, parent: &str) -> impl Iterator<Item = &'a str> {
+        let seek = move |start: Key| self.records.range(start..Key::after_descendants(mount, parent));
+        let (mut records, mut previous) = (seek(Key::before(mount, &format!("{parent}/"))), None);
+        iter::from_fn(move || {
+            loop {
+                let path: &'a str = &records.next()?.0.path;
+                let rest = &path[parent.len() + 1..];
+                let child = rest.split('/').next()?;
+                if previous.replace(child) != Some(child) {
+                    return Some(child);
+                }
+                records = seek(if child == rest {
+                    Key::after(mount, path)
+                } else {
+                    Key::after_descendants(mount, &format!("{parent}/{child}"))
+                });
+            }
+        })
+    }
 }

@@ -57,7 +57,7 @@ pub struct Snapshot {
     pub(super) messages: OnceLock<Vec<(String, String)>>,
     /// Likewise, the changes of ZooKeeper's nodes.
     pub(super) node_changes: OnceLock<Vec<PathChange>>,
-    paths: PathIndex,
+    pub(super) paths: PathIndex,
 }
 
 /// A change of the record that clients see at a path.
@@ -172,28 +172,6 @@ impl Snapshot {
         let mut entries = mount.entries(selector.iter().flat_map(|selector| self.select(selector)));
         entries.retain(|other, _| is_within(other, path));
         entries
-    }
-
-    /// Returns the visible paths at and below `path`, but at most `per_service` of each service.
-    pub(super) fn visible_paths(&self, mount: &Mount, path: &str, per_service: usize) -> Vec<String> {
-        let Some(selector) = mount.selector_below(path) else {
-            return Vec::new();
-        };
-        let services: Vec<_> = match only_service(&selector) {
-            Some(key) => self.services.get(&key).into_iter().collect(),
-            None => self.services.values().collect(),
-        };
-        let paths = services.into_iter().flat_map(|service| {
-            let selected = service
-                .instances
-                .values()
-                .take_while(|instance| selector.covers(instance.key()));
-            let paths = selected
-                .filter(|instance| instance.is_serving())
-                .filter_map(|it| mount.path_of(&it.spec));
-            paths.filter(|other| is_within(other, path)).take(per_service)
-        });
-        paths.collect()
     }
 
     /// Returns true if there is a visible path at or below `path`.
@@ -345,10 +323,14 @@ mod tests {
 
     /// Returns the snapshot after a change of the instance `id`, which is at `h:1`.
     fn after(snapshot: &Snapshot, id: &str, exists: bool) -> Snapshot {
+        after_change_in(snapshot, "shop.Web", id, exists)
+    }
+
+    fn after_change_in(snapshot: &Snapshot, service: &str, id: &str, exists: bool) -> Snapshot {
         let (mut next, revision) = (snapshot.clone(), snapshot.revision.next());
         let key = Some(v1::InstanceKey {
             namespace: String::new(),
-            service: "shop.Web".into(),
+            service: service.into(),
             id: id.into(),
         });
         let instance = exists.then(|| v1::Instance {
@@ -390,6 +372,24 @@ mod tests {
             assert_eq!(ids, expected, "{id} {exists}");
             snapshot = next;
         }
+    }
+
+    #[test]
+    fn index_lists_each_child_once() {
+        let mounts = Mounts::new(MountConfig::agent_defaults()).unwrap();
+        let mount = mounts.find(Adapter::Zookeeper, "/services/a/h:1").unwrap();
+        let mut snapshot = Snapshot::new(mounts.clone());
+        // These names sort on both sides of the slash.
+        for service in ["a", "a-b", "a0", "b"] {
+            for id in ["x", "y", "z"] {
+                snapshot = after_change_in(&snapshot, service, id, true);
+            }
+        }
+        let children = |parent| Vec::from_iter(snapshot.paths.children(mount, parent));
+        assert_eq!(children(""), ["services"]);
+        assert_eq!(children("/services"), ["a-b", "a", "a0", "b"]);
+        assert_eq!(children("/services/a"), ["h:1"]);
+        assert!(children("/services/a/h:1").is_empty() && children("/service").is_empty());
     }
 
     #[test]

@@ -188,16 +188,6 @@ impl Mount {
         child.as_literal().filter(|_| self.is_ancestor_path(parent))
     }
 
-    /// Returns true if all instances of a service are below the same child of `parent`.
-    pub fn has_one_child_per_service(&self, parent: &str) -> bool {
-        let mut placeholders = self
-            .segments
-            .iter()
-            .take(parent.split('/').count() + 1)
-            .flat_map(Template::placeholders);
-        placeholders.all(|placeholder| matches!(placeholder, Placeholder::Namespace | Placeholder::Service))
-    }
-
     /// Returns a selector that covers the instances at `path` and below it, or `None` if there can't be any.
     pub fn selector_below(&self, path: &str) -> Option<Selector> {
         self.selector_for_prefix(&format!("{path}/"))

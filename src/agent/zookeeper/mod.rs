@@ -163,7 +163,7 @@ impl Handler<'_> {
         let reservation = reserve_or_truncate(&mut watches);
         for watch in watches {
             self.watches.restore(Tree { mounts, snapshot }, zxid, watch)?;
-            // A request can have thousands of watches, and each may scan a service.
+            // A request can have thousands of watches, and each may list many children.
             tokio::task::yield_now().await;
         }
         reservation.map(drop).ok_or(ErrorCode::BadArguments)
@@ -197,7 +197,7 @@ impl Handler<'_> {
             Request::GetChildren { path, watch, with_stat } => {
                 let node = node(&path)?;
                 watch_if(watch, WatchKind::Children, &path)?;
-                let writer = writer.strings(node.children.iter());
+                let writer = writer.strings(node.children.iter().copied());
                 if with_stat { node.write_stat(writer) } else { writer }
             }
             Request::AddWatch { path, kind } => watches.add(kind, &path).map(|()| writer.int(0))?,
@@ -211,7 +211,7 @@ impl Handler<'_> {
     }
 
     async fn create(&self, path: &str, data: &[u8], flags: i32) -> RequestResult<()> {
-        if self.inner_node(path)?.is_some() {
+        if self.count_children(path)?.is_some() {
             return Ok(Err(ErrorCode::NodeExists));
         }
         let lease = match flags {
@@ -261,8 +261,8 @@ impl Handler<'_> {
     }
 
     async fn delete(&self, path: &str, expected_version: i32) -> RequestResult<()> {
-        if let Some(parent) = self.inner_node(path)? {
-            return Ok(if parent.children.is_empty() {
+        if let Some(children) = self.count_children(path)? {
+            return Ok(if children == 0 {
                 Ok(())
             } else {
                 Err(ErrorCode::NotEmpty)
@@ -286,9 +286,12 @@ impl Handler<'_> {
         (self.context.config.mounts.find(Adapter::Zookeeper, path)).map_err(Error::NotFound)
     }
 
-    fn inner_node(&self, path: &str) -> Result<Option<Node>, Error> {
+    /// Returns the number of children, if `path` is an inner node.
+    fn count_children(&self, path: &str) -> Result<Option<usize>, Error> {
         let (mounts, snapshot) = (&self.context.config.mounts, &*self.context.backend.view.snapshot()?);
-        Ok(Tree { mounts, snapshot }.inner_node(path))
+        Ok(Tree { mounts, snapshot }
+            .inner_node(path)
+            .map(|node| node.children.len()))
     }
 
     fn fire_watches(&mut self, previous: &Snapshot) {

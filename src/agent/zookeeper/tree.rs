@@ -1,7 +1,5 @@
 //! The tree of nodes that the mounts make of a snapshot. Instances are its leaves, and their parents always exist.
 
-use std::collections::BTreeSet;
-
 use super::wire::{Stat, Writer, to_version};
 use crate::{
     agent::snapshot::Snapshot,
@@ -10,13 +8,13 @@ use crate::{
 };
 
 #[derive(Default)]
-pub(super) struct Node {
+pub(super) struct Node<'a> {
     pub(super) data: String,
-    pub(super) children: BTreeSet<String>,
+    pub(super) children: Vec<&'a str>,
     pub(super) stat: Stat,
 }
 
-impl Node {
+impl Node<'_> {
     pub(super) fn write_stat(&self, writer: Writer) -> Writer {
         writer.stat(&self.stat, self.data.len(), self.children.len())
     }
@@ -29,23 +27,23 @@ pub(super) struct Tree<'a> {
 }
 
 impl<'a> Tree<'a> {
-    pub(super) fn node(self, path: &str) -> Option<Node> {
+    pub(super) fn node(self, path: &str) -> Option<Node<'a>> {
         match self.mounts.of(Adapter::Zookeeper).find(|mount| mount.matches_key(path)) {
-            Some(mount) => Some(leaf(mount, self.snapshot.entry(mount, path).visible()?)),
+            Some(mount) => Some(leaf(mount, self.snapshot.paths.visible(mount, path)?)),
             None => self.inner_node(path),
         }
     }
 
-    /// Returns true if `path` is among the children of its parent. This doesn't visit the other children.
+    /// Returns true if the inner node at `path` is among the children of its parent.
     pub(super) fn is_listed(self, path: &str) -> bool {
         let (parent, name) = path.rsplit_once('/').unwrap_or_default();
-        self.mounts
-            .of(Adapter::Zookeeper)
-            .any(|mount| mount.constant_child(parent) == Some(name) || self.snapshot.has_visible_path(mount, path))
+        self.mounts.of(Adapter::Zookeeper).any(|mount| {
+            mount.constant_child(parent) == Some(name) || self.snapshot.paths.children(mount, path).next().is_some()
+        })
     }
 
     /// Returns the node at `path` if it is above the instances of a mount.
-    pub(super) fn inner_node(self, path: &str) -> Option<Node> {
+    pub(super) fn inner_node(self, path: &str) -> Option<Node<'a>> {
         let prefix = if path == "/" { "" } else { path };
         let mounts = self
             .mounts
@@ -55,33 +53,29 @@ impl<'a> Tree<'a> {
         if path != "/" && (path.is_empty() || mounts.is_empty()) {
             return None;
         }
-        let (mut children, mut stat) = (BTreeSet::new(), Stat::default());
+        let (mut children, mut stat) = (Vec::new(), Stat::default());
         for mount in mounts {
             if let Some(child) = mount.constant_child(prefix) {
-                children.insert(child.into());
+                children.push(child);
                 continue;
             }
-            let per_service = if mount.has_one_child_per_service(prefix) {
-                1
-            } else {
-                usize::MAX
-            };
-            let paths = self.snapshot.visible_paths(mount, prefix, per_service).into_iter();
-            children.extend(paths.filter_map(|path| Some(path[prefix.len() + 1..].split('/').next()?.into())));
+            children.extend(self.snapshot.paths.children(mount, prefix));
             let changed_at = mount
                 .selector_below(prefix)
                 .map(|selector| self.snapshot.changed_at(&selector));
             stat.children_zxid = stat.children_zxid.max(changed_at.unwrap_or_default().as_i64());
         }
+        children.sort_unstable();
+        children.dedup();
         let data = String::new();
         Some(Node { data, children, stat })
     }
 }
 
-fn leaf(mount: &Mount, instance: &Instance) -> Node {
+fn leaf(mount: &Mount, instance: &Instance) -> Node<'static> {
     Node {
         data: mount.value_of(instance),
-        children: BTreeSet::new(),
+        children: Vec::new(),
         stat: Stat {
             created_zxid: instance.create_revision.as_i64(),
             modified_zxid: instance.mod_revision.as_i64(),

@@ -314,7 +314,7 @@ impl Writer {
         self
     }
 
-    pub(super) fn strings<'a>(self, strings: impl ExactSizeIterator<Item = &'a String>) -> Self {
+    pub(super) fn strings<'a>(self, strings: impl ExactSizeIterator<Item = &'a str>) -> Self {
         let writer = self.length(strings.len());
         strings.fold(writer, Self::bytes)
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack, closing
 
-from kazoo.protocol.serialization import GetChildren, Sync
+from kazoo.protocol.serialization import Exists, GetChildren, Sync
 from prove.checks import check, require
 from prove.client import batch_register, new_instance, register
 
@@ -78,4 +78,29 @@ def sessions_share_the_work_for_a_change(harness):
             costs.append(agent.process.cpu_seconds() - before)
     summary = f"the changes took {costs[0]:.2f} s of CPU time with 1 session, and {costs[1]:.2f} s with {WATCHERS}"
     require(costs[1] < 10 * costs[0], summary)
+    return summary
+
+
+@check("large-hidden-service", timeout_s=240)
+def sessions_do_not_scan_instances_without_a_path(harness):
+    """Instances without a port have no node in ZooKeeper. They sort before the visible ones here."""
+    with closing(start_cluster(harness, "hidden", size=1)) as cluster, ExitStack() as stack:
+        node, costs = cluster["n1"].node, []
+        for first in range(0, INSTANCES, 1_000):
+            batch_register(node, [new_instance("large", f"i{it}", ports=[]) for it in range(first, first + 1_000)])
+        batch_register(node, [new_instance(service, "x") for service in ("small", "large")])
+        agent = stack.enter_context(closing(Agent(harness, cluster.endpoints).start()))
+        sessions = [stack.enter_context(closing(Connection(agent))) for _ in range(WATCHERS)]
+        for session in sessions:
+            session.call(GetChildren("/services", watcher=True))
+        for service in ("small", "large"):
+            before = agent.process.cpu_seconds()
+            for number in range(CHANGES):
+                register(node, new_instance(service, "y", address=f"host{number % 2}"), permanent=True)
+                sessions[0].call(Sync("/"))
+                for session in sessions:
+                    session.call(Exists(f"/services/{service}", watcher=None))
+            costs.append(agent.process.cpu_seconds() - before)
+    summary = f"the sessions took {costs[0]:.2f} s of CPU time in a small service, and {costs[1]:.2f} s in a large one"
+    require(costs[1] < FACTOR_MAX * costs[0], summary)
     return summary
