@@ -20,7 +20,7 @@ use crate::{
     model::{LeaseId, LogIndex, NodeId, Revision, Term},
     peer::{ForwardReply, PeerError},
     raft::Leadership,
-    registry::{CommandReply, Outcome},
+    registry::{Command, CommandReply, Outcome},
     wire::{
         command::{self, Write},
         deltas,
@@ -326,6 +326,10 @@ impl Node {
             Request::Command(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
                 let write = Write::decode(forwarded.command).map_err(|error| report_decode_error(from, &error))?;
+                // A format that the members don't support would stop them all.
+                if matches!(write.request.command, Command::SetFormat(_)) {
+                    return Err(report_decode_error(from, &"only the leader may set the format"));
+                }
                 let (index, command_reply) = self.0.proposer.write(write, Some(term), propose_by).await?;
                 Ok(Response::Command(command::reply_to_proto(index, &command_reply)))
             }

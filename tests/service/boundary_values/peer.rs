@@ -4,9 +4,11 @@
 //! Raft trusts cluster members, so a well-formed message with a higher term would legitimately depose the leader. The
 //! messages in this test therefore carry a stale term, no term, or one that is too far ahead.
 
+use futures_util::{StreamExt as _, stream};
+use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use roster::wire::{
-    internal::{self, forward_request},
+    internal::{self, forward_request, forward_response, peer_client::PeerClient},
     v1::{ListMembersRequest, cluster_client::ClusterClient},
 };
 use tonic::{Code, metadata::MetadataMap, transport::Channel};
@@ -205,6 +207,11 @@ async fn invalid_peer_messages_change_nothing() {
         }
     }
     send_largest_term(&channel, &call_metadata).await;
+    let to_leader = CallMetadata {
+        to: id(leader),
+        ..call_metadata
+    };
+    forward_unknown_format(&cluster, leader, &to_leader).await;
     println!("{sent} messages");
     assert!(sent > 200, "{sent} messages");
 
@@ -220,9 +227,48 @@ async fn invalid_peer_messages_change_nothing() {
     cluster.assert_equal_states().await;
 }
 
+/// Forwards a command that only the leader may propose, and that would stop every node.
+async fn forward_unknown_format(cluster: &Cluster, leader: usize, call_metadata: &CallMetadata) {
+    let set_format = internal::SetFormat {
+        format: 1_000,
+        version: String::new(),
+    };
+    let command = internal::Command {
+        request: Some(internal::command::Request::SetFormat(set_format)),
+        ..Default::default()
+    };
+    let request = internal::ForwardRequest {
+        seq: 1,
+        term: terms_and_revisions(cluster).await[leader].0.unsigned_abs(),
+        request: Some(forward_request::Request::Command(internal::ForwardCommand {
+            command: command.encode_to_vec().into(),
+            propose_by_ns: u64::MAX,
+        })),
+    };
+    let channel = Channel::from_shared(format!("http://{}", cluster.nodes[leader].addresses.peer));
+    let channel = channel.expect("a valid URL").connect_lazy();
+    let messages = stream::iter([request]).chain(stream::pending());
+    let call = tonic::Request::from_parts(call_metadata.metadata(), tonic::Extensions::default(), messages);
+    let responses = PeerClient::new(channel)
+        .forward(call)
+        .await
+        .expect("the stream opens")
+        .into_inner();
+    let mut responses = responses.map(|response| response.expect("the stream stays open"));
+    while let Some(response) = responses.next().await {
+        if response.seq == 1 {
+            assert!(
+                matches!(response.response, Some(forward_response::Response::Failure(_))),
+                "{response:?}"
+            );
+            return;
+        }
+    }
+    panic!("the leader has closed the stream");
+}
+
 /// Sends the term after which no election would be possible.
 async fn send_largest_term(channel: &Channel, call_metadata: &CallMetadata) {
-    use prost::Message as _;
     let vote = Some(internal::Vote {
         term: 1 << 60,
         node_id: call_metadata.from.parse().expect("a valid node id"),
