@@ -1,7 +1,6 @@
 //! `/v1/health` and `/v1/catalog`: reads of the view, which can wait for a change.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
@@ -154,17 +153,29 @@ fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
         .unwrap_or_else(|| vec![output::service_check(instance)])
 }
 
+/// Returns the addresses of the nodes by their names.
+///
+/// Any instance can name any node. So that none can divert a node's traffic, the node's name serves as its address if
+/// it is an IP address, or if the instances disagree.
+fn node_addresses<'a>(instances: impl Iterator<Item = &'a Instance>) -> BTreeMap<&'a str, &'a str> {
+    let mut addresses = BTreeMap::new();
+    for instance in instances {
+        let ((_, name), host) = (output::id_and_node(instance), instance.spec.host());
+        let address = addresses.entry(name).or_insert(host);
+        if *address != host || name.parse::<IpAddr>().is_ok() {
+            *address = name;
+        }
+    }
+    addresses
+}
+
 fn render(context: &Context, read: &Read, instances: &[&Instance]) -> Result<String> {
     let own_node = (context.config.name.as_str(), context.config.address.as_str());
     let instances = instances.iter().copied();
     let nodes = || {
-        // Any instance can name any node. The oldest one determines the address, so that a newcomer can't change it.
-        let mut newest_first = Vec::from_iter(instances.clone());
-        newest_first.sort_by_key(|instance| Reverse(instance.create_revision));
-        let nodes = (newest_first.into_iter()).map(|instance| (output::id_and_node(instance).1, instance.spec.host()));
-        // A node that is named after an IP address has that address, whatever an id claims.
-        let nodes = nodes.map(|(name, host)| (name, name.parse::<IpAddr>().map_or(host, |_| name)));
-        nodes.chain([own_node]).collect::<BTreeMap<_, _>>()
+        let mut addresses = node_addresses(instances.clone());
+        addresses.extend([own_node]);
+        addresses
     };
     let service_checks = || instances.clone().flat_map(|instance| checks(context, instance));
     let all_checks = || nodes().into_keys().map(output::node_check).chain(service_checks());
