@@ -3,7 +3,7 @@
 //! The lease ids come from the view as well. A restarted agent therefore takes over its records without writing them,
 //! and an expired record is simply missing and gets registered again.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, mem, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use roster_client::Client;
@@ -25,6 +25,9 @@ use crate::{
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// A fifth of the TTL, which leaves 12 s to restart the agent.
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+/// The number of concurrent calls into which a denied renewal is split. Two splits are enough for all of an agent's
+/// services.
+const RENEWAL_PARTS: usize = 128;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -178,23 +181,31 @@ impl LocalState {
 /// Renews leases. Returns false if any renewal is unconfirmed.
 ///
 /// A service's owner can move its record to a lease that the agent may not renew. That fails the whole call, so the
-/// agent then looks for such leases, and leaves them to their owners.
-async fn renew(client: &Client, lease_ids: Vec<i64>) -> Result<bool, roster_client::Error> {
-    let (mut groups, mut is_confirmed) = (vec![lease_ids.as_slice()], true);
-    let (mut denial, mut any_allowed) = (None, false);
-    while let Some(group) = groups.pop().filter(|group| !group.is_empty()) {
-        match client.renew(group.to_vec()).await {
-            Ok(response) => {
-                is_confirmed &= response.results.iter().all(|it| it.outcome() != Outcome::Unconfirmed);
-                any_allowed = true;
-            }
-            Err(error) if error.reason() == Some(Reason::NotAllowed) => {
-                denial = Some(error);
-                if group.len() > 1 {
-                    groups.extend(group.chunks(group.len().div_ceil(2)));
+/// agent then splits it until it has found such leases, and leaves them to their owners.
+async fn renew(client: &Client, mut lease_ids: Vec<i64>) -> Result<bool, roster_client::Error> {
+    lease_ids.sort_unstable();
+    lease_ids.dedup();
+    let mut groups = Vec::from_iter((!lease_ids.is_empty()).then_some(lease_ids));
+    let (mut is_confirmed, mut denial, mut any_allowed) = (true, None, false);
+    while !groups.is_empty() {
+        let call = |group: Vec<i64>| async move { (client.renew(group.clone()).await, group) };
+        let mut results = stream::iter(mem::take(&mut groups))
+            .map(call)
+            .buffer_unordered(RENEWAL_PARTS);
+        while let Some((result, group)) = results.next().await {
+            match result {
+                Ok(response) => {
+                    is_confirmed &= response.results.iter().all(|it| it.outcome() != Outcome::Unconfirmed);
+                    any_allowed = true;
                 }
+                Err(error) if error.reason() == Some(Reason::NotAllowed) => {
+                    denial = Some(error);
+                    if group.len() > 1 {
+                        groups.extend(group.chunks(group.len().div_ceil(RENEWAL_PARTS)).map(Vec::from));
+                    }
+                }
+                Err(error) => return Err(error),
             }
-            Err(error) => return Err(error),
         }
     }
     denial.filter(|_| !any_allowed).map_or(Ok(is_confirmed), Err)

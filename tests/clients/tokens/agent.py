@@ -10,7 +10,7 @@ import dns.rcode
 import redis
 from kazoo.exceptions import NoAuthError
 from prove.checks import CheckFailed, assert_equal, poll, require
-from prove.client import grant_lease, new_instance, register
+from prove.client import new_instance, register
 from prove.stubs import pb
 
 from ..agent import AGENT_OUTAGE_LOGS, Agent
@@ -100,10 +100,11 @@ def team_cannot_take_over_the_names_of_another(harness, cluster):
         add("Orders-Audit", "a:host", "10.0.0.1")
         add("db", "a", "10.0.0.2", tags=["orders-replica"])
         consul.wait_for("the owners' addresses", resolve, ["10.0.0.1", "10.0.0.2"])
+        assert_equal(node_address(), ["10.0.0.1"], "the address of the node")
         add("orders-audit", "a:host", "10.6.6.6")
         add("orders-replica.db", "a", "10.6.6.6", status="DOWN")
         consul.wait_for("errors", resolve, ["SERVFAIL", "SERVFAIL"])
-        assert_equal(node_address(), ["10.0.0.1"], "the address of the node")
+        assert_equal(node_address(), ["host"], "the address of a node whose instances disagree")
         wait_for_log(agent, "default/Orders-Audit")
 
 
@@ -141,16 +142,24 @@ def agent_serves_old_data_until_it_gets_a_token(harness, cluster):
         consul.register(agent, "app-new")
 
 
-@token_check("agent-foreign-lease", {})
-def foreign_lease_stops_no_other_renewal(harness, cluster):
-    file = token_file(cluster, "agent-5", *GRANTS)
-    with consul.own_agent(harness, cluster, "--token-file", file, name="shared") as agent:
-        for name in ("app-moved", "app-bystander"):
-            consul.register(agent, name)
-        node = cluster.nodes[0]
-        lease = grant_lease(node, 15).lease.lease_id
-        register(node, new_instance("private", "a"), lease=lease)
-        register(node, *records(cluster, "app-moved").values(), lease=lease)
+@token_check("agent-foreign-leases", timeout_s=240)
+def foreign_leases_stop_no_other_renewal(harness, cluster):
+    """A team adds a private instance to nearly all leases of an agent, which then may not renew them."""
+    node, config, count = cluster.nodes[0], cluster.root / "shared.toml", 4_900
+    services = [("app-bystander" if number % 500 == 0 else "app-taken", number) for number in range(count)]
+    config.write_text("".join(f'[[services]]\nname = "{name}"\nid = "i{id}"\nport = 80\n' for name, id in services))
+    flags = ["--token-file", token_file(cluster, "agent-5", *GRANTS), "--config", config]
+    with consul.own_agent(harness, cluster, *flags, name="shared"):
+        registered = lambda: sum(len(records(cluster, name)) for name in ("app-bystander", "app-taken"))  # noqa: E731
+        consul.wait_for("the agent's services", registered, count, 120)
         before = records(cluster, "app-bystander")
-        poll("more than a TTL passes", lambda: not records(cluster, "private"), 30)
+        leases = [record.lease_id for record in records(cluster, "app-taken").values()]
+        renew = pb.RenewRequest(lease_ids=leases)
+        for number, lease in enumerate(leases):
+            register(node, new_instance("private", f"i{number}"), lease=lease)
+            if number % 100 == 0:
+                node.leases.Renew(renew)
+        register(node, new_instance("timer", "a"), ttl=20)
+        poll("more than a TTL passes", lambda: node.leases.Renew(renew) and not records(cluster, "timer"), 40)
+        assert_equal(len(records(cluster, "private")), len(leases), "the leases that the agent may not renew")
         assert_equal(records(cluster, "app-bystander"), before, "the other service")

@@ -15,7 +15,7 @@ from ..support import lock_out_anonymous_callers, start_tls_cluster
 TIMEOUT_S = 20
 
 
-def token_check(name: str, expected_logs: dict | None = None):
+def token_check(name: str, expected_logs: dict | None = None, **options):
     """Registers a check, and passes it the harness and a cluster that requires tokens. The cluster has the default
     mounts, and accepts both TLS and plain text."""
 
@@ -24,7 +24,8 @@ def token_check(name: str, expected_logs: dict | None = None):
         return lock_out_anonymous_callers(cluster)
 
     def decorator(function):
-        register = check(name, expected_logs={**OPEN_CLUSTER_LOGS, **REJECTED_CALL_LOGS, **(expected_logs or {})})
+        logs = {**OPEN_CLUSTER_LOGS, **REJECTED_CALL_LOGS, **(expected_logs or {})}
+        register = check(name, expected_logs=logs, **options)
         return register(lambda harness: function(harness, harness.fixture("closed", lambda: start(harness))))
 
     return decorator
