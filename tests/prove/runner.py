@@ -159,7 +159,7 @@ def run_all(harness: Harness, selected, arguments) -> int:
             passed += verdict == "PASS"
             failed += verdict == "FAIL"
             skipped += verdict == "SKIP"
-            print(f"{verdict} {check.name} {summary}", flush=True)
+            _report(verdict, check.name, summary)
     except KeyboardInterrupt:
         failed += 1
         print("FAIL interrupted", flush=True)
@@ -168,7 +168,7 @@ def run_all(harness: Harness, selected, arguments) -> int:
     unexpected_logs = harness.unexpected_logs({})
     if unexpected_logs:
         failed += 1
-        print(f"FAIL logs-at-the-end {_one_line(format_unexpected_lines(unexpected_logs))}", flush=True)
+        _report("FAIL", "logs-at-the-end", _one_line(format_unexpected_lines(unexpected_logs)))
     print(f"# {time.monotonic() - started_at:.0f} s")
     if arguments.keep or failed:
         print(f"# data and logs: {harness.root}")
@@ -176,6 +176,14 @@ def run_all(harness: Harness, selected, arguments) -> int:
         shutil.rmtree(harness.root, ignore_errors=True)
     print(f"{passed} passed, {failed} failed" + (f", {skipped} skipped" if skipped else ""))
     return 1 if failed or not passed else 0
+
+
+def _report(verdict: str, name: str, summary: str) -> None:
+    """Prints a result. A failure is also saved for the summary of scripts/test."""
+    print(verdict, name, summary, flush=True)
+    if verdict == "FAIL" and (path := os.environ.get("ROSTER_FAILED_CHECKS")):
+        with open(path, "a") as file:
+            print(verdict, name, summary, file=file)
 
 
 def _run_check(harness: Harness, check) -> tuple:
