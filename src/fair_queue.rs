@@ -15,8 +15,8 @@ thread_local! {
     static HAS_PRIORITY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks a wait during which the task has a place in a queue that all clients share. The task then resumes ahead of its
-/// client's other tasks, which would otherwise delay everybody in that queue.
+/// Exempts the task from waiting for its time slice when `wait` wakes it. Use it while holding a position in a shared
+/// queue, which would otherwise stall all clients. `service::Sliced` reads the flag with [`take_priority`].
 pub(crate) async fn with_priority<F: Future>(wait: F) -> F::Output {
     let mut wait = pin!(wait);
     poll_fn(|cx| {
@@ -59,7 +59,7 @@ impl Default for FairQueue {
 }
 
 impl FairQueue {
-    /// Creates a queue that serves `slots` clients at a time, and one waiter of each.
+    /// Creates a queue with up to `slots` concurrent turns, and at most one for each client.
     pub(crate) const fn new(slots: usize) -> Self {
         Self {
             groups: [const { Semaphore::const_new(1) }; GROUP_COUNT],

@@ -8,10 +8,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 const UNREAD_MAX_BYTES: usize = 256 << 20;
 const SMALL_RESPONSE_MAX_BYTES: usize = 64 << 10;
-/// Larger responses leave [`USUAL_RESERVE_BYTES`] free, so that they can't deny the lists of ordinary services.
-const USUAL_RESPONSE_MAX_BYTES: usize = 4 << 20;
-const USUAL_RESERVE_BYTES: usize = 32 << 20;
-pub(super) const RESPONSE_MAX_BYTES: usize = UNREAD_MAX_BYTES - USUAL_RESERVE_BYTES;
+/// Larger responses leave [`MEDIUM_RESERVE_BYTES`] free, so that they can't deny the lists of ordinary services.
+const MEDIUM_RESPONSE_MAX_BYTES: usize = 4 << 20;
+const MEDIUM_RESERVE_BYTES: usize = 32 << 20;
+pub(super) const RESPONSE_MAX_BYTES: usize = UNREAD_MAX_BYTES - MEDIUM_RESERVE_BYTES;
 const WATCHES_MAX_BYTES: usize = 256 << 20;
 /// The number of watched paths of each connection that aren't counted.
 const FEW_WATCHES: usize = 64;
@@ -26,8 +26,8 @@ pub(super) type Reservation = SemaphorePermit<'static>;
 /// Reserves the memory of a response until its client has read it.
 pub(super) fn reserve_response(bytes: usize) -> io::Result<Reservation> {
     let counted = if bytes > SMALL_RESPONSE_MAX_BYTES { bytes } else { 0 };
-    let reserve = if bytes > USUAL_RESPONSE_MAX_BYTES {
-        USUAL_RESERVE_BYTES
+    let reserve = if bytes > MEDIUM_RESPONSE_MAX_BYTES {
+        MEDIUM_RESERVE_BYTES
     } else {
         0
     };
@@ -82,11 +82,11 @@ mod tests {
     #[test]
     fn only_large_amounts_fail_at_the_limits() {
         let unread = hold_response(String::with_capacity(RESPONSE_MAX_BYTES)).unwrap();
-        assert!(reserve_response(USUAL_RESPONSE_MAX_BYTES + 1).is_err());
-        let usual = [USUAL_RESPONSE_MAX_BYTES; 8].map(|bytes| reserve_response(bytes).unwrap());
+        assert!(reserve_response(MEDIUM_RESPONSE_MAX_BYTES + 1).is_err());
+        let medium = [MEDIUM_RESPONSE_MAX_BYTES; 8].map(|bytes| reserve_response(bytes).unwrap());
         assert!(reserve_response(SMALL_RESPONSE_MAX_BYTES).is_ok());
         assert!(reserve_response(SMALL_RESPONSE_MAX_BYTES + 1).is_err());
-        drop((unread, usual));
+        drop((unread, medium));
         assert!(reserve_response(RESPONSE_MAX_BYTES).is_ok());
 
         let _watches = acquire(&WATCH_BYTES, WATCHES_MAX_BYTES).unwrap();

@@ -9,7 +9,8 @@ use crate::{
     mount::{Adapter, Mount, Mounts},
 };
 
-/// The serving records by their path. It only covers the mounts whose changes clients can follow.
+/// The serving records by path, for ZooKeeper mounts and Redis hashes that publish. Lookups in other mounts, or in a
+/// default index, find nothing.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PathIndex {
     mounts: Option<Mounts>,

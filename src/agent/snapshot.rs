@@ -55,7 +55,7 @@ pub struct Snapshot {
     pub(super) sequence: u64,
     /// The Redis channels and messages for the change that has led to this snapshot. All subscribers share them.
     pub(super) messages: OnceLock<Vec<(String, String)>>,
-    /// Likewise, the changes of ZooKeeper's nodes.
+    /// The ZooKeeper nodes that have changed since the previous snapshot. All sessions share them.
     pub(super) node_changes: OnceLock<Vec<PathChange>>,
     pub(super) paths: PathIndex,
 }

@@ -325,10 +325,10 @@ impl Node {
             _ if !is_leader => Err(Failure::NotLeader),
             Request::Command(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
-                let write = Write::decode(forwarded.command).map_err(|error| report_decode_error(from, &error))?;
+                let write = Write::decode(forwarded.command).map_err(|error| reject_invalid_call(from, &error))?;
                 // A format that the members don't support would stop them all.
                 if matches!(write.request.command, Command::SetFormat(_)) {
-                    return Err(report_decode_error(from, &"only the leader may set the format"));
+                    return Err(reject_invalid_call(from, &"only the leader may set the format"));
                 }
                 let (index, command_reply) = self.0.proposer.write(write, Some(term), propose_by).await?;
                 Ok(Response::Command(command::reply_to_proto(index, &command_reply)))
@@ -336,7 +336,7 @@ impl Node {
             Request::Renewals(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
                 let ids = deltas::ids_from_deltas(&forwarded.lease_id_deltas);
-                let ids = ids.map_err(|error| report_decode_error(from, &error))?;
+                let ids = ids.map_err(|error| reject_invalid_call(from, &error))?;
                 let (renewals, revision) = self.0.proposer.renew(ids, Some(term), propose_by).await?;
                 Ok(Response::Renewals(lease::renewals_to_proto(&renewals, revision)))
             }
@@ -359,9 +359,9 @@ impl Node {
     }
 }
 
-/// Logs a forwarded call that can't be decoded, which indicates a bug. Returns `Overloaded`, which the sender treats as
+/// Logs an invalid forwarded call, which indicates a bug or a forgery. Returns `Overloaded`, which the sender treats as
 /// not applied and doesn't retry.
-fn report_decode_error(from: NodeId, error: &impl Display) -> Failure {
-    tracing::error!(node = %from, %error, "cannot decode forwarded call");
+fn reject_invalid_call(from: NodeId, error: &impl Display) -> Failure {
+    tracing::error!(node = %from, %error, "rejecting an invalid forwarded call");
     Failure::Overloaded
 }

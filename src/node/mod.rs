@@ -200,7 +200,7 @@ impl Node {
                     self.read_barrier(quorum_deadline(deadline)).await?;
                 }
                 if self.hub().history_len_after(revision) > INLINE_RESUME_MAX_CHANGES / selector.cost() {
-                    self.hub().scan_turn().await;
+                    self.hub().wait_for_scan().await;
                 }
                 Start::After(revision)
             }

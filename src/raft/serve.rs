@@ -43,7 +43,7 @@ impl Consensus for Raft {
         Box::pin(async move {
             raft.check_running()?;
             let vote = codec::vote_from_proto(request.vote.as_ref())?;
-            check_sender(from, &vote)?;
+            check_vote(from, &vote)?;
             let vote_request = VoteRequest {
                 vote,
                 last_log_id: codec::optional_log_id_from_proto(request.last_log_id.as_ref())?,
@@ -131,7 +131,7 @@ impl Consensus for Raft {
         Box::pin(async move {
             raft.check_running()?;
             let request = codec::transfer_from_proto(&request)?;
-            check_sender(from, request.from_leader())?;
+            check_vote(from, request.from_leader())?;
             let response = raft.core.handle_transfer_leader(request).await;
             let accepted = response.map_err(shutting_down)?.is_ok();
             Ok(TransferLeaderResponse { accepted })
@@ -153,7 +153,7 @@ fn disk_full() -> Status {
 }
 
 /// Verifies that the sender is the candidate or leader named in the message's vote, and that its term is plausible.
-fn check_sender(from: NodeId, vote: &Vote) -> Result<(), Status> {
+fn check_vote(from: NodeId, vote: &Vote) -> Result<(), Status> {
     term_limit::check(vote)?;
     if vote.leader_id.voted_for == from.0 {
         return Ok(());
@@ -210,7 +210,7 @@ impl SharedState {
     /// the leader, or conflict with this node's committed log.
     fn validate_header(&self, from: NodeId, head: &SnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
         let vote = codec::vote_from_proto(head.vote.as_ref())?;
-        check_sender(from, &vote)?;
+        check_vote(from, &vote)?;
         let meta = head.meta.clone().ok_or_else(|| invalid_snapshot("missing metadata"))?;
         let meta = codec::meta_from_proto(meta)?;
         let Some(last) = meta.last_log_id.filter(|_| vote.committed) else {
@@ -363,7 +363,7 @@ impl IncomingAppends {
     fn decode_request(&mut self, request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         let vote = request.vote;
         let request = codec::append_request_from_proto(request).map_err(|error| self.check_version(vote, error))?;
-        check_sender(self.from, &request.vote)?;
+        check_vote(self.from, &request.vote)?;
         let leader = Leader {
             term: request.vote.leader_id.term,
             node_id: self.from.0,
@@ -378,7 +378,7 @@ impl IncomingAppends {
     fn check_version(&self, vote: Option<internal::Vote>, error: CodecError) -> CodecError {
         let vote = codec::vote_from_proto(vote.as_ref()).ok();
         let is_leader =
-            vote.is_some_and(|vote| check_sender(self.from, &vote).is_ok()) && vote >= self.raft.log.latest_vote();
+            vote.is_some_and(|vote| check_vote(self.from, &vote).is_ok()) && vote >= self.raft.log.latest_vote();
         if is_leader {
             self.raft.log.fatal.report_if_newer_version(error)
         } else {

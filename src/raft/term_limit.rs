@@ -20,7 +20,9 @@ pub(super) fn check(vote: &Vote) -> Result<(), Status> {
     if is_accepted(term, || UNIX_EPOCH.elapsed().unwrap_or_default()) {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!("term {term} is too far ahead")))
+    Err(Status::failed_precondition(format!(
+        "term {term} exceeds the limit for this node's clock"
+    )))
 }
 
 fn is_accepted(term: u64, unix_time: impl FnOnce() -> Duration) -> bool {

@@ -15,9 +15,11 @@ use std::{
 use super::{REMOVALS_PER_ENTRY, State, apply::Applier};
 use crate::model::{Instance, InstanceKey, LeaseId, LeaseTime, Namespace, ServiceKey, ServiceName, Ttl};
 
-/// Once an entry has examined services with this many instances, it examines no further one. A larger service is
-/// judged by this many of its instances.
+/// Once an entry has examined this many instances, it postpones the leases of other services. This is also the sample
+/// size for a larger service.
 pub(super) const EXAMINED_INSTANCES_PER_ENTRY: usize = 50_000;
+/// The hard limit for a shared lease, which may span any number of services, and can't be postponed halfway.
+const EXAMINED_INSTANCES_MAX: usize = 2 * EXAMINED_INSTANCES_PER_ENTRY;
 /// A restored lease isn't kept if it runs out again in less than this time. Otherwise, one late renewal per second
 /// would change all of its records twice. A longer time would leave ordinary TTLs unprotected on a flapping link.
 const COOLDOWN: Duration = Duration::from_secs(5);
@@ -56,8 +58,8 @@ impl Verdicts {
     /// and the deadlines of the others are at least two thirds of the TTL away. Instances that were kept earlier don't
     /// count at all: they would either prolong one mass expiry through all later crashes, or hide the next one.
     fn is_mass_expiry(&mut self, state: &State, key: &InstanceKey, deadline: LeaseTime) -> bool {
-        // A shared lease can't be postponed once it is being decided, but may span any number of services.
-        if self.examined_instances >= 2 * EXAMINED_INSTANCES_PER_ENTRY {
+        // Beyond the limit, a service that hasn't been examined doesn't count as a mass expiry.
+        if self.examined_instances >= EXAMINED_INSTANCES_MAX {
             return self.by_service.get(&key.service_key()) == Some(&true);
         }
         *self.by_service.entry(key.service_key()).or_insert_with(|| {

@@ -110,7 +110,7 @@ fn add_serving(page: &mut Page, node: &Node, api: &Api, quotas: &ClientQuotas) {
         ("client_connections_limit", "The maximum number of client connections", quotas.connections.limit() as u64),
         ("event_streams", "Open HTTP event streams", quotas.event_streams.used() as u64),
         ("overloaded", "1 while lists and watches wait for admission", service::is_overloaded().into()),
-        ("unread_bytes", "The size of unread responses and incomplete requests", service::unread_bytes() as u64),
+        ("unread_bytes", "The memory of calls, buffered input and unread responses", service::unread_bytes() as u64),
     ]);
     page.gauge("uptime_seconds", "The time since this node started", node.uptime().as_secs_f64());
     api.request_metrics().add_to(page);

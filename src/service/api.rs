@@ -62,8 +62,9 @@ use crate::{
 
 /// The size limit for requests to the services that need no token. They only contain a name or a password.
 pub(super) const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
-/// The longest time that a read may take. It keeps an old state in memory while it waits for its turn.
-const READ_HANDLER_TIMEOUT: Duration = READ_TIMEOUT.saturating_add(Duration::from_secs(2));
+/// Limits reads and all of etcd's KV calls, which keep an old state in memory while they are queued. It exceeds
+/// [`READ_TIMEOUT`], so that a slow request gets its own error.
+const HANDLER_TIMEOUT: Duration = READ_TIMEOUT.saturating_add(Duration::from_secs(2));
 /// A shorter wait before a call's handler isn't deducted from its timeout.
 const NEGLIGIBLE_WAIT: Duration = Duration::from_micros(100);
 
@@ -347,8 +348,8 @@ impl Api {
         let response = for_client(self.connection.client_key(), response);
         let response = with_caller_deadline(caller_deadline, response);
         let Ok(mut response) = if kind == CallKind::Read || service == ETCD_KV_SERVICE {
-            let result = timeout(READ_HANDLER_TIMEOUT, response).await;
-            result.map_err(|_| read_timed_out(is_etcd))?
+            let result = timeout(HANDLER_TIMEOUT, response).await;
+            result.map_err(|_| handler_timed_out(is_etcd))?
         } else {
             response.await
         };
@@ -393,7 +394,7 @@ fn wrong_cluster(cluster_id: &str) -> Status {
     status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied)
 }
 
-fn read_timed_out(is_etcd: bool) -> Status {
+fn handler_timed_out(is_etcd: bool) -> Status {
     let error = admission::reject(Lane::Reads);
     // The read may be part of a transaction that has been applied, so etcd's error must leave the outcome open.
     if is_etcd {

@@ -1,4 +1,4 @@
-//! The connections of clients, and the limit on the memory that their unread responses take.
+//! The connections of clients, and the limit on the memory that they take.
 //!
 //! Each connection is charged for its calls in progress, and for the responses that its client hasn't read yet. If the
 //! total stays too high, the clients with the most lose connections. Rejecting new calls instead would let one client
@@ -38,7 +38,7 @@ use super::{
 use crate::model::Token;
 
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
-/// The limit on the unread responses and incomplete requests of all connections. Bursts may reach twice as much.
+/// The limit on the charges of all connections. Bursts may reach twice as much.
 pub(super) const UNREAD_MAX_BYTES: usize = 256 << 20;
 /// The estimated memory of a call's task and stream.
 const CALL_OVERHEAD_BYTES: usize = 4 << 10;
@@ -47,10 +47,11 @@ const HEADER_OVERHEAD_BYTES: usize = 128;
 const FRAME_OVERHEAD_BYTES: usize = 384;
 
 /// A stream whose messages are no larger than this isn't charged between them.
-const USUAL_MESSAGE_MAX_BYTES: usize = 16 << 10;
+const UNCHARGED_BUFFER_MAX_BYTES: usize = 16 << 10;
 /// The time that a new connection has for its first call. Otherwise, new connections could keep evicting each other.
 const EVICTION_MIN_AGE: Duration = Duration::from_secs(1);
-/// The polls that are enough for a handshake and a first call. They don't wait behind floods without a token.
+/// The number of polls for which a connection uses the time slice of new connections, and so doesn't wait behind floods
+/// without a token. It covers a handshake and a first call.
 const FIRST_CALL_POLLS_MAX: usize = 64;
 /// Authenticated connections only make room while less than this fraction of the limit is new and unauthenticated.
 const NEW_CONNECTIONS_DIVISOR: usize = 8;
@@ -400,7 +401,7 @@ impl MessageBuffer {
             }
         }
         // The decoder keeps its buffer for as long as the stream is open.
-        let retained = Some(self.largest).filter(|bytes| *bytes > USUAL_MESSAGE_MAX_BYTES);
+        let retained = Some(self.largest).filter(|bytes| *bytes > UNCHARGED_BUFFER_MAX_BYTES);
         self.received.max(retained.unwrap_or(0))
     }
 }

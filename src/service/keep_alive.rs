@@ -155,7 +155,7 @@ pub(super) fn stream(
 }
 
 /// Charges the caller's connection for a request that is in flight on a stream.
-pub(super) fn charge_request(caller: &Caller, lease_count: usize) -> Charge {
+pub(super) fn charge_renewal(caller: &Caller, lease_count: usize) -> Charge {
     caller.connection().charge(REQUEST_BYTES + lease_count * LEASE_ID_BYTES)
 }
 
@@ -203,7 +203,7 @@ async fn serve(
                     let mut renew = request::renew(request).map_err(invalid_write_error)?;
                     let count = renew.requested_ids.len();
                     ids_in_flight += count;
-                    let charge = charge_request(caller, count);
+                    let charge = charge_renewal(caller, count);
                     in_flight.push(async move {
                         let result = renew_valid_ids(caller, &mut renew.lease_ids).await;
                         (count, (renew, result, charge))

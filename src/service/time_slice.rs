@@ -24,7 +24,7 @@ use crate::fair_queue::take_priority;
 
 const SLICE_NS: u64 = 2_000_000;
 /// A longer poll is more likely due to a pause of the process than to its work.
-const OVERDRAFT_MAX_NS: u64 = 100 * SLICE_NS;
+const OVERRUN_MAX_NS: u64 = 100 * SLICE_NS;
 /// The number of waiting tasks that are woken at a time. With one, a token would get a single poll in each round.
 const WAKE_BATCH: usize = 64;
 
@@ -77,8 +77,8 @@ impl TimeSlice {
         let _woken = self.woken.acquire().await.expect("the semaphore is never closed");
         if self.is_used_up() {
             let _restart = self.restart.lock().await;
-            // A long poll takes several rounds to pay off, or it would get more time than many short ones.
-            self.used_ns.fetch_min(OVERDRAFT_MAX_NS, Relaxed);
+            // Yield once for each used slice, so that one long poll gets no more time than many short ones.
+            self.used_ns.fetch_min(OVERRUN_MAX_NS, Relaxed);
             let rounds = self.used_ns.load(Relaxed) / SLICE_NS;
             for _ in 0..rounds {
                 yield_now().await;
@@ -132,7 +132,7 @@ impl<F: Future> Future for Sliced<F> {
                 return Poll::Ready(None);
             }
         }
-        // Tasks without a slice leave the flag set.
+        // Clear the thread's priority flag, which a task without a slice may have left set.
         take_priority();
         let started_at = Instant::now();
         let poll = this.task.poll(cx);

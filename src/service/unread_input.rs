@@ -52,7 +52,7 @@ impl Connection {
     }
 }
 
-/// The body of a request. That of a stream has unread input from each wakeup until it has to wait again.
+/// A request body. A streaming body counts as unread from each wakeup until a poll returns `Pending`.
 pub(super) struct TrackedBody<B> {
     body: B,
     reader: Option<(Arc<Reader>, Waker)>,

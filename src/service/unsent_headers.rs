@@ -1,7 +1,7 @@
 //! Charges a connection for the headers and trailers that wait for its socket.
 //!
-//! A gRPC error consists of nothing else. HTTP/2 doesn't tell when it has sent them, so they count until it has run
-//! without finding the socket full.
+//! A gRPC error has only headers. h2 doesn't report when it has sent them, so the charge lasts until a poll of the
+//! connection ends without a blocked write.
 
 use std::collections::VecDeque;
 

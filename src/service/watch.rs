@@ -47,7 +47,7 @@ pub(super) const STREAM_BUFFER_LEN: usize = 4;
 /// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
 const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
 /// Larger messages wait while the memory for responses is exhausted, because one write can wake all watches.
-pub(super) const TINY_MESSAGE_MAX_BYTES: usize = 4 << 10;
+pub(super) const UNTHROTTLED_MESSAGE_MAX_BYTES: usize = 4 << 10;
 /// The maximum number of changes in one message.
 const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
 /// A watch that waits for its client ends once records of this size have been replaced since the state that it keeps.
@@ -147,7 +147,7 @@ impl RunningWatch {
 
     async fn serve(&mut self, tx: &Sender) -> Result<Infallible> {
         if self.watch.is_lagged() {
-            self.node.hub().scan_turn().await;
+            self.node.hub().wait_for_scan().await;
         }
         // The first message is sent immediately, to tell the client that the watch is open.
         match self.watch.try_next() {
@@ -192,7 +192,7 @@ impl RunningWatch {
         while next < changes.len() {
             let permit = self.reserve(tx, Some(&changes)).await?;
             let response = encode_changes(&changes, &mut next, self.node.position(revision));
-            if is_memory_exhausted() && heap_bytes(&response) > TINY_MESSAGE_MAX_BYTES {
+            if is_memory_exhausted() && heap_bytes(&response) > UNTHROTTLED_MESSAGE_MAX_BYTES {
                 let own_bytes = size_of_val(response.per_watcher.changes.as_slice());
                 let _unsent = tx.connection.charge(changes.bytes_per_holder() + own_bytes);
                 drop(Box::pin(admit_large_page()).await);

@@ -133,7 +133,7 @@ pub struct Hub {
     keys_changed_tx: tokio::sync::watch::Sender<()>,
     /// Signals changes of the access rules, before any watch is woken.
     access_changed_tx: tokio::sync::watch::Sender<()>,
-    scan_turn: FairQueue,
+    scans: FairQueue,
 }
 
 #[derive(Debug, Default)]
@@ -260,8 +260,8 @@ impl Hub {
     }
 
     /// Waits until a watch may scan the history. Clients take turns, and let the runtime do its other work in between.
-    pub async fn scan_turn(&self) {
-        let _turn = self.scan_turn.turn().await;
+    pub async fn wait_for_scan(&self) {
+        let _turn = self.scans.turn().await;
         with_priority(tokio::task::yield_now()).await;
     }
 
@@ -628,7 +628,7 @@ impl Watch {
             let notification = notify.notified();
             self.mark_sent();
             if self.is_lagged() {
-                Box::pin(self.hub.scan_turn()).await;
+                Box::pin(self.hub.wait_for_scan()).await;
             }
             if let Some(delivery) = self.try_next() {
                 return delivery;

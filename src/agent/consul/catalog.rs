@@ -28,7 +28,7 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A read that visits more instances than this runs outside the async threads.
 const INLINE_INSTANCES_MAX: usize = 200;
 /// Reads of larger services and of the whole namespace have their own queue, because they can take seconds.
-const USUAL_INSTANCES_MAX: usize = 5_000;
+const SHORT_READ_INSTANCES_MAX: usize = 5_000;
 
 static LONG_READS: SerialQueue = SerialQueue::new();
 
@@ -66,8 +66,8 @@ pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -
     );
     let snapshot = wait(context, &selector, params).await?;
     let is_small = snapshot.is_small_selection(&selector, INLINE_INSTANCES_MAX);
-    let is_usual =
-        matches!(selector.scope, Scope::Services(_)) && snapshot.is_small_selection(&selector, USUAL_INSTANCES_MAX);
+    let is_short = matches!(selector.scope, Scope::Services(_))
+        && snapshot.is_small_selection(&selector, SHORT_READ_INSTANCES_MAX);
     let context = Arc::clone(context);
     let respond = move || {
         let selected = snapshot.select(&selector).filter(|instance| {
@@ -84,7 +84,7 @@ pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -
     };
     if is_small {
         respond()
-    } else if is_usual {
+    } else if is_short {
         scan(respond).await?
     } else {
         LONG_READS.run(respond).await?

@@ -143,7 +143,7 @@ impl Responder<'_> {
         let counts = request.header_counts();
         let records = [counts.ancount(), counts.nscount(), counts.arcount()];
         if counts.qdcount() > 1 || records.iter().any(|count| *count > SECTION_RECORDS_MAX) {
-            return Some(format_error(request.header()));
+            return Some(formerr_response(request.header()));
         }
         let edns = request.opt();
         let size = match &edns {
@@ -346,7 +346,7 @@ impl Responder<'_> {
 }
 
 /// Returns a FORMERR response that only has a header.
-fn format_error(request: Header) -> Vec<u8> {
+fn formerr_response(request: Header) -> Vec<u8> {
     let mut response = MessageBuilder::new_vec();
     let header = response.header_mut();
     header.set_id(request.id());

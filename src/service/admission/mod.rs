@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::{
     runtime::Handle,
-    sync::Mutex as Turn,
+    sync::Mutex as AsyncMutex,
     task::yield_now,
     time::{Instant, sleep, sleep_until, timeout_at},
 };
@@ -66,7 +66,7 @@ static PENDING: AtomicU32 = AtomicU32::new(0);
 static LARGE_PAGES: AtomicU32 = AtomicU32::new(0);
 static PROBE_OVERDUE_AT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 static REJECTIONS: AtomicU64 = AtomicU64::new(0);
-static LANES: [Turn<()>; Lane::COUNT] = [const { Turn::const_new(()) }; Lane::COUNT];
+static LANES: [AsyncMutex<()>; Lane::COUNT] = [const { AsyncMutex::const_new(()) }; Lane::COUNT];
 static PAGES: FairQueue = FairQueue::new(1);
 
 /// A queue of calls. The lanes share the rate equally, so that a flood of one kind doesn't block the others.
@@ -184,7 +184,7 @@ pub(super) fn reject(lane: Lane) -> ApiError {
 
 /// Waits until the rate limit allows `cost` more calls, and until the runtime has done its other work.
 async fn wait_for_slot(cost: u32) {
-    static SLOTS: Turn<()> = Turn::const_new(());
+    static SLOTS: AsyncMutex<()> = AsyncMutex::const_new(());
     let turn = SLOTS.lock().await;
     let slot = RATE_LIMIT.lock().next_slot(Instant::now());
     if let Some(slot) = slot {

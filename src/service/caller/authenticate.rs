@@ -186,8 +186,8 @@ impl Caller {
             None => "this cluster now requires a token for this call".into(),
         };
         // Both the task and the response of a stream may notice it, but the audit log has one line for each call.
-        if std::mem::replace(&mut self.0.record.lock().is_revoked, true) {
-            return self.rejection(ApiError::new(Reason::TokenInvalid, message));
+        if std::mem::replace(&mut self.0.record.lock().is_revocation_audited, true) {
+            return self.deny_without_audit(ApiError::new(Reason::TokenInvalid, message));
         }
         self.deny(Reason::TokenInvalid, message)
     }

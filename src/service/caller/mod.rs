@@ -57,7 +57,7 @@ enum Identity {
 #[derive(Default)]
 struct Record {
     highest_role: Option<Role>,
-    is_revoked: bool,
+    is_revocation_audited: bool,
     /// The description of an administrative call that hasn't been written to the audit log yet.
     admin_action: Option<String>,
 }
@@ -115,10 +115,10 @@ impl Caller {
 
     fn deny_with(&self, error: ApiError) -> Denied {
         self.0.audit_rejection(&error);
-        self.rejection(error)
+        self.deny_without_audit(error)
     }
 
-    fn rejection(&self, mut error: ApiError) -> Denied {
+    fn deny_without_audit(&self, mut error: ApiError) -> Denied {
         error.outcome = Some(WriteOutcome::NotApplied);
         Denied {
             error: error.into(),

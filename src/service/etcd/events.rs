@@ -13,7 +13,7 @@ use crate::{
     node::{Node, NodeError},
     service::{
         admission::{admit_large_page, is_memory_exhausted},
-        watch::TINY_MESSAGE_MAX_BYTES,
+        watch::UNTHROTTLED_MESSAGE_MAX_BYTES,
     },
     watch::KeyCursor,
     wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
@@ -84,7 +84,7 @@ impl EventFilter {
         mounted_after: Option<Revision>,
     ) -> Result<Step, Status> {
         let small_bytes = if is_memory_exhausted() {
-            TINY_MESSAGE_MAX_BYTES
+            UNTHROTTLED_MESSAGE_MAX_BYTES
         } else {
             SMALL_RESPONSE_MAX_BYTES
         };

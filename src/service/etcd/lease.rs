@@ -20,7 +20,7 @@ use crate::{
     registry::{Outcome, RenewalOutcome},
     service::{
         call::{RpcResult, deadline, scan},
-        keep_alive::{charge_request, renew_valid_ids},
+        keep_alive::{charge_renewal, renew_valid_ids},
         registry::unexpected_outcome,
         stream::spawn_stream,
         stream_body::{Streamed, respond},
@@ -111,7 +111,7 @@ impl Lease for EtcdApi {
             call.caller.clone(),
             spawn_stream(call.caller.clone(), RENEWALS_IN_FLIGHT_MAX, |tx| async move {
                 let renewals = requests.into_inner().map(|request| {
-                    let charge = charge_request(&call.caller, 1);
+                    let charge = charge_renewal(&call.caller, 1);
                     async { call.renew(request?.id).await.map(|response| (response, charge)) }
                 });
                 let mut responses = renewals.buffered(RENEWALS_IN_FLIGHT_MAX);
