@@ -10,7 +10,7 @@ import dns.rcode
 import redis
 from kazoo.exceptions import NoAuthError
 from prove.checks import CheckFailed, assert_equal, poll, require
-from prove.client import new_instance, register
+from prove.client import batch_register, grant_lease, new_instance, register
 from prove.stubs import pb
 
 from ..agent import AGENT_OUTAGE_LOGS, Agent
@@ -144,7 +144,7 @@ def agent_serves_old_data_until_it_gets_a_token(harness, cluster):
 
 @token_check("agent-foreign-leases", timeout_s=240)
 def foreign_leases_stop_no_other_renewal(harness, cluster):
-    """A team adds a private instance to nearly all leases of an agent, which then may not renew them."""
+    """A team moves nearly all records of an agent to leases that the agent may not renew."""
     node, config, count = cluster.nodes[0], cluster.root / "shared.toml", 4_900
     services = [("app-bystander" if number % 500 == 0 else "app-taken", number) for number in range(count)]
     config.write_text("".join(f'[[services]]\nname = "{name}"\nid = "i{id}"\nport = 80\n' for name, id in services))
@@ -153,13 +153,13 @@ def foreign_leases_stop_no_other_renewal(harness, cluster):
         registered = lambda: sum(len(records(cluster, name)) for name in ("app-bystander", "app-taken"))  # noqa: E731
         consul.wait_for("the agent's services", registered, count, 120)
         before = records(cluster, "app-bystander")
-        leases = [record.lease_id for record in records(cluster, "app-taken").values()]
-        renew = pb.RenewRequest(lease_ids=leases)
-        for number, lease in enumerate(leases):
-            register(node, new_instance("private", f"i{number}"), lease=lease)
+        renew = pb.RenewRequest()
+        for number, record in enumerate(records(cluster, "app-taken").values()):
+            renew.lease_ids.append(grant_lease(node, 15).lease.lease_id)
+            batch_register(node, [record, new_instance("private", f"i{number}")], lease=renew.lease_ids[-1])
             if number % 100 == 0:
                 node.leases.Renew(renew)
         register(node, new_instance("timer", "a"), ttl=20)
         poll("more than a TTL passes", lambda: node.leases.Renew(renew) and not records(cluster, "timer"), 40)
-        assert_equal(len(records(cluster, "private")), len(leases), "the leases that the agent may not renew")
+        assert_equal(len(records(cluster, "private")), len(renew.lease_ids), "foreign leases")
         assert_equal(records(cluster, "app-bystander"), before, "the other service")
