@@ -14,6 +14,12 @@ from ..support import Event, EventStream, request
 def put(server, path: str) -> None:
     """Registers a permanent instance."""
     request(server, "PUT", f"/v1/services/{path}?permanent", {"address": "10.0.0.1"}).ok()
+    wait_until_applied(server)
+
+
+def wait_until_applied(server) -> None:
+    """Makes a linearizable read. A follower can acknowledge a write before it is in the state that a watch starts with."""
+    request(server, "GET", "/v1/services").ok()
 
 
 def changed_ids(events: list[Event]) -> list[str]:
@@ -30,6 +36,7 @@ def only_complete_steps_have_ids(harness):
     for batch in range(2):
         instances = [new_instance("large", f"i{batch}-{number}", metadata=metadata) for number in range(40)]
         batch_register(server.node, instances)
+    wait_until_applied(server)
     with EventStream(server, "/v1/instances?service=large&serving&progress-interval=100ms") as stream:
         last = stream.until("the snapshot is complete", lambda event: not event.data["more"])
         snapshot = stream.events[: stream.events.index(last) + 1]
