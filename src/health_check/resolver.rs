@@ -2,7 +2,8 @@
 //!
 //! A lookup can't be cancelled, so it outlives a probe that times out. Without a limit, a silent name server would
 //! occupy all blocking threads. Probes of the same host share a lookup, so that one such name can't use up the limit.
-//! At the limit, a host keeps its last addresses, so that other names can't make its probes fail.
+//! At the limit, or while its lookup is running, a host keeps its last addresses, so that a slow lookup only fails the
+//! probe that has started it.
 
 use std::{
     collections::BTreeMap,
@@ -56,9 +57,8 @@ impl Resolver {
     }
 
     async fn look_up(&'static self, host: &str) -> Addresses {
-        if self.permits.available_permits() == 0
-            && let Some(addresses) = self.last_addresses.lock().get(host)
-        {
+        let would_wait = self.permits.available_permits() == 0 || self.running.lock().contains_key(host);
+        if would_wait && let Some(addresses) = self.last_addresses.lock().get(host) {
             return Ok(addresses.clone());
         }
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
@@ -116,6 +116,19 @@ mod tests {
         assert!(RESOLVER.look_up("known").now_or_never().is_some());
         drop(silence);
         RESOLVER.look_up("other").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn slow_lookup_only_delays_one_probe() {
+        static NAME_SERVER: RwLock<()> = RwLock::const_new(());
+        static RESOLVER: Resolver = Resolver::new(|_| {
+            drop(NAME_SERVER.blocking_read());
+            Ok(Vec::new())
+        });
+        RESOLVER.look_up("known").await.unwrap();
+        let _silence = NAME_SERVER.write().await;
+        assert!(RESOLVER.look_up("known").now_or_never().is_none());
+        assert!(RESOLVER.look_up("known").now_or_never().is_some());
     }
 
     #[tokio::test]
