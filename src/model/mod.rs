@@ -21,7 +21,7 @@ pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
 pub use member::{ADMIN_SOCKET_FILE, Member, Position};
 pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName, TokenName};
 pub use roster_api::limits;
-pub use selector::{Match, MatchField, MatchOp, Scope, Selector};
+pub use selector::{Match, MatchCost, MatchField, MatchOp, Scope, Selector};
 pub use stored_key::{KeyRange, StoredKey};
 pub use text::{Metadata, Tags, Text};
 pub use token::{Grant, LeaseOwner, Pattern, Role, SecretHash, ServicePattern, Token};

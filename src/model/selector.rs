@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Instance, InstanceKey, Namespace, ServiceName};
+use super::{Instance, InstanceKey, Namespace, ServiceName, limits::TAGS_MAX};
 
 /// The number of bytes that can be compared in one unit of [`Selector::cost`].
 const COMPARED_BYTES_PER_COST: usize = 512;
@@ -113,15 +113,26 @@ impl Selector {
 
     /// Estimates the worst case of [`Self::selects`], in units of about 50 ns.
     pub fn cost(&self) -> usize {
-        let cost = |condition: &Match| match condition.field {
-            MatchField::Tag => 16 * condition.op.comparisons(),
-            MatchField::Port => 4 * condition.op.comparisons(),
-            _ => {
-                1 + (condition.op.comparisons() / COMPARISONS_PER_COST)
-                    .max(condition.op.compared_bytes() / COMPARED_BYTES_PER_COST)
+        self.match_cost().with_tags(TAGS_MAX)
+    }
+
+    /// Like [`Self::cost`], for records whose number of tags is known.
+    pub fn match_cost(&self) -> MatchCost {
+        let (mut fixed, mut comparisons_per_tag) = (1, 0);
+        for Match { field, op } in &self.matches {
+            match field {
+                MatchField::Tag => comparisons_per_tag += op.comparisons(),
+                MatchField::Port => fixed += 4 * op.comparisons(),
+                _ => {
+                    let by_size = op.compared_bytes() / COMPARED_BYTES_PER_COST;
+                    fixed += 1 + by_size.max(op.comparisons() / COMPARISONS_PER_COST);
+                }
             }
-        };
-        1 + self.matches.iter().map(cost).sum::<usize>()
+        }
+        MatchCost {
+            fixed,
+            comparisons_per_tag,
+        }
     }
 
     /// Returns true if the instance meets all conditions.
@@ -135,6 +146,19 @@ impl Selector {
     pub fn selects_with_any_status(&self, instance: &Instance) -> bool {
         let holds = |condition: &Match| condition.field == MatchField::Status || condition.matches(instance);
         self.covers(instance.key()) && self.matches.iter().all(holds)
+    }
+}
+
+/// The [cost](Selector::cost) of matching a record, by its number of tags.
+#[derive(Clone, Copy, Debug)]
+pub struct MatchCost {
+    fixed: usize,
+    comparisons_per_tag: usize,
+}
+
+impl MatchCost {
+    pub fn with_tags(self, count: usize) -> usize {
+        self.fixed + count.max(1) * self.comparisons_per_tag / COMPARISONS_PER_COST
     }
 }
 

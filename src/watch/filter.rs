@@ -27,6 +27,12 @@ pub(super) fn effect(selector: &Selector, before: Option<&Instance>, after: Opti
     }
 }
 
+/// Returns the number of tags that determines the cost of matching a change.
+pub(super) fn tag_count(change: &Change) -> usize {
+    let records = change.before.iter().chain(&change.after);
+    records.map(|record| record.spec.tags.len()).max().unwrap_or(0)
+}
+
 pub(super) fn to_watch_change(change: &Change, effect: Effect) -> WatchChange {
     let kind = match (&change.after, effect) {
         (Some(instance), Effect::Put) => ChangeKind::Put(Arc::clone(instance)),
@@ -39,13 +45,15 @@ pub(super) fn to_watch_change(change: &Change, effect: Effect) -> WatchChange {
     }
 }
 
-/// Returns the net change of each selected instance, ordered by revision, then by key. Returns `None` if more than
-/// `limit` instances in the selector's scope have changed.
+/// Returns the net change of each selected instance, ordered by revision, then by key. Returns `None` if matching
+/// the changed instances would cost more than `max_cost`.
 pub(super) fn coalesce<'a>(
     selector: &Selector,
     changes: impl IntoIterator<Item = &'a Change>,
-    limit: usize,
+    max_cost: usize,
 ) -> Option<Vec<WatchChange>> {
+    let cost = selector.match_cost();
+    let max_instances = max_cost / cost.with_tags(0);
     let mut index_by_key = HashMap::new();
     let mut first_and_last = Vec::new();
     for change in changes.into_iter().filter(|change| selector.covers(change.key())) {
@@ -54,9 +62,13 @@ pub(super) fn coalesce<'a>(
             first_and_last.len() - 1
         });
         first_and_last[index].1 = change;
-        if index >= limit {
+        if index >= max_instances {
             return None;
         }
+    }
+    let cost_of = |(first, last): &(&Change, &Change)| cost.with_tags(tag_count(first).max(tag_count(last)));
+    if first_and_last.iter().map(cost_of).sum::<usize>() > max_cost {
+        return None;
     }
     first_and_last.sort_by_key(|(_, last)| (last.revision, last.key()));
     let net_change = |(first, last): (&Change, &Change)| {

@@ -21,7 +21,7 @@ use super::{
     history::{self, History, Offset},
 };
 use crate::{
-    model::{Revision, Selector},
+    model::{MatchCost, Revision, Selector},
     registry::Change,
 };
 
@@ -38,8 +38,7 @@ pub(super) struct WatcherGroup {
     pub(super) notify: Arc<Notify>,
     /// Set once any watcher has lagged. Until then, the watchers needn't take the hub's lock to find out if they have.
     pub(super) has_lagged: Arc<AtomicBool>,
-    /// The [cost](Selector::cost) of the selector.
-    pub(super) cost: usize,
+    pub(super) cost: MatchCost,
     watchers: Slab<Watcher>,
     cursors: BTreeMap<Offset, Cursor>,
     /// The matching changes that at least one watcher hasn't read yet. These changes are pinned in the history, so they
@@ -144,7 +143,7 @@ pub(super) struct Step {
 impl WatcherGroup {
     pub(super) fn new(selector: Arc<Selector>) -> Self {
         Self {
-            cost: selector.cost(),
+            cost: selector.match_cost(),
             selector,
             notify: Arc::default(),
             has_lagged: Arc::default(),

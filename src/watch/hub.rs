@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// A watcher that has fallen behind during a snapshot or a catch-up may exceed [`HubLimits::catch_up_cost`] by this
-/// factor, so that it isn't reset in a loop. With one tag, that covers a full history.
+/// factor, so that it isn't reset in a loop. For typical selectors, that covers a full history.
 const REPEATED_CATCH_UP_FACTOR: usize = 10;
 
 /// The limits on a node's history and watches. Sizes refer to encoded records.
@@ -316,14 +316,11 @@ impl Hub {
     /// Appends the matching changes in `range` to `backlog`. Returns `None` if the backlog exceeds the per-watcher
     /// limit, or if matching costs too much.
     fn scan(&self, selector: &Selector, range: &HistoryRange, mut backlog: Vec<ChangeRef>) -> Option<Vec<ChangeRef>> {
-        let affordable = self.limits.catch_up_cost / selector.cost();
-        for (index, (offset, change)) in range
-            .iter()
-            .filter(|(_, change)| selector.covers(change.key()))
-            .enumerate()
-        {
+        let (cost, mut total_cost) = (selector.match_cost(), 0);
+        for (offset, change) in range.iter().filter(|(_, change)| selector.covers(change.key())) {
+            total_cost += cost.with_tags(filter::tag_count(change));
             backlog.extend(ChangeRef::new(selector, offset, change, key_hash(change)));
-            if backlog.len() > self.limits.queue_changes || index >= affordable {
+            if backlog.len() > self.limits.queue_changes || total_cost > self.limits.catch_up_cost {
                 return None;
             }
         }
@@ -541,6 +538,7 @@ impl Inner {
                 continue;
             }
             let key_hash = key_hash(history.get(offset));
+            let tag_count = filter::tag_count(history.get(offset));
             for &id in &group_ids {
                 let group = &mut self.groups[id];
                 if !group.has_active_watchers() {
@@ -552,7 +550,7 @@ impl Inner {
                     to_wake.push(Arc::clone(&group.notify));
                     continue;
                 }
-                cost += group.cost;
+                cost += group.cost.with_tags(tag_count);
                 if let Some(mut change) = ChangeRef::new(&group.selector, offset, history.get(offset), key_hash) {
                     if !group.has_changes_from(start) {
                         to_wake.push(Arc::clone(&group.notify));
@@ -709,7 +707,7 @@ impl Watch {
         let (selector, has_conditions) = (&self.selector, !self.selector.matches.is_empty());
         let limit = if has_conditions {
             let factor = diff_base.as_ref().map_or(1, |_| REPEATED_CATCH_UP_FACTOR);
-            self.hub.limits.catch_up_cost.saturating_mul(factor) / selector.cost()
+            self.hub.limits.catch_up_cost.saturating_mul(factor)
         } else {
             usize::MAX
         };
@@ -828,10 +826,37 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::{InstanceSpec, LeaseMode},
+        model::{InstanceSpec, LeaseMode, Match, MatchField, MatchOp, Text},
         registry::{self, Command, Register, Registry},
         watch::fixture::{in_zone, put, select_all, services, spec},
     };
+
+    #[test]
+    fn cost_of_matching_follows_the_tags_that_records_have() {
+        let op = MatchOp::In((0..24).map(|tag| tag.to_string()).collect());
+        let selector = Selector {
+            matches: vec![Match {
+                field: MatchField::Tag,
+                op,
+            }],
+            ..select_all()
+        };
+        for (tags, is_reset) in [(1, false), (limits::TAGS_MAX, true)] {
+            let tagged = |revision: u64| {
+                let mut change = put(revision, "web", &revision.to_string(), "z1");
+                let record = change.after.as_mut().and_then(Arc::get_mut).unwrap();
+                record.spec.tags = (0..tags).map(|tag| Text::from(tag.to_string().as_str())).collect();
+                change
+            };
+            let hub = Hub::new(HubLimits::default());
+            let live = hub.watch(selector.clone(), Start::Now).unwrap();
+            hub.publish(State::default(), LogIndex(0), (1..2_000).map(tagged).collect(), &[]);
+            let resumed = hub.watch(selector.clone(), Start::After(Revision(0))).unwrap();
+            for mut watch in [live, resumed] {
+                assert_eq!(matches!(watch.try_next().unwrap(), Delivery::Snapshot { .. }), is_reset);
+            }
+        }
+    }
 
     #[test]
     fn compaction_during_a_resume_resets_the_watch() {
