@@ -8,7 +8,7 @@
 //! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
 //! sends its first change immediately.
 
-use std::{convert::Infallible, future, pin::pin, time::Duration};
+use std::{convert::Infallible, pin::pin, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,7 +17,7 @@ use tonic::{Request, Status};
 use tracing::Instrument as _;
 
 use super::{
-    admission::{admit_large_page, is_memory_exhausted},
+    admission::{is_memory_exhausted, wait_for_memory},
     call::{deadline, encode, header},
     caller::Caller,
     paging::{collect_instance_page, fill},
@@ -191,12 +191,10 @@ impl RunningWatch {
         let mut next = 0;
         while next < changes.len() {
             let permit = self.reserve(tx, Some(&changes)).await?;
-            let response = encode_changes(&changes, &mut next, self.node.position(revision));
-            if is_memory_exhausted() && heap_bytes(&response) > UNTHROTTLED_MESSAGE_MAX_BYTES {
-                let own_bytes = size_of_val(response.per_watcher.changes.as_slice());
-                let _unsent = tx.connection.charge(changes.bytes_per_holder() + own_bytes);
-                drop(Box::pin(admit_large_page()).await);
+            if is_memory_exhausted() && is_large(&changes[next..]) {
+                drop(Box::pin(self.charge_while(tx, Some(&changes), wait_for_memory())).await);
             }
+            let response = encode_changes(&changes, &mut next, self.node.position(revision));
             self.send(permit, revision, response);
         }
         drop(changes);
@@ -236,25 +234,31 @@ impl RunningWatch {
     }
 
     /// Waits for space in the stream's buffer. Fails if the watch meanwhile keeps too many old records in memory.
-    /// If the wait is long, the connection is charged for the `unsent` changes.
     async fn reserve<'a>(&self, tx: &'a Sender, unsent: Option<&Changes>) -> Result<Permit<'a, SharedWatchResponse>> {
         if let Some(permit) = tx.try_reserve() {
             return Ok(permit);
         }
-        let charge_unsent = async {
-            tokio::time::sleep(REPLACED_CHECK_INTERVAL).await;
-            let _charge = unsent.map(|changes| tx.connection.charge(changes.bytes_per_holder()));
-            future::pending().await
-        };
         let wait = async {
             tokio::select! {
                 biased;
-                permit = tx.reserve("watch") => permit,
+                permit = self.charge_while(tx, unsent, tx.reserve("watch")) => permit,
                 error = too_far_behind(|| self.watch.replaced_bytes()) => Err(error),
-                never = charge_unsent => never,
             }
         };
         Box::pin(wait).await
+    }
+
+    /// Runs `wait`. If it is long, or memory is exhausted, the connection is meanwhile charged for the `unsent` changes.
+    async fn charge_while<T>(&self, tx: &Sender, unsent: Option<&Changes>, wait: impl Future<Output = T>) -> T {
+        let (mut wait, mut is_charged) = (pin!(wait), is_memory_exhausted());
+        loop {
+            let charged = unsent.filter(|_| is_charged);
+            let _charge = charged.map(|changes| tx.connection.charge(changes.bytes_per_holder(self.node.hub())));
+            if let Ok(result) = tokio::time::timeout(REPLACED_CHECK_INTERVAL, &mut wait).await {
+                return result;
+            }
+            is_charged = true;
+        }
     }
 
     async fn send_progress(&mut self, tx: &Sender) -> Result<()> {
@@ -300,6 +304,15 @@ pub(super) async fn too_far_behind(replaced_bytes: impl Fn() -> u64) -> Box<ApiE
         "memory for old records",
     )
     .into()
+}
+
+/// Returns true if the encoded changes exceed [`UNTHROTTLED_MESSAGE_MAX_BYTES`].
+fn is_large(changes: &[WatchChange]) -> bool {
+    let mut bytes = 0;
+    changes.iter().any(|change| {
+        bytes += encode_change(change).len();
+        bytes > UNTHROTTLED_MESSAGE_MAX_BYTES
+    })
 }
 
 /// Returns the memory that a queued response may hold. It shares its records, but may outlive their other holders.

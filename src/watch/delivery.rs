@@ -70,9 +70,13 @@ impl Changes {
         }))
     }
 
-    /// Estimates the memory that these changes keep alive, divided among the watchers that hold them.
-    pub fn bytes_per_holder(&self) -> usize {
-        (size_of_val(self.0.list.as_slice()) + self.0.record_bytes) / Arc::strong_count(&self.0)
+    /// Estimates the memory that these changes keep alive, divided among the watchers that hold them. The records
+    /// only count once the hub's history no longer has them.
+    pub fn bytes_per_holder(&self, hub: &super::Hub) -> usize {
+        let is_compacted = self.first().is_some_and(|oldest| hub.is_compacted(oldest.revision));
+        let record_bytes = if is_compacted { self.0.record_bytes } else { 0 };
+        let own_bytes = size_of_val(self.0.list.as_slice()) + self.encoded().get().map_or(0, Bytes::len);
+        (own_bytes + record_bytes) / Arc::strong_count(&self.0)
     }
 
     /// Returns true if other watchers may also receive these changes.

@@ -438,6 +438,11 @@ impl Hub {
         Some(count)
     }
 
+    /// Returns true if the changes of a revision are no longer in the history.
+    pub fn is_compacted(&self, revision: Revision) -> bool {
+        revision <= self.inner.lock().history.compacted_revision
+    }
+
     pub fn watch_count(&self) -> usize {
         self.watch_count.load(Ordering::Relaxed)
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,9 +15,9 @@ from .checks import assert_equal, check, poll, require
 from .client import CHANNEL_OPTIONS, batch_register, new_instance, select_services
 from .logs import EVICTION_LOGS, EVICTION_MESSAGE
 from .stubs import pb
-from .unread import connect_without_window, wait_for_charge, wait_for_watches
+from .unread import INITIAL_WINDOW_SIZE, connect_without_window, wait_for_charge, wait_for_watches
 
-ACK = 1
+ACK, WINDOW_UPDATE = 1, 8
 
 
 def field(number: int, contents: bytes) -> bytes:
@@ -97,6 +98,40 @@ def changes(harness):
             wait_for_watches(server, count)
         batch_register(server.node, [new_instance("web", f"{it}", metadata=metadata) for it in range(8)], timeout=30)
         return wait_for_eviction(server)
+
+
+def discard(connection: socket.socket, count: int) -> None:
+    buffer = bytearray(1 << 20)
+    while count > 0:
+        received = connection.recv_into(buffer)
+        require(received, "the node has closed a connection that was reading")
+        count -= received
+
+
+@check("burst-reaches-reading-watchers")
+def reading_watchers(harness):
+    """One batch of 200 KB wakes 4,000 watches with different selectors. Their messages take three times the limit on
+    memory, but their clients read them."""
+    streams, instances = 200, [new_instance("web", f"{it}", metadata={"k": "x" * 4_000}) for it in range(50)]
+    open_windows = http2.frame(http2.SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, 1 << 20))
+    open_windows += http2.frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 30))
+    with closing(harness.new_cluster("readers", size=1).start()) as cluster, ExitStack() as stack:
+        server, pool, readers = cluster["n1"], stack.enter_context(ThreadPoolExecutor(20)), []
+        for count in range(streams, 4_001, streams):
+            connection = stack.enter_context(http2.connect(server.client_port))
+            selectors = {2 * it + 1: select_services("web", f"other{count + it}") for it in range(streams)}
+            requests = {id: http2.grpc_message(pb.WatchRequest(selector=it, now=True)) for id, it in selectors.items()}
+            watches = [http2.grpc_call(id, "/roster.v1.Registry/Watch", it) for id, it in requests.items()]
+            connection.sendall(open_windows + b"".join(watches))
+            wait_for_watches(server, count)
+            readers.append(pool.submit(discard, connection, streams * len(instances) * 4_000))
+        started_at = time.monotonic()
+        batch_register(server.node, instances, timeout=30)
+        for reader in readers:
+            reader.result()
+        elapsed_s = time.monotonic() - started_at
+    require(elapsed_s < 12, f"the delivery took {elapsed_s:.1f} s")
+    return f"800 MB were delivered in {elapsed_s:.1f} s"
 
 
 @check("security-burst-of-transactions", expected_logs=EVICTION_LOGS)

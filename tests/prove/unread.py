@@ -64,7 +64,7 @@ def renewals(harness):
 
 @check("security-unread-changes")
 def changes(harness):
-    """Watches that wait to send their changes keep those records in memory, and are charged for them."""
+    """Watches that wait to send their changes are charged for those records once the history has dropped them."""
     services = [f"s{number}" for number in range(20)]
     watches = [pb.WatchRequest(selector=select_services(service), now=True) for service in services]
     metadata = {f"k{number}": "x" * 4_000 for number in range(10)}
@@ -74,8 +74,14 @@ def changes(harness):
             call = http2.grpc_call(1, "/roster.v1.Registry/Watch", http2.grpc_message(watch))
             connect_without_window(stack, server).sendall(call)
         wait_for_watches(server, len(watches))
-        for service in services:
+
+        def write(service: str) -> None:
             batch_register(server.node, [new_instance(service, f"{it}", metadata=metadata) for it in range(40)])
+
+        for service in services:
+            write(service)
+        for number in range(50):
+            write(f"unwatched{number}")
         wait_for_charge(server, 30)
 
 

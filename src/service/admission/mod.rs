@@ -215,7 +215,18 @@ pub(super) async fn admit_large_page() -> fair_queue::Turn<'static> {
     turn
 }
 
-/// Returns true while connections hold more memory than they may. Large messages then have to [`admit_large_page`].
+/// Waits until there is memory for a watch's changes. Unlike a page, they don't count towards the rate limit: one write
+/// can wake thousands of watches, and that is no flood of calls.
+pub(super) async fn wait_for_memory() -> fair_queue::Turn<'static> {
+    static WAITERS: FairQueue = FairQueue::new(1);
+    let turn = WAITERS.turn().await;
+    while is_memory_exhausted() {
+        with_priority(sleep(PROBE_INTERVAL)).await;
+    }
+    turn
+}
+
+/// Returns true while connections hold more memory than they may. Large messages then have to [`wait_for_memory`].
 pub(super) fn is_memory_exhausted() -> bool {
     connection::unread_bytes() > UNREAD_MAX_BYTES
 }

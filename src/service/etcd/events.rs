@@ -12,7 +12,7 @@ use crate::{
     mount::etcd::revision_of,
     node::{Node, NodeError},
     service::{
-        admission::{admit_large_page, is_memory_exhausted},
+        admission::{admit_large_page, is_memory_exhausted, wait_for_memory},
         watch::UNTHROTTLED_MESSAGE_MAX_BYTES,
     },
     watch::KeyCursor,
@@ -83,19 +83,24 @@ impl EventFilter {
         end: Revision,
         mounted_after: Option<Revision>,
     ) -> Result<Step, Status> {
-        let small_bytes = if is_memory_exhausted() {
-            UNTHROTTLED_MESSAGE_MAX_BYTES
-        } else {
-            SMALL_RESPONSE_MAX_BYTES
-        };
-        let step = self.limited_step(node, after, end, mounted_after, small_bytes).await?;
-        if !matches!(step, Err(StepError::TooLarge { .. })) {
+        // Encoding copies the values, so a large response must wait for its turn before that.
+        let step_within = |max_bytes| self.limited_step(node, after, end, mounted_after, max_bytes);
+        let fits = |step: &Step| !matches!(step, Err(StepError::TooLarge { .. }));
+        let mut memory_turn = None;
+        if is_memory_exhausted() {
+            let step = step_within(UNTHROTTLED_MESSAGE_MAX_BYTES).await?;
+            if fits(&step) {
+                return Ok(step);
+            }
+            memory_turn = Some(wait_for_memory().await);
+        }
+        let step = step_within(SMALL_RESPONSE_MAX_BYTES).await?;
+        if fits(&step) {
             return Ok(step);
         }
-        // Encoding copies the values, so a large response must wait for its turn before that.
+        drop(memory_turn);
         let _turn = admit_large_page().await;
-        self.limited_step(node, after, end, mounted_after, RESPONSE_MAX_BYTES)
-            .await
+        step_within(RESPONSE_MAX_BYTES).await
     }
 
     async fn limited_step(
