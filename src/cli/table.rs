@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use roster_api::time::{duration_from_proto, format_duration};
+use unicode_width::UnicodeWidthStr as _;
 
 /// The number of spaces between two columns.
 const COLUMN_GAP: usize = 2;
@@ -53,7 +54,7 @@ impl ColumnAligner {
         for row in rows.iter().map(AsRef::as_ref) {
             self.widths.resize(self.widths.len().max(row.len()), 0);
             for (cell, width) in row.iter().zip(&mut self.widths) {
-                let cell_width = display_width(&escape_control_chars(cell));
+                let cell_width = escape_control_chars(cell).width();
                 if cell_width <= ALIGNED_WIDTH_MAX {
                     *width = cell_width.max(*width).max(1);
                 }
@@ -67,19 +68,10 @@ impl ColumnAligner {
         for (cell, width) in row.iter().zip(&self.widths) {
             let cell = escape_control_chars(cell);
             line.push_str(&cell);
-            line.push_str(&" ".repeat(width.saturating_sub(display_width(&cell)) + COLUMN_GAP));
+            line.push_str(&" ".repeat(width.saturating_sub(cell.width()) + COLUMN_GAP));
         }
         line.trim_end().to_owned()
     }
-}
-
-/// Returns the number of terminal columns that escaped text takes.
-fn display_width(text: &str) -> usize {
-    if text.is_ascii() {
-        return text.len();
-    }
-    let widths = comfy_table::Table::new().add_row([text]).column_max_content_widths();
-    widths.into_iter().map(usize::from).sum()
 }
 
 pub(super) fn or_dash(text: &str) -> String {
