@@ -51,6 +51,8 @@ alarm_kinds! {
         "Check the disk, and move other work off it. The node exits if a write takes 10 s.",
     MemberLagging = "MEMBER_LAGGING":
         "Wait if the node has just started. Otherwise, check its disk, CPU and network.",
+    Overloaded = "OVERLOADED":
+        "Find the busiest caller with `roster auth status`. If the load is legitimate, add CPUs or nodes.",
     InstancesKept = "INSTANCES_KEPT":
         "Find out why their owners don't renew. If the owners are dead, deregister the instances.",
     LimitAlmostReached = "LIMIT_ALMOST_REACHED":

@@ -224,6 +224,18 @@ def kept_instances(harness):
         expect_cleared(cluster["n1"], "INSTANCES_KEPT")
 
 
+@alarm_check("for-overload", "OVERLOADED")
+def overload(harness):
+    with closing(harness.new_cluster("flooded", size=1).start()) as cluster:
+        flood, flags = harness.new_process("flood"), ["--clients", 200, "--connections", 200, "--seconds", 120]
+        flood.spawn([harness.binary, "bench", "list", "--instances", 5_000, *flags, "--endpoints", cluster.endpoints])
+        try:
+            expect_raised(cluster["n1"], "OVERLOADED", "n1 is overloaded", timeout_s=90)
+        finally:
+            flood.kill()
+        expect_cleared(cluster["n1"], "OVERLOADED")
+
+
 CERTIFICATE_LOGS = {
     "a certificate expires soon": "the check issues a certificate for a day",
     "cannot reload the certificates": "the check damages a key",

@@ -16,6 +16,7 @@ ALWAYS_EXPECTED_LOGS = {
     "alarm raised kind=DISK_SPACE_LOW": "several checks use small disks",
     "alarm raised kind=LIMIT_ALMOST_REACHED": "several checks use small limits",
     "alarm raised kind=INSTANCES_KEPT": "several checks use an expiry guard",
+    "alarm raised kind=OVERLOADED": "several checks flood a node",
     "slow call": "calls wait for elections, and for a busy machine",
     "alarm raised kind=NO_QUORUM": "most checks stop or isolate nodes",
     "alarm raised kind=MEMBER_UNREACHABLE": "most checks stop or isolate nodes",

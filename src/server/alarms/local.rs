@@ -6,7 +6,7 @@ use super::{super::disk::DiskStatus, Problem, Sources};
 use crate::{
     node::{AlarmKind, Node},
     raft::DiskSpace,
-    telemetry,
+    service, telemetry,
     transport::Tls,
     wire::text::format_bytes,
 };
@@ -24,6 +24,7 @@ pub(super) fn problems(node: &Node, sources: &Sources, silence_max: Duration) ->
         (AlarmKind::MemberLagging, text_if(is_silent && is_behind, "is behind the leader: its reads are stale")),
         (AlarmKind::DiskSpaceLow, describe_disk_space(node.raft().disk_space(), disk)),
         (AlarmKind::DiskSlow, text_if(disk.is_slow, "has waited more than 2 s for a write to its disk")),
+        (AlarmKind::Overloaded, text_if(service::is_overloaded(), "is overloaded: it delays or rejects new calls")),
         (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_expiry)),
         (AlarmKind::CertificateInvalid, tls.and_then(describe_reload_error)),
         (AlarmKind::LogOutputBlocked, text_if(telemetry::is_blocked(), "cannot write its log to standard error")),

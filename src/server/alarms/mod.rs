@@ -5,7 +5,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `local` | problems of this node: its quorum, disk, certificates and log output |
+//! | `local` | problems of this node: its quorum, disk, load, certificates and log output |
 //! | `contents` | limits that are almost reached, and instances that an expiry guard keeps |
 //! | `replication` | members that are unreachable, lagging or quarantined |
 //! | `upgrade` | members with different versions, and an outdated format |

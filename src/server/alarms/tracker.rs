@@ -18,6 +18,8 @@ fn raise_delay(kind: AlarmKind) -> Duration {
     match kind {
         // After an election or a pause of this process, the other members need a moment to respond.
         AlarmKind::NoQuorum | AlarmKind::MemberUnreachable | AlarmKind::MemberLagging => Duration::from_secs(1),
+        // A short burst, such as many clients that reconnect, needs no action.
+        AlarmKind::Overloaded => Duration::from_secs(5),
         AlarmKind::MembershipChangeStuck => Duration::from_secs(60),
         _ => Duration::ZERO,
     }
@@ -26,8 +28,8 @@ fn raise_delay(kind: AlarmKind) -> Duration {
 /// Returns the time for which a problem must be gone before its alarm clears.
 fn clear_delay(kind: AlarmKind) -> Duration {
     match kind {
-        // These problems vanish for a moment whenever a slow write finishes.
-        AlarmKind::DiskSlow | AlarmKind::MemberLagging => Duration::from_secs(5),
+        // These problems vanish for a moment whenever a slow write finishes, or clients back off.
+        AlarmKind::DiskSlow | AlarmKind::MemberLagging | AlarmKind::Overloaded => Duration::from_secs(5),
         _ => Duration::ZERO,
     }
 }

@@ -2,12 +2,13 @@
 //! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const ALLOWED_WARNINGS: [(&str, &str); 14] = [
+const ALLOWED_WARNINGS: [(&str, &str); 15] = [
     ("slow call", "a call waits for an election, or for a busy machine"),
     ("alarm raised kind=NO_QUORUM", "a test takes the quorum away"),
     ("alarm raised kind=MEMBER_UNREACHABLE", "a test stops a node"),
     ("alarm raised kind=MEMBER_LAGGING", "a test restarts a node"),
     ("alarm raised kind=LIMIT_ALMOST_REACHED", "a test uses small limits"),
+    ("alarm raised kind=OVERLOADED", "a test floods a node"),
     ("alarm raised kind=INSTANCES_KEPT", "a test uses an expiry guard"),
     (
         "alarm raised kind=DISK_SLOW",
