@@ -54,7 +54,7 @@ impl LocalState {
             let lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
                 Some(service.lease_if_owner(snapshot.instance(key)?)?.as_i64())
             });
-            let error = match renew(&client, lease_ids).await {
+            let error = match renew(&client, lease_ids, &warnings).await {
                 Ok(is_confirmed) => (!is_confirmed).then(|| "no quorum has confirmed the renewals".into()),
                 Err(error) => Some(error.to_string()),
             };
@@ -182,7 +182,7 @@ impl LocalState {
 ///
 /// A service's owner can move its record to a lease that the agent may not renew. That fails the whole call, so the
 /// agent then splits it until it has found such leases, and leaves them to their owners.
-async fn renew(client: &Client, mut lease_ids: Vec<i64>) -> Result<bool, roster_client::Error> {
+async fn renew(client: &Client, mut lease_ids: Vec<i64>, warnings: &Throttle) -> Result<bool, roster_client::Error> {
     lease_ids.sort_unstable();
     lease_ids.dedup();
     let mut groups = Vec::from_iter((!lease_ids.is_empty()).then_some(lease_ids));
@@ -208,5 +208,10 @@ async fn renew(client: &Client, mut lease_ids: Vec<i64>) -> Result<bool, roster_
             }
         }
     }
-    denial.filter(|_| !any_allowed).map_or(Ok(is_confirmed), Err)
+    match denial {
+        Some(error) if !any_allowed => return Err(error),
+        Some(error) if warnings.allow() => tracing::warn!(%error, "cannot renew some leases"),
+        _ => {}
+    }
+    Ok(is_confirmed)
 }

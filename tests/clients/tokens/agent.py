@@ -142,14 +142,14 @@ def agent_serves_old_data_until_it_gets_a_token(harness, cluster):
         consul.register(agent, "app-new")
 
 
-@token_check("agent-foreign-leases", timeout_s=240)
+@token_check("agent-foreign-leases", {"cannot renew some leases": "the check replaces them"}, timeout_s=240)
 def foreign_leases_stop_no_other_renewal(harness, cluster):
     """A team moves nearly all records of an agent to leases that the agent may not renew."""
     node, config, count = cluster.nodes[0], cluster.root / "shared.toml", 4_900
     services = [("app-bystander" if number % 500 == 0 else "app-taken", number) for number in range(count)]
     config.write_text("".join(f'[[services]]\nname = "{name}"\nid = "i{id}"\nport = 80\n' for name, id in services))
     flags = ["--token-file", token_file(cluster, "agent-5", *GRANTS), "--config", config]
-    with consul.own_agent(harness, cluster, *flags, name="shared"):
+    with consul.own_agent(harness, cluster, *flags, name="shared") as agent:
         registered = lambda: sum(len(records(cluster, name)) for name in ("app-bystander", "app-taken"))  # noqa: E731
         consul.wait_for("the agent's services", registered, count, 120)
         before = records(cluster, "app-bystander")
@@ -163,3 +163,4 @@ def foreign_leases_stop_no_other_renewal(harness, cluster):
         poll("more than a TTL passes", lambda: node.leases.Renew(renew) and not records(cluster, "timer"), 40)
         assert_equal(len(records(cluster, "private")), len(renew.lease_ids), "foreign leases")
         assert_equal(records(cluster, "app-bystander"), before, "the other service")
+        wait_for_log(agent, "cannot renew some leases")
