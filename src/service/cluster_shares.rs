@@ -74,8 +74,8 @@ pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Re
         if !fits(held) {
             let (name, unit) = (&token.name, limit.unit());
             let message = format!(
-                "token {name} holds {held} {unit} and is adding {pending}, but may not hold more than then remain free \
-                 (now {free} of {max})"
+                "token {name} holds {held} {unit} and is adding {pending}, but only {free} of {max} are free; a \
+                 token must leave as much free as it holds"
             );
             let error = ApiError::new(Reason::ShareExceeded, message);
             return Err(with_quota(error, "token", format!("{held} {unit}")).into());
