@@ -66,10 +66,14 @@ pub(super) enum TokenCommand {
 Examples:
   roster auth token create ops --admin --data-dir /var/lib/roster    # the first one, on a node
   roster auth token create payments --write 'prod/payments-*' --read 'prod/*' > payments.token
+  roster auth token create payments-2 --like payments
   roster auth token create backup --write-keys 'locks/backup/*'")]
 pub(super) struct CreateArgs {
     /// Name of the token, for the audit log
     name: TokenName,
+    /// Copy the grants of another token, in order to replace it
+    #[arg(long, group = "grants", value_name = "NAME")]
+    like: Option<TokenName>,
     /// Allow everything, including members, settings, backups and tokens
     #[arg(long, group = "grants")]
     admin: bool,
@@ -105,8 +109,7 @@ impl AuthCommand {
             Self::Token(TokenCommand::Revoke { name }) => {
                 let response = session.client.revoke_token(name.as_str()).await?;
                 if !response.existed {
-                    let message = format!("token {name} not found; `roster auth token list` shows the tokens");
-                    return Err(Failure::Other(message));
+                    return Err(not_found(&name));
                 }
                 session.output.print_response(&response, || [format!("revoked {name}")])
             }
@@ -145,7 +148,12 @@ impl CreateArgs {
             grants.extend(keys.into_iter().map(|pattern| Grant::Keys(role, pattern)));
         }
         // The secret is generated here, so that it never leaves this host, and so that the call can be retried.
-        let (secret, request) = new_token(self.name.clone(), grants, rand::random());
+        let (secret, mut request) = new_token(self.name.clone(), grants, rand::random());
+        if let Some(name) = &self.like {
+            let mut tokens = all_tokens(session).await?.tokens.into_iter();
+            let original = tokens.find(|token| token.name == name.as_str());
+            request.grants.extend(original.ok_or_else(|| not_found(name))?.grants);
+        }
         let summary = describe_grants(&request.grants);
         session.client.create_token(request).await?;
         if session.output.is_json() {
@@ -161,7 +169,13 @@ impl CreateArgs {
     }
 }
 
-async fn list(session: &mut Session) -> Result<(), Failure> {
+fn not_found(name: &TokenName) -> Failure {
+    Failure::Other(format!(
+        "token {name} not found; `roster auth token list` shows the tokens"
+    ))
+}
+
+async fn all_tokens(session: &mut Session) -> Result<v1::ListTokensResponse, Failure> {
     let mut response = session.client.list_tokens(v1::ListTokensRequest::default()).await?;
     while let Some(last) = response.tokens.last().filter(|_| response.more) {
         let after = last.name.clone();
@@ -169,7 +183,11 @@ async fn list(session: &mut Session) -> Result<(), Failure> {
         response.more = page.more && !page.tokens.is_empty();
         response.tokens.extend(page.tokens);
     }
-    let now = SystemTime::now();
+    Ok(response)
+}
+
+async fn list(session: &mut Session) -> Result<(), Failure> {
+    let (response, now) = (all_tokens(session).await?, SystemTime::now());
     session.output.print_response(&response, || {
         Table::new(&response.tokens)
             .column("NAME", |token| &token.name)

@@ -98,6 +98,11 @@ impl Session {
         options.token = match (&self.token_file, secret) {
             // The admin socket needs no token, and creates the first one.
             _ if endpoints.as_slice().iter().all(Endpoint::is_unix) => None,
+            // The usual error would print the secret.
+            (Some(path), _) if path.to_string_lossy().starts_with("roster_") && !path.exists() => {
+                let message = "--token-file: no such file; to pass the token itself, set ROSTER_TOKEN";
+                return Err(Failure::Usage(message.into()));
+            }
             (Some(path), _) => {
                 Some(Token::from_file(path).map_err(invalid(format!("--token-file {}", path.display())))?)
             }

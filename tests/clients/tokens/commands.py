@@ -37,6 +37,7 @@ def kv_and_lock_need_grants_for_keys(harness, cluster):
 def cluster_commands_explain_mistakes(harness, cluster):
     expect(cluster, None, 1, "The nodes reject this call", "cluster", "status")
     expect(cluster, None, 2, "prod:instances=N", "-n", "prod", "cluster", "settings", "instances=10")
+    expect(cluster, None, 2, "--token-file: no such file; to pass the token", "list", "--token-file", "roster_a_9f")
 
 
 @token_check("commands-rotation")
@@ -63,6 +64,24 @@ def run_and_lock_survive_the_replacement_of_their_token(harness, cluster):
     finally:
         kill_group(run)
         kill_group(lock)
+
+
+@token_check("commands-wrong-successor")
+def run_recovers_from_a_successor_without_the_grant(harness, cluster):
+    cluster.create_token("typo-template", "--write", "typo")
+    file, run = token_file(cluster, "typo-1", "--like", "typo-template"), harness.new_process("run")
+    flags = ["--address", "10.0.0.1", "--endpoints", cluster.endpoints, "--token-file", file, "--ttl", "2s"]
+    try:
+        run.spawn([harness.binary, "run", "typo/a", *flags, "--", "sleep", "600"])
+        poll("the instance is registered", lambda: records(cluster, "typo"), TIMEOUT_S)
+        token_file(cluster, "typo-2", "--write", "tpyo", replacing=file)
+        revoke(cluster, "typo-1")
+        poll("the instance expires", lambda: not records(cluster, "typo"), TIMEOUT_S)
+        poll("`roster run` names the cause", lambda: "token typo-2 may not write" in run.output(), TIMEOUT_S)
+        token_file(cluster, "typo-3", "--like", "typo-template", replacing=file)
+        poll("the instance is registered again", lambda: records(cluster, "typo"), TIMEOUT_S)
+    finally:
+        kill_group(run)
 
 
 @token_check("commands-run")
