@@ -21,6 +21,7 @@ const SMALL_WRITE_MAX_BYTES: usize = 16 << 10;
 /// size, so many such writes would otherwise share an entry, and applying it would take longer than an election timeout.
 const REMOVALS_MAX: u32 = 10_000;
 const SMALL_REMOVAL_MAX: u32 = 16;
+const FIELDS_PER_REMOVAL: usize = 8;
 
 static PENDING_BYTES: Semaphore = Semaphore::const_new(PENDING_MAX_BYTES);
 static REMOVALS: Semaphore = Semaphore::const_new(REMOVALS_MAX as usize);
@@ -71,11 +72,26 @@ pub(super) async fn admit(
     if write.encoded.len() > SMALL_WRITE_MAX_BYTES {
         permits.bytes = Some(reserve_bytes(write.encoded.len(), holder).ok_or(overloaded("large writes"))?);
     }
+    let keys = keys.max(holder.map_or(0, |_| batch_cost(&write.request.command)));
     if keys > SMALL_REMOVAL_MAX {
         let permit = Box::pin(timeout_at(deadline, reserve_removals(keys, holder))).await;
-        permits.removals = Some(permit.map_err(|_| overloaded("large removals"))?);
+        permits.removals = Some(permit.map_err(|_| overloaded("large removals and batches"))?);
     }
     Ok(permits)
+}
+
+/// Returns the cost of a batch's tags and metadata, in removals. Each node has to decode and store them one by one, which
+/// takes much longer than their size suggests.
+fn batch_cost(command: &Command) -> u32 {
+    let Command::BatchRegister(batch) = command else {
+        return 0;
+    };
+    let fields: usize = batch
+        .instances
+        .iter()
+        .map(|spec| spec.tags.len() + spec.metadata.len())
+        .sum();
+    (fields / FIELDS_PER_REMOVAL).try_into().unwrap_or(u32::MAX)
 }
 
 fn reserve_bytes(bytes: usize, holder: Option<Holder>) -> Option<(Share, SemaphorePermit<'static>)> {
@@ -102,12 +118,41 @@ mod tests {
     use futures_util::poll;
 
     use super::*;
+    use crate::wire::{command::WriteRequest, v1};
 
     #[test]
     fn one_token_leaves_room_for_the_large_writes_of_another() {
         let greedy = Vec::from_iter(iter::from_fn(|| reserve_bytes(1 << 20, Some(Holder(1)))));
         assert_eq!(greedy.len(), 16);
         assert!(reserve_bytes(2 << 20, Some(Holder(2))).is_some());
+    }
+
+    #[test]
+    fn batch_with_many_tags_runs_alone() {
+        let cost = |tags: u32| {
+            let instance = |number: u32| v1::Instance {
+                key: Some(v1::InstanceKey {
+                    service: "web".into(),
+                    id: number.to_string(),
+                    ..Default::default()
+                }),
+                address: "host".into(),
+                tags: (0..tags).map(|tag| tag.to_string()).collect(),
+                ..Default::default()
+            };
+            let request = WriteRequest::BatchRegister(v1::BatchRegisterRequest {
+                instances: (0..1_000).map(instance).collect(),
+                hold: Some(v1::batch_register_request::Hold::Permanent(true)),
+                ..Default::default()
+            });
+            batch_cost(
+                &Write::new(request, || unreachable!("all instances have ids"))
+                    .unwrap()
+                    .request
+                    .command,
+            )
+        };
+        assert_eq!([REMOVALS_MAX / cost(4), REMOVALS_MAX / cost(64)], [20, 1]);
     }
 
     #[tokio::test]
