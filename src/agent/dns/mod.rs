@@ -7,7 +7,7 @@ use std::{
     collections::BTreeSet,
     convert::Infallible,
     io,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, LazyLock},
     time::Duration,
 };
@@ -21,7 +21,7 @@ use domain::{
     },
     rdata::{A, Aaaa, Cname, Soa, Srv},
 };
-use tokio::{net::UdpSocket, time::timeout};
+use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
 use self::{
     name::{Lookup, Target, Zone},
@@ -33,6 +33,7 @@ use super::{
     snapshot::Snapshot,
 };
 use crate::{
+    blocking::SerialQueue,
     model::{Namespace, ServiceKey},
     throttle::Throttle,
 };
@@ -46,6 +47,10 @@ const SECTION_RECORDS_MAX: u16 = 8;
 /// A larger service doesn't fit into any message. Its answers have a rotating sample, which is much faster to order.
 const COMPLETE_INSTANCES_MAX: usize = 4_096;
 const SAMPLE_INSTANCES: usize = 256;
+/// Queries for a larger service are queued, because a tag or a port that few instances have takes a scan.
+const INLINE_INSTANCES_MAX: usize = 1_024;
+/// Further UDP queries are dropped, and their clients retry.
+const QUEUED_QUERIES_MAX: usize = 256;
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const AMBIGUITY_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -76,27 +81,47 @@ struct Endpoint<'a> {
 }
 
 pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infallible {
-    let mut buffer = [0; UDP_MAX_BYTES as usize];
+    let (socket, mut buffer) = (Arc::new(socket), [0; UDP_MAX_BYTES as usize]);
+    let mut queued = JoinSet::new();
     loop {
         let exchange = async {
             let (length, client) = socket.recv_from(&mut buffer).await?;
-            match respond(&context, &buffer[..length], client.ip(), true) {
-                Some(response) => socket.send_to(&response, client).await.map(drop),
-                None => Ok(()),
+            let request = &buffer[..length];
+            while queued.try_join_next().is_some() {}
+            if !is_for_large_service(&context, request) {
+                send(&socket, respond(&context, request, client.ip(), true), client).await;
+            } else if queued.len() < QUEUED_QUERIES_MAX {
+                let response = respond_in_turn(Arc::clone(&context), request.into(), client.ip(), true);
+                let socket = Arc::clone(&socket);
+                queued.spawn(async move { send(&socket, response.await, client).await });
             }
+            io::Result::Ok(())
         };
         if let Err(error) = exchange.await {
-            tracing::debug!(%error, "DNS exchange failed");
+            tracing::debug!(%error, "cannot receive a DNS query");
         }
         // Let the TCP connections have their turn.
         tokio::task::yield_now().await;
     }
 }
 
+async fn send(socket: &UdpSocket, response: Option<Vec<u8>>, client: SocketAddr) {
+    if let Some(response) = response
+        && let Err(error) = socket.send_to(&response, client).await
+    {
+        tracing::debug!(%error, "cannot send a DNS response");
+    }
+}
+
 pub(super) async fn serve_tcp(mut connection: Connection, context: Arc<Context>) -> io::Result<()> {
     loop {
         let request = timeout(TCP_IDLE_TIMEOUT, connection.read(decode_frame)).await??;
-        let response = respond(&context, &request, connection.peer, false).ok_or_else(|| malformed("not a query"))?;
+        let response = if is_for_large_service(&context, &request) {
+            respond_in_turn(Arc::clone(&context), request.into(), connection.peer, false).await
+        } else {
+            respond(&context, &request, connection.peer, false)
+        };
+        let response = response.ok_or_else(|| malformed("not a query"))?;
         let length = u16::try_from(response.len()).map_err(io::Error::other)?;
         connection
             .write(&[&length.to_be_bytes()[..], &response].concat())
@@ -112,6 +137,43 @@ fn decode_frame(buffer: &mut BytesMut) -> io::Result<Option<BytesMut>> {
         buffer.advance(2);
         buffer.split_to(length)
     }))
+}
+
+/// Returns true if answering a request may scan more than [`INLINE_INSTANCES_MAX`] instances.
+fn is_for_large_service(context: &Context, request: &[u8]) -> bool {
+    let target = Message::from_octets(request).ok().and_then(|request| {
+        parse_name(
+            &request.sole_question().ok()?.qname().to_vec(),
+            &context.config.namespace,
+        )
+    });
+    let (Some((_, Target::Service(lookups))), Ok(snapshot)) = (target, context.backend.view.snapshot()) else {
+        return false;
+    };
+    let keys = lookups
+        .iter()
+        .flat_map(|lookup| snapshot.spellings(&lookup.namespace, &lookup.service));
+    let services = keys
+        .take(INLINE_INSTANCES_MAX + 1)
+        .filter_map(|key| snapshot.services.get(key));
+    services.map(|service| service.instances.len()).sum::<usize>() > INLINE_INSTANCES_MAX
+}
+
+fn parse_name(name: &OwnedName, namespace: &Namespace) -> Option<(Zone, Target)> {
+    let labels = name.iter().filter(|label| !label.is_root());
+    let labels: Vec<_> = labels
+        .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
+        .collect();
+    name::parse(&Vec::from_iter(labels.iter().map(String::as_str)), namespace)
+}
+
+/// Answers on another thread, so that large services only delay each other.
+async fn respond_in_turn(context: Arc<Context>, request: Vec<u8>, client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
+    static QUEUE: SerialQueue = SerialQueue::new();
+    QUEUE
+        .run(move || respond(&context, &request, client, is_udp))
+        .await
+        .ok()?
 }
 
 fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
@@ -202,12 +264,7 @@ impl Responder<'_> {
         name: &OwnedName,
         kind: Rtype,
     ) -> Result<(Zone, Vec<(OwnedName, IpAddr)>), Rcode> {
-        let labels = name.iter().filter(|label| !label.is_root());
-        let labels: Vec<_> = labels
-            .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
-            .collect();
-        let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-        let (zone, target) = name::parse(&labels, self.namespace).ok_or(Rcode::REFUSED)?;
+        let (zone, target) = parse_name(name, self.namespace).ok_or(Rcode::REFUSED)?;
         let snapshot = self.snapshot.ok_or(Rcode::SERVFAIL)?;
         let service = match &target {
             Target::Service(lookups) => self.find_service(snapshot, lookups)?,
@@ -249,7 +306,7 @@ impl Responder<'_> {
                 _ => Ok(()),
             }
         });
-        if kind == Rtype::SOA && labels.len() == 1 {
+        if kind == Rtype::SOA && *name == apex(zone) {
             answer
                 .push((name, NEGATIVE_TTL, soa(zone)))
                 .map_err(|_| Rcode::SERVFAIL)?;

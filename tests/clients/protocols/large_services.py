@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import socket
 from contextlib import ExitStack, closing
 
+import dns.message
 from kazoo.protocol.serialization import Exists, GetChildren, Sync
 from prove.checks import check, require
 from prove.client import batch_register, new_instance, register
@@ -103,4 +105,25 @@ def sessions_do_not_scan_instances_without_a_path(harness):
             costs.append(agent.process.cpu_seconds() - before)
     summary = f"the sessions took {costs[0]:.2f} s of CPU time in a small service, and {costs[1]:.2f} s in a large one"
     require(costs[1] < FACTOR_MAX * costs[0], summary)
+    return summary
+
+
+@check("large-dns-scans", timeout_s=240)
+def scans_do_not_delay_the_queries_for_other_services(harness):
+    tags = [f"tag{number:02}" for number in range(64)]
+    with closing(start_cluster(harness, "scans", size=1)) as cluster, ExitStack() as stack:
+        node = cluster["n1"].node
+        for first in range(0, INSTANCES, 1_000):
+            batch_register(node, [new_instance("large", f"i{it}", tags=tags) for it in range(first, first + 1_000)])
+        register(node, new_instance("small", "a"), permanent=True)
+        agent = stack.enter_context(closing(Agent(harness, cluster.endpoints).start()))
+        client = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        client.settimeout(TIMEOUT_S)
+        client.connect(("127.0.0.1", agent.ports["dns"]))
+        queries = [dns.message.make_query(f"{name}.service.consul", "A") for name in ["tag99.large"] * 100 + ["small"]]
+        for query in queries:
+            client.send(query.to_wire())
+        position = [bool(dns.message.from_wire(client.recv(512)).answer) for _ in queries].index(True)
+    summary = f"the query for the small service waited for {position} of 100 scans"
+    require(position < 50, summary)
     return summary
