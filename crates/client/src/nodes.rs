@@ -12,7 +12,7 @@ use tokio::{
 };
 use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
-use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::random_u64, token::Replacement};
+use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::random_u64};
 
 /// The interval at which a client looks for new members.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
@@ -70,12 +70,13 @@ impl Node {
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
         let mut error = Error::new(&self.endpoint, kind);
-        error.token_replacement = match (&self.token, error.reason()) {
-            (Some(token), Some(Reason::TokenInvalid)) => token.on_rejection(),
-            // A replacement with the wrong grants can be corrected. Wrong grants at the start should fail at once.
-            (Some(token), Some(Reason::NotAllowed)) if token.has_been_replaced() => Replacement::Possible,
-            _ => Replacement::Impossible,
-        };
+        if let Some(token) = self
+            .token
+            .as_ref()
+            .filter(|_| error.reason() == Some(Reason::TokenInvalid))
+        {
+            error.token_replacement = token.on_rejection();
+        }
         error
     }
 

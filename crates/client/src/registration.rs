@@ -100,6 +100,7 @@ impl Registration {
             record: record_rx,
             state,
             maybe_registered: false,
+            has_succeeded: false,
             pending_request: None,
         };
         let task = AbortOnDropHandle::new(tokio::spawn(task.run(shutdown.clone())));
@@ -238,6 +239,7 @@ struct RegistrationTask {
     state: watch::Sender<RegistrationState>,
     /// True if any Register request sent so far may have been applied.
     maybe_registered: bool,
+    has_succeeded: bool,
     /// A Register request whose outcome is unknown. It is retried with the same `request_id` until a node responds. If
     /// the client moved on to a new request, the old request could arrive late and overwrite the newer record.
     pending_request: Option<v1::RegisterRequest>,
@@ -257,18 +259,30 @@ impl RegistrationTask {
         let mut lease_deadline = None;
         loop {
             let registration = self.register(lease_deadline.take()).await?;
-            match self.renew(registration).await? {
-                RenewalEnd::Gone => {
+            self.has_succeeded = true;
+            match self.renew(registration).await {
+                Err(error) if self.may_regain_grant(&error) => {
+                    let last_error = Some(Arc::new(error));
+                    self.state.send_replace(RegistrationState::Registering { last_error });
+                }
+                Err(error) => return Err(error),
+                Ok(RenewalEnd::Gone) => {
                     self.state
                         .send_replace(RegistrationState::Registering { last_error: None });
                 }
-                RenewalEnd::RecordChanged => {
+                Ok(RenewalEnd::RecordChanged) => {
                     if let RegistrationState::Registered { valid_until, .. } = *self.state.borrow() {
                         lease_deadline = Some(valid_until);
                     }
                 }
             }
         }
+    }
+
+    /// Returns true if the token's file has been replaced with one that lacks the grant, which can still be corrected.
+    fn may_regain_grant(&self, error: &Error) -> bool {
+        let has_file = self.client.options().token.as_ref().is_some_and(crate::Token::has_file);
+        self.has_succeeded && has_file && error.reason() == Some(Reason::NotAllowed)
     }
 
     /// Registers the current record, retrying until it succeeds or fails permanently. Sets the state to `Lost` if
@@ -305,7 +319,7 @@ impl RegistrationTask {
             } else {
                 self.pending_request = Some(request);
             }
-            if error.is_permanent() {
+            if error.is_permanent() && !self.may_regain_grant(&error) {
                 return Err(error);
             }
             if lease_deadline.is_none_or(ClockInstant::has_passed) {

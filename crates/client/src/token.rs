@@ -32,7 +32,7 @@ impl Token {
     }
 
     /// Reads a token from a file. The client follows changes of the file. If the cluster rejects the token, watches and
-    /// registrations keep trying until the file has a valid one. The same applies if a replacement lacks a grant.
+    /// registrations keep trying until the file has a valid one. So does a registration that loses its grant.
     pub fn from_file(path: &Path) -> io::Result<Self> {
         Ok(Self::with_source(read(path)?, Some(path.into())))
     }
@@ -66,8 +66,8 @@ impl Token {
         }
     }
 
-    pub(crate) fn has_been_replaced(&self) -> bool {
-        self.state().replaced_at.is_some()
+    pub(crate) fn has_file(&self) -> bool {
+        self.state().file.is_some()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
