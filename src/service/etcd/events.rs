@@ -86,19 +86,18 @@ impl EventFilter {
         // Encoding copies the values, so a large response must wait for its turn before that.
         let step_within = |max_bytes| self.limited_step(node, after, end, mounted_after, max_bytes);
         let fits = |step: &Step| !matches!(step, Err(StepError::TooLarge { .. }));
-        let mut memory_turn = None;
         if is_memory_exhausted() {
             let step = step_within(UNTHROTTLED_MESSAGE_MAX_BYTES).await?;
             if fits(&step) {
                 return Ok(step);
             }
-            memory_turn = Some(wait_for_memory().await);
+            // A replay must not keep its turn, because it would delay live watches.
+            drop(wait_for_memory().await);
         }
         let step = step_within(SMALL_RESPONSE_MAX_BYTES).await?;
         if fits(&step) {
             return Ok(step);
         }
-        drop(memory_turn);
         let _turn = admit_large_page().await;
         step_within(RESPONSE_MAX_BYTES).await
     }
