@@ -53,7 +53,7 @@ const INLINE_INSTANCES_MAX: usize = 1_024;
 const QUEUED_QUERIES_MAX: usize = 256;
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const AMBIGUITY_LOG_INTERVAL: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 type OwnedName = Name<Vec<u8>>;
 /// One way to read a name, and the service that it leads to.
@@ -82,7 +82,7 @@ struct Endpoint<'a> {
 
 pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infallible {
     let (socket, mut buffer) = (Arc::new(socket), [0; UDP_MAX_BYTES as usize]);
-    let mut queued = JoinSet::new();
+    let (mut queued, warnings) = (JoinSet::new(), Throttle::new(WARNING_INTERVAL));
     loop {
         let exchange = async {
             let (length, client) = socket.recv_from(&mut buffer).await?;
@@ -94,6 +94,8 @@ pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infal
                 let response = respond_in_turn(Arc::clone(&context), request.into(), client.ip(), true);
                 let socket = Arc::clone(&socket);
                 queued.spawn(async move { send(&socket, response.await, client).await });
+            } else if warnings.allow() {
+                tracing::warn!(%client, "dropping DNS queries: too many for large services are waiting");
             }
             io::Result::Ok(())
         };
@@ -371,7 +373,7 @@ impl Responder<'_> {
 
     /// Finds the first service that a name fits. DNS ignores case, so a name in lower case is preferred but not required.
     fn find_service<'a>(&self, snapshot: &'a Snapshot, lookups: &'a [Lookup]) -> Result<Option<Reading<'a>>, Rcode> {
-        static LOG: Throttle = Throttle::new(AMBIGUITY_LOG_INTERVAL);
+        static LOG: Throttle = Throttle::new(WARNING_INTERVAL);
         let mut readings = lookups.iter().flat_map(|lookup| {
             let services = snapshot.spellings(&lookup.namespace, &lookup.service);
             // Lower case sorts last.
