@@ -2,7 +2,7 @@
 //! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const ALLOWED_WARNINGS: [(&str, &str); 15] = [
+const ALLOWED_WARNINGS: [(&str, &str); 16] = [
     ("slow call", "a call waits for an election, or for a busy machine"),
     ("alarm raised kind=NO_QUORUM", "a test takes the quorum away"),
     ("alarm raised kind=MEMBER_UNREACHABLE", "a test stops a node"),
@@ -24,6 +24,7 @@ const ALLOWED_WARNINGS: [(&str, &str); 15] = [
         "rejected invalid append",
         "a test impersonates a node and sends invalid messages",
     ),
+    ("only the leader may set the format", "a test forges a forwarded call"),
     ("file descriptor limit is low", "a test starts nodes with a low limit"),
     ("client limit reached", "a test opens too many connections"),
     (
