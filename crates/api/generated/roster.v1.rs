@@ -2302,7 +2302,8 @@ pub mod watch_request {
     /// The starting point of the watch. The default is `snapshot`.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Start {
-        /// Start with a snapshot of the selected instances, followed by their changes. Must be true.
+        /// Start with a snapshot of the selected instances, followed by their changes. Must be true. The snapshot is this
+        /// node's state, so a write that has just been acknowledged may only arrive as a change.
         #[prost(bool, tag = "2")]
         Snapshot(bool),
         /// Start with the changes after this position. Copy it unchanged from a WatchResponse or ListResponse, without
