@@ -3,8 +3,8 @@
 //!
 //! The public API's message types are in the `roster-api` crate. This script generates:
 //! 1. the server stubs for the public API, whose most frequent responses carry pre-encoded records (`wire::raw`);
-//! 2. the message types that only the HTTP API has, and the internal ones for the log, snapshots and peers;
-//! 3. the messages and the stubs of xDS and of etcd's API.
+//! 2. the message types used only by the HTTP API, and the internal message types for the log, snapshots and peers;
+//! 3. the message types and stubs for the xDS and etcd APIs.
 
 use std::{
     env,
@@ -24,7 +24,8 @@ const RAW_RESPONSES: [&str; 5] = [
     "RenewResponse",
 ];
 
-/// Generates the messages that only the HTTP API has, and its descriptors, with the comments for the OpenAPI document.
+/// Generates the message types specific to the HTTP API, and writes the API's protobuf descriptors. The descriptors
+/// include the source comments, which are used in the OpenAPI document.
 fn generate_http_messages(dir: &Path) -> Result<(), Box<dyn Error>> {
     fs::create_dir_all(dir)?;
     let files = protox::compile(["roster/v1/roster.proto", "roster/http/keys.proto"], ["proto"])?;
@@ -39,7 +40,8 @@ fn generate_http_messages(dir: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Lists the gRPC paths of the client port, for the labels of the request metrics.
+/// Writes the paths of the gRPC methods served on the client port to a file. The request metrics use these paths as
+/// labels.
 fn write_method_paths(path: &Path) -> Result<(), Box<dyn Error>> {
     let protos = ["roster/v1/roster.proto", "etcd/rpc.proto", "envoy/xds.proto"];
     let mut lines = String::new();
@@ -121,7 +123,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     tonic_prost_build::configure()
         .out_dir(out)
-        .codec_path("crate::wire::codec::ForeignCodec")
+        .codec_path("crate::wire::codec::LenientCodec")
         .bytes(".etcdserverpb.KeyValue.value")
         .btree_map(".")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")

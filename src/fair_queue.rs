@@ -1,22 +1,32 @@
-//! A queue in which clients take turns, however many calls each of them has waiting.
+//! A queue that serves clients round-robin, regardless of how many calls each client has queued.
 
 use std::{cell::Cell, future::poll_fn, pin::pin};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Clients are spread over this many groups. A prime number uses all bits of their keys.
+/// Clients are hashed into this many groups. The number is prime, so that all bits of a client's key affect its group.
 const GROUP_COUNT: usize = 251;
 
+#[cfg_attr(
+    not(feature = "server"),
+    expect(dead_code, reason = "only constructed with the `server` feature")
+)]
+enum ClientKey {
+    Known(u64),
+    Lookup(Box<dyn Fn() -> u64 + Send>),
+}
+
 tokio::task_local! {
-    static CLIENT_KEY: u64;
+    static CLIENT_KEY: ClientKey;
 }
 
 thread_local! {
     static HAS_PRIORITY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Exempts the task from waiting for its time slice when `wait` wakes it. Use it while holding a position in a shared
-/// queue, which would otherwise stall all clients. `service::Sliced` reads the flag with [`take_priority`].
+/// Awaits `wait`, and lets the task resume without waiting for its time slice. Use this while the task holds a position
+/// in a shared queue, where delaying the task would stall all clients behind it. Sets a thread-local priority flag,
+/// which `service::Sliced` reads with [`take_priority`].
 pub(crate) async fn with_priority<F: Future>(wait: F) -> F::Output {
     let mut wait = pin!(wait);
     poll_fn(|cx| {
@@ -29,16 +39,27 @@ pub(crate) async fn with_priority<F: Future>(wait: F) -> F::Output {
     .await
 }
 
-/// Returns true if a task on this thread has paused in [`with_priority`] since the last call.
+/// Returns and clears this thread's priority flag, which is set whenever a task yields inside [`with_priority`].
 #[cfg(feature = "server")]
 pub(crate) fn take_priority() -> bool {
     HAS_PRIORITY.take()
 }
 
-/// Runs `work` on behalf of a client, for all queues in which it waits. Tasks that it spawns need their own call.
+/// Runs `work` on behalf of a client, so that every fair queue attributes it to `client_key`. Spawned tasks don't
+/// inherit the key, and must call this function themselves.
 #[cfg(feature = "server")]
 pub(crate) fn for_client<F: Future>(client_key: u64, work: F) -> impl Future<Output = F::Output> {
-    CLIENT_KEY.scope(client_key, work)
+    CLIENT_KEY.scope(ClientKey::Known(client_key), work)
+}
+
+/// Like [`for_client`], but calls `client_key` each time `work` waits for a turn. Use this if `work` authenticates the
+/// client, because authentication changes the client's key.
+#[cfg(feature = "server")]
+pub(crate) fn for_client_with<F: Future>(
+    client_key: impl Fn() -> u64 + Send + 'static,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    CLIENT_KEY.scope(ClientKey::Lookup(Box::new(client_key)), work)
 }
 
 #[derive(Debug)]
@@ -59,7 +80,7 @@ impl Default for FairQueue {
 }
 
 impl FairQueue {
-    /// Creates a queue with up to `slots` concurrent turns, and at most one for each client.
+    /// Creates a queue that admits up to `slots` tasks at a time, and at most one per client.
     pub(crate) const fn new(slots: usize) -> Self {
         Self {
             groups: [const { Semaphore::const_new(1) }; GROUP_COUNT],
@@ -67,10 +88,14 @@ impl FairQueue {
         }
     }
 
-    /// Waits for the current client's turn. All work that isn't done for a client counts as one client.
+    /// Waits for the current client's turn. All work without an associated client is queued under one shared key.
     pub(crate) async fn turn(&self) -> Turn<'_> {
-        let client_key = CLIENT_KEY.try_get().unwrap_or(0);
-        let group = usize::try_from(client_key % GROUP_COUNT as u64).expect("there are few groups");
+        let client_key = CLIENT_KEY.try_with(|key| match key {
+            ClientKey::Known(key) => *key,
+            ClientKey::Lookup(lookup) => lookup(),
+        });
+        let client_key = client_key.unwrap_or(0);
+        let group = usize::try_from(client_key % GROUP_COUNT as u64).expect("the remainder is less than GROUP_COUNT");
         let permits = [
             self.groups[group].acquire().await,
             with_priority(self.slots.acquire()).await,

@@ -74,16 +74,16 @@ pub struct Settings {
     /// This agent's name, which must be unique among the agents [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
-    /// Address of services that register from this host without one [default: the address that reaches the cluster]
+    /// Address for local services that don't specify an address [default: the local address used to reach the cluster]
     #[arg(long, value_name = "HOST")]
     pub address: Option<String>,
-    /// Directory in which Consul registrations survive a restart; created if missing
+    /// Directory for persisting Consul registrations across restarts; created if missing
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Allow non-loopback addresses; traffic is neither encrypted nor authenticated
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub insecure: Option<bool>,
-    /// Host names under which Consul clients may reach this agent, besides localhost and its name
+    /// Host names that Consul clients may use to reach this agent, besides localhost and the agent's name
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     pub allowed_host: Vec<String>,
     /// Time for which DNS answers may be cached [default: 0s]
@@ -128,7 +128,7 @@ pub struct Config {
     pub(super) name: String,
     /// The default address of local services.
     pub(super) address: String,
-    /// The namespace of Consul's services.
+    /// The namespace of the services that are exposed to Consul clients.
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
     pub(super) allowed_hosts: AllowedHosts,
@@ -164,14 +164,16 @@ impl Settings {
         })
     }
 
-    /// Validates the settings and fills in defaults. `default_address` applies without `--address`.
+    /// Validates the settings and fills in defaults. `default_address` is used if `--address` isn't set.
     pub fn validate(self, namespace: Namespace, default_address: String) -> Result<Config, String> {
         let listeners = self.listeners()?;
         let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         let name = self.name.unwrap_or_else(host_name);
         NodeName::parse(&name).map_err(|error| format!("--name: {name:?} {error}"))?;
         if name.parse::<u16>().is_ok() {
-            return Err(format!("--name: {name:?} would be mistaken for a port in instance ids"));
+            return Err(format!(
+                "--name: {name:?} would look like a port in instance ids: choose a non-numeric name"
+            ));
         }
         let address = self.address.unwrap_or(default_address);
         if let Some(reason) = address_violation(&address) {

@@ -1,7 +1,7 @@
-//! Accepts the TCP connections of an adapter, and reads requests from them within limits of size and time.
+//! Accepts an adapter's TCP connections and reads requests from them, enforcing size limits and timeouts.
 //!
-//! Connection pools open connections long before they use them, so silence alone doesn't close one. Instead, at the
-//! limit of connections, a new one evicts the oldest that has never sent a valid request.
+//! Connection pools open connections long before they use them, so this module doesn't close idle connections. Instead,
+//! at the connection limit, a new connection evicts the oldest one that has never sent a valid request.
 
 use std::{collections::BTreeMap, convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
 
@@ -20,23 +20,24 @@ use super::memory;
 use crate::{file_limit, throttle::Throttle};
 
 pub(super) const REQUEST_MAX_BYTES: usize = 256 << 10;
-/// The time from the first byte of a request to its last.
+/// The maximum time from the first byte of a request to its last.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time after which the kernel checks that the client still exists.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
-/// The time for which sent data may stay unacknowledged (`TCP_USER_TIMEOUT`).
-const UNREAD_TIMEOUT_MS: u32 = 300_000;
-/// The maximum number of connections of each adapter. The file descriptor limit may lower it.
+/// The maximum time that transmitted data may remain unacknowledged (`TCP_USER_TIMEOUT`).
+const TCP_USER_TIMEOUT_MS: u32 = 300_000;
+/// The maximum number of connections per adapter. The effective maximum may be lower, depending on the file descriptor
+/// limit.
 const CONNECTIONS_MAX: usize = 4_096;
 const READ_CHUNK_BYTES: usize = 1 << 10;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The tokens that close the connections without a valid request, oldest first.
+/// The cancellation tokens of the connections that haven't sent a valid request yet, oldest first.
 type EvictionQueue = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
 
-/// Allows the eviction of a connection until it is dropped.
+/// Keeps a connection in the eviction queue. Once the guard is dropped, the connection can't be evicted.
 pub(super) struct EvictionGuard {
     queue: EvictionQueue,
     id: u64,
@@ -58,8 +59,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Reads the next request. `decode` removes a request from the buffer, or returns `None` if it is incomplete.
-    /// Cancel-safe.
+    /// Reads the next request. `decode` must consume one request from the buffer, or return `None` if the buffer
+    /// doesn't contain a complete request yet. Cancel-safe.
     pub(super) async fn read<T>(&mut self, decode: impl Fn(&mut BytesMut) -> io::Result<Option<T>>) -> io::Result<T> {
         loop {
             if let Some(request) = decode(&mut self.buffer)? {
@@ -70,7 +71,8 @@ impl Connection {
                 return Err(malformed("the request is too large"));
             }
             if self.buffer.is_empty() {
-                // Don't let an idle connection keep the memory of a large request.
+                // Free the buffer, so that an idle connection doesn't retain memory allocated for an earlier large
+                // request.
                 self.buffer = BytesMut::new();
             } else {
                 self.deadline.get_or_insert_with(|| Instant::now() + READ_TIMEOUT);
@@ -101,7 +103,7 @@ pub(super) fn malformed(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Returns the maximum number of connections for each of this many adapters.
+/// Returns the connection limit per adapter, given the number of adapters.
 pub(super) fn limit(adapters: usize) -> usize {
     file_limit::max_clients(adapters * CONNECTIONS_MAX) / adapters.max(1)
 }
@@ -173,6 +175,6 @@ fn configure(stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, KEEPALIVE_IDLE)?;
-    sockopt::set_tcp_user_timeout(&stream, UNREAD_TIMEOUT_MS)?;
+    sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS)?;
     Ok(stream)
 }

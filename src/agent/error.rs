@@ -1,4 +1,4 @@
-//! The errors of a request to the agent. Each adapter translates them to its own protocol.
+//! The errors that a request to the agent can return. Each adapter translates them to its own protocol.
 
 use tonic::Code;
 
@@ -14,13 +14,13 @@ pub(super) enum Error {
     NotFound(String),
     #[error("the agent has not loaded the registry yet: check that it can reach a cluster with a quorum")]
     NotLoaded,
-    #[error("the view is outdated: check that the agent can reach a cluster with a quorum")]
+    #[error("the agent's copy of the registry is stale: check that the agent can reach a cluster with a quorum")]
     Outdated,
     #[error("timed out waiting for the agent to catch up with the cluster; a write may have been applied")]
     Behind,
     #[error("timed out waiting for earlier writes: check that the agent can reach a cluster with a quorum")]
     Busy,
-    #[error("the instance keeps changing")]
+    #[error("the instance was modified concurrently; try again")]
     Conflict,
     #[error("cannot save the registrations: {0}")]
     Save(#[from] std::io::Error),
@@ -49,12 +49,12 @@ impl Error {
         self.reason() == Some(Reason::NotAllowed)
     }
 
-    /// Returns true if the cluster has certainly not applied the write that failed.
+    /// Returns true if the failed write was definitely not applied.
     pub(super) fn is_not_applied(&self) -> bool {
         matches!(self, Self::Call(error) if error.outcome() == Some(WriteOutcome::NotApplied))
     }
 
-    /// Returns true if the request may succeed later without a change.
+    /// Returns true if the same request may succeed later.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
             Self::Invalid(_) | Self::NotFound(_) => false,
@@ -63,8 +63,9 @@ impl Error {
         }
     }
 
-    /// Returns an incarnation that the registry will accept, if the error is `FENCED`. A new incarnation is only fenced
-    /// if the last owner of the record had a clock that was ahead of this one.
+    /// If the error is `FENCED`, returns an incarnation that the registry will accept. Incarnations are generated from
+    /// the current time, so even a new incarnation can be fenced if the record's previous owner had a clock that ran
+    /// ahead of this host's.
     pub(super) fn next_incarnation(&self) -> Option<i64> {
         let Self::Call(error) = self else { return None };
         let detail = error.detail().filter(|detail| detail.reason == Reason::Fenced)?;

@@ -1,17 +1,17 @@
-//! The agent: an ordinary client of the cluster that serves the protocols of Consul, DNS, Redis and ZooKeeper (ADR 23).
+//! The agent: an ordinary cluster client that serves the Consul, DNS, Redis and ZooKeeper protocols (ADR 23).
 //!
 //! ```text
 //! consul ──► local ─────┐              registrations that the agent keeps alive and checks
-//! consul, dns ──────────┼──► backend   a watched view of the registry, and writes that wait for it
+//! consul, dns ──────────┼──► backend   a watched view of the registry; writes wait for the view to catch up
 //! redis, zookeeper ─────┘              through mounts
 //! ```
 //!
-//! Adapters only translate. They store no instances, and use neither each other nor server code. The parsers are
-//! public for the fuzz targets.
+//! Adapters only translate between protocols. They store no instances, and don't depend on each other or on server
+//! code. The parsers are public for the fuzz targets.
 //!
-//! Each adapter has its own threads, because its clients and the size of the registry determine how busy it is. The
-//! renewals of local services have their own thread and connections. The view, the probes and the writes of local
-//! services run on the caller's runtime.
+//! Each adapter runs on dedicated threads, because its load depends on its clients and on the size of the registry.
+//! Lease renewals for local services use a dedicated thread and dedicated connections. The view, the probes and the
+//! writes for local services run on the caller's runtime.
 
 mod backend;
 mod config;
@@ -37,7 +37,7 @@ use tokio::{
     runtime::Handle,
 };
 
-use self::{backend::Backend, local::LocalState, threads::Threads, view::View};
+use self::{backend::Backend, local::LocalState, threads::BackgroundRuntime, view::View};
 pub use self::{
     config::{Config, Protocol, Settings},
     snapshot::Snapshot,
@@ -73,7 +73,7 @@ struct Context {
     backend: Arc<Backend>,
     local: LocalState,
     sessions: zookeeper::Sessions,
-    /// The runtime of the view and the local services.
+    /// The runtime that runs the tasks for the view and the local services.
     main_runtime: Handle,
 }
 
@@ -83,11 +83,11 @@ struct Listener {
     address: SocketAddr,
     tcp: TcpListener,
     udp: Option<UdpSocket>,
-    threads: Threads,
+    threads: BackgroundRuntime,
 }
 
 impl Listener {
-    fn bind(protocol: Protocol, address: SocketAddr, threads: Threads) -> io::Result<Self> {
+    fn bind(protocol: Protocol, address: SocketAddr, threads: BackgroundRuntime) -> io::Result<Self> {
         // A socket belongs to the runtime in which it is created.
         let runtime = threads.handle().clone();
         let _entered = runtime.enter();
@@ -109,7 +109,7 @@ impl Listener {
     }
 
     /// Serves up to `limit` connections until the returned threads are dropped.
-    fn spawn(self, context: Arc<Context>, limit: usize) -> Threads {
+    fn spawn(self, context: Arc<Context>, limit: usize) -> BackgroundRuntime {
         let Self {
             protocol,
             address,
@@ -138,7 +138,7 @@ impl Listener {
 pub struct Agent {
     context: Arc<Context>,
     listeners: Vec<Listener>,
-    renewal_thread: Threads,
+    renewal_thread: BackgroundRuntime,
 }
 
 impl Agent {
@@ -146,7 +146,8 @@ impl Agent {
     pub async fn start(config: Config, client: Client) -> Result<Self, StartError> {
         let mut listeners = Vec::new();
         for &(protocol, address) in &config.listeners {
-            let threads = Threads::start(protocol.name(), THREADS_PER_ADAPTER).map_err(StartError::Threads)?;
+            let threads =
+                BackgroundRuntime::start(protocol.name(), THREADS_PER_ADAPTER).map_err(StartError::Threads)?;
             let listener = Listener::bind(protocol, address, threads);
             listeners.push(listener.map_err(|error| StartError::Listen {
                 protocol,
@@ -154,7 +155,7 @@ impl Agent {
                 error,
             })?);
         }
-        let renewal_thread = Threads::start("renewals", 1).map_err(StartError::Threads)?;
+        let renewal_thread = BackgroundRuntime::start("renewals", 1).map_err(StartError::Threads)?;
         let client = client.with_runtime(Handle::current());
         let view = View::new(client.clone(), config.mounts.clone());
         let backend = Arc::new(Backend { client, view });
@@ -186,8 +187,8 @@ impl Agent {
         async move { drop(backend.view.wait_until_loaded().await) }
     }
 
-    /// Serves clients until the future is dropped. The agent's instances then stay until their leases expire, so that a
-    /// restart leaves no gap.
+    /// Serves clients until the future is dropped. The agent's instances then remain registered until their leases
+    /// expire, so that they don't disappear while the agent restarts.
     pub async fn run(self) -> Infallible {
         let Self {
             context,
@@ -206,7 +207,8 @@ impl Agent {
     }
 }
 
-/// Runs work on a large part of the view, one job at a time, so that it can't delay other clients.
+/// Runs a job that scans a large part of the agent's view. Jobs run one at a time on a separate thread, so that they
+/// don't block the protocol adapters.
 async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> error::Result<T> {
     static SCANS: SerialQueue = SerialQueue::new();
     Ok(SCANS.run(work).await?)

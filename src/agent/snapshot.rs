@@ -31,7 +31,7 @@ pub(super) struct ServiceInstances {
 }
 
 impl PartialEq for ServiceInstances {
-    /// Returns true if both are copies of the same version. This keeps a diff of two snapshots cheap.
+    /// Compares the instance maps by pointer rather than by content, which keeps diffing two snapshots cheap.
     fn eq(&self, other: &Self) -> bool {
         self.instances.ptr_eq(&other.instances)
     }
@@ -43,24 +43,26 @@ pub struct Snapshot {
     pub(super) cluster_id: String,
     pub(super) revision: Revision,
     pub(super) services: OrdMap<ServiceKey, ServiceInstances>,
-    /// The services by their [`spelling_key`].
-    spellings: OrdMap<(String, String), OrdSet<ServiceKey>>,
-    /// An upper bound on the revision of the last change of any instance.
+    /// An index of the services for case-insensitive lookups, keyed by [`case_folded_key`].
+    by_folded_name: OrdMap<(String, String), OrdSet<ServiceKey>>,
+    /// An upper bound on the most recent revision at which any instance changed.
     changed_at: Revision,
-    /// An upper bound on the last revision at which a service lost its last instance.
+    /// An upper bound on the most recent revision at which any service became empty.
     emptied_at: Revision,
     /// The last time at which the snapshot is known to have been current.
     current_at: Option<Instant>,
-    /// Counts the changes of the view. Unlike the revision, it also grows when another cluster takes over.
+    /// A counter that is incremented whenever the view changes. Unlike the revision, it keeps increasing when the agent
+    /// switches to a different cluster.
     pub(super) sequence: u64,
-    /// The Redis channels and messages for the change that has led to this snapshot. All subscribers share them.
+    /// The Redis (channel, message) pairs for the change that produced this snapshot, shared by all subscribers.
     pub(super) messages: OnceLock<Vec<(String, String)>>,
-    /// The ZooKeeper nodes that have changed since the previous snapshot. All sessions share them.
+    /// The changes to ZooKeeper nodes since the previous snapshot. The list is computed once and shared by all
+    /// sessions.
     pub(super) node_changes: OnceLock<Vec<PathChange>>,
     pub(super) paths: PathIndex,
 }
 
-/// A change of the record that clients see at a path.
+/// A change at one path, with the record that clients see at that path before and after the change.
 #[derive(Clone, Debug)]
 pub(super) struct PathChange {
     pub(super) path: String,
@@ -68,7 +70,7 @@ pub(super) struct PathChange {
     pub(super) after: Option<Arc<Instance>>,
 }
 
-/// A change of an instance. It takes much less memory than its message.
+/// A decoded change to an instance. This form uses much less memory than the protobuf message.
 pub(super) enum Change {
     Put(Arc<Instance>),
     Remove(Box<InstanceKey>),
@@ -91,7 +93,7 @@ impl Change {
 }
 
 impl Snapshot {
-    /// Creates an empty snapshot that can tell the [`Self::path_changes`] of these mounts.
+    /// Creates an empty snapshot with a path index for `mounts`. [`Self::path_changes`] depends on this index.
     pub(super) fn new(mounts: Mounts) -> Self {
         Self {
             paths: PathIndex::new(mounts),
@@ -108,22 +110,23 @@ impl Snapshot {
         service.flat_map(|service| service.instances.values())
     }
 
-    /// Returns the services whose namespace and name are the given ones in lower case.
-    pub(super) fn spellings(
+    /// Returns the services that have the given namespace and name, ignoring case.
+    pub(super) fn services_ignoring_case(
         &self,
         namespace: &str,
         service: &str,
     ) -> impl DoubleEndedIterator<Item = &ServiceKey> + use<'_> {
-        self.spellings
-            .get(&spelling_key(namespace, service))
+        self.by_folded_name
+            .get(&case_folded_key(namespace, service))
             .into_iter()
             .flatten()
     }
 
-    /// Returns true if `suffix` is the end of a service's name, as `greeter` is for `helloworld.Greeter`.
-    pub(super) fn has_name_below(&self, namespace: &str, suffix: &str) -> bool {
-        let start = spelling_key(namespace, &format!(".{suffix}"));
-        let next = self.spellings.range(start.clone()..).next();
+    /// Returns true if the name of any service in `namespace` ends with a dot followed by `suffix`, ignoring case. For
+    /// example, `helloworld.Greeter` matches the suffix `greeter`.
+    pub(super) fn has_service_with_suffix(&self, namespace: &str, suffix: &str) -> bool {
+        let start = case_folded_key(namespace, &format!(".{suffix}"));
+        let next = self.by_folded_name.range(start.clone()..).next();
         next.is_some_and(|(key, _)| key.0 == start.0 && key.1.starts_with(&start.1))
     }
 
@@ -146,14 +149,14 @@ impl Snapshot {
         }))
     }
 
-    /// Returns true if [`Self::select`] visits at most `limit` services, and returns at most as many instances.
+    /// Returns true if [`Self::select`] would visit at most `limit` services and return at most `limit` instances.
     pub(super) fn is_small_selection(&self, selector: &Selector, limit: usize) -> bool {
         let has_few_services =
             self.services.len() <= limit || selector.covers_nothing() || only_service(selector).is_some();
         has_few_services && self.select(selector).nth(limit).is_none()
     }
 
-    /// Returns an upper bound on the revision of the last change of the selected instances. It never decreases.
+    /// Returns an upper bound on the revision at which the selected instances last changed. The bound never decreases.
     pub(super) fn changed_at(&self, selector: &Selector) -> Revision {
         only_service(selector).map_or(self.changed_at, |key| {
             let service = self.services.get(&key);
@@ -161,7 +164,7 @@ impl Snapshot {
         })
     }
 
-    /// Returns an upper bound on the age, if one is known.
+    /// Returns an upper bound on the snapshot's age, or `None` if the age is unknown.
     pub(super) fn age(&self) -> Option<Duration> {
         self.current_at.map(|time| time.elapsed())
     }
@@ -190,7 +193,7 @@ impl Snapshot {
         mount.entry(path, selector.iter().flat_map(|selector| self.select(selector)))
     }
 
-    /// Returns the paths that show another record than in `older`, among those for which `is_wanted` returns true.
+    /// Returns the paths whose visible record has changed since `older`. Skips paths for which `is_wanted` is false.
     pub(super) fn path_changes(
         &self,
         older: &Self,
@@ -199,7 +202,7 @@ impl Snapshot {
     ) -> Vec<PathChange> {
         let (empty, mut changes) = (ServiceInstances::default(), Vec::new());
         for difference in older.services.diff(&self.services) {
-            let [old, new] = sides(&difference).map(|service| &service.unwrap_or(&empty).instances);
+            let [old, new] = old_and_new(&difference).map(|service| &service.unwrap_or(&empty).instances);
             let paths = changed_instances(old, new).filter_map(|instance| mount.path_of(&instance.spec));
             for path in BTreeSet::from_iter(paths.filter(|path| is_wanted(path))) {
                 let [before, after] = [older, self].map(|snapshot| snapshot.paths.visible(mount, &path).cloned());
@@ -236,9 +239,9 @@ impl Snapshot {
             if service.instances.is_empty() {
                 self.services.remove(&key.service_key());
                 self.emptied_at = revision;
-                self.update_spellings(key, false);
+                self.update_case_folded_index(key, false);
             } else if was_empty {
-                self.update_spellings(key, true);
+                self.update_case_folded_index(key, true);
             }
         }
         (self.revision, self.changed_at) = (revision, revision);
@@ -247,30 +250,31 @@ impl Snapshot {
         self.node_changes.take();
     }
 
-    fn update_spellings(&mut self, key: &InstanceKey, has_instances: bool) {
-        let name = spelling_key(key.namespace.as_str(), key.service.as_str());
-        let mut services = self.spellings.remove(&name).unwrap_or_default();
+    fn update_case_folded_index(&mut self, key: &InstanceKey, has_instances: bool) {
+        let name = case_folded_key(key.namespace.as_str(), key.service.as_str());
+        let mut services = self.by_folded_name.remove(&name).unwrap_or_default();
         services.remove(&key.service_key());
         services.extend(has_instances.then(|| key.service_key()));
         if !services.is_empty() {
-            self.spellings.insert(name, services);
+            self.by_folded_name.insert(name, services);
         }
     }
 
-    /// Applies a step, whose `changes` have been taken from its messages.
+    /// Applies one atomic batch of watch changes. The caller has already moved the changes out of `step.messages` and
+    /// decoded them into `changes`.
     pub(super) fn apply_step(&mut self, step: &Step, changes: Vec<Change>) {
         let Some(last) = step.messages.last() else { return };
-        self.note_progress(last);
+        self.record_progress(last);
         if step.snapshot {
             self.services.clear();
-            self.spellings.clear();
+            self.by_folded_name.clear();
             self.paths.clear();
             self.emptied_at = self.revision;
         }
         self.apply_changes(changes, self.revision);
     }
 
-    pub(super) fn note_progress(&mut self, message: &v1::WatchResponse) {
+    pub(super) fn record_progress(&mut self, message: &v1::WatchResponse) {
         if let Some(position) = &message.position {
             self.cluster_id.clone_from(&position.cluster_id);
             self.revision = Revision::from_i64(position.revision);
@@ -285,11 +289,12 @@ impl Snapshot {
 
 /// Returns the old and the new version of each instance that differs.
 fn changed_instances<'a>(old: &'a Instances, new: &'a Instances) -> impl Iterator<Item = &'a Arc<Instance>> {
-    old.diff(new).flat_map(|difference| sides(&difference)).flatten()
+    old.diff(new).flat_map(|difference| old_and_new(&difference)).flatten()
 }
 
-/// Returns the names in lower case. The service's name is reversed, so that names with the same end are adjacent.
-fn spelling_key(namespace: &str, service: &str) -> (String, String) {
+/// Returns the namespace and service names in lower case. The service name is reversed, so that names with a common
+/// suffix sort next to each other.
+fn case_folded_key(namespace: &str, service: &str) -> (String, String) {
     let reversed = service.chars().rev().map(|character| character.to_ascii_lowercase());
     (namespace.to_ascii_lowercase(), reversed.collect())
 }
@@ -307,8 +312,8 @@ fn only_service(selector: &Selector) -> Option<ServiceKey> {
     }
 }
 
-/// Returns the old and the new value of a difference.
-fn sides<'a, K, V>(difference: &DiffItem<'a, 'a, K, V>) -> [Option<&'a V>; 2] {
+/// Returns the old and new values of a diff item.
+fn old_and_new<'a, K, V>(difference: &DiffItem<'a, 'a, K, V>) -> [Option<&'a V>; 2] {
     match *difference {
         DiffItem::Add(_, new) => [None, Some(new)],
         DiffItem::Update { old, new } => [Some(old.1), Some(new.1)],
@@ -321,7 +326,8 @@ mod tests {
     use super::*;
     use crate::mount::{Adapter, MountConfig};
 
-    /// Returns the snapshot after a change of the instance `id`, which is at `h:1`.
+    /// Returns the snapshot that results from registering the instance `id` at the address `h:1`, or from removing it
+    /// if `exists` is false.
     fn after(snapshot: &Snapshot, id: &str, exists: bool) -> Snapshot {
         after_change_in(snapshot, "shop.Web", id, exists)
     }
@@ -379,7 +385,7 @@ mod tests {
         let mounts = Mounts::new(MountConfig::agent_defaults()).unwrap();
         let mount = mounts.find(Adapter::Zookeeper, "/services/a/h:1").unwrap();
         let mut snapshot = Snapshot::new(mounts.clone());
-        // These names sort on both sides of the slash.
+        // "-" sorts before the path separator "/", and "0" sorts after it.
         for service in ["a", "a-b", "a0", "b"] {
             for id in ["x", "y", "z"] {
                 snapshot = after_change_in(&snapshot, service, id, true);
@@ -395,10 +401,13 @@ mod tests {
     #[test]
     fn suffixes_match_whole_labels_of_existing_services() {
         let snapshot = after(&Snapshot::default(), "a", true);
-        assert!(snapshot.has_name_below("default", "web"));
+        assert!(snapshot.has_service_with_suffix("default", "web"));
         for (namespace, suffix) in [("default", "eb"), ("default", "shop.web"), ("a", "web")] {
-            assert!(!snapshot.has_name_below(namespace, suffix), "{namespace} {suffix}");
+            assert!(
+                !snapshot.has_service_with_suffix(namespace, suffix),
+                "{namespace} {suffix}"
+            );
         }
-        assert!(!after(&snapshot, "a", false).has_name_below("default", "web"));
+        assert!(!after(&snapshot, "a", false).has_service_with_suffix("default", "web"));
     }
 }

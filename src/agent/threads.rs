@@ -1,13 +1,13 @@
-//! Separate threads for the parts of the agent that must not delay each other.
+//! Dedicated thread pools, which keep the agent's components from delaying each other.
 
 use std::io;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// A runtime that async code may drop, which cancels its tasks.
-pub(super) struct Threads(Option<Runtime>);
+/// A Tokio runtime that is safe to drop from async code. Dropping it cancels its tasks.
+pub(super) struct BackgroundRuntime(Option<Runtime>);
 
-impl Threads {
+impl BackgroundRuntime {
     pub(super) fn start(name: &str, count: usize) -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
         builder.thread_name(name).worker_threads(count).enable_all();
@@ -19,7 +19,7 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();

@@ -1,7 +1,8 @@
-//! The agent's copy of the registry, from which all adapters answer reads.
+//! The agent's copy of the registry, from which all adapters serve reads.
 //!
-//! One watch keeps the copy current. It never goes back in time: a new agent shows nothing until it has caught up with a
-//! linearizable read, and the watch resumes where it stopped. Without a quorum, the last state stays readable.
+//! A single watch keeps the copy current. The copy never reverts to an older revision: on startup, the agent performs a
+//! linearizable read and serves nothing until the copy has reached that read's revision, and an interrupted watch
+//! resumes where it stopped. If the cluster loses its quorum, the last known state remains readable.
 
 use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
 
@@ -18,18 +19,21 @@ use super::{
 };
 use crate::{mount::Mounts, throttle::Throttle, wire::v1};
 
-/// A revision that changes no instance, such as a new lease, only reaches the view with a progress message. Writes wait
-/// for the view, so the interval is as short as the API allows.
+/// The interval between progress messages on the watch. If a revision changes no instance (for example, a lease grant),
+/// the view only learns of it from a progress message. Writes wait for the view to catch up, so the interval is as
+/// short as the API allows.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// The watch moves to another node if its node is silent, or out of contact with a quorum, for this long.
+/// The watch fails over to another node if the current node has sent nothing, or has had no contact with a quorum, for
+/// this long.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time for which a write waits for the view. It leaves room for one failover of the watch.
+/// The maximum time that a write waits for the view to catch up. This is long enough for the watch to fail over once.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The agent warns if its view is older than this.
-const AGE_WARNING_THRESHOLD: Duration = Duration::from_secs(10);
+/// If its view is older than this, the agent warns, and reports that it isn't ready.
+const VIEW_MAX_AGE: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The number of snapshots that are kept for slow cursors. A slower one skips to the newest.
+/// The number of snapshots that are buffered for cursors. A cursor that lags by more than this number skips to the
+/// newest snapshot.
 const CURSOR_BACKLOG: usize = 256;
 
 /// The current snapshot, and the task that updates it.
@@ -60,7 +64,7 @@ impl View {
 
     /// Fails unless the view is loaded and recent.
     pub(super) fn ensure_recent(&self) -> Result<()> {
-        let is_recent = self.snapshot()?.age().is_some_and(|age| age <= AGE_WARNING_THRESHOLD);
+        let is_recent = self.snapshot()?.age().is_some_and(|age| age <= VIEW_MAX_AGE);
         if is_recent { Ok(()) } else { Err(Error::Outdated) }
     }
 
@@ -133,7 +137,7 @@ impl View {
             });
             match event.await? {
                 WatchEvent::Step(step) => next.apply_step(&step, take(&mut changes)),
-                WatchEvent::Progress(message) => next.note_progress(&message),
+                WatchEvent::Progress(message) => next.record_progress(&message),
                 WatchEvent::Interrupted(error) => self.warn_if_outdated(&error),
                 WatchEvent::Resumed(node) => tracing::info!(%node, "watch resumed"),
             }
@@ -160,14 +164,14 @@ impl View {
                 .as_ref()
                 .is_none_or(|current| current.sequence != snapshot.sequence)
             {
-                // This only fails if there is no cursor.
+                // Sending fails only if no `Cursor` is subscribed to the channel.
                 let _ = self.changes.send(Arc::clone(&snapshot));
             }
             *current = Some(snapshot);
         });
     }
 
-    /// Makes a linearizable read that returns next to nothing.
+    /// Makes a minimal linearizable read to learn the cluster id and the current revision.
     async fn read_header(&self) -> Result<v1::Header, roster_client::Error> {
         let request = v1::ListNamespacesRequest {
             page_size: 1,
@@ -178,13 +182,13 @@ impl View {
 
     fn warn_if_outdated(&self, error: &roster_client::Error) {
         let age = self.snapshot().ok().and_then(|snapshot| snapshot.age());
-        if age.is_none_or(|age| age > AGE_WARNING_THRESHOLD) && self.warnings.allow() {
-            tracing::warn!(age_s = age.map(|age| age.as_secs()), %error, "the view is outdated: cannot watch the cluster");
+        if age.is_none_or(|age| age > VIEW_MAX_AGE) && self.warnings.allow() {
+            tracing::warn!(age_s = age.map(|age| age.as_secs()), %error, "cannot watch cluster: local data is stale");
         }
     }
 }
 
-/// Yields the view's snapshots in order. A slow reader skips some.
+/// Yields the view's snapshots in order. Skips snapshots if the reader falls behind.
 pub(super) struct Cursor {
     pub(super) snapshot: Arc<Snapshot>,
     changes: broadcast::Receiver<Arc<Snapshot>>,
@@ -219,8 +223,9 @@ impl Cursor {
         }
     }
 
-    /// Discards all waiting snapshots but the newest. At the oldest, the cursor would lag again at once, and a cursor
-    /// that skips can't share its work with the others.
+    /// Discards all buffered snapshots except the newest. If the cursor resumed at the oldest snapshot, it would
+    /// immediately lag and skip again. Skipping is expensive, because the reader must then compute its own diff: only
+    /// diffs between consecutive snapshots are shared among readers.
     fn skip_backlog(&mut self) {
         while self.changes.len() > 1 {
             drop(self.changes.try_recv());

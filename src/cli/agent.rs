@@ -1,4 +1,4 @@
-//! `roster agent`. The `agent` module defines its settings and serves the protocols.
+//! The `roster agent` command. The agent's settings and protocol servers are in the top-level `agent` module.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -22,13 +22,14 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Serves the protocols of Consul, DNS, Redis and ZooKeeper
+/// Serves the Consul, DNS, Redis and ZooKeeper protocols
 ///
-/// Programs that were written for these systems register and discover instances through the agent, which is an ordinary
-/// client of the cluster. It also runs the health checks of Consul's services. Nodes serve etcd's API themselves.
+/// Programs written for these systems register and discover instances through the agent, which is an ordinary client of
+/// the cluster. The agent also runs health checks for services registered through the Consul API. The etcd API is
+/// served directly by the nodes.
 ///
-/// The file passed to --config can contain these options, `[[mounts]]` that describe a program's keys and values, and
-/// `[[services]]` to register and check. See docs/agent.md.
+/// The file passed to --config can contain the options below, `[[mounts]]` that describe a program's keys and values,
+/// and `[[services]]` to register and health-check. See docs/agent.md.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -69,7 +70,7 @@ impl AgentArgs {
         }
         file_limit::raise_limit();
         let mut signals = Signals::listen(&[Signal::INT, Signal::TERM])?;
-        // Many agents have the same endpoints, and should spread over the nodes.
+        // Many agents are configured with the same endpoints, so start with a random node to spread the load.
         let options = Options {
             random_start: true,
             ..session.client.options().clone()
@@ -85,14 +86,18 @@ impl AgentArgs {
     }
 }
 
-/// Returns the address with which this host reaches the cluster. While the host boots, there may be no route yet.
+/// Returns the local address that this host uses to reach the cluster. Retries on failure, because there may be no
+/// route yet while the host is booting.
 async fn wait_for_address(endpoints: &Endpoints) -> IpAddr {
     let warnings = Throttle::new(WARNING_INTERVAL);
     loop {
         match local_address(endpoints).await {
             Ok(address) => return address,
             Err(error) if warnings.allow() => {
-                tracing::warn!(error, "waiting for this host's address; or set --address");
+                tracing::warn!(
+                    error,
+                    "cannot detect this host's address, retrying; use --address to set it"
+                );
             }
             Err(_) => {}
         }

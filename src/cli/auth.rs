@@ -1,9 +1,10 @@
-//! `roster auth`: manages tokens, and what callers without one may do.
+//! `roster auth`: manages tokens and anonymous access.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use roster_api::v1::{self, grant::Target};
+use roster_client::Client;
 use serde_json::json;
 
 use super::{
@@ -16,15 +17,19 @@ use crate::{
     wire::access::new_token,
 };
 
+/// The timeout for each page of tokens that `token revoke` reads to detect the last admin token.
+const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
 #[derive(Subcommand, Debug)]
 pub(super) enum AuthCommand {
     /// Creates, lists and revokes tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Sets what callers without a token may do
+    /// Sets the role of callers without a token
     ///
-    /// Before you lower this, create an admin token, and check with `roster auth status` that no caller depends on it.
-    /// A service that loses its access can't renew its lease. The admin socket never needs a token.
+    /// Before you restrict anonymous access, create an admin token, and check with `roster auth status` that no caller
+    /// depends on that access. A service that loses its access can't renew its lease. The admin socket never needs a
+    /// token.
     #[command(after_help = "\
 Examples:
   roster auth anonymous read    # writes, renewals and administration need a token
@@ -33,9 +38,9 @@ Examples:
         /// Role for all services and keys
         role: AnonymousRole,
     },
-    /// Shows the callers without a token, and the last use of each token
+    /// Shows anonymous callers, and when each token was last used
     ///
-    /// Each node counts the calls since its start.
+    /// A node's statistics reset when it restarts.
     #[command(after_help = "Examples:\n  roster auth status")]
     Status,
     /// Shows the name and the grants of the token in use
@@ -49,7 +54,7 @@ pub(super) enum TokenCommand {
     /// Lists the tokens and their grants
     #[command(after_help = "Examples:\n  roster auth token list")]
     List,
-    /// Revokes a token, and ends its watches and renewals
+    /// Revokes a token, and closes its watch and renewal streams
     #[command(after_help = "Examples:\n  roster auth token revoke billing")]
     Revoke {
         /// Name of the token
@@ -59,8 +64,8 @@ pub(super) enum TokenCommand {
 
 /// Creates a token and prints it
 ///
-/// The cluster only stores a hash, so the token can't be shown again. A pattern may end in *. The permission to write
-/// includes reading.
+/// The cluster only stores a hash, so the token can't be shown again. A pattern may end in *. Write access implies read
+/// access.
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("grants").required(true).multiple(true), after_help = "\
 Examples:
@@ -71,22 +76,23 @@ Examples:
 pub(super) struct CreateArgs {
     /// Name of the token, for the audit log
     name: TokenName,
-    /// Copy the grants of another token, in order to replace it
+    /// Copy the grants of an existing token, for token rotation
     #[arg(long, group = "grants", value_name = "NAME")]
     like: Option<TokenName>,
-    /// Allow everything, including members, settings, backups and tokens
+    /// Allow everything, including managing members, settings, backups and tokens
     #[arg(long, group = "grants")]
     admin: bool,
-    /// Services to list and watch: NAMESPACE/SERVICE, SERVICE in the namespace default, or * for all
+    /// Services that the token may list and watch: NAMESPACE/SERVICE, SERVICE (in the "default" namespace), or * for
+    /// all
     #[arg(long, group = "grants", value_name = "PATTERN", value_parser = ServicePattern::parse)]
     read: Vec<ServicePattern>,
-    /// Services to register, change and remove
+    /// Services whose instances the token may register, change and remove
     #[arg(long, group = "grants", value_name = "PATTERN", value_parser = ServicePattern::parse)]
     write: Vec<ServicePattern>,
     /// Stored keys to read and watch
     #[arg(long, group = "grants", value_name = "PATTERN", value_parser = Pattern::parse)]
     read_keys: Vec<Pattern>,
-    /// Stored keys to write; the lock NAME needs NAME/*
+    /// Stored keys to write; use NAME/* to allow acquiring the lock NAME
     #[arg(long, group = "grants", value_name = "PATTERN", value_parser = Pattern::parse)]
     write_keys: Vec<Pattern>,
 }
@@ -106,13 +112,7 @@ impl AuthCommand {
         match self {
             Self::Token(TokenCommand::Create(args)) => args.run(session).await,
             Self::Token(TokenCommand::List) => list(session).await,
-            Self::Token(TokenCommand::Revoke { name }) => {
-                let response = session.client.revoke_token(name.as_str()).await?;
-                if !response.existed {
-                    return Err(not_found(&name));
-                }
-                session.output.print_response(&response, || [format!("revoked {name}")])
-            }
+            Self::Token(TokenCommand::Revoke { name }) => revoke(session, &name).await,
             Self::Anonymous { role } => {
                 let role = match role {
                     AnonymousRole::Admin => v1::grant::Role::Admin,
@@ -150,7 +150,7 @@ impl CreateArgs {
         // The secret is generated here, so that it never leaves this host, and so that the call can be retried.
         let (secret, mut request) = new_token(self.name.clone(), grants, rand::random());
         if let Some(name) = &self.like {
-            let mut tokens = all_tokens(session).await?.tokens.into_iter();
+            let mut tokens = all_tokens(&session.client).await?.tokens.into_iter();
             let original = tokens.find(|token| token.name == name.as_str());
             request.grants.extend(original.ok_or_else(|| not_found(name))?.grants);
         }
@@ -175,11 +175,34 @@ fn not_found(name: &TokenName) -> Failure {
     ))
 }
 
-async fn all_tokens(session: &mut Session) -> Result<v1::ListTokensResponse, Failure> {
-    let mut response = session.client.list_tokens(v1::ListTokensRequest::default()).await?;
+async fn revoke(session: &mut Session, name: &TokenName) -> Result<(), Failure> {
+    // List the tokens first, because the caller may be revoking its own. The list only serves the warning, so a failure
+    // must not prevent the revocation of a stolen token.
+    let before = all_tokens(&session.client.with_timeout(ADMIN_CHECK_TIMEOUT)).await;
+    let response = session.client.revoke_token(name.as_str()).await?;
+    if !response.existed {
+        return Err(not_found(name));
+    }
+    let is_admin = |token: &&v1::Token| token.grants.iter().any(|grant| grant.role() == v1::grant::Role::Admin);
+    if before.is_ok_and(|it| {
+        it.tokens
+            .iter()
+            .filter(is_admin)
+            .map(|token| &token.name)
+            .eq([name.as_str()])
+    }) {
+        session
+            .output
+            .print_note("no admin token is left: run `roster auth token create NAME --admin --data-dir DIR` on a node");
+    }
+    session.output.print_response(&response, || [format!("revoked {name}")])
+}
+
+async fn all_tokens(client: &Client) -> Result<v1::ListTokensResponse, Failure> {
+    let mut response = client.list_tokens(v1::ListTokensRequest::default()).await?;
     while let Some(last) = response.tokens.last().filter(|_| response.more) {
         let after = last.name.clone();
-        let page = session.client.list_tokens(v1::ListTokensRequest { after }).await?;
+        let page = client.list_tokens(v1::ListTokensRequest { after }).await?;
         response.more = page.more && !page.tokens.is_empty();
         response.tokens.extend(page.tokens);
     }
@@ -187,7 +210,7 @@ async fn all_tokens(session: &mut Session) -> Result<v1::ListTokensResponse, Fai
 }
 
 async fn list(session: &mut Session) -> Result<(), Failure> {
-    let (response, now) = (all_tokens(session).await?, SystemTime::now());
+    let (response, now) = (all_tokens(&session.client).await?, SystemTime::now());
     session.output.print_response(&response, || {
         Table::new(&response.tokens)
             .column("NAME", |token| &token.name)
@@ -200,11 +223,11 @@ async fn list(session: &mut Session) -> Result<(), Failure> {
 fn status_lines(status: &v1::GetAuthStatusResponse) -> Vec<String> {
     let mut lines = vec![describe_anonymous(status.anonymous())];
     if status.anonymous_callers.is_empty() {
-        lines.push("no caller without a token has been seen".into());
+        lines.push("no anonymous callers have been seen".into());
     }
     if !status.unreachable_members.is_empty() {
         let names = status.unreachable_members.join(", ");
-        lines.push(format!("the calls to {names} are missing: no response"));
+        lines.push(format!("these statistics are incomplete: no response from {names}"));
     }
     for (heading, users) in [
         ("WITHOUT A TOKEN", &status.anonymous_callers),
@@ -229,7 +252,7 @@ fn describe_anonymous(role: v1::grant::Role) -> String {
         v1::grant::Role::Admin => "do everything",
         v1::grant::Role::Write => "read and write all services and keys",
         v1::grant::Role::Read => "read all services and keys",
-        v1::grant::Role::None | v1::grant::Role::Unspecified => "do nothing",
+        v1::grant::Role::None | v1::grant::Role::Unspecified => "not access anything",
     };
     format!("callers without a token may {permission}")
 }

@@ -1,4 +1,4 @@
-//! The health check of `roster run`: its options, and the loop that runs it beside the registration.
+//! The health check options of `roster run`, and the loop that runs the check concurrently with the registration.
 
 use std::{cell::RefCell, convert::Infallible, time::Duration};
 
@@ -44,13 +44,14 @@ pub(super) struct CheckArgs {
 }
 
 impl CheckArgs {
-    /// Returns the health check for an instance at `address`, if there is one.
+    /// Builds the health check for an instance at `address`. Returns `None` if `--check` wasn't given.
     pub(super) fn health_check(&self, address: &str, instance: &InstanceArgs) -> Result<Option<HealthCheck>, Failure> {
         let Some(spec) = &self.check else { return Ok(None) };
         if instance.metadata.len() >= METADATA_ENTRIES_MAX || instance.metadata.iter().any(|(key, _)| key == REASON_KEY)
         {
             return Err(Failure::Usage(format!(
-                "--check reserves the metadata key {REASON_KEY:?}: pass fewer than {METADATA_ENTRIES_MAX} other keys"
+                "--check reserves the metadata key {REASON_KEY:?}: don't set it, and pass fewer than \
+                 {METADATA_ENTRIES_MAX} keys with --meta"
             )));
         }
         let no_port = || Failure::Usage("this --check needs a TCP port: add --port".into());
@@ -75,7 +76,8 @@ fn parse_check_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "must be between 10ms and 1h".into())
 }
 
-/// Runs the check, writes its result to the record, and prints the changes of the health and of the registration.
+/// Runs the health check and writes its result to the instance record. Prints each change in the instance's health or
+/// registration state.
 pub(super) async fn monitor(check: &HealthCheck, registration: &mut Registration, session: &mut Session) -> Infallible {
     let publisher = Publisher::new(session.client.clone(), registration);
     let name = format_key(registration.key());
@@ -94,7 +96,8 @@ pub(super) async fn monitor(check: &HealthCheck, registration: &mut Registration
                 }
                 state = registration.changed() => {
                     if matches!(state, RegistrationState::Registered { .. }) {
-                        // The registration may have been sent before the last change.
+                        // The instance may have been registered with an outdated status, so wake the publisher to
+                        // recheck the record.
                         to_publish.send_modify(|_| {});
                     }
                     reporter.report_with_status(&mut output.borrow_mut(), &name, &state);

@@ -27,11 +27,11 @@ const NODE_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) enum ClusterCommand {
     /// Shows whether the cluster is healthy, the status of every node, and the alarms
     ///
-    /// The first line says what is wrong, if anything. In JSON, each node's object has that line in `cluster.summary`,
-    /// and healthy, degraded, unavailable or unknown in `cluster.state`.
+    /// The first line summarizes any problems. In JSON output, each node's object includes that line as
+    /// `cluster.summary`, and the overall state (healthy, degraded, unavailable or unknown) as `cluster.state`.
     ///
-    /// Works without a quorum, because each node responds from its own state. Queries the nodes in --endpoints and
-    /// all other members. Unreachable nodes are also shown.
+    /// Works without a quorum, because each node responds from its own state. Queries the nodes in --endpoints and all
+    /// other members. Unreachable nodes are also shown.
     #[command(after_help = "\
 Examples:
   roster cluster status
@@ -40,8 +40,7 @@ Examples:
     Status,
     /// Lists the members of the cluster
     ///
-    /// LAG is the number of log entries that a member is behind the leader. A learner receives the log, but has no
-    /// vote.
+    /// LAG shows how far a member is behind the leader, in log entries. A learner receives the log, but doesn't vote.
     #[command(after_help = "Examples:\n  roster cluster members")]
     Members,
     Promote(PromoteArgs),
@@ -70,7 +69,8 @@ pub(super) struct NodeStatusResult {
     pub(super) name: String,
     pub(super) address: String,
     pub(super) result: Result<v1::GetNodeStatusResponse, Error>,
-    /// The node's entry in the list of members, with the leader's view of it if there is a leader.
+    /// The node's entry in the member list. If there is a leader, the entry includes the node's status as seen by the
+    /// leader.
     pub(super) member: Option<v1::Member>,
 }
 
@@ -123,7 +123,8 @@ async fn print_status(session: &mut Session) -> Result<(), Failure> {
     }
 }
 
-/// Has one node query the others. The user of an admin socket may lack the CA to query them directly.
+/// Asks one node to collect the status of all members. A user who connects through the admin socket may lack the CA
+/// certificate that is needed to query the members directly.
 async fn query_through_node(client: &Client) -> Result<Vec<NodeStatusResult>, Error> {
     let convert = |v1::MemberStatus { member, status, error }| {
         let v1::Member {
@@ -158,7 +159,8 @@ async fn query_all_nodes(client: &Client) -> Vec<NodeStatusResult> {
     let mut nodes = join_all(addresses.map(|address| query_node(client, address, None))).await;
     let members = list_members(client, &nodes).await;
     for (node, endpoint) in nodes.iter_mut().zip(endpoints).filter(|(node, _)| node.result.is_err()) {
-        let is_at_endpoint = |member: &&v1::Member| endpoint.sibling(&member.client_address).as_ref() == Ok(endpoint);
+        let is_at_endpoint =
+            |member: &&v1::Member| endpoint.parse_member_address(&member.client_address).as_ref() == Ok(endpoint);
         if let Some(member) = members.iter().find(is_at_endpoint) {
             node.name.clone_from(&member.name);
         }
@@ -179,7 +181,7 @@ async fn query_all_nodes(client: &Client) -> Vec<NodeStatusResult> {
 async fn query_node(client: &Client, mut address: String, name: Option<String>) -> NodeStatusResult {
     // Members advertise their addresses without a scheme.
     let endpoint = match name {
-        Some(_) => client.endpoints().first().sibling(&address),
+        Some(_) => client.endpoints().first().parse_member_address(&address),
         None => address.parse(),
     };
     let result = match endpoint {
@@ -188,7 +190,7 @@ async fn query_node(client: &Client, mut address: String, name: Option<String>) 
             let result = Client::for_node(endpoint, client.options().clone()).node_status().await;
             result.and_then(|status| match header(&status).node {
                 other if name.as_ref().is_some_and(|name| *name != other) => {
-                    let cause = format!("{other} responds at this address: check --client-advertise-addr");
+                    let cause = format!("this address belongs to node {other}: check --client-advertise-addr");
                     Err(Error::new(&address, ErrorKind::Unreachable(cause)))
                 }
                 _ => Ok(status),
@@ -205,8 +207,9 @@ async fn query_node(client: &Client, mut address: String, name: Option<String>) 
     }
 }
 
-/// Asks each reachable endpoint for the cluster's members, and returns the first non-empty list. Prefers the nodes that
-/// have a quorum, whose list comes from the leader. `nodes` must be in the same order as the client's endpoints.
+/// Asks each reachable endpoint for the cluster's members, and returns the first non-empty list. Nodes that report a
+/// quorum are queried first, because their member list comes from the leader. `nodes` must be in the same order as the
+/// client's endpoints.
 async fn list_members(client: &Client, nodes: &[NodeStatusResult]) -> Vec<v1::Member> {
     let mut candidates: Vec<_> = client.endpoints().as_slice().iter().zip(nodes).collect();
     candidates.sort_by_key(|(_, node)| !node.has_quorum());

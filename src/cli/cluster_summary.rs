@@ -1,4 +1,5 @@
-//! The first line of `roster cluster status`, which says what is wrong, and the list of alarms below its table.
+//! Formats two parts of the `roster cluster status` output: the first line, which summarizes any problems, and the list
+//! of alarms below the table.
 
 use std::time::SystemTime;
 
@@ -18,9 +19,9 @@ use super::{
 #[serde(rename_all = "lowercase")]
 enum ClusterState {
     Healthy,
-    /// The cluster accepts writes, but has an alarm or a member that doesn't answer.
+    /// The cluster has a quorum, but has an alarm or a member that doesn't answer.
     Degraded,
-    /// The nodes that have answered don't accept writes.
+    /// The reachable nodes don't accept writes.
     Unavailable,
     /// No node has reported its status.
     Unknown,
@@ -44,17 +45,22 @@ impl Summary {
         }
         let has_leader = statuses.any(|status| status.lease_clock_running && !status.leader.is_empty());
         let voters = Voters::count(nodes, has_leader);
-        // If no node has listed the members, only the leader is known.
+        // Without a member list, the voters can't be counted, so assume that the cluster is serving if it has a leader.
         let is_serving = has_leader && (voters.total == 0 || voters.working >= voters.quorum());
         let problems = describe_problems(nodes, is_serving);
         let (state, verdict) = if !is_serving && voters.total - voters.working >= voters.quorum() {
-            // The other voters may be serving on the far side of a partition.
+            // The remaining voters may have a quorum on the other side of a network partition.
             (
                 ClusterState::Unavailable,
-                "The nodes that answer have no quorum: writes through them fail.",
+                "The reachable nodes have no quorum: writes through them fail.",
             )
         } else if !is_serving {
             (ClusterState::Unavailable, "The cluster has no quorum: writes fail.")
+        } else if alarms(nodes).iter().any(|alarm| alarm.kind == "DISK_FULL") {
+            (
+                ClusterState::Degraded,
+                "Too few voters have free disk space: registrations fail.",
+            )
         } else if problems.is_empty() && voters.total > 0 && voters.working == voters.total {
             (ClusterState::Healthy, "The cluster is healthy.")
         } else {
@@ -68,21 +74,22 @@ impl Summary {
     }
 }
 
-/// Says why no node has reported its status.
+/// Returns a message that explains why none of the nodes reported a status.
 fn describe_errors(nodes: &[NodeStatusResult]) -> &'static str {
     let reasons = || nodes.iter().filter_map(|node| node.result.as_ref().err()?.reason());
     if reasons().any(|reason| matches!(reason, Reason::TokenInvalid | Reason::NotAllowed)) {
-        "The nodes reject this call: pass a valid token with --token-file."
+        "The nodes rejected the request: pass a valid token with --token-file."
     } else if reasons().any(|reason| reason == Reason::NotReady) {
-        "The nodes that answer aren't ready: they are starting, or waiting for the other nodes."
+        "The reachable nodes aren't ready: they are starting, or waiting for the other nodes."
     } else {
-        "No node answers: check --endpoints, and that the nodes are running."
+        "No node responded: check --endpoints and the certificates, and make sure that the nodes are running."
     }
 }
 
 struct Voters {
     total: usize,
-    /// With a leader, the voters that count towards its quorum. Otherwise, those that have answered this command.
+    /// The number of voters that count towards the leader's quorum. If there is no leader, the number of voters that
+    /// responded to this command's status request and aren't quarantined.
     working: usize,
 }
 
@@ -109,21 +116,24 @@ impl Voters {
     fn describe(&self, is_serving: bool) -> String {
         let (working, quorum) = (self.working, self.quorum());
         let count = match (working, self.total) {
-            (_, 0) => return "No node has listed the members.".into(),
-            (1, 1) => "The only voter answers".into(),
-            (1, total) => format!("1 of {total} voters answers"),
-            (_, total) => format!("{working} of {total} voters answer"),
+            (_, 0) => return "No node returned a member list.".into(),
+            (1, 1) => "The only voter is available".into(),
+            (1, total) => format!("1 of {total} voters is available"),
+            (_, total) => format!("{working} of {total} voters are available"),
         };
         match working.checked_sub(quorum) {
             None => format!("{count}, and a quorum needs {quorum}."),
-            Some(_) if !is_serving => format!("{count}, but no leader works: check the peer network and the disks."),
+            Some(_) if !is_serving => {
+                format!("{count}, but there is no working leader: check the peer network and the disks.")
+            }
             Some(0) => format!("{count}: the next failure stops writes."),
-            Some(spare) => format!("{count}: {spare} may fail."),
+            Some(spare) => format!("{count}: failure tolerance is {spare}."),
         }
     }
 }
 
-/// Returns a sentence about the unreachable members, and one about the alarms that say anything else.
+/// Returns one sentence that lists the unreachable members, and one that lists the alarms. Omits alarms that would
+/// repeat the rest of the summary.
 fn describe_problems(nodes: &[NodeStatusResult], is_serving: bool) -> Vec<String> {
     let unreachable = nodes
         .iter()
@@ -166,7 +176,8 @@ pub(super) fn alarms(nodes: &[NodeStatusResult]) -> Vec<&v1::Alarm> {
     alarms
 }
 
-/// Returns a paragraph for each kind of alarm, with the problems and the remedy.
+/// Formats one paragraph for each kind of alarm. Each paragraph lists the alarms of that kind, followed by advice on
+/// how to resolve them.
 pub(super) fn alarm_lines(nodes: &[NodeStatusResult], now: SystemTime) -> Vec<String> {
     let mut lines = Vec::new();
     for alarms in alarms(nodes).chunk_by(|a, b| a.kind == b.kind) {
@@ -186,8 +197,8 @@ mod tests {
 
     use super::{ClusterState::*, *};
 
-    /// Returns a voter for each letter: `q` has a quorum, `n` has none, `d` is down, `f` is behind a firewall but
-    /// responds to the leader, and `x` is quarantined.
+    /// Builds one voter status for each letter in `letters`. The letter selects the voter's state: `q` (has a quorum),
+    /// `n` (has no quorum), `d` (down), `f` (behind a firewall, but responds to the leader) or `x` (quarantined).
     fn nodes(letters: &str) -> Vec<NodeStatusResult> {
         let node = |(number, letter)| NodeStatusResult {
             name: format!("n{number}"),
@@ -216,30 +227,42 @@ mod tests {
             (
                 "qqq",
                 Healthy,
-                "The cluster is healthy. 3 of 3 voters answer: 1 may fail.",
+                "The cluster is healthy. 3 of 3 voters are available: failure tolerance is 1.",
             ),
-            ("q", Healthy, "The only voter answers: the next failure stops writes."),
+            (
+                "q",
+                Healthy,
+                "The only voter is available: the next failure stops writes.",
+            ),
             (
                 "qqd",
                 Degraded,
-                "2 of 3 voters answer: the next failure stops writes. Unreachable: n3.",
+                "2 of 3 voters are available: the next failure stops writes. Unreachable: n3.",
             ),
-            ("qqn", Degraded, "2 of 3 voters answer: the next failure stops writes."),
-            ("qqx", Degraded, "2 of 3 voters answer: the next failure stops writes."),
+            (
+                "qqn",
+                Degraded,
+                "2 of 3 voters are available: the next failure stops writes.",
+            ),
+            (
+                "qqx",
+                Degraded,
+                "2 of 3 voters are available: the next failure stops writes.",
+            ),
             (
                 "qff",
                 Degraded,
-                "3 of 3 voters answer: 1 may fail. Unreachable from here: n2, n3.",
+                "3 of 3 voters are available: failure tolerance is 1. Unreachable from here: n2, n3.",
             ),
             (
                 "qdd",
                 Unavailable,
-                "1 of 3 voters answers, and a quorum needs 2. Unreachable: n2, n3.",
+                "1 of 3 voters is available, and a quorum needs 2. Unreachable: n2, n3.",
             ),
             (
                 "nnn",
                 Unavailable,
-                "but no leader works: check the peer network and the disks.",
+                "but there is no working leader: check the peer network and the disks.",
             ),
             ("ddd", Unknown, "that the nodes are running."),
         ] {
@@ -252,9 +275,9 @@ mod tests {
     }
 
     #[test]
-    fn minority_does_not_speak_for_the_cluster() {
+    fn minority_does_not_determine_cluster_state() {
         let summary = |letters| Summary::new(&nodes(letters)).summary;
-        assert!(summary("ndd").starts_with("The nodes that answer have no quorum"));
+        assert!(summary("ndd").starts_with("The reachable nodes have no quorum"));
         assert!(summary("nnd").starts_with("The cluster has no quorum"));
     }
 
@@ -271,7 +294,7 @@ mod tests {
             node.result.as_mut().unwrap().alarms = alarms.into();
         }
         let summary = Summary::new(&nodes);
-        let expected = "1 may fail. Alarms: DISK_SLOW (n2, n3), MEMBERSHIP_CHANGE_STUCK.";
+        let expected = "failure tolerance is 1. Alarms: DISK_SLOW (n2, n3), MEMBERSHIP_CHANGE_STUCK.";
         assert!(
             summary.state == Degraded && summary.summary.ends_with(expected),
             "{summary:?}"

@@ -17,15 +17,15 @@ use super::{
 
 /// The interval at which `--wait` counts the watchers.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The least time for one count. A node needs 500 ms to report another as unreachable.
+/// The minimum timeout of a `CountWatchers` call. A node needs 500 ms to report a peer as unreachable.
 const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// The minimum interval between two progress messages, and the time before the first.
+/// The delay before the first progress message, and the minimum interval between messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Takes an instance out of service, whatever its owner registers
+/// Takes an instance out of service, overriding the status that its owner reports
 ///
-/// The instance is DRAINING until `roster undrain`, even if it restarts. If it is removed, the drain is remembered for
-/// an hour, and applies if the instance is registered again.
+/// The instance stays DRAINING, even across restarts, until you run `roster undrain`. If the instance is removed, the
+/// drain is remembered for an hour, and applies if the instance is registered again.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -57,7 +57,7 @@ impl DrainArgs {
     }
 }
 
-/// Ends a drain, so that the instance has its owner's status again
+/// Ends a drain, restoring the status that the instance's owner reported
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -81,7 +81,7 @@ impl UndrainArgs {
         let line = if response.changed {
             format!("undrained {name} (revision {revision})")
         } else {
-            format!("nothing to undrain: {name} has no drain")
+            format!("nothing to undrain: {name} is not drained")
         };
         session.output.print_response(&response, || [line])?;
         self.wait.run(session, key, revision).await
@@ -91,7 +91,7 @@ impl UndrainArgs {
 #[derive(Args, Debug)]
 struct WaitFlag {
     /// Wait until all nodes have sent the change to all watchers of the instance. After --timeout, exit with 1 if a
-    /// watcher is missing, or with 3 if a node is; the change stays in effect
+    /// watcher hasn't seen it, or with 3 if a node is unreachable or hasn't applied it; the change stays in effect
     #[arg(long)]
     wait: bool,
 }
@@ -117,7 +117,7 @@ impl WaitFlag {
                 .await
                 .map_err(|error| {
                     Failure::Unavailable(format!(
-                        "the change is in effect, but cannot count the watchers: {error}"
+                        "the change is in effect, but the watchers could not be counted: {error}"
                     ))
                 })?;
             let (nodes, progress) = (&response.nodes, describe(&response.nodes));
@@ -145,7 +145,8 @@ impl WaitFlag {
     }
 }
 
-/// Sums up the counts, and names the nodes that have yet to send the change or have no counts.
+/// Formats the total watcher counts. Also lists the nodes that haven't sent the change to all of their watchers yet,
+/// and the nodes whose counts are unavailable.
 fn describe(nodes: &[v1::WatcherCount]) -> String {
     let seen: i64 = nodes.iter().map(|node| i64::from(node.seen)).sum();
     let watchers: i64 = nodes.iter().map(|node| i64::from(node.watchers)).sum();
@@ -158,9 +159,9 @@ fn describe(nodes: &[v1::WatcherCount]) -> String {
     } in nodes
     {
         if !error.is_empty() {
-            parts.push(format!("the watchers on {node} are unknown: it {error}"));
+            parts.push(format!("cannot count the watchers on {node}: it {error}"));
         } else if seen < watchers {
-            parts.push(format!("{} missing on {node}", watchers.saturating_sub(*seen)));
+            parts.push(format!("{} still pending on {node}", watchers.saturating_sub(*seen)));
         }
     }
     parts.join("; ")
@@ -170,8 +171,12 @@ fn describe(nodes: &[v1::WatcherCount]) -> String {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
+  roster drains web
   roster drains -A")]
 pub(super) struct DrainsArgs {
+    /// Service whose drains to list [default: all]
+    #[arg(conflicts_with = "all_namespaces")]
+    service: Option<String>,
     /// Include all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
@@ -185,6 +190,7 @@ impl DrainsArgs {
             namespace: session.namespace(),
             all_namespaces: self.all_namespaces,
             read: Some(self.read.options()?),
+            service: self.service.unwrap_or_default(),
             ..Default::default()
         };
         let response = session.client.list_all_drains(request).await?;
@@ -198,7 +204,7 @@ impl DrainsArgs {
                     "REGISTERED",
                     |drain| if drain.remaining.is_none() { "yes" } else { "no" },
                 )
-                .column("FORGOTTEN IN", |drain| duration_or_dash(drain.remaining))
+                .column("EXPIRES IN", |drain| duration_or_dash(drain.remaining))
                 .lines()
         };
         session

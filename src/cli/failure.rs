@@ -30,7 +30,7 @@ pub(super) enum Failure {
     /// Another process holds the lock.
     #[error("{0}")]
     LockBusy(String),
-    /// A lock, a leadership or the place in line for one has been lost.
+    /// The process has lost its lock or leadership, or its position in the queue of waiters.
     #[error("{0}")]
     LockLost(String),
     /// The child process couldn't be started. Holds the message and the exit code that a shell would use (126 or 127).
@@ -63,7 +63,9 @@ impl Failure {
         }
     }
 
-    /// Returns true if the request was rejected or never sent, as opposed to left without an answer.
+    /// Returns true if a request definitely failed, for example because it was rejected. Returns false if the outcome
+    /// is unknown, the call timed out or the cluster is unavailable. Only the `Call` and `Other` variants can be
+    /// definite failures.
     pub(super) fn is_definite(&self) -> bool {
         match self {
             Self::Call(error) => {
@@ -128,7 +130,8 @@ fn advice(error: &Error) -> Option<&'static str> {
             Some("check that the cluster is running, and set its address with --endpoints or ROSTER_ENDPOINTS")
         }
         ErrorKind::Grpc(_, message) if let Some(advice) = etcd::advice(message) => Some(advice),
-        // etcd's API has no reasons, so a node rejects its calls with these codes alone.
+        // The etcd API rejects requests with these codes and without a `Reason`. Such an error doesn't mean that the
+        // client is connected to the wrong port, so give no advice.
         ErrorKind::Grpc(
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange | Code::ResourceExhausted,
             _,
@@ -158,11 +161,11 @@ fn advice(error: &Error) -> Option<&'static str> {
                 Some("remove unused instances or leases, or increase the limit with `roster cluster settings`")
             }
             Reason::ShareExceeded => {
-                Some("remove what is unused, or ask an administrator to raise the limit with `roster cluster settings`")
+                Some("remove unused data, or ask an administrator to raise the limit with `roster cluster settings`")
             }
             Reason::DiskFull => Some("free up disk space on the nodes, or deregister instances"),
             Reason::TokenInvalid => {
-                Some("pass a valid one with --token-file or ROSTER_TOKEN; on a node, --data-dir needs none")
+                Some("pass a valid token with --token-file or ROSTER_TOKEN; on a node, you can use --data-dir instead")
             }
             Reason::NotAllowed => Some("narrow the request, or ask an administrator for another token"),
             Reason::MemberNotFound | Reason::MembershipInProgress | Reason::NotCaughtUp => {

@@ -180,10 +180,10 @@ pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
     }
 }
 
-/// Explains a drain and the mark of the expiry guard. Returns an empty string if the instance has neither.
+/// Returns a note if the instance is drained or kept by the expiry guard, and otherwise an empty string.
 pub(super) fn note(instance: &v1::Instance) -> String {
     let drain = (instance.drain).map(|drain| format!("drained (owner: {})", drain.owner_status().as_str_name()));
-    let kept = instance.kept.then(|| "kept (lease ran out)".to_owned());
+    let kept = instance.kept.then(|| "kept by expiry guard".to_owned());
     Vec::from_iter(drain.into_iter().chain(kept)).join(", ")
 }
 

@@ -83,6 +83,7 @@ impl ServicesArgs {
             ..Default::default()
         };
         let response = session.client.list_all_services(request).await?;
+        let has_kept = response.services.iter().any(|summary| summary.kept > 0);
         let wide = session.output.is_wide();
         session
             .output
@@ -94,6 +95,7 @@ impl ServicesArgs {
                     .column("STARTING", |summary| summary.starting)
                     .column("DRAINING", |summary| summary.draining)
                     .column("DOWN", |summary| summary.down)
+                    .column_if(has_kept, "KEPT", |summary| summary.kept)
                     .column_if(wide, "REVISION", |summary| summary.mod_revision)
                     .lines()
             })

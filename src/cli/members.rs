@@ -18,16 +18,16 @@ use super::{
 
 /// The default time that `promote` waits for learners to join and catch up.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time that `promote` waits for a node that has just been started to appear among the members.
+/// The maximum time that `promote` waits for a newly started node to appear in the member list.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A member counts as responsive if the leader has heard from it within this time.
 const RESPONSIVE_AGE_MAX: Duration = Duration::from_millis(500);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Gives learners a vote
+/// Promotes learners to voters
 ///
-/// A node becomes a learner by starting with `roster server --join`. This command waits until all given learners have
-/// caught up, and then makes them voters in one change.
+/// A node becomes a learner when it is started with `roster server --join`. This command waits until all given learners
+/// have caught up, and then promotes them in a single membership change.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -41,8 +41,8 @@ pub(super) struct PromoteArgs {
 
 /// Removes a node from the cluster
 ///
-/// The node may be running or dead. A running node exits; if it is the leader, another voter takes over first. Its data
-/// directory can't be used again.
+/// The node may be running or dead. A running node exits; if it is the leader, another voter takes over first. The
+/// removed node's data directory can't be used again.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -50,7 +50,7 @@ Examples:
 pub(super) struct RemoveArgs {
     /// Name of the node
     node: String,
-    /// Remove the node even if too few of the others respond; nothing can be written until enough of them are back
+    /// Remove the node even if too few other voters respond to form a quorum; writes fail until the quorum is restored
     #[arg(long)]
     force: bool,
 }
@@ -116,7 +116,7 @@ impl PromoteArgs {
                 ids => ids?,
             };
             match session.client.promote_members(ids).await {
-                // The leader has waited for a while before this error, so there is no need for a pause.
+                // Retry without a backoff, because the leader already waits before it returns this error.
                 Err(error) if error.reason() == Some(Reason::NotCaughtUp) && started_at.elapsed() < timeout => {
                     let reason = error.detail().map_or("", |detail| &detail.message);
                     session.output.print_note(&format!("waiting: {reason}"));
@@ -150,7 +150,7 @@ impl TransferArgs {
                 member.name
             )));
         }
-        // Choose the target here if possible, so that a retry can't move the leadership a second time.
+        // Choose the target on the client if possible, so that a retry can't transfer leadership a second time.
         let to = match &self.node {
             Some(name) => Some(find_id(&members.members, name)?),
             None => best_successor(&members),
@@ -186,13 +186,12 @@ fn find_id(members: &[v1::Member], name: &str) -> Result<i64, Failure> {
     })
 }
 
-/// Returns the number of voters, followed by `suffix`, and how many of them may fail.
+/// Formats the voter count and the number of failures that the cluster tolerates, as in "3 voters, failure
+/// tolerance 1". Inserts `suffix` before the comma.
 fn describe_voters(response: &v1::ListMembersResponse, suffix: &str) -> String {
     let voters = response.members.iter().filter(|member| member.role() == Role::Voter);
     let count = voters.count();
     let noun = if count == 1 { "voter" } else { "voters" };
-    match count.saturating_sub(1) / 2 {
-        0 => format!("{count} {noun}{suffix}, none may fail"),
-        tolerated => format!("{count} {noun}{suffix}, {tolerated} may fail"),
-    }
+    let tolerance = count.saturating_sub(1) / 2;
+    format!("{count} {noun}{suffix}, failure tolerance {tolerance}")
 }

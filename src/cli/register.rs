@@ -182,7 +182,7 @@ pub(super) struct RegistrationReporter {
 }
 
 impl RegistrationReporter {
-    /// Like [`Self::report`], but prints each registration of the instance `name` with its status.
+    /// Like [`Self::report`], but prints the instance's `name` and status each time the instance is registered.
     pub(super) fn report_with_status(&mut self, output: &mut Output, name: &str, state: &RegistrationState) {
         let RegistrationState::Registered { response, .. } = state else {
             return self.report(output, state);
@@ -242,7 +242,7 @@ impl RegistrationReporter {
             }
             RegistrationState::Failed(error) if error.reason() == Some(Reason::Fenced) => {
                 let consequence = "another process has taken over or removed the instance, so it is no longer \
-                                   registered; restart this process, with its own --id if both should run";
+                    registered; restart this process (to run both processes, give each its own --id)";
                 output.print_recoverable_error(consequence, error);
             }
             RegistrationState::Failed(error) => {

@@ -11,7 +11,7 @@ use roster_api::{
 use super::{
     failure::Failure,
     session::Session,
-    values::{PositionArg, filter_matches, parse_duration, parse_metadata_match, parse_status},
+    values::{PositionArg, matches_from_filters, parse_duration, parse_metadata_match, parse_status},
 };
 
 /// The consistency options shared by all read commands.
@@ -86,7 +86,7 @@ pub(super) struct SelectArgs {
     /// Only instances with this tag; may be repeated to require several
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Only instances with this metadata; KEY alone matches any value; may be repeated to require several
+    /// Only instances with this metadata entry; KEY alone matches any value; repeat to require several entries
     #[arg(long = "meta", value_name = "KEY[=VALUE]", value_parser = parse_metadata_match)]
     metadata: Vec<v1::Match>,
     #[command(flatten)]
@@ -100,7 +100,7 @@ impl SelectArgs {
     pub(super) fn selector(&self, session: &Session) -> Result<v1::Selector, Failure> {
         if let Some(name) = self.services.iter().find(|name| name.contains('/')) {
             return Err(Failure::Usage(format!(
-                "{name:?} is an instance, not a service: use `roster get {name}`"
+                "invalid service {name:?}: use `roster get {name}` for an instance, or --namespace for a namespace"
             )));
         }
         if self.all_namespaces && session.namespace.is_some() {
@@ -125,7 +125,7 @@ impl SelectArgs {
     }
 
     fn matches(&self) -> Vec<v1::Match> {
-        let mut matches = filter_matches(&self.statuses, &self.zones, &self.regions, &self.tags);
+        let mut matches = matches_from_filters(&self.statuses, &self.zones, &self.regions, &self.tags);
         matches.extend(self.metadata.clone());
         matches
     }

@@ -25,12 +25,12 @@ pub(super) struct GlobalArgs {
     /// Certificate of the CA that signed the nodes' certificates; implies TLS [default: the system's root certificates]
     #[arg(long, global = true, value_name = "FILE", env = "ROSTER_CA")]
     ca: Option<PathBuf>,
-    /// File with the token, which is read again when it changes [default: the token in ROSTER_TOKEN, if any]
+    /// Token file, reloaded when it changes [default: the token in ROSTER_TOKEN, if any]
     #[arg(long, global = true, value_name = "FILE", env = "ROSTER_TOKEN_FILE")]
     token_file: Option<PathBuf>,
-    /// Use the node with this data directory instead of --endpoints, through its admin socket [default:
-    /// ROSTER_DATA_DIR, if no endpoints are set]
-    // The variable isn't bound here, because `roster dev` would inherit the value.
+    /// Connect to the admin socket in this data directory instead of --endpoints [default: ROSTER_DATA_DIR, if no
+    /// endpoints are set]
+    // Don't bind `ROSTER_DATA_DIR` with clap's `env`, because `roster dev` would inherit the value.
     #[arg(long, global = true, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
     /// Namespace to use [default: default]
@@ -46,12 +46,15 @@ pub(super) struct GlobalArgs {
 
 pub(super) struct Session {
     pub(super) client: Client,
-    /// The namespace given on the command line. `None` means `default`.
+    /// The value of `--namespace` or `ROSTER_NAMESPACE`. `None` means `default`.
     pub(super) namespace: Option<String>,
     /// The timeout given on the command line.
     pub(super) timeout: Option<Duration>,
     /// The value of `--data-dir`. Unlike `ROSTER_DATA_DIR`, it also allows reading the data of a stopped node.
-    #[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only backups need it"))]
+    #[cfg_attr(
+        not(feature = "server"),
+        expect(dead_code, reason = "only backups read it, and they need `server`")
+    )]
     pub(super) data_dir: Option<PathBuf>,
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
@@ -85,7 +88,7 @@ impl Session {
         }
     }
 
-    /// Gives the client the token and the CA, if there are any. A CA implies TLS.
+    /// Configures the client with the token and the CA certificate, if provided. Specifying a CA enables TLS.
     pub(super) fn load_credentials(&mut self) -> Result<(), Failure> {
         let (mut endpoints, mut options) = (self.client.endpoints().clone(), self.client.options().clone());
         let invalid = |source: String| move |error| Failure::Usage(format!("{source}: {error}"));
@@ -96,9 +99,10 @@ impl Session {
         }
         let secret = env::var_os("ROSTER_TOKEN").filter(|secret| !secret.is_empty());
         options.token = match (&self.token_file, secret) {
-            // The admin socket needs no token, and creates the first one.
+            // The admin socket needs no token. Don't read the token file: it may not exist yet, because the first token
+            // is created through this socket.
             _ if endpoints.as_slice().iter().all(Endpoint::is_unix) => None,
-            // The usual error would print the secret.
+            // The path looks like a token. The usual error includes the path, and would leak the secret.
             (Some(path), _) if path.to_string_lossy().starts_with("roster_") && !path.exists() => {
                 let message = "--token-file: no such file; to pass the token itself, set ROSTER_TOKEN";
                 return Err(Failure::Usage(message.into()));
@@ -115,7 +119,8 @@ impl Session {
         Ok(())
     }
 
-    /// Fails with `message` if `--namespace` was given. `ROSTER_NAMESPACE` may be meant for other commands.
+    /// Fails with `message` if `--namespace` was given. Setting `ROSTER_NAMESPACE` isn't an error, because the variable
+    /// may be intended for other commands.
     pub(super) fn reject_namespace_flag(&self, message: &str) -> Result<(), Failure> {
         if self.namespace.is_some() && self.namespace != env::var("ROSTER_NAMESPACE").ok() {
             return Err(Failure::Usage(message.into()));

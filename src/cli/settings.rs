@@ -34,7 +34,7 @@ Settings:
   total-key-bytes       maximum total size of the stored keys and their values ({})
   format-max            highest log format version to use; auto = the highest that all nodes support
 
-Settings of a namespace or a service, which are removed with the value off:
+Per-namespace and per-service settings (to remove one, set it to 'off'):
   NAMESPACE:instances=N
                         maximum number of instances in the namespace
   NAMESPACE[/SERVICE]:expiry-guard=PERCENT%[,DURATION]
@@ -198,7 +198,7 @@ fn apply_scoped_change(settings: &mut v1::Settings, scope: &str, name: &str, val
             let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
             let max_percent = (percent.filter(|percent| (1..=100).contains(percent)))
                 .or((value == "off").then_some(0))
-                .ok_or_else(|| format!("invalid guard {value:?}: expected 1% to 100%, as in 30% or 30%,5m, or off"))?;
+                .ok_or_else(|| format!("invalid guard {value:?}: expected off, or 1% to 100%, as in 30% or 30%,5m"))?;
             let keep_for = keep_for.map(parse_duration).transpose()?.map(duration_to_proto);
             settings.expiry_guards.push(v1::ExpiryGuard {
                 namespace,
@@ -255,7 +255,7 @@ mod tests {
             (&["prod:instances=0"], "a number above 0, or off"),
             (&["prod/web:instances=5"], "expected NAMESPACE:instances"),
             (&["prod/:expiry-guard=30%"], "expected NAMESPACE or NAMESPACE/SERVICE"),
-            (&["prod:expiry-guard=30"], "expected 1% to 100%"),
+            (&["prod:expiry-guard=30"], "1% to 100%"),
             (&["prod:expiry-guard=30%,soon"], "invalid duration"),
             (&["format=2"], "expected instances, leases, "),
             (

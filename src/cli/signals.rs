@@ -9,7 +9,7 @@ use super::failure::Failure;
 /// Listeners for a set of signals. Listening for a signal disables its default action of terminating the process.
 pub(super) struct Signals {
     listeners: Vec<(Signal, unix::Signal)>,
-    was_told_to_exit: bool,
+    exit_requested: bool,
 }
 
 impl Signals {
@@ -25,7 +25,7 @@ impl Signals {
         };
         Ok(Self {
             listeners: signals.iter().map(listen).collect::<Result<_, _>>()?,
-            was_told_to_exit: false,
+            exit_requested: false,
         })
     }
 
@@ -33,13 +33,14 @@ impl Signals {
         let received = self.listeners.iter_mut().map(|(_, listener)| Box::pin(listener.recv()));
         let index = select_all(received).await.1;
         let signal = self.listeners[index].0;
-        self.was_told_to_exit |= [Signal::INT, Signal::TERM, Signal::QUIT].contains(&signal);
+        self.exit_requested |= [Signal::INT, Signal::TERM, Signal::QUIT].contains(&signal);
         signal
     }
 
-    /// Returns true if SIGINT, SIGTERM or SIGQUIT has been received. SIGHUP often just asks a command to reload.
-    pub(super) fn was_told_to_exit(&self) -> bool {
-        self.was_told_to_exit
+    /// Returns true if SIGINT, SIGTERM or SIGQUIT has been received. SIGHUP doesn't count, because it often just asks a
+    /// command to reload.
+    pub(super) fn exit_requested(&self) -> bool {
+        self.exit_requested
     }
 
     /// Waits for the next termination signal, ignoring SIGUSR1 and SIGUSR2.

@@ -25,11 +25,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) enum SnapshotCommand {
     /// Saves a backup of the registry
     ///
-    /// A backup from a running cluster includes every write that was acknowledged before the command started. With
-    /// --data-dir and a stopped node, it includes everything in that node's log, and the directory isn't changed.
+    /// A backup from a running cluster includes every write that was acknowledged before the command started. If
+    /// --data-dir points to a stopped node's directory, the backup includes everything in that node's log, and the
+    /// directory isn't modified.
     ///
-    /// FILE is only replaced once the backup is complete and verified. To restore it, start a new cluster with `roster
-    /// server --restore FILE`.
+    /// FILE is only replaced once the backup is complete and verified. To restore the backup, start a new cluster with
+    /// `roster server --restore FILE`.
     #[command(after_help = "\
 Examples:
   roster snapshot save roster.backup
@@ -40,8 +41,8 @@ Examples:
     },
     /// Verifies and describes a backup, or the data directory of a stopped node
     ///
-    /// Of several data directories of one cluster, the one with the highest last term is the most recent. If the terms
-    /// are equal, the last index decides. Reading a data directory needs space for a copy of its log in TMPDIR.
+    /// To find a cluster's most recent data directory, choose the highest last term, and break ties by the highest last
+    /// index. Reading a data directory requires space in TMPDIR for a copy of its log.
     #[command(after_help = "\
 Examples:
   roster snapshot inspect roster.backup
@@ -50,7 +51,7 @@ Examples:
         /// Backup file or data directory
         #[arg(value_name = "FILE|DIR")]
         path: PathBuf,
-        /// List the instances instead; stored keys aren't listed
+        /// List the instances instead of the summary; stored keys aren't listed
         #[arg(long)]
         list: bool,
     },
@@ -121,7 +122,7 @@ async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
         }
         Some(backup) => {
             backup?.write(BufWriter::new(file.as_file())).map_err(to_failure)?;
-            let note = "the node is stopped, so this backup ends where its log ends";
+            let note = "the node is stopped, so this backup only includes the writes that reached its Raft log";
             session.output.print_note(note);
         }
     }
@@ -155,7 +156,7 @@ async fn download(
 ) -> Result<(), Failure> {
     let result = session.client.save_snapshot().await;
     if result.as_ref().is_err_and(roster_client::Error::is_unavailable) {
-        let hint = "without a quorum, stop a node and save its data with --data-dir";
+        let hint = "if the cluster has lost quorum, stop a node and rerun this command on it with --data-dir";
         session.output.print_note(hint);
     }
     let (mut download, mut bytes, mut reported_at) = (result?, 0, Instant::now());
@@ -173,7 +174,7 @@ async fn download(
 fn print_summary(backup: &Backup, checksum: Option<u32>, session: &mut Session) -> Result<(), Failure> {
     let (state, (term, index)) = (&backup.state, backup.last_entry());
     let members: Vec<_> = backup.members().iter().map(|member| member.name.to_string()).collect();
-    // A data directory has neither a version nor one checksum.
+    // Only a backup file has a version and an overall checksum; a data directory has neither.
     let version = checksum.map(|_| backup.version.clone());
     let fields = [
         ("cluster id", "clusterId", Some(backup.cluster_id.to_string())),

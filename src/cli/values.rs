@@ -7,7 +7,8 @@ use roster_api::v1;
 use super::failure::Failure;
 use crate::wire::text::parse_digits;
 pub(super) use crate::wire::text::{
-    PositionArg, filter_matches, format_position, parse_duration, parse_lease_id, parse_metadata_match, parse_status,
+    PositionArg, format_position, matches_from_filters, parse_duration, parse_lease_id, parse_metadata_match,
+    parse_status,
 };
 
 pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_mark_added_removed_and_changed_instances() {
+    fn output_shows_added_removed_and_changed_instances() {
         let mut printer = StepPrinter::default();
         assert_eq!(
             lines(&mut printer, &step(true, vec![put("1", 100), put("2", 100)])),
@@ -328,7 +328,7 @@ mod tests {
         let mut change = put("1", 100);
         change.instance.as_mut().unwrap().kept = true;
         let lines = lines(&mut StepPrinter::default(), &step(true, vec![change]));
-        assert!(lines[0].ends_with("  kept (lease ran out)"), "{lines:?}");
+        assert!(lines[0].ends_with("  kept by expiry guard"), "{lines:?}");
     }
 
     #[test]

@@ -25,7 +25,8 @@ const PEER_ADDR_DEFAULT: &str = "127.0.0.1:7500";
 /// The minimum value of `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would cause needless disk I/O.
 const COMPACTION_SETTING_MIN: u64 = 100;
 const STATE_CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(3_600);
-const STATE_CHECK_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
+const STATE_CHECK_INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
 
 /// The settings as given by the user. Any field may be unset.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -41,7 +42,7 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_CLIENT_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
     #[serde(deserialize_with = "one_or_many")]
     pub client_addr: Option<Vec<String>>,
-    /// Address to listen on for the other nodes [default: 127.0.0.1:7500]
+    /// Address to listen on for peer traffic [default: 127.0.0.1:7500]
     #[arg(long, env = "ROSTER_PEER_ADDR", value_name = "HOST:PORT")]
     pub peer_addr: Option<String>,
     /// Address that clients connect to, if it differs from --client-addr (required with 0.0.0.0)
@@ -50,22 +51,22 @@ pub struct Settings {
     /// Address that the other nodes connect to, if it differs from --peer-addr (required with 0.0.0.0)
     #[arg(long, env = "ROSTER_PEER_ADVERTISE_ADDR", value_name = "HOST:PORT")]
     pub peer_advertise_addr: Option<String>,
-    /// Names and peer addresses of all initial nodes, in the same order on each; ignored once the node has data
+    /// Names and peer addresses of all initial nodes, in the same order on every node; ignored once the node has data
     #[arg(long, env = "ROSTER_INITIAL_CLUSTER", value_name = "NAME=HOST:PORT,…")]
     pub initial_cluster: Option<String>,
     /// Peer addresses of running nodes; a node without data joins their cluster as a learner
     #[arg(long, env = "ROSTER_JOIN", value_name = "HOST:PORT,…")]
     pub join: Option<String>,
-    /// Backup to start a new cluster from, on the first node of --initial-cluster; ignored once the node has data
+    /// Backup to restore into a new cluster; set on the first node of --initial-cluster; ignored once the node has data
     #[arg(long, env = "ROSTER_RESTORE", value_name = "FILE")]
     pub restore: Option<PathBuf>,
     /// Use TLS on both ports, with tls.crt, tls.key and ca.crt from this directory; see `roster cert`
     #[arg(long, env = "ROSTER_TLS", value_name = "DIR")]
     pub tls: Option<PathBuf>,
-    /// Directory with another tls.crt and tls.key for the client port
+    /// Directory with a separate tls.crt and tls.key for the client port
     #[arg(long, env = "ROSTER_CLIENT_TLS", value_name = "DIR")]
     pub client_tls: Option<PathBuf>,
-    /// Also allow plain text on both ports, while a running cluster switches to TLS; keep --insecure meanwhile
+    /// Also allow plain text on both ports while migrating a running cluster to TLS; keep --insecure set until done
     #[arg(long, env = "ROSTER_TLS_OPTIONAL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub tls_optional: Option<bool>,
     /// Allow non-loopback addresses without TLS; traffic is neither encrypted nor authenticated
@@ -74,7 +75,7 @@ pub struct Settings {
     /// Host names under which browsers and HTTP clients may reach this node, besides localhost and the client addresses
     #[arg(long, env = "ROSTER_ALLOWED_HOST", value_name = "HOST,…", value_delimiter = ',')]
     pub allowed_host: Option<Vec<String>>,
-    /// Maximum number of client connections from one remote address, if not a quarter of all; raise it for proxies
+    /// Maximum client connections per remote address, by default a quarter of the total limit; raise it for proxies
     #[arg(long, env = "ROSTER_CONNECTIONS_PER_ADDRESS", value_name = "COUNT")]
     pub connections_per_address: Option<NonZeroUsize>,
     /// Interval between the leader's heartbeats [default: 100ms]
@@ -101,7 +102,7 @@ pub struct Settings {
     /// Log one JSON object per line
     #[arg(long, env = "ROSTER_LOG_JSON", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub log_json: Option<bool>,
-    /// The `[[mounts]]` of the file.
+    /// The `[[mounts]]` tables in the configuration file.
     #[arg(skip)]
     pub mounts: Option<Vec<MountConfig>>,
 }
@@ -143,15 +144,16 @@ pub struct Config {
     pub name: NodeName,
     pub data_dir: PathBuf,
     pub client: PortConfig,
-    /// Further ports with the same services as `client`. They aren't advertised.
-    pub other_clients: Vec<PortConfig>,
+    /// Additional ports that serve the same services as `client`. These ports aren't advertised.
+    pub extra_client_ports: Vec<PortConfig>,
     pub peer: PortConfig,
     /// The names and peer addresses of the initial nodes. Without `join`, an empty list means a single-node cluster.
     pub initial_cluster: Vec<(NodeName, String)>,
-    /// The peer addresses of nodes whose cluster this node joins if it has no data.
+    /// The peer addresses of nodes in an existing cluster. This node joins that cluster if it starts without data.
     pub join: Vec<String>,
-    /// The time for which an empty node listens for calls from an existing cluster before it founds one alone.
-    pub founding_delay: Duration,
+    /// The time that a node without data waits to be contacted by an existing cluster before it bootstraps a
+    /// single-node cluster.
+    pub bootstrap_delay: Duration,
     /// The backup that a new cluster starts from.
     pub restore: Option<PathBuf>,
     pub tls: Option<TlsConfig>,
@@ -161,8 +163,8 @@ pub struct Config {
     pub connections_per_address: Option<usize>,
     pub mounts: Mounts,
     pub timings: Timings,
-    /// The growth of the Raft log that triggers a snapshot. If the last snapshot is larger, its size is the threshold
-    /// instead.
+    /// The number of bytes by which the Raft log must grow to trigger a snapshot. If the last snapshot is larger than
+    /// this, the snapshot's size is used as the threshold instead.
     pub snapshot_after_bytes: u64,
     /// The number of entries to keep when the log is compacted, so that slow followers can catch up.
     pub log_kept_entries: u64,
@@ -226,16 +228,16 @@ impl Settings {
         };
         let mut clients = self.client_addr.iter().flatten().map(|listen| client_port(listen));
         let client = clients.next().unwrap_or_else(|| client_port(CLIENT_ADDR_DEFAULT));
-        let other_clients: Vec<_> = clients.collect();
+        let extra_client_ports: Vec<_> = clients.collect();
         let peer = PortConfig {
             setting: "peer-addr",
             listen: self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT).to_owned(),
             advertise: self.peer_advertise_addr.clone(),
         };
         let tls = self.tls_config()?;
-        // With `--tls-optional`, the peer port still accepts anyone.
+        // With `--tls-optional`, the peer port still accepts unauthenticated connections.
         let allows_remote = tls.as_ref().is_some_and(|tls| !tls.is_optional) || self.insecure == Some(true);
-        for port in [&client].into_iter().chain(&other_clients) {
+        for port in [&client].into_iter().chain(&extra_client_ports) {
             port.validate("client-advertise-addr", allows_remote)?;
         }
         peer.validate("peer-advertise-addr", allows_remote)?;
@@ -248,11 +250,11 @@ impl Settings {
             name,
             data_dir,
             client,
-            other_clients,
+            extra_client_ports,
             peer,
             initial_cluster: initial_cluster.transpose()?.unwrap_or_default(),
             join: self.join.as_deref().map(parse_join).transpose()?.unwrap_or_default(),
-            founding_delay: self.timings()?.election_max,
+            bootstrap_delay: self.timings()?.election_max,
             restore: self.restore.clone(),
             tls,
             allows_remote,
@@ -271,7 +273,7 @@ impl Settings {
         const SETTING: &str = "state-check-interval";
         match self.state_check_interval.as_deref().map(parse_duration) {
             None => Ok(STATE_CHECK_INTERVAL_DEFAULT),
-            Some(Ok(interval)) if STATE_CHECK_INTERVALS.contains(&interval) => Ok(interval),
+            Some(Ok(interval)) if STATE_CHECK_INTERVAL_RANGE.contains(&interval) => Ok(interval),
             Some(Ok(_)) => invalid(SETTING, "must be between 1s and 30d"),
             Some(Err(error)) => invalid(SETTING, error),
         }
@@ -318,7 +320,7 @@ impl Settings {
 
 impl Config {
     /// Returns true if this node can only join a running cluster, and takes no part in forming a new one.
-    pub(crate) fn only_joins(&self) -> bool {
+    pub(crate) fn is_join_only(&self) -> bool {
         !self.join.is_empty() && self.initial_cluster.iter().all(|(name, _)| *name != self.name)
     }
 
@@ -329,16 +331,16 @@ impl Config {
         self.join.iter().chain(initial).cloned().collect()
     }
 
-    /// Checks the settings that only matter on first start: the initial cluster must list this node with its own
-    /// address, and only its first node can restore a backup.
+    /// Checks the settings that only matter on first start. The initial cluster must list this node at the correct peer
+    /// address, and only the first node in that list may restore a backup.
     pub fn check_initial_cluster(&self) -> Result<(), ConfigError> {
         let is_first = self.initial_cluster.first().is_none_or(|(name, _)| *name == self.name);
-        if self.restore.is_some() && (self.only_joins() || !is_first) {
-            let reason = "is only allowed on the first node of --initial-cluster, which sends the data to the others";
+        if self.restore.is_some() && (self.is_join_only() || !is_first) {
+            let reason = "is only allowed on the node listed first in --initial-cluster; the others copy its data";
             return invalid("restore", reason);
         }
         let (name, address) = (&self.name, self.peer.advertise.as_ref().unwrap_or(&self.peer.listen));
-        if self.only_joins() {
+        if self.is_join_only() {
             if self.seeds().iter().all(|seed| seed == address) {
                 return invalid(
                     "join",
@@ -437,7 +439,7 @@ fn parse_join(text: &str) -> Result<Vec<String>, ConfigError> {
         false => check_host_port("join", address).map(|()| address.to_owned()),
     };
     let addresses: Vec<String> = addresses.map(check).collect::<Result<_, _>>()?;
-    // An empty list must not turn a node that was meant to join into a cluster of its own.
+    // Reject an empty list. Otherwise, a node that was meant to join an existing cluster would bootstrap a new cluster.
     if !(1..=MEMBERS_MAX).contains(&addresses.len()) {
         let reason = format!("lists {} addresses: expected 1 to {MEMBERS_MAX}", addresses.len());
         return invalid("join", reason);
@@ -468,7 +470,8 @@ fn is_unspecified(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the setting that is rejected at the first start of a node with these additional settings, if any.
+    /// Adds `toml` to a minimal configuration, and validates it as on a node's first start. Returns the name of the
+    /// rejected setting, if any.
     fn rejected_setting(toml: &str) -> Option<&'static str> {
         let settings: Settings = toml::from_str(&format!("name = 'n2'\ndata-dir = 'd'\n{toml}")).unwrap();
         let result = settings.validate().and_then(|config| config.check_initial_cluster());
@@ -476,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn only_required_tls_replaces_insecure() {
+    fn remote_address_needs_required_tls_or_insecure() {
         let remote = "peer-addr = '10.0.0.2:7500'\ntls = 'certs'";
         assert_eq!(rejected_setting(remote), None);
         assert_eq!(

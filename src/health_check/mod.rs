@@ -1,6 +1,6 @@
-//! Health checks, which the process that holds an instance's lease runs (ADR 19).
+//! Health checks. They run in the process that holds the instance's lease (ADR 19).
 //!
-//! [`HealthCheck::run`] probes the instance and reports each change of its [`Health`]. A [`Publisher`] writes the
+//! [`HealthCheck::run`] probes the instance and reports each change in its [`Health`]. A [`Publisher`] writes the
 //! health to the registry. The two run concurrently, so probes continue while the cluster is unreachable.
 
 mod probe;
@@ -24,11 +24,12 @@ pub(crate) use self::{
     tracker::FLAPPING_REASON,
 };
 
-/// The first interval between the probes of a starting instance. It doubles until it reaches the normal interval.
+/// The initial probe interval while an instance is starting. The interval doubles until it reaches the normal probe
+/// interval.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const FALL_DEFAULT: u32 = 2;
 pub(crate) const RISE_DEFAULT: u32 = 1;
-/// A probe that hangs gives up its permit after this long, so that it can't stop all other checks.
+/// The maximum time that a probe holds its permit, so that hung probes can't block all other checks.
 const PERMIT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Limits the number of probes that a process runs at a time.
@@ -36,10 +37,10 @@ static PROBES: Semaphore = Semaphore::const_new(256);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// No probe has succeeded yet. Holds the reason why the last one failed, if there was one.
+    /// The instance has not yet become healthy. If a probe has failed, holds the reason for the latest failure.
     Starting(Option<String>),
     Up,
-    /// Holds a short reason, such as `http 503`.
+    /// The instance is unhealthy. Holds a short reason, such as `http 503`.
     Down(String),
 }
 
@@ -82,9 +83,9 @@ impl HealthCheck {
         loop {
             let started_at = Instant::now();
             let result = self.probe_once().await;
-            // That says nothing about the instance.
-            let is_own_failure = result.as_ref().is_err_and(|reason| reason == NO_FILE_DESCRIPTORS);
-            if !is_own_failure && tracker.record(result, Instant::now()) {
+            // Ignore a probe that failed because this process ran out of file descriptors.
+            let is_out_of_descriptors = result.as_ref().is_err_and(|reason| reason == NO_FILE_DESCRIPTORS);
+            if !is_out_of_descriptors && tracker.record(result, Instant::now()) {
                 on_change(tracker.health());
             }
             let mut interval = self.interval;

@@ -25,14 +25,16 @@ use tower::ServiceExt as _;
 use super::resolver;
 
 const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
-pub(super) const NO_FILE_DESCRIPTORS: &str = "no file descriptors";
-/// The most that a probe buffers of a response. An agent runs thousands of probes, and their targets aren't trusted.
+pub(super) const NO_FILE_DESCRIPTORS: &str = "out of file descriptors";
+/// The maximum number of response bytes that a probe buffers. An agent runs thousands of probes against untrusted
+/// targets.
 const RESPONSE_MAX_BYTES: u16 = 16 << 10;
-/// The most that a probe reads. A target could otherwise occupy a thread with endless interim responses or pings.
+/// The maximum number of bytes that a probe reads. A target could otherwise occupy a thread with endless 1xx responses
+/// or HTTP/2 pings.
 const INPUT_MAX_BYTES: u64 = 64 << 10;
 const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
 
-/// A probe as the user wrote it. It may leave the host and the port to the instance.
+/// A probe as the user wrote it. An omitted host or port may be filled in from the instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeSpec {
     Tcp,
@@ -136,7 +138,8 @@ pub(crate) enum Probe {
 }
 
 impl Probe {
-    /// Runs the probe once, on a new connection. An error is a short reason that contains no output of the instance.
+    /// Runs the probe once, on a new connection. On failure, returns a short reason that never includes output from the
+    /// instance.
     pub(super) async fn run(&self, timeout: Duration) -> Result<(), String> {
         let probe = async {
             match self {
@@ -152,11 +155,15 @@ impl Probe {
     }
 }
 
+fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
 async fn connect(address: &str) -> Result<TcpStream, String> {
     let reason = |error: &io::Error| match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".into(),
-        _ if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) => NO_FILE_DESCRIPTORS.into(),
-        _ => failed("cannot connect")(error),
+        _ if lacks_descriptors(error) => NO_FILE_DESCRIPTORS.into(),
+        _ => log_and_map_error("cannot connect")(error),
     };
     let addresses = resolver::resolve(address).await.map_err(|error| reason(&error))?;
     TcpStream::connect(addresses.as_slice())
@@ -173,21 +180,24 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
     let request = Request::get(path)
         .header(header::HOST, address)
         .header(header::USER_AGENT, USER_AGENT);
-    let request = request.body(String::new()).map_err(failed("invalid address"))?;
+    let request = request
+        .body(String::new())
+        .map_err(log_and_map_error("invalid address"))?;
     let handshake = hyper::client::conn::http1::Builder::new()
         .max_buf_size(RESPONSE_MAX_BYTES.into())
         .handshake(limit_input(connect(address).await?));
-    let (mut sender, connection) = handshake.await.map_err(failed("http error"))?;
+    let (mut sender, connection) = handshake.await.map_err(log_and_map_error("http error"))?;
     let response = sender.send_request(request);
     tokio::pin!(response);
-    // The connection does the I/O. When it ends, the response or its error is ready.
+    // Poll the connection future too, because it drives the I/O. Once it completes, `response` is ready, possibly with
+    // an error.
     let response = tokio::select! {
         response = &mut response => response,
         _ = connection => response.await,
     };
     let response = response.map_err(|error| match error.is_parse_too_large() {
         true => "http headers too large".into(),
-        false => failed("no http response")(error),
+        false => log_and_map_error("no http response")(error),
     })?;
     match response.status() {
         status if status.is_success() => Ok(()),
@@ -196,10 +206,10 @@ async fn http_get(address: &str, path: &str) -> Result<(), String> {
 }
 
 async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed("invalid address"))?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(log_and_map_error("invalid address"))?;
     let endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
     let stream = connect(address).await?;
-    stream.set_nodelay(true).map_err(failed("cannot connect"))?;
+    stream.set_nodelay(true).map_err(log_and_map_error("cannot connect"))?;
     let mut stream = Some(limit_input(stream));
     let connector = tower::service_fn(move |_: Uri| std::future::ready(stream.take().ok_or("connection closed")));
     let probe_ended = CancellationToken::new();
@@ -208,7 +218,7 @@ async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     let channel = endpoint
         .connect_with_connector(connector)
         .await
-        .map_err(failed("cannot connect"))?;
+        .map_err(log_and_map_error("cannot connect"))?;
     let response = HealthClient::new(channel.map_response(without_error_details))
         .max_decoding_message_size(RESPONSE_MAX_BYTES.into())
         .check(HealthCheckRequest {
@@ -225,8 +235,8 @@ async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     }
 }
 
-/// Runs the tasks of a gRPC connection until its probe ends. A graceful close would wait forever for a target that
-/// doesn't read.
+/// Runs the background tasks of a gRPC connection, and cancels them when the probe ends. A graceful close would hang
+/// forever if the target stopped reading.
 struct ProbeExecutor(CancellationToken);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for ProbeExecutor {
@@ -252,12 +262,15 @@ async fn exec(command: &str) -> Result<(), String> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).process_group(0);
     shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut group = ProcessGroup(shell.spawn().map_err(failed("cannot start sh"))?);
+    let mut group = match shell.spawn() {
+        Err(error) if lacks_descriptors(&error) => return Err(NO_FILE_DESCRIPTORS.into()),
+        result => ProcessGroup(result.map_err(log_and_map_error("cannot start sh"))?),
+    };
     match group
         .0
         .wait()
         .await
-        .map_err(failed("cannot wait for the command"))?
+        .map_err(log_and_map_error("cannot wait for the command"))?
         .code()
     {
         Some(0) => Ok(()),
@@ -266,7 +279,7 @@ async fn exec(command: &str) -> Result<(), String> {
     }
 }
 
-/// The leader of a process group. If it is dropped before it has exited, the whole group is killed.
+/// The leader of a process group. Dropping this value kills the whole group, unless the leader has already been reaped.
 struct ProcessGroup(Child);
 
 impl Drop for ProcessGroup {
@@ -279,8 +292,8 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Returns a function that replaces an error by `reason`, and logs the details.
-fn failed<E: Display>(reason: &str) -> impl FnOnce(E) -> String {
+/// Returns a function that logs an error's details and maps the error to `reason`.
+fn log_and_map_error<E: Display>(reason: &str) -> impl FnOnce(E) -> String {
     move |error| {
         tracing::debug!(%error, reason, "probe failed");
         reason.into()
@@ -397,7 +410,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let header = async || ([("large", "a".repeat(3 * usize::from(RESPONSE_MAX_BYTES)))], "");
-        // The start of a message of 1 MiB.
+        // A gRPC message header that declares a length of 1 MiB.
         let message = async || &[0_u8, 0, 0x10, 0, 0][..];
         let router = axum::Router::new().route("/", axum::routing::get(header));
         tokio::spawn(axum::serve(listener, router.fallback(message)).into_future());

@@ -1,9 +1,9 @@
 //! Resolves the host names of probes on a limited number of threads.
 //!
-//! A lookup can't be cancelled, so it outlives a probe that times out. Without a limit, a silent name server would
-//! occupy all blocking threads. Probes of the same host share a lookup, so that one such name can't use up the limit.
-//! At the limit, or while its lookup is running, a host keeps its last addresses, so that a slow lookup only fails the
-//! probe that has started it.
+//! A lookup can't be cancelled, so it outlives a probe that times out. Without a limit, an unresponsive name server
+//! would tie up all blocking threads. Probes of the same host share a lookup, so that one slow name can't exhaust the
+//! limit. If the limit is reached or the host is already being looked up, a probe uses the host's last known addresses,
+//! if there are any. A slow lookup then only fails the probe that started it.
 
 use std::{
     collections::BTreeMap,
@@ -20,11 +20,11 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 const LOOKUPS_MAX: usize = 64;
-const REMEMBERED_HOSTS_MAX: usize = 10_000;
+const CACHED_HOSTS_MAX: usize = 10_000;
 
 type Addresses = Result<Vec<SocketAddr>, Arc<io::Error>>;
 
-/// Returns the socket addresses of `HOST:PORT`. An IP address never waits for a lookup.
+/// Resolves `HOST:PORT` to socket addresses. If the host is an IP address, returns immediately without a lookup.
 pub(super) async fn resolve(address: &str) -> Addresses {
     static RESOLVER: Resolver = Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect()));
     if let Ok(address) = address.parse() {
@@ -62,14 +62,15 @@ impl Resolver {
             return Ok(addresses.clone());
         }
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
-        // If the host is already being looked up, dropping this closure returns the permit.
+        // If the host is already being looked up, this closure is dropped without being called, which releases the
+        // permit.
         let start = move || {
             let host = host.to_owned();
             let task = tokio::task::spawn_blocking(move || {
                 let _permit = permit;
                 let addresses = (self.blocking_lookup)(&host);
                 self.running.lock().remove(&host);
-                self.remember(host, &addresses);
+                self.update_cache(host, &addresses);
                 addresses
             });
             async move { task.await.map_err(io::Error::other)? }.boxed().shared()
@@ -78,11 +79,11 @@ impl Resolver {
         lookup.await
     }
 
-    fn remember(&self, host: String, addresses: &Addresses) {
+    fn update_cache(&self, host: String, addresses: &Addresses) {
         let mut last = self.last_addresses.lock();
         last.remove(&host);
         if let Ok(addresses) = addresses {
-            if last.len() >= REMEMBERED_HOSTS_MAX {
+            if last.len() >= CACHED_HOSTS_MAX {
                 last.pop_first();
             }
             last.insert(host, addresses.clone());

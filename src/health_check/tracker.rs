@@ -9,10 +9,12 @@ use super::Health;
 /// An instance is flapping if its health changes more often than this within [`FLAP_WINDOW`].
 const CHANGES_MAX: usize = 5;
 const FLAP_WINDOW: Duration = Duration::from_secs(60);
-/// The time for which a flapping instance is first held down. It doubles each time, up to [`HOLD_MAX`].
-const HOLD_MIN: Duration = Duration::from_secs(60);
-/// The longest hold. After this long without a hold, the next one is again [`HOLD_MIN`].
-const HOLD_MAX: Duration = Duration::from_secs(600);
+/// The duration of the first hold-down period, during which a flapping instance is reported as down. The duration
+/// doubles with each subsequent period, up to [`HOLD_DOWN_MAX`].
+const HOLD_DOWN_MIN: Duration = Duration::from_secs(60);
+/// The maximum duration of a hold-down period for a flapping instance. The duration resets to [`HOLD_DOWN_MIN`] once
+/// this much time has passed since the last period ended.
+const HOLD_DOWN_MAX: Duration = Duration::from_secs(600);
 pub(crate) const FLAPPING_REASON: &str = "flapping";
 
 #[derive(Debug)]
@@ -24,11 +26,12 @@ pub(super) struct Tracker {
     successes: u32,
     /// The health according to the probes alone.
     probed: Health,
-    /// The health that is reported. It differs from `probed` during a hold.
+    /// The reported health. It can differ from `probed`, because a flapping instance is reported as down for a while
+    /// even if its probes succeed.
     reported: Health,
     /// The times of the recent changes between up and down.
     changes: VecDeque<Instant>,
-    /// The end and the length of the latest hold.
+    /// The end time and duration of the latest hold-down period, during which a flapping instance is reported as down.
     hold: Option<(Instant, Duration)>,
 }
 
@@ -52,10 +55,10 @@ impl Tracker {
 
     /// Records the result of a probe. Returns true if the reported health has changed.
     pub(super) fn record(&mut self, result: Result<(), String>, now: Instant) -> bool {
-        if self.update_probed(result) && !self.is_held(now) {
+        if self.update_probed(result) && !self.is_in_hold_down(now) {
             self.record_change(now);
         }
-        let health = if self.is_held(now) {
+        let health = if self.is_in_hold_down(now) {
             Health::Down(FLAPPING_REASON.into())
         } else {
             self.probed.clone()
@@ -74,7 +77,8 @@ impl Tracker {
             (Health::Starting(_) | Health::Down(_), Ok(())) if self.successes >= self.rise => Health::Up,
             (Health::Starting(_), Err(reason)) => Health::Starting(Some(reason)),
             (Health::Up, Err(reason)) if self.failures >= self.fall => Health::Down(reason),
-            // A down instance keeps its first reason, so that varying errors don't cause a write for each probe.
+            // An instance that is already down keeps its original failure reason, so that varying error messages don't
+            // cause a write after every probe.
             _ => return false,
         };
         !was_starting
@@ -85,15 +89,15 @@ impl Tracker {
         self.changes.push_back(now);
         if self.changes.len() > CHANGES_MAX {
             let length = match self.hold {
-                Some((end, length)) if now - end < HOLD_MAX => HOLD_MAX.min(length * 2),
-                _ => HOLD_MIN,
+                Some((end, length)) if now - end < HOLD_DOWN_MAX => HOLD_DOWN_MAX.min(length * 2),
+                _ => HOLD_DOWN_MIN,
             };
             self.hold = Some((now + length, length));
             self.changes.clear();
         }
     }
 
-    fn is_held(&self, now: Instant) -> bool {
+    fn is_in_hold_down(&self, now: Instant) -> bool {
         self.hold.is_some_and(|(end, _)| now < end)
     }
 }

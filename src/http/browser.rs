@@ -1,8 +1,8 @@
-//! Keeps foreign web pages from using the API through a visitor's browser, which can reach private addresses.
+//! Keeps third-party web pages from using the API through a visitor's browser, which can reach private addresses.
 //!
-//! A page can't read responses from another origin, because Roster sends no CORS headers. It can only write with a
-//! request that needs no preflight, which is a POST of a form or of plain text, so a POST must be JSON or Protobuf.
-//! That leaves DNS rebinding, which [`AllowedHosts`] prevents.
+//! A page can't read responses from another origin, because Roster sends no CORS headers. The only write that a page
+//! can send without a preflight is a POST of a form or of plain text, so Roster requires each POST to be JSON or
+//! Protobuf. The remaining attack is DNS rebinding, which [`AllowedHosts`] prevents.
 
 use http::{StatusCode, header::AUTHORIZATION, request::Parts};
 
@@ -12,20 +12,21 @@ use super::{
 };
 use crate::{
     allowed_hosts::{AllowedHosts, host_name, requested_host},
-    service::{Api, Connection, Origin, claims_token},
+    service::{Api, Connection, Origin, looks_like_roster_token},
     wire::{ApiError, Reason, v1},
 };
 
-/// Rejects a request without a token unless its host is an IP address, `localhost`, one of `allowed_hosts`, or a
-/// member's client host. A foreign page may claim to have a token, but then the call fails for that reason.
+/// Checks the host of a request that carries no token. The host must be an IP address, `localhost`, one of
+/// `allowed_hosts`, or the host in a member's client address. A malicious page can bypass this check with a made-up
+/// token, but its call then fails authentication.
 pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: &Api) -> Result<()> {
     let host = requested_host(head).map_err(|reason| Error::invalid("Host", reason))?;
-    let has_token = head.headers.get(AUTHORIZATION).is_some_and(claims_token);
+    let has_token = head.headers.get(AUTHORIZATION).is_some_and(looks_like_roster_token);
     let Some(host) = host.filter(|host| !has_token && !allowed_hosts.contains(host)) else {
         return Ok(());
     };
     let request = v1::ListMembersRequest { local: true };
-    let api = api.on_connection(Connection::new(Origin::Node));
+    let api = api.for_connection(Connection::new(Origin::Node));
     let response: v1::ListMembersResponse = grpc::call(&api, "Cluster/ListMembers", &request).await?;
     let mut member_hosts = response
         .members

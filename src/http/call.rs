@@ -1,4 +1,5 @@
-//! A request to a short URL, and the parts of gRPC requests that several handlers build from it.
+//! An HTTP request to a REST endpoint (under `/v1/`), with shared helpers that convert its parameters to gRPC request
+//! fields.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use crate::{
     service::Api,
     wire::{
         message_descriptor,
-        text::{filter_matches, parse_lease_id, parse_metadata_match, parse_status, truncate},
+        text::{matches_from_filters, parse_lease_id, parse_metadata_match, parse_status, truncate},
         v1::{self, read_options::Consistency, selector::Scope},
     },
 };
@@ -98,7 +99,8 @@ impl Call {
         Ok(self.query.integer(params::PAGE_SIZE)?.unwrap_or_default())
     }
 
-    /// Returns the selector for the service in the path, or else for the services in the parameters.
+    /// Builds the request's selector. It selects the service named in the URL path, if any, and otherwise the services
+    /// specified by the query parameters.
     pub(super) fn selector(&self) -> Result<Option<v1::Selector>> {
         let query = &self.query;
         let names = [self.path_values.clone(), query.list(params::SERVICE)].concat();
@@ -110,7 +112,7 @@ impl Call {
         };
         let statuses = query.parse_all(params::STATUS, parse_status)?;
         let [zones, regions, tags] = [params::ZONE, params::REGION, params::TAG].map(|param| query.list(param));
-        let mut matches = filter_matches(&statuses, &zones, &regions, &tags);
+        let mut matches = matches_from_filters(&statuses, &zones, &regions, &tags);
         matches.extend(query.parse_all(params::META, parse_meta)?);
         Ok(Some(v1::Selector {
             namespace: query.text(params::NAMESPACE),
@@ -122,7 +124,7 @@ impl Call {
     }
 }
 
-/// Parses `KEY:VALUE` or `KEY`. Also accepts `KEY=VALUE`, as on the command line. The first separator counts.
+/// Parses `KEY:VALUE` or `KEY`. Also accepts `KEY=VALUE`, as on the command line. Splits at the first separator.
 fn parse_meta(text: &str) -> Result<v1::Match, String> {
     parse_metadata_match(&text.replacen([':', '='], "=", 1))
 }

@@ -1,4 +1,4 @@
-//! The handlers of the short URLs for drains.
+//! The REST handlers for the drain endpoints.
 
 use axum::response::Response;
 
@@ -22,6 +22,7 @@ pub(super) async fn list(call: Call) -> Result<Response> {
         read: call.read_options()?,
         page_size: call.page_size()?,
         page_token: call.query.text(params::PAGE_TOKEN),
+        service: call.query.text(params::DRAINED_SERVICE),
     };
     call.respond(&request).await
 }

@@ -25,12 +25,14 @@ use crate::{
     wire::{ApiError, Reason, descriptor_pool, json::Json, text::truncate},
 };
 
-/// Larger messages are converted on a blocking thread, so that they don't delay other calls.
+/// The maximum size of a message that is converted inline. Larger messages are converted on a blocking thread, so that
+/// they don't delay other calls.
 const INLINE_CONVERSION_MAX_BYTES: usize = 16 << 10;
-/// A byte of a hostile request costs this many times as much as a byte of a response.
+/// The estimated worst-case ratio between the per-byte cost of parsing a JSON request and the per-byte cost of
+/// converting a response to JSON.
 const PARSING_COST_FACTOR: usize = 16;
 
-/// Returns the method with a name such as `Registry/List`.
+/// Looks up a gRPC method by name, such as `Registry/List`.
 pub(super) fn find_method(name: &str) -> Option<MethodDescriptor> {
     let (service, method) = name.split_once('/')?;
     let service = descriptor_pool().get_service_by_name(&format!("roster.v1.{service}"))?;
@@ -75,10 +77,11 @@ pub(super) async fn open_stream(api: &Api, name: &str, requests: &[impl Message]
     })
 }
 
-/// The messages of a streaming response. tonic's decoder would keep a buffer as large as the largest of them.
+/// Reads the messages of a streaming response. Replaces tonic's decoder, which would retain a buffer as large as the
+/// largest message.
 pub(super) struct Messages {
     body: Body,
-    /// The rest of the last frame. The node's own streams never split a message between frames.
+    /// The unread part of the most recently received frame.
     frame: Bytes,
     connection: Arc<Connection>,
 }
@@ -95,6 +98,13 @@ impl Messages {
             }
         }
         let (_is_compressed, length) = (self.frame.get_u8(), self.frame.get_u32());
+        // Only an etcd watch on multiple keys can split a message across frames (ADR 30), and no HTTP route opens such
+        // a watch.
+        if length as usize > self.frame.len() {
+            return Err(Status::resource_exhausted(
+                "message is too large for the HTTP API; use gRPC",
+            ));
+        }
         Ok(Some(self.frame.split_to(length as usize)))
     }
 }
@@ -105,7 +115,8 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 fn client(api: &Api) -> Grpc<Api> {
-    // Each service limits its own responses, and etcd's may exceed tonic's default.
+    // Disable tonic's default message size limit, which etcd API responses may exceed. Each service already limits the
+    // size of its responses.
     Grpc::new(api.clone()).max_decoding_message_size(usize::MAX)
 }
 
@@ -153,7 +164,8 @@ pub(super) fn decode(descriptor: MessageDescriptor, encoded: Bytes) -> DynamicMe
     DynamicMessage::decode(descriptor, encoded).expect("the node's own response is valid")
 }
 
-/// Runs a conversion that processes about `size_bytes`. It may wait, so the connection must be charged for its input.
+/// Runs `work`, a conversion whose input size is about `size_bytes`. Large conversions wait in a queue, so the caller
+/// must charge the connection for the input that `work` keeps in memory.
 pub(super) async fn convert<T: Send + 'static>(
     size_bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,

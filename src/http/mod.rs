@@ -5,10 +5,10 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `routes` | the table of short URLs, such as `GET /v1/services/web` |
-//! | `params`, `call` | URL parameters, and a request to a short URL |
-//! | `reads`, `writes`, `events`, `prometheus` | the handlers of the short URLs |
-//! | `keys` | the handlers of the short URLs for keys and locks, on top of etcd's API |
+//! | `routes` | the table of REST endpoints, such as `GET /v1/services/web` |
+//! | `params`, `call` | URL parameters, and a request to a REST endpoint |
+//! | `reads`, `writes`, `drains`, `events`, `prometheus` | the handlers of the REST endpoints |
+//! | `keys` | the handlers of the REST endpoints for keys and locks, on top of etcd's API |
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
 //! | `body` | request bodies, their limits and their compression |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
@@ -56,18 +56,19 @@ use tracing::Instrument as _;
 use self::error::{Error, Result};
 use crate::{
     allowed_hosts::AllowedHosts,
-    fair_queue::for_client,
+    fair_queue::for_client_with,
     metrics::http_responses,
     mount::Mounts,
     quota::Quota,
     service::{Api, Connection},
 };
 
-/// The paths for supervisors and monitoring. They are served under any host name, because they reveal no records.
+/// The health check and metrics paths. They are exempt from the host name check, because they expose no records.
 const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
-/// A larger or compressed body is only read once the caller has been authenticated.
-const UNCHECKED_BODY_MAX_BYTES: u64 = 1 << 10;
+/// The maximum size of a request body that may be read before the caller is authenticated. A compressed body is never
+/// read before authentication, regardless of its size.
+const UNAUTHENTICATED_BODY_MAX_BYTES: u64 = 1 << 10;
 
 /// Serves all requests on the client port. Clones share their state.
 #[derive(Clone)]
@@ -97,11 +98,11 @@ impl ClientPort {
         }
     }
 
-    /// Returns the service for the requests of a connection.
+    /// Returns a clone of this service that handles the requests received on `connection`.
     #[must_use]
-    pub fn on_connection(&self, connection: Arc<Connection>) -> Self {
+    pub fn for_connection(&self, connection: Arc<Connection>) -> Self {
         Self {
-            api: self.api.on_connection(connection),
+            api: self.api.for_connection(connection),
             ..self.clone()
         }
     }
@@ -119,7 +120,7 @@ impl ClientPort {
             Error::into_response
         };
         let mut response = self.route(request).await.unwrap_or_else(render_error);
-        http_responses::count(response.status());
+        http_responses::record(response.status());
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -129,8 +130,8 @@ impl ClientPort {
     async fn route(self, request: Request<Body>) -> Result<Response> {
         let (head, body) = request.into_parts();
         browser::check_host(&head, &self.allowed_hosts, &self.api).await?;
-        // Only spend memory and time on a large body if the caller may do something.
-        if !body.is_end_stream() && !announces_small_body(&head.headers) {
+        // Authenticate the caller before spending memory and time on a large body.
+        if !body.is_end_stream() && !declares_small_body(&head.headers) {
             let result = grpc::call_encoded(&self.api, "Auth/GetCaller", Bytes::new(), None).await;
             result.err().filter(Error::is_denial).map_or(Ok(()), Err)?;
         }
@@ -163,23 +164,26 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        // Browsers don't speak HTTP/2 without TLS, so requiring it keeps web pages from sending gRPC calls.
+        // Browsers don't speak HTTP/2 without TLS, so requiring HTTP/2 keeps web pages from sending gRPC calls to a
+        // plaintext port.
         if request.version() == Version::HTTP_2 && media_type(request.headers()).starts_with("application/grpc") {
             return self.api.call(request);
         }
         let span = tracing::debug_span!("http", method = %request.method(), path = request.uri().path());
         let response = self.clone().serve_http(request.map(Body::new));
-        let response = for_client(self.api.connection().client_key(), response);
+        let connection = Arc::clone(self.api.connection());
+        let response = for_client_with(move || connection.client_key(), response);
         Box::pin(async { Ok(response.await.map(tonic::body::Body::new)) }.instrument(span))
     }
 }
 
-/// Returns whether the headers limit the body to [`UNCHECKED_BODY_MAX_BYTES`]. Hyper enforces the announced length.
-fn announces_small_body(headers: &HeaderMap) -> bool {
+/// Returns true if the headers declare a body of at most [`UNAUTHENTICATED_BODY_MAX_BYTES`], with no `Content-Encoding`
+/// or `Transfer-Encoding`. Hyper enforces the declared `Content-Length`.
+fn declares_small_body(headers: &HeaderMap) -> bool {
     let is_encoded = headers.contains_key(header::CONTENT_ENCODING) || headers.contains_key(header::TRANSFER_ENCODING);
     let length = headers.get(header::CONTENT_LENGTH);
     let bytes = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-    !is_encoded && bytes.is_some_and(|bytes| bytes <= UNCHECKED_BODY_MAX_BYTES)
+    !is_encoded && bytes.is_some_and(|bytes| bytes <= UNAUTHENTICATED_BODY_MAX_BYTES)
 }
 
 /// Returns the content type of a request without its parameters, or `""` if there is none.

@@ -1,4 +1,4 @@
-//! The parameters of the short URLs, which are named like the options of the command line.
+//! The query parameters of the `/v1/` routes. They are named after the CLI flags.
 
 use std::str::FromStr;
 
@@ -15,10 +15,10 @@ const PARAMS_MAX: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A switch, which is on if it has no value or the value `true`.
+    /// A boolean parameter, which is true if it is present without a value or is set to `true`.
     Flag,
     Text,
-    /// Text that may be given several times.
+    /// A text parameter that may be repeated.
     List,
     Integer,
     Duration,
@@ -67,11 +67,13 @@ params! {
     LATE = "late", Flag, "Only leases with less than 60 % of their TTL left.";
     CHANGED_SERVICE = "service", Text, "The service whose changes to return. Required.";
     CHANGED_ID = "id", Text, "Only changes of the instance with this id.";
+    DRAINED_SERVICE = "service", Text, "Only the drains of this service.";
     LIMIT = "limit", Integer, "The maximum number of changes: up to 1,000. The default is 100.";
     KEY = "key", Text, "The key. Required. Write control characters and bytes that aren't UTF-8 as \\xHH.";
     KEY_PREFIX = "prefix", Text, "Only keys that start with this. Write unprintable bytes as \\xHH.";
     REVISION = "revision", Integer, "Only versions up to this revision.";
-    SEEN_REVISION = "revision", Integer, "The revision that the watchers should have seen. The default is the node's.";
+    SEEN_REVISION = "revision", Integer,
+        "The revision that the watchers should have seen. The default is the node's current revision.";
     FOLDERS = "folders", Flag, "Group the keys that have a slash after the prefix into folders.";
     PORT = "port", Text, "The name of the port to scrape. The default is `metrics`, or else the first port.";
 }
@@ -81,7 +83,8 @@ params! {
 pub(super) struct Query(Vec<(&'static str, String)>);
 
 impl Query {
-    /// Parses a query string. Rejects unknown parameters, because a misspelt filter would select too much.
+    /// Parses a query string. Rejects unknown parameters, because ignoring a misspelled filter would return more
+    /// results than the caller intended.
     pub(super) fn parse(text: &str, allowed: &[&[Param]]) -> Result<Self> {
         let allowed = || allowed.iter().copied().flatten();
         let mut query = Self(Vec::new());

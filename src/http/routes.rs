@@ -1,4 +1,5 @@
-//! The table of short URLs. Routing, the check for unknown parameters, `GET /` and the OpenAPI document all use it.
+//! The route table for the REST endpoints. It is used to route requests, to reject unknown parameters, and to generate
+//! the `GET /` response and the OpenAPI document.
 
 use axum::{body::Body, response::Response};
 use futures_util::future::BoxFuture;
@@ -31,21 +32,21 @@ pub(super) struct Route {
     pub(super) method: Method,
     /// The path, with placeholders in braces.
     pub(super) path: &'static str,
-    /// The name for generated clients.
+    /// The OpenAPI operation id, which generated clients use as the method name.
     pub(super) operation_id: &'static str,
     pub(super) summary: &'static str,
     pub(super) action: Action,
-    /// The name of the message in the request's body, if it has one.
+    /// The name of the request body's message type, or `None` if the request has no body.
     pub(super) body: Option<&'static str>,
-    /// The action for clients that accept server-sent events.
+    /// The action to use instead of `action` if the client accepts server-sent events.
     pub(super) stream: Option<Action>,
 }
 
 /// A gRPC method, the handler that calls it, and the parameters that the handler reads.
 pub(super) struct Action {
-    /// The name of the method: `Registry/List` in Roster's API, and with its package in etcd's.
+    /// The name of the method, such as `Registry/List`. etcd's methods include the package: `etcdserverpb.KV/Range`.
     pub(super) rpc: &'static str,
-    /// The name of the response message in `roster.http`, unless the response is that of the method.
+    /// The name of the response message in `roster.http`, or `None` if the URL returns the gRPC method's response.
     pub(super) response: Option<&'static str>,
     handler: fn(Call) -> BoxFuture<'static, Result<Response>>,
     pub(super) params: &'static [&'static [Param]],
@@ -90,7 +91,7 @@ pub(super) static ROUTES: [Route; 29] = [
         .with_body("UpdateRequest"),
     route(Method::DELETE, "/v1/services/{service}/{id}", "deregister", "Remove an instance",
         action!("Registry/Deregister", writes::deregister, [&[NAMESPACE, EXPECT, INCARNATION, LEASE]])),
-    route(Method::PUT, "/v1/services/{service}/{id}/drain", "drain", "Keep an instance DRAINING, whatever it registers",
+    route(Method::PUT, "/v1/services/{service}/{id}/drain", "drain", "Drain an instance, overriding its own status",
         action!("Registry/Drain", drains::drain, [&[NAMESPACE]])),
     route(Method::DELETE, "/v1/services/{service}/{id}/drain", "undrain", "End a drain",
         action!("Registry/Undrain", drains::undrain, [&[NAMESPACE]])),
@@ -98,7 +99,7 @@ pub(super) static ROUTES: [Route; 29] = [
         "Count the watchers that have seen a revision",
         action!("Registry/CountWatchers", drains::count_watchers, [&[NAMESPACE, SEEN_REVISION]])),
     route(Method::GET, "/v1/drains", "listDrains", "List the drains, including those of removed instances",
-        action!("Registry/ListDrains", drains::list, [NAMESPACES, READ, PAGE])),
+        action!("Registry/ListDrains", drains::list, [NAMESPACES, &[DRAINED_SERVICE], READ, PAGE])),
     route(Method::GET, "/v1/instances", "listInstances", "List the instances of several or all services",
         action!("Registry/List", reads::list_instances, [SERVICES, NAMESPACES, FILTERS, READ, PAGE]))
         .with_stream(action!("Registry/Watch", events::watch_instances,
@@ -111,7 +112,7 @@ pub(super) static ROUTES: [Route; 29] = [
         action!("Leases/ListLeases", reads::list_leases, [&[LATE], READ, PAGE])),
     route(Method::POST, "/v1/leases", "grantLease", "Grant a lease that instances can share",
         action!("Leases/GrantLease", writes::grant_lease, [&[TTL, NEW_LEASE_ID]])),
-    route(Method::GET, "/v1/leases/{lease}", "getLease", "Get a lease and the keys of its instances",
+    route(Method::GET, "/v1/leases/{lease}", "getLease", "Get a lease, and list the instances attached to it",
         action!("Leases/GetLease", reads::lease, [READ, PAGE])),
     route(Method::PUT, "/v1/leases/{lease}", "renewLease", "Renew a lease; 404 if it no longer exists",
         action!("Leases/Renew", writes::renew_lease, [])),
@@ -119,7 +120,7 @@ pub(super) static ROUTES: [Route; 29] = [
         action!("Leases/RevokeLease", writes::revoke_lease, [])),
     route(Method::GET, "/v1/leases/{lease}/keys", "listLeaseKeys", "List the stored keys of a lease",
         action!("etcdserverpb.Lease/LeaseTimeToLive" => "LeaseKeyList", keys::list::lease_keys, [PAGE])),
-    route(Method::GET, "/v1/keys", "listKeys", "List the stored keys, with the beginnings of their values",
+    route(Method::GET, "/v1/keys", "listKeys", "List the stored keys, with a preview of each value",
         action!("etcdserverpb.KV/Range" => "KeyList", keys::list::keys, [&[KEY_PREFIX, FOLDERS, STALE], PAGE])),
     route(Method::GET, "/v1/key", "getKey", "Get a key with its value",
         action!("etcdserverpb.KV/Range" => "KeyLookup", keys::list::key, [&[KEY, STALE]])),

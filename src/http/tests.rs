@@ -14,7 +14,7 @@ use crate::wire::descriptor_pool;
 const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
-/// The unary calls without a short URL.
+/// The unary RPCs that have no REST endpoint.
 const ONLY_AT_GRPC_PATH: [&str; 12] = [
     "Auth/CreateToken", // for operators, who have `roster auth`
     "Auth/ListTokens",
@@ -27,7 +27,7 @@ const ONLY_AT_GRPC_PATH: [&str; 12] = [
     "Cluster/ChangeSettings", // for operators, who have `roster cluster settings`
     "Cluster/GetStateHash",   // for tests
     "Cluster/ListMembers",    // `/v1/cluster` includes the members
-    "Registry/BatchRegister", // for programs, which don't need short URLs
+    "Registry/BatchRegister", // for programs, which don't need REST endpoints
 ];
 
 /// Sends a request such as `GET /v1/node`. Returns the status, and the message if the response is a JSON error.
@@ -42,7 +42,7 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
         Router::new(),
         AllowedHosts::parse(["roster.example"]).unwrap(),
         Quota::new(1),
-        Mounts::built_in_only(),
+        Mounts::new(Vec::new()).expect("the built-in mount is valid"),
     );
     let response = port.oneshot(request.body(body.into()).unwrap()).await.unwrap();
     let status = response.status();
@@ -54,7 +54,7 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
 }
 
 #[test]
-fn every_unary_call_has_a_short_url() {
+fn every_unary_call_has_a_rest_endpoint() {
     let covered: BTreeSet<_> = ROUTES
         .iter()
         .filter(|route| route.action.response.is_none())
@@ -164,7 +164,7 @@ async fn only_known_hosts_are_served() {
     for host in ["127.0.0.1:7400", "[::1]:7400", "localhost", "Roster.Example.:80"] {
         assert_eq!(send("GET /", &[("host", host)], "").await.0, StatusCode::OK, "{host}");
     }
-    // These could be the hosts of members, which aren't known yet.
+    // The node doesn't know the members yet, so it can't rule out that these host names belong to members.
     for host in ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example"] {
         assert_eq!(send("GET /", &[("host", host)], "").await.0, NOT_READY, "{host}");
     }

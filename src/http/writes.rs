@@ -1,4 +1,4 @@
-//! The handlers of the short URLs that write.
+//! The write handlers for the HTTP API's REST endpoints.
 
 use axum::response::Response;
 use sha2::{Digest as _, Sha256};
@@ -18,14 +18,17 @@ use crate::{
     },
 };
 
-/// The maximum number of Register calls for one PUT: without an incarnation, with a record's, and with the next.
+/// The maximum number of Register calls for one request. The first call sets no incarnation, the second uses the
+/// incarnation from the `FENCED` error, and the third uses the next higher incarnation.
 const REGISTER_ATTEMPTS_MAX: usize = 3;
 
-/// Registers an instance. A client that sets no incarnation expects to replace any record, so after `FENCED`, this
-/// adopts the incarnation in the error. If that is rejected too, it belongs to a tombstone, and the next one is free.
+/// Registers an instance. A client that doesn't set an incarnation expects to replace any existing record. If such a
+/// request fails with `FENCED`, the handler retries with the incarnation reported in the error. If the retry is also
+/// fenced, the reported incarnation belongs to a tombstone, so the handler increments it and tries again.
 ///
-/// Each attempt depends only on the outcomes of the earlier ones, which the cluster caches. A retry with the same
-/// request id therefore repeats the same attempts, and is deduplicated.
+/// Each attempt depends only on the outcomes of earlier attempts, and the cluster caches those outcomes. If the client
+/// retries with the same request id, the handler therefore repeats the same attempts, and the cluster deduplicates
+/// them.
 pub(super) async fn register(call: Call) -> Result<Response> {
     let mut instance: v1::Instance = call.body().await?;
     instance.key = validated_key(&call, instance.key)?;
@@ -36,7 +39,7 @@ pub(super) async fn register(call: Call) -> Result<Response> {
     };
     let mut request = v1::RegisterRequest {
         instance: Some(instance),
-        hold: hold(&call)?,
+        hold: parse_lease_mode(&call)?,
         expected_mod_revision: call.query.integer(params::EXPECT)?,
         request_id: call.request_id()?,
     };
@@ -59,7 +62,8 @@ pub(super) async fn register(call: Call) -> Result<Response> {
     }
 }
 
-/// Returns the key in the URL. The body may repeat it, so that a client can edit and PUT a record that it has read.
+/// Returns the instance key from the URL. The body may contain the same key, so that a client can read a record, edit
+/// it and PUT it back.
 fn validated_key(call: &Call, in_body: Option<v1::InstanceKey>) -> Result<Option<v1::InstanceKey>> {
     let (key, in_body) = (call.key(), in_body.unwrap_or_default());
     let default = Namespace::default();
@@ -82,7 +86,7 @@ fn validated_key(call: &Call, in_body: Option<v1::InstanceKey>) -> Result<Option
     Ok(Some(key))
 }
 
-fn hold(call: &Call) -> Result<Option<Hold>> {
+fn parse_lease_mode(call: &Call) -> Result<Option<Hold>> {
     let ttl = call.query.duration(params::TTL)?;
     let lease_id = call.query.parse_one(params::LEASE, parse_lease_id)?;
     match (ttl, lease_id, call.query.flag(params::PERMANENT)?) {
@@ -147,7 +151,8 @@ pub(super) async fn grant_lease(call: Call) -> Result<Response> {
     call.respond(&request).await
 }
 
-/// Renews one lease. Unlike Renew, fails unless the lease was renewed, so that a client only has to check the status.
+/// Renews one lease. Unlike the Renew RPC, returns an error unless the lease was renewed, so that a client only has
+/// to check the HTTP status.
 pub(super) async fn renew_lease(call: Call) -> Result<Response> {
     let lease_id = call.lease_id()?;
     let request = v1::RenewRequest {

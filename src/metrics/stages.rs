@@ -8,26 +8,27 @@ use tokio::time::Instant;
 
 use super::requests::CALL;
 
-/// Something that a call waits for.
+/// A stage of request handling in which a call spends time waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// A call's turn on an overloaded node.
+    /// Waiting for admission on an overloaded node.
     Admission,
-    /// A leader to be elected, or to regain its quorum.
+    /// Waiting for a leader to be elected, or to regain its quorum.
     Election,
-    /// The leader's response to a forwarded write.
+    /// Waiting for the leader's response to a forwarded write.
     Forward,
-    /// A write's turn to be proposed, on the leader.
+    /// Waiting in the leader's queue until the write is proposed.
     Queue,
-    /// A write to be replicated, synced and applied, on the leader. Includes [`Stage::Queue`] if the write fails.
+    /// Waiting on the leader for a write to be replicated, synced and applied. Includes [`Stage::Queue`] if the write
+    /// fails.
     Commit,
-    /// A read index to be confirmed and applied.
+    /// Waiting for a read index to be confirmed and applied.
     ReadIndex,
-    /// Renewals to be confirmed.
+    /// Waiting for renewals to be confirmed.
     Renewal,
-    /// A membership change or leadership transfer.
+    /// Waiting for a membership change or a leadership transfer.
     Membership,
-    /// A scan of the state or the history, and the scans before it.
+    /// Waiting for a scan of the state or the history, including the time queued behind other scans.
     Scan,
 }
 
@@ -45,7 +46,8 @@ const NAMES: [&str; Stage::Scan as usize + 1] = [
 ];
 
 impl Stage {
-    /// Charges the time until the result is dropped to this stage of the current call. Has no effect outside a call.
+    /// Starts a timer for this stage of the current call. Dropping the timer records the time. Has no effect outside a
+    /// call.
     pub fn start(self) -> StageTimer {
         let since = CALL.try_with(|_| Instant::now()).ok();
         StageTimer { stage: self, since }
@@ -59,10 +61,10 @@ pub struct StageTimer {
 }
 
 impl StageTimer {
-    /// Charges the time before `end` to an earlier stage instead.
+    /// Attributes the time up to `end` to the stage `earlier`. This timer's own stage then starts at `end`.
     pub fn split_off(&mut self, earlier: Stage, end: Instant) {
         if let Some(since) = &mut self.since {
-            charge(earlier, end.duration_since(std::mem::replace(since, end)));
+            add_stage_time(earlier, end.duration_since(std::mem::replace(since, end)));
         }
     }
 }
@@ -70,13 +72,13 @@ impl StageTimer {
 impl Drop for StageTimer {
     fn drop(&mut self) {
         if let Some(since) = self.since {
-            charge(self.stage, since.elapsed());
+            add_stage_time(self.stage, since.elapsed());
         }
     }
 }
 
-fn charge(stage: Stage, time: Duration) {
-    // If the timer has been moved to another task, there is no call to charge.
+fn add_stage_time(stage: Stage, time: Duration) {
+    // If the timer has been moved to another task, there is no current call to attribute the time to.
     let _ = CALL.try_with(|call| call.stages.0[stage as usize].update(|sum| sum + time));
 }
 
@@ -85,8 +87,8 @@ fn charge(stage: Stage, time: Duration) {
 pub(super) struct StageTimes([Cell<Duration>; NAMES.len()]);
 
 impl StageTimes {
-    /// Lists the stages that took at least a millisecond. The rest of `total` is listed as `other`: receiving the
-    /// request, working on it, and waiting for a CPU.
+    /// Lists the stages that took at least a millisecond. The rest of `total` is listed as `other`, which covers the
+    /// time spent receiving the request, processing it, and waiting for a CPU.
     pub(super) fn describe(&self, total: Duration) -> impl fmt::Display {
         let times = self.0.each_ref().map(Cell::get);
         let other = ("other", total.saturating_sub(times.iter().sum()));

@@ -60,7 +60,7 @@ u64_newtype! {
 }
 
 impl Revision {
-    /// Converts a revision from an API. A negative one counts as 0.
+    /// Converts a revision from its signed API representation. Negative values become 0.
     pub fn from_i64(revision: i64) -> Self {
         Self(revision.try_into().unwrap_or(0))
     }
@@ -97,8 +97,8 @@ impl ClusterId {
         Self::new(u64::from_str_radix(text, 16).ok().filter(|_| well_formed)?)
     }
 
-    /// Returns the id of a cluster that is restored from this one. It has the same upper half, and a different lower
-    /// half that depends on `random`.
+    /// Returns the id for a cluster restored from a backup of this cluster. The new id keeps the upper 32 bits, and
+    /// uses `random` to change the lower 32 bits.
     #[must_use]
     pub fn descendant(self, random: NonZeroU32) -> Self {
         Self::new(self.0.get() ^ u64::from(random.get())).unwrap_or(Self(NonZeroU64::MAX))
@@ -126,9 +126,9 @@ impl RequestId {
         Self::from_hash(Sha256::new_with_prefix(text))
     }
 
-    /// Returns the id that this one stands for within a scope. Each part of the scope must be free of zero bytes.
+    /// Derives a scoped id by hashing this id together with `scope`. Each part of the scope must be free of zero bytes.
     #[must_use]
-    pub fn within(self, scope: &[&str]) -> Self {
+    pub fn scoped_to(self, scope: &[&str]) -> Self {
         let add = |hash: Sha256, part: &&str| hash.chain_update([0]).chain_update(part);
         Self::from_hash(scope.iter().fold(Sha256::new_with_prefix(self.0), add))
     }

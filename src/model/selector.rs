@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::{Instance, InstanceKey, Namespace, ServiceName, limits::TAGS_MAX};
 
-/// The number of bytes that can be compared in one unit of [`Selector::cost`].
+/// The number of compared bytes that count as one unit of [`Selector::cost`].
 const COMPARED_BYTES_PER_COST: usize = 512;
 const COMPARISONS_PER_COST: usize = 4;
-/// The approximate number of comparisons in the slowest lookup among the values of a condition.
+/// The approximate worst-case number of comparisons needed to look up a value in a condition's set of values.
 const COMPARISONS_PER_LOOKUP: usize = 24;
 
 /// The services that a selector covers.
@@ -65,7 +65,7 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Estimates the memory that the selector's names and values take.
+    /// Estimates the memory used by the selector's service names and match values.
     pub fn estimated_bytes(&self) -> usize {
         const TEXT_OVERHEAD_BYTES: usize = 64;
         let services = match &self.scope {
@@ -111,9 +111,9 @@ impl Selector {
         matches!(&self.scope, Scope::Services(names) if names.is_empty())
     }
 
-    /// Estimates the worst case of [`Self::selects`], in units of about 50 ns.
+    /// Estimates the worst-case running time of [`Self::selects`], in units of about 50 ns.
     pub fn cost(&self) -> usize {
-        self.match_cost().with_tags(TAGS_MAX)
+        self.match_cost().for_tag_count(TAGS_MAX)
     }
 
     /// Like [`Self::cost`], for records whose number of tags is known.
@@ -149,7 +149,7 @@ impl Selector {
     }
 }
 
-/// The [cost](Selector::cost) of matching a record, by its number of tags.
+/// The [cost](Selector::cost) of matching a record, as a function of its number of tags.
 #[derive(Clone, Copy, Debug)]
 pub struct MatchCost {
     fixed: usize,
@@ -157,13 +157,13 @@ pub struct MatchCost {
 }
 
 impl MatchCost {
-    pub fn with_tags(self, count: usize) -> usize {
+    pub fn for_tag_count(self, count: usize) -> usize {
         self.fixed + count.max(1) * self.comparisons_per_tag / COMPARISONS_PER_COST
     }
 }
 
 impl MatchOp {
-    /// Estimates the comparisons that testing one value takes.
+    /// Estimates the number of comparisons needed to test one value.
     fn comparisons(&self) -> usize {
         match self {
             Self::In(values) | Self::NotIn(values) => values.len().clamp(1, COMPARISONS_PER_LOOKUP),
@@ -171,7 +171,8 @@ impl MatchOp {
         }
     }
 
-    /// Estimates the bytes that testing one value compares, if all values only differ at their ends.
+    /// Estimates the number of bytes that must be compared to test one value. Assumes the worst case, in which the
+    /// values differ only in their last byte.
     fn compared_bytes(&self) -> usize {
         let (Self::In(values) | Self::NotIn(values)) = self else {
             return 0;

@@ -1,4 +1,4 @@
-//! Converts records to etcd's key-value pairs, and their changes to its watch events.
+//! Converts records to etcd key-value pairs, and record changes to etcd watch events.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,9 +14,9 @@ use crate::{
     wire::etcd::{Event, KeyValue, event::EventType},
 };
 
-/// The part of a range that lies in mounts.
+/// Methods for the part of a key range that overlaps mounts.
 impl KeyRange {
-    /// Returns true if all keys of the range belong to mounts, so that it can't have stored keys.
+    /// Returns true if the range lies entirely within a mount, and therefore can't contain stored keys.
     pub fn is_inside_mount(&self, mounts: &Mounts) -> bool {
         if self.is_single_key() {
             return mounts.is_mounted_key(&self.start);
@@ -24,7 +24,7 @@ impl KeyRange {
         mounts.of(Adapter::Etcd).any(|mount| mount.reserves(self.prefix()))
     }
 
-    /// Returns false if no key of the range can show an instance.
+    /// Returns true if any key in the range could represent an instance in a mount.
     pub fn overlaps_mount(&self, mounts: &Mounts) -> bool {
         if self.is_single_key() {
             return mounts.is_mounted_key(&self.start);
@@ -32,13 +32,14 @@ impl KeyRange {
         self.mounts(mounts).next().is_some()
     }
 
-    /// Returns true if a record that has `key` in this range keeps a key in it, whatever its address and labels become.
+    /// Returns true if no update to the record at `key` can move the record out of this range. `key` must be in the
+    /// range.
     pub fn confines(&self, mount: &Mount, key: &str) -> bool {
-        let fixed = mount.fixed_part(key);
+        let fixed = mount.immutable_prefix(key);
         fixed == key || (self.contains(fixed.as_bytes()) && !self.end.starts_with(fixed.as_bytes()))
     }
 
-    /// Returns a function that tests whether a record has a key in this range.
+    /// Returns a predicate that tests whether any mount maps a record to a key in this range.
     pub fn key_filter<'a>(&'a self, mounts: &'a Mounts) -> impl Fn(&Instance) -> bool + 'a {
         let mounts: Vec<_> = self.mounts(mounts).map(|(mount, _)| mount).collect();
         move |record| {
@@ -47,13 +48,13 @@ impl KeyRange {
         }
     }
 
-    /// Returns a text that all keys of the range start with.
+    /// Returns a common prefix of all keys in the range.
     fn prefix(&self) -> &str {
         let common = self.start.iter().zip(&self.end).take_while(|(a, b)| a == b).count();
         let length = match (self.start.get(common), &self.end[common..]) {
             _ if self.end.is_empty() => self.start.len(),
             _ if self.end == Self::UNBOUNDED => 0,
-            // The end of a prefix is the prefix with its last byte increased by one.
+            // In a prefix range, `end` is the prefix with its last byte incremented.
             (Some(byte), [end]) if byte.checked_add(1) == Some(*end) => common + 1,
             _ => common,
         };
@@ -80,7 +81,8 @@ impl KeyRange {
         union.unwrap_or_else(|| Selector::new(None, Scope::Services(BTreeSet::new())))
     }
 
-    /// Returns the keys of the range in `state`, after undoing the `later` changes that led to it.
+    /// Returns the keys in the range as of an earlier revision. `later` holds the changes made after that revision, up
+    /// to the revision of `state`.
     pub fn entries<'a>(
         &self,
         mounts: &'a Mounts,
@@ -100,8 +102,9 @@ impl KeyRange {
         keys
     }
 
-    /// Returns the events of the first `count` of `all_changes`, which led to `state`, in the order of their revisions.
-    /// Each event is only rendered when the iterator reaches it.
+    /// Returns the events for `all_changes[..count]` in revision order. `state` must reflect every change in
+    /// `all_changes`. Each item is a closure that renders its event, so events that the caller skips are never
+    /// rendered.
     pub fn events<'a>(
         &self,
         mounts: &'a Mounts,
@@ -109,12 +112,13 @@ impl KeyRange {
         all_changes: &[Change],
         count: usize,
         with_previous: bool,
-    ) -> impl Iterator<Item = Event> + use<'a> {
+    ) -> impl Iterator<Item = impl FnOnce() -> Event + use<'a>> + use<'a> {
         let changes = &all_changes[..count];
         let mut events = Vec::new();
         for (mount, _) in self.mounts(mounts) {
             let key_of = |record: &Instance| mount.path_of(&record.spec).filter(|key| self.contains(key.as_bytes()));
-            // Other records may share a key with the changed ones, and keep it from being deleted.
+            // Other records may map to the same key as a changed record. The key isn't deleted while any of them
+            // remains.
             let changed = changes
                 .iter()
                 .flat_map(|change| [&change.before, &change.after])
@@ -151,20 +155,20 @@ impl KeyRange {
             }
         }
         events.sort_by_key(|(revision, ..)| *revision);
-        events
-            .into_iter()
-            .map(move |(revision, mount, key, before, after)| Event {
+        events.into_iter().map(move |(revision, mount, key, before, after)| {
+            move || Event {
                 prev_kv: before
                     .as_ref()
                     .filter(|_| with_previous)
                     .map(|it| key_value(mount, &key, it)),
                 ..event(mount, &key, revision, before.as_ref(), after.as_ref())
-            })
+            }
+        })
     }
 }
 
-/// The serving records that share a key, in the order of [`PathRecords::visible`]. A whole service may share one, so a
-/// change must not visit them all.
+/// The serving records that share a key, ranked as in [`PathRecords::visible`]. All instances of a service may have the
+/// same key, so the records are kept sorted to avoid a scan for each change.
 #[derive(Default)]
 struct ServingRecords<'a>(BTreeMap<(Revision, &'a InstanceKey), &'a Arc<Instance>>);
 
@@ -209,7 +213,8 @@ fn event(
 ) -> Event {
     let kv = KeyValue {
         key: key.into(),
-        // Clients resume a watch after this revision, even if an older record has taken the key's place.
+        // Clients resume a watch after the last `mod_revision` that they saw, so report the revision of the change,
+        // even if the change made an older record visible at this key.
         mod_revision: revision.as_i64(),
         ..after.map(|record| key_value(mount, key, record)).unwrap_or_default()
     };
@@ -221,7 +226,8 @@ fn event(
         }
         .into(),
         kv: Some(match (before, after) {
-            // Clients recognize a new key by these fields, and a key is also new to them if it was hidden.
+            // Clients recognize a newly created key by its `create_revision` and `version`. Set both fields, so that a
+            // hidden record that becomes visible also appears as a new key.
             (None, Some(_)) => KeyValue {
                 create_revision: kv.mod_revision,
                 version: 1,
@@ -250,15 +256,15 @@ pub fn without_value(key: &str, record: &Instance) -> KeyValue {
         key: key.into(),
         create_revision,
         mod_revision,
-        // Records have no version. This one starts at 1 and grows with each change, though not by 1.
+        // Records have no version, so derive one. It starts at 1 and grows with each change, possibly by more than 1.
         version: mod_revision - create_revision + 1,
         value: Bytes::new(),
         lease: record.lease_id().map_or(0, lease_to_etcd),
     }
 }
 
-/// Roster reserves the ids from 2^62 on for callers, whereas etcd's clients choose small ones. Flipping that bit maps
-/// each kind to the other.
+/// Converts a lease id to the id that etcd's clients see. In Roster, caller-chosen ids start at 2^62, whereas etcd's
+/// clients choose small ids. Flipping bit 62 swaps the two ranges.
 pub fn lease_to_etcd(id: LeaseId) -> i64 {
     LeaseId(id.0 ^ LeaseId::FIRST_CALLER_CHOSEN.0).as_i64()
 }
@@ -303,8 +309,10 @@ mod tests {
             let range = KeyRange::new(start.as_bytes(), end.as_bytes());
             assert_eq!(range.is_inside_mount(&mounts), is_inside, "{start}");
         }
-        let overlaps =
-            |start: &[u8]| KeyRange::new(start, KeyRange::UNBOUNDED).overlaps_mount(&Mounts::built_in_only());
+        let overlaps = |start: &[u8]| {
+            KeyRange::new(start, KeyRange::UNBOUNDED)
+                .overlaps_mount(&Mounts::new(Vec::new()).expect("the built-in mount is valid"))
+        };
         assert_eq!([b"/a", b"/z"].map(|start| overlaps(start)), [true, false]);
     }
 

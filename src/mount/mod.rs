@@ -1,7 +1,8 @@
-//! Mounts map instances to keys and values in etcd, ZooKeeper or Redis, in the format that a program expects.
+//! Mounts expose instances as etcd, ZooKeeper or Redis keys and values, in the format that a client application
+//! expects.
 //!
-//! A [`Mount`] translates between records and pairs of a path and a value. It stores nothing and does no I/O.
-//! `docs/mounts.md` is the guide for users, and ADR 23 has the rationale.
+//! A [`Mount`] translates between records and (path, value) pairs. It stores nothing and does no I/O. `docs/mounts.md`
+//! is the user guide, and ADR 23 gives the rationale.
 
 mod config;
 pub mod etcd;
@@ -20,7 +21,7 @@ pub use self::{
     value::ValueConfig,
 };
 use self::{
-    template::{Placeholder, Template, Times},
+    template::{Placeholder, Template, Timestamps},
     value::{Fields, ValueFormat},
 };
 use crate::{
@@ -45,7 +46,7 @@ pub struct Mount {
     /// The parts of the path between slashes.
     segments: Vec<Template>,
     value: ValueFormat,
-    /// The namespace of all instances, or `None` if the path contains the namespace.
+    /// The namespace of this mount's instances, or `None` if the path template has a `{namespace}` placeholder.
     namespace: Option<Namespace>,
 }
 
@@ -81,7 +82,7 @@ impl Mount {
         let mut in_key = self.key_segments().iter().flat_map(Template::placeholders);
         require(
             in_key.any(|placeholder| placeholder == Placeholder::Service),
-            "the path must contain {service}; for redis-hash, it is KEY/FIELD with {service} in KEY",
+            "the path must contain {service}; a redis-hash path has the form KEY/FIELD, and KEY must contain {service}",
         )?;
         let hosts = [Placeholder::Host, Placeholder::Endpoints, Placeholder::Instance];
         let has_host = hosts.into_iter().any(|placeholder| self.has(placeholder));
@@ -136,12 +137,14 @@ impl Mount {
         self.path_has(Id) || (has_address && ![Id, Instance, Port].into_iter().any(is_only_in_value))
     }
 
-    /// Returns the segments of the path, except for the field of a Redis hash.
+    /// Returns the path segments that make up the key. For a Redis hash, this excludes the last segment, which is the
+    /// hash field.
     fn key_segments(&self) -> &[Template] {
         &self.segments[..self.segments.len() - usize::from(self.adapter() == Adapter::RedisHash)]
     }
 
-    /// Returns true if `key` is a key of this mount. For a Redis hash, that is a path without its field.
+    /// Returns true if `key` matches this mount's path template. For a Redis hash, the key excludes the last path
+    /// segment, which is the hash field.
     pub fn matches_key(&self, key: &str) -> bool {
         key.split('/').count() == self.key_segments().len() && self.selector_below(key).is_some()
     }
@@ -151,37 +154,41 @@ impl Mount {
         self.config.path.split('{').next().unwrap_or_default()
     }
 
-    /// Returns the text before the first placeholder of the path, unless it only has slashes. No stored key may start
-    /// with it.
+    /// Returns the prefix that stored keys must not use: the text before the first placeholder of the path. Returns
+    /// `None` if that text is empty or consists of slashes.
     pub fn reserved_prefix(&self) -> Option<&str> {
         Some(self.literal_prefix()).filter(|prefix| prefix.contains(|character| character != '/'))
     }
 
-    /// Returns true if all keys that start with `text` belong to this mount, even those that don't match its path.
+    /// Returns true if this mount reserves every key that starts with `text`, including keys that don't match the
+    /// mount's path template.
     fn reserves(&self, text: &str) -> bool {
         if let Some(prefix) = self.reserved_prefix() {
             return text.starts_with(prefix);
         }
         let prefix = self.literal_prefix();
-        // The prefix says nothing, as in `{service}/{id}`, so the first segment with a placeholder must match.
+        // If the path template has no reserved prefix (for example, `{service}/{id}`), `text` must match the template
+        // up to and including the first segment that contains a placeholder.
         let end = text.strip_prefix(prefix).and_then(|rest| rest.find('/'));
         end.is_some_and(|end| self.selector_below(&text[..prefix.len() + end]).is_some())
     }
 
-    /// Returns the start of a record's path that no change to the record can affect.
-    fn fixed_part<'a>(&self, path: &'a str) -> &'a str {
+    /// Returns the prefix of a record's path that stays the same regardless of how the record is updated.
+    fn immutable_prefix<'a>(&self, path: &'a str) -> &'a str {
         use Placeholder::{Id, Namespace, Service};
         let is_fixed = |segment: &&Template| segment.placeholders().all(|it| matches!(it, Namespace | Service | Id));
         let count = self.segments.iter().take_while(is_fixed).count();
         &path[..path.split_inclusive('/').take(count).map(str::len).sum()]
     }
 
-    /// Returns true if `path` is above the paths of this mount, such as `/services` and `/services/web`.
+    /// Returns true if `path` is an ancestor of this mount's instance paths. For example, `/services` and
+    /// `/services/web` are ancestors of `/services/web/1`.
     pub fn is_ancestor_path(&self, path: &str) -> bool {
         path.split('/').count() < self.segments.len() && self.selector_below(path).is_some()
     }
 
-    /// Returns the name of the child that a parent has even without instances.
+    /// Returns the path template's next segment after `parent`, if that segment is a literal and isn't the last one.
+    /// Such a segment names a child of `parent` that exists even when no instances are registered.
     pub fn constant_child(&self, parent: &str) -> Option<&str> {
         let depth = parent.split('/').count();
         let child = self.segments.get(depth).filter(|_| depth + 1 < self.segments.len())?;
@@ -195,7 +202,7 @@ impl Mount {
 
     /// Returns a selector that covers the instances whose paths start with `prefix`, or `None` if there can't be any.
     pub fn selector_for_prefix(&self, prefix: &str) -> Option<Selector> {
-        // The prefix may be a whole path and a slash.
+        // Allow one extra byte, because the prefix may be a complete path followed by a slash.
         if prefix.len() > PATH_MAX_BYTES + 1 {
             return None;
         }
@@ -220,16 +227,19 @@ impl Mount {
         is_possible.then_some(selector)
     }
 
-    /// Returns the path of a record, whatever its status, or `None` if this mount can't express the record.
+    /// Returns the path of a record, regardless of the record's status, or `None` if this mount can't represent the
+    /// record.
     pub fn path_of(&self, spec: &InstanceSpec) -> Option<String> {
         let is_in_namespace = self.namespace.as_ref().is_none_or(|name| *name == spec.key.namespace);
         if !is_in_namespace || (spec.ports.is_empty() && self.has(Placeholder::Port)) {
             return None;
         }
         let render = |segment: &Template| {
-            let text = segment.render(spec, Times::default());
-            // Reject a segment that parses back to different values, because a lookup would miss it.
-            let is_same = |(placeholder, text): (Placeholder, &str)| placeholder.text(spec, Times::default()) == text;
+            let text = segment.render(spec, Timestamps::default());
+            // Reject a rendered segment if parsing it doesn't yield the original field values, because a lookup by path
+            // wouldn't find the record.
+            let is_same =
+                |(placeholder, text): (Placeholder, &str)| placeholder.text(spec, Timestamps::default()) == text;
             let is_valid = || !text.is_empty() && !text.contains('/');
             let is_plain = segment.as_placeholder().is_some();
             let is_readable = || is_plain || segment.capture(&text).is_some_and(|all| all.into_iter().all(is_same));
@@ -239,8 +249,8 @@ impl Mount {
         Some(segments?.join("/")).filter(|path| path.len() <= PATH_MAX_BYTES)
     }
 
-    /// Returns the fields in a record's path, except for the namespace and the service. It is a cheap way to rule out
-    /// that two records share a path.
+    /// Returns a function that extracts the fields used in a record's path, except for the namespace and the service.
+    /// Comparing these fields is a cheap way to tell that two records have different paths.
     pub fn path_fingerprint(&self) -> impl Fn(&InstanceSpec) -> (Option<u16>, [Option<&str>; 4]) + use<> {
         use Placeholder::{Host, Id, Port, Version, Zone};
         let [port, id, host, version, zone] = [Port, Id, Host, Version, Zone].map(|field| self.path_has(field));
@@ -267,15 +277,15 @@ impl Mount {
     }
 
     pub fn value_of(&self, instance: &Instance) -> String {
-        self.value.render(instance, Times::of(instance))
+        self.value.render(instance, Timestamps::of(instance))
     }
 
-    /// Returns true if two records have the same value, apart from times.
+    /// Returns true if two records render to the same value, ignoring timestamps.
     pub fn has_same_value(&self, a: &Instance, b: &Instance) -> bool {
-        self.value.render(a, Times::default()) == self.value.render(b, Times::default())
+        self.value.render(a, Timestamps::default()) == self.value.render(b, Timestamps::default())
     }
 
-    /// Groups records by their paths, and omits those that this mount can't express.
+    /// Groups records by path. Omits records that can't be mapped to a path in this mount.
     pub fn entries<'a>(&self, instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> BTreeMap<String, PathRecords> {
         let mut entries: BTreeMap<String, PathRecords> = BTreeMap::new();
         for instance in instances {
@@ -286,12 +296,12 @@ impl Mount {
         entries
     }
 
-    /// Returns the record that a client describes with a path and a value.
+    /// Builds an instance record from the path and value that a client wrote.
     pub fn parse_record(&self, path: &str, value: &[u8]) -> Result<InstanceSpec, String> {
         let shown = truncate(path);
         let invalid = |reason| format!("invalid path {shown:?} for the mount {}: {reason}", self.config.path);
         if path.len() > PATH_MAX_BYTES || path.split('/').count() != self.segments.len() {
-            return Err(invalid("it is too long, or has another number of slashes".into()));
+            return Err(invalid("it is too long, or has the wrong number of segments".into()));
         }
         let mut fields = Fields::default();
         for (segment, text) in self.segments.iter().zip(path.split('/')) {
@@ -305,17 +315,19 @@ impl Mount {
             Some(canonical) if canonical == path => Ok(spec),
             Some(canonical) => Err(invalid(format!("write it as {canonical:?}"))),
             None => Err(invalid(
-                "the port is missing, or the namespace differs from the mount's".into(),
+                "the instance doesn't fit the mount's path: it has no port, another namespace or an unsuitable field"
+                    .into(),
             )),
         }
     }
 
-    /// Returns the channel and the text of the message for an event, if the mount publishes messages.
+    /// Returns the pub/sub channel and message to publish for an event, or `None` if the mount doesn't publish
+    /// messages.
     pub fn message(&self, event: &str, instance: &Instance) -> Option<(String, String)> {
         let render = |text: &str| {
             let pieces = message_pieces(text, event).flatten();
             let pieces: Vec<_> = pieces
-                .map(|piece| piece.render(&instance.spec, Times::of(instance)))
+                .map(|piece| piece.render(&instance.spec, Timestamps::of(instance)))
                 .collect();
             pieces.join(&self.value_of(instance))
         };
@@ -326,7 +338,7 @@ impl Mount {
     fn overlaps(&self, other: &Self) -> bool {
         let (own, others) = (self.key_segments(), other.key_segments());
         let may_collide = match (self.adapter(), other.adapter()) {
-            // A node can't be both an instance and a parent, so paths of different lengths collide too.
+            // A znode can't both represent an instance and have children, so paths of different depths can collide too.
             (Adapter::Zookeeper, Adapter::Zookeeper) => true,
             (Adapter::Etcd, Adapter::Etcd)
             | (Adapter::RedisHash | Adapter::RedisZset, Adapter::RedisHash | Adapter::RedisZset) => {
@@ -338,7 +350,7 @@ impl Mount {
     }
 }
 
-/// Parses the text of a channel or a message into the pieces between occurrences of `{value}`.
+/// Splits a channel or message template at each `{value}`, and parses the pieces.
 fn message_pieces(text: &str, event: &str) -> impl Iterator<Item = Result<Template, String>> {
     (text.split("{value}")).map(move |piece| Template::parse(&piece.replace("{event}", event)))
 }
@@ -348,12 +360,13 @@ fn message_pieces(text: &str, event: &str) -> impl Iterator<Item = Result<Templa
 pub struct PathRecords(Vec<Arc<Instance>>);
 
 impl PathRecords {
-    /// Returns the records, including hidden ones. Deletes must use this, or a drained program could never deregister.
+    /// Returns all records, including those that clients don't see. Deletes must use this method, or a drained instance
+    /// could never be deregistered.
     pub fn all(&self) -> &[Arc<Instance>] {
         &self.0
     }
 
-    /// Returns the record that clients see: of those that are serving, the one that changed last.
+    /// Returns the record that clients see, which is the most recently modified serving record.
     pub fn visible(&self) -> Option<&Arc<Instance>> {
         let serving = self.0.iter().filter(|instance| instance.is_serving());
         serving.max_by_key(|instance| (instance.mod_revision, instance.key()))

@@ -14,11 +14,7 @@ const MOUNTS_MAX: usize = 64;
 pub struct Mounts(Arc<[Mount]>);
 
 impl Mounts {
-    pub fn built_in_only() -> Self {
-        Self::new(Vec::new()).expect("the built-in mount is valid")
-    }
-
-    /// Validates mounts, and adds the built-in one.
+    /// Validates the configured mounts, and adds the built-in mount.
     pub fn new(configs: Vec<MountConfig>) -> Result<Self, String> {
         if configs.len() > MOUNTS_MAX {
             return Err(format!(
@@ -42,14 +38,14 @@ impl Mounts {
         self.0.iter().filter(move |mount| mount.adapter() == adapter)
     }
 
-    /// Returns true if a key of etcd's API belongs to a mount. All other keys are stored keys.
+    /// Returns true if an etcd key belongs to a mount. Any key outside the mounts is a stored key.
     pub fn is_mounted_key(&self, key: &[u8]) -> bool {
         let text = key.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         self.of(Adapter::Etcd)
             .any(|mount| text.starts_with(mount.literal_prefix()) && (mount.reserves(text) || mount.matches_key(text)))
     }
 
-    /// Returns the mount that has `key`. The error names the setting that is missing.
+    /// Returns the mount that matches `key`. If there is none, the error explains how to configure one.
     pub fn find(&self, adapter: Adapter, key: &str) -> Result<&Mount, String> {
         self.of(adapter).find(|mount| mount.matches_key(key)).ok_or_else(|| {
             let paths: Vec<&str> = self.of(adapter).map(|mount| mount.config.path.as_str()).collect();

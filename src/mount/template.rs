@@ -4,7 +4,7 @@ use std::{borrow::Cow, fmt, time::UNIX_EPOCH};
 
 use crate::model::{Instance, InstanceSpec};
 
-/// A field of a record, as a mount names it.
+/// A placeholder for a record field in a mount's templates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Placeholder {
     Namespace,
@@ -21,7 +21,7 @@ pub(super) enum Placeholder {
     Instance,
     Updated,
     Now,
-    /// Accepts anything, and stores nothing.
+    /// The `{_}` placeholder, which matches any value and discards it.
     Ignored,
 }
 
@@ -66,8 +66,8 @@ impl Placeholder {
         matches!(self, Self::Version | Self::Zone | Self::Ignored)
     }
 
-    /// Returns true if the byte can be part of the value. This only finds the end of the value, which is validated
-    /// later.
+    /// Returns true if the byte can be part of this placeholder's value. Used only to find the end of the value; the
+    /// value itself is validated later.
     fn accepts(self, byte: u8) -> bool {
         match self {
             Self::Port | Self::Weight => byte.is_ascii_digit(),
@@ -77,7 +77,7 @@ impl Placeholder {
     }
 
     /// Returns the field as text. It is empty if the record lacks the field.
-    pub(super) fn text(self, spec: &InstanceSpec, times: Times) -> Cow<'_, str> {
+    pub(super) fn text(self, spec: &InstanceSpec, times: Timestamps) -> Cow<'_, str> {
         let port = spec.ports.first();
         match self {
             Self::Namespace => spec.key.namespace.as_str().into(),
@@ -97,12 +97,12 @@ impl Placeholder {
 
 /// The values of `{updated}` and `{now}`, in Unix seconds.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Times {
+pub(super) struct Timestamps {
     pub(super) updated_s: u64,
     pub(super) now_s: u64,
 }
 
-impl Times {
+impl Timestamps {
     pub(super) fn of(instance: &Instance) -> Self {
         Self {
             updated_s: instance.updated_at_ms / 1_000,
@@ -138,7 +138,10 @@ impl Template {
         let template = Self(parts);
         let structured = template.placeholders().find(|placeholder| placeholder.is_structured());
         match structured.filter(|_| template.as_placeholder().is_none()) {
-            Some(placeholder) => Err(format!("{{{}}} must stand alone in {text:?}", placeholder.name())),
+            Some(placeholder) => Err(format!(
+                "{{{}}} cannot be combined with other text in {text:?}",
+                placeholder.name()
+            )),
             None => Ok(template),
         }
     }
@@ -170,7 +173,7 @@ impl Template {
         literal(self.0.last())
     }
 
-    pub(super) fn render(&self, spec: &InstanceSpec, times: Times) -> String {
+    pub(super) fn render(&self, spec: &InstanceSpec, times: Timestamps) -> String {
         let mut text = String::new();
         for (index, part) in self.0.iter().enumerate() {
             match part {
@@ -186,11 +189,11 @@ impl Template {
         text
     }
 
-    /// Returns the value of each placeholder, or `None` if the text doesn't match. Earlier placeholders take as much
-    /// text as they can. The time is linear in the length of the text.
+    /// Returns the value of each placeholder, or `None` if the text doesn't match. Placeholders match greedily, from
+    /// left to right. The running time is linear in the length of the text.
     pub(super) fn capture<'a>(&self, text: &'a str) -> Option<Vec<(Placeholder, &'a str)>> {
         let (bytes, width) = (text.as_bytes(), text.len() + 1);
-        // `fits[index * width + start]` is true if the parts from `index` on match the text from `start` on.
+        // `fits[index * width + start]` is true if the template parts `self.0[index..]` match `text[start..]`.
         let mut fits = vec![false; (self.0.len() + 1) * width];
         fits[self.0.len() * width + text.len()] = true;
         for (index, part) in self.0.iter().enumerate().rev() {
@@ -228,12 +231,12 @@ impl Template {
         Some(captures)
     }
 
-    /// Returns false if no match can start with `text`.
+    /// Returns true if a string that starts with `text` might match this template. False positives are possible.
     pub(super) fn may_start_with(&self, text: &str) -> bool {
         self.prefix().starts_with(text) || (self.as_literal().is_none() && text.starts_with(self.prefix()))
     }
 
-    /// Returns false if no text can match both templates.
+    /// Returns true if some string might match both templates. False positives are possible.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
         match (self.as_literal(), other.as_literal()) {
             (Some(text), _) => other.capture(text).is_some(),

@@ -59,7 +59,7 @@ fn written_values_are_read_back() {
 
 #[test]
 fn built_in_mount_reads_its_own_values() {
-    let mounts = Mounts::built_in_only();
+    let mounts = Mounts::new(Vec::new()).expect("the built-in mount is valid");
     let mount = mounts.find(Adapter::Etcd, "/roster/prod/web/a").unwrap();
     let spec = mount
         .parse_record("/roster/prod/web/a", br#"{"address":"h","zone":"z"}"#)
@@ -73,9 +73,9 @@ fn built_in_mount_reads_its_own_values() {
 fn nothing_is_dropped_silently() {
     let mount = etcd_mount("/s/{service}/{host}:{port}", "{ port = '{port}', net = 'tcp' }");
     for (path, value, error) in [
-        ("/s/web/h:1", r#"{"colour":"red"}"#, "member \"colour\""),
+        ("/s/web/h:1", r#"{"colour":"red"}"#, "JSON field \"colour\""),
         ("/s/web/h:1", r#"{"port":2}"#, "two different values"),
-        ("/s/web/h:1", r#"{"net":"udp"}"#, "member \"net\""),
+        ("/s/web/h:1", r#"{"net":"udp"}"#, "JSON field \"net\""),
         ("/s/web/h:1", "text", "expects JSON"),
         ("/s/web/h:01", "{}", "write it as \"/s/web/h:1\""),
         ("/s/web/h:70000", "{}", "between 1 and 65535"),

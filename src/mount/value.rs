@@ -1,4 +1,5 @@
-//! Renders the value of a path from a record, and builds a record from the path and the value that a client wrote.
+//! Converts between records and mount values. A read renders a record as the value at its path. A write builds a record
+//! from the path and value supplied by the client.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -7,7 +8,7 @@ use roster_client::host_port;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value as Json, json};
 
-use super::template::{Placeholder, Template, Times};
+use super::template::{Placeholder, Template, Timestamps};
 use crate::{
     model::{Instance, InstanceSpec, Namespace, Port, limits::RECORD_MAX_BYTES},
     wire::{
@@ -19,7 +20,7 @@ use crate::{
     },
 };
 
-/// The maximum size of a value. JSON is larger than the record that it describes.
+/// The maximum size of a value. It exceeds the record size limit, because a record is larger when encoded as JSON.
 const VALUE_MAX_BYTES: usize = 2 * RECORD_MAX_BYTES;
 
 /// The `value` of a mount, as the user wrote it.
@@ -33,7 +34,7 @@ pub enum ValueConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ValueFormat {
     Text(Template),
-    /// A JSON object with these members.
+    /// A JSON object, with a template for the value of each field.
     Object(BTreeMap<String, Template>),
 }
 
@@ -56,7 +57,7 @@ impl ValueFormat {
         }
     }
 
-    pub(super) fn render(&self, instance: &Instance, times: Times) -> String {
+    pub(super) fn render(&self, instance: &Instance, times: Timestamps) -> String {
         let render = |template| to_json(template, instance, times);
         match self {
             Self::Text(template) if template.placeholders().any(Placeholder::is_structured) => {
@@ -70,10 +71,10 @@ impl ValueFormat {
         }
     }
 
-    /// Adds the contents of a value to `fields`.
+    /// Parses `value`, and adds the extracted fields to `fields`.
     pub(super) fn parse(&self, value: &[u8], fields: &mut Fields) -> Result<(), String> {
         if value.len() > VALUE_MAX_BYTES {
-            return Err(format!("it has more than {VALUE_MAX_BYTES} bytes"));
+            return Err(format!("it exceeds {VALUE_MAX_BYTES} bytes"));
         }
         let json = || serde_json::from_slice(value).map_err(|error| format!("the mount expects JSON: {error}"));
         match self {
@@ -91,15 +92,16 @@ impl ValueFormat {
                         (None, _) => Err("add it to the mount's value, or map it to \"{_}\" to ignore it".into()),
                         (Some(template), member) => fields.set_member(template, member),
                     };
-                    result.map_err(|reason| format!("member {:?}: {reason}", truncate(&name)))
+                    result.map_err(|reason| format!("JSON field {:?}: {reason}", truncate(&name)))
                 })
             }
         }
     }
 }
 
-/// Renders a member. If it is a single placeholder, it has the JSON type of that field.
-fn to_json(template: &Template, instance: &Instance, times: Times) -> Json {
+/// Renders a member of a JSON object. If the template is a single placeholder, the value keeps the JSON type of the
+/// field that the placeholder refers to.
+fn to_json(template: &Template, instance: &Instance, times: Timestamps) -> Json {
     let spec = &instance.spec;
     let endpoint = |port: &Port| {
         let scheme = [&port.name, &port.protocol].into_iter().find(|name| !name.is_empty());
@@ -173,7 +175,7 @@ impl Fields {
         value.map_err(|error| format!("{{{}}}: {}", placeholder.name(), truncate(&error.to_string())))
     }
 
-    /// Builds and validates the record. `namespace` applies if the client wrote none.
+    /// Builds and validates the record. Uses `namespace` if the client didn't specify a namespace.
     pub(super) fn into_spec(mut self, namespace: &Namespace) -> Result<InstanceSpec, String> {
         let mut record = match self.take(Placeholder::Instance)? {
             Some(json) => parse_instance(json)?,
@@ -189,7 +191,8 @@ impl Fields {
             }
             record.ports[0].number = number;
         }
-        // Go's frameworks write 0 if no weight is set. Storing it would hide the record from its own writer.
+        // Go frameworks write 0 if no weight is set. In Roster, weight 0 means not serving, which would hide the
+        // record.
         record.weight = (self.take(Placeholder::Weight)?.filter(|weight| *weight > 0)).or(record.weight);
         record.version = self.take(Placeholder::Version)?.unwrap_or(record.version);
         record.zone = self.take(Placeholder::Zone)?.unwrap_or(record.zone);

@@ -17,14 +17,15 @@ macro_rules! alarm_kinds {
         impl AlarmKind {
             pub(crate) const ALL: &[Self] = &[$(Self::$variant,)+];
 
-            /// Returns the name in the API, the metrics and the log. It is also a heading in `docs/operations.md`.
+            /// Returns the alarm's name as it appears in the API, metrics and logs. The name is also a heading in
+            /// `docs/operations.md`.
             pub(crate) fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)+
                 }
             }
 
-            /// Returns a summary of that section.
+            /// Returns advice for operators, which summarizes the alarm's section in `docs/operations.md`.
             pub(crate) fn advice(self) -> &'static str {
                 match self {
                     $(Self::$variant => $advice,)+
@@ -38,29 +39,33 @@ alarm_kinds! {
     NoQuorum = "NO_QUORUM":
         "Start the voters that are down, or repair the network between them.",
     StateMismatch = "STATE_MISMATCH":
-        "Keep a copy of the data of the nodes that differ, replace them, and report a bug.",
+        "Copy the data directories of the nodes whose state differs, then replace those nodes and report a bug.",
     MemberQuarantined = "MEMBER_QUARANTINED":
         "Replace the node: remove it, empty its data directory, and let it join again.",
+    DiskFull = "DISK_FULL":
+        "Expand the disks or free up space, and start the voters that are down. Keep the data directories intact.",
     MemberUnreachable = "MEMBER_UNREACHABLE":
-        "Start the node. If it is running, check its network and its disk. If it is gone for good, replace it.",
+        "Start the node. If it is running, check its network, disk and certificate. If it is gone, replace it.",
     MembershipChangeStuck = "MEMBERSHIP_CHANGE_STUCK":
         "Start the voters that are down. The change then completes by itself.",
     DiskSpaceLow = "DISK_SPACE_LOW":
-        "Grow the disk or delete other files, but none in the data directory.",
+        "Expand the disk or free up space. Do not delete files in the data directory.",
     DiskSlow = "DISK_SLOW":
         "Check the disk, and move other work off it. The node exits if a write takes 10 s.",
     MemberLagging = "MEMBER_LAGGING":
         "Wait if the node has just started. Otherwise, check its disk, CPU and network.",
     Overloaded = "OVERLOADED":
         "Find the busiest caller with `roster auth status`. If the load is legitimate, add CPUs or nodes.",
+    TooManyConnections = "TOO_MANY_CONNECTIONS":
+        "Find the client with `ss -tn`. If the load is legitimate, raise the file descriptor limit or add nodes.",
     InstancesKept = "INSTANCES_KEPT":
-        "Find out why their owners don't renew. If the owners are dead, deregister the instances.",
+        "Find out why the leases aren't being renewed. If the processes are dead, deregister their instances.",
     LimitAlmostReached = "LIMIT_ALMOST_REACHED":
         "Remove what is no longer needed, or raise the limit with `roster cluster settings`.",
     CertificateExpiring = "CERTIFICATE_EXPIRING":
         "Renew the certificate. The node reloads it without a restart.",
     CertificateInvalid = "CERTIFICATE_INVALID":
-        "Fix the files before the node restarts. Until then, it uses the previous certificates.",
+        "Fix the certificate files, or the node won't be able to restart. It is still using the previous certificates.",
     LogOutputBlocked = "LOG_OUTPUT_BLOCKED":
         "Check the program that reads the node's standard error, such as journald or Docker.",
     UpgradeIncomplete = "UPGRADE_INCOMPLETE":

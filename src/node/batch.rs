@@ -20,8 +20,9 @@ use tokio_util::sync::CancellationToken;
 use super::error::Failure;
 use crate::raft::Leadership;
 
-/// After this much idle time, the next call starts a batch immediately. Callers that wait for their responses return
-/// sooner. Calls that arrive at a fixed rate don't, and would otherwise keep waiting for each other after one delay.
+/// The idle time after which the next call starts a batch immediately. Closed-loop callers send their next call within
+/// this time, so their calls are still batched. Without this threshold, a single slow batch could raise the target
+/// batch size, and calls that arrive at a low, fixed rate would from then on be delayed until a batch fills up.
 const IDLE_THRESHOLD: Duration = Duration::from_millis(5);
 /// The delay before the calls of a failed batch are retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -82,13 +83,13 @@ pub(super) async fn run<B: Batcher>(
 
 /// A call that can share a batch with others.
 pub(super) trait Call {
-    /// Returns the size that the call adds to a batch.
+    /// Returns this call's contribution to the size of a batch.
     fn size(&self) -> usize {
         1
     }
 }
 
-/// The condition for starting a batch: the queued calls have reached `size`, or `window` has elapsed.
+/// The condition for starting a batch: the total size of the queued calls has reached `size`, or `window` has elapsed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchThreshold {
     size: usize,
@@ -196,8 +197,8 @@ impl<C: Call> Queue<C> {
         Some(due).max(self.paused_until)
     }
 
-    /// Removes the oldest calls, as long as their total `cost` is at most `budget`. The first call is taken even if it
-    /// exceeds the budget.
+    /// Dequeues calls, oldest first, until the next call would push their total `cost` over `budget`. The first call is
+    /// always dequeued, even if it exceeds the budget.
     pub(super) fn take(&mut self, budget: usize, cost: impl Fn(&C) -> usize) -> Vec<C> {
         let (mut calls, mut total) = (Vec::new(), 0);
         while let Some((_, call)) = self
@@ -212,7 +213,7 @@ impl<C: Call> Queue<C> {
     }
 
     /// Removes the calls for which `reason` returns `Some`, and returns each call with its reason.
-    pub(super) fn remove<R>(&mut self, mut reason: impl FnMut(&C) -> Option<R>) -> Vec<(C, R)> {
+    pub(super) fn extract_if<R>(&mut self, mut reason: impl FnMut(&C) -> Option<R>) -> Vec<(C, R)> {
         // Fast path: usually no call matches, so avoid rebuilding the queue.
         let first_match = self
             .calls()
@@ -232,7 +233,7 @@ impl<C: Call> Queue<C> {
         removed
     }
 
-    /// Records that a batch has completed. `size` is the total size of the calls that it took from this queue.
+    /// Records that a batch has completed. `size` is the total size of this queue's calls in the batch.
     pub(super) fn record_completion(&mut self, size: usize) {
         if size > 0 {
             self.expected_size = size + self.size;
@@ -250,12 +251,12 @@ impl<C: Call> Queue<C> {
         self.paused_until = Some(now + RETRY_DELAY);
     }
 
-    /// Cancels the backoff after a failed batch.
+    /// Cancels any backoff caused by a failed batch.
     pub(super) fn cancel_backoff(&mut self) {
         self.paused_until = None;
     }
 
-    /// Rejects further calls, and returns all that are waiting.
+    /// Closes the queue to new calls, and returns the calls that are still queued.
     pub(super) fn close(mut self) -> impl Iterator<Item = C> {
         self.incoming.close();
         let incoming = std::iter::from_fn(move || self.incoming.try_recv().ok());
@@ -362,7 +363,7 @@ mod tests {
         let mut queue = TestQueue::after_batch_of(0);
         queue.send(0..5);
         assert_eq!(
-            queue.0.remove(|call| (call % 2 == 1).then_some(call * 10)),
+            queue.0.extract_if(|call| (call % 2 == 1).then_some(call * 10)),
             [(1, 10), (3, 30)]
         );
         assert_eq!((queue.0.size, queue.0.take(9, |_| 1)), (3, vec![0, 2, 4]));

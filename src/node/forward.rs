@@ -22,13 +22,13 @@ use crate::{
     raft::Leadership,
     registry::{Command, CommandReply, Outcome},
     wire::{
-        command::{self, Write},
+        command::Write,
         deltas,
         internal::{
             ForwardCommand, ForwardFailure, ForwardRenewals, ForwardRequest, ForwardResponse, ReadIndexRequest,
             forward_request::Request, forward_response::Response,
         },
-        lease,
+        lease, reply,
     },
 };
 
@@ -41,11 +41,11 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A leader is considered to have lost its quorum after this long without a quorum acknowledgement.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The extra time to wait for the leader's response after the deadline for proposing a forwarded call has passed.
+/// The time that a forwarded call keeps waiting for the leader's response after its proposal deadline has passed.
 const FORWARD_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-type WriteOutcome = Result<(Revision, Outcome), NodeError>;
-/// A value that counts a write towards some limit until it is dropped.
+type CommandResult = Result<(Revision, Outcome), NodeError>;
+/// An opaque guard, such as a permit, that counts a pending write towards a limit until the guard is dropped.
 type Guard = Arc<dyn Send + Sync>;
 
 /// The current leader, as far as this node knows.
@@ -56,19 +56,16 @@ enum LeaderLocation {
     Unknown,
 }
 
-// The sending side.
+// Methods that send requests to the leader.
 impl Node {
     /// Proposes a write, and returns the registry's revision and the outcome once the write is applied. On failure,
     /// the [`NodeError`] variant says whether the write may have taken effect.
     ///
     /// The leader passes the write to [`ProposerHandle::write`](super::proposer::ProposerHandle::write). A follower
     /// sends it to the leader first, with [`Node::forward`].
-    pub fn write(&self, write: Write, deadline: Instant) -> impl Future<Output = WriteOutcome> {
-        self.write_with_guard(write, None, deadline)
-    }
-
-    /// Like [`Node::write`], but keeps `guard` for as long as the write is pending, even if the caller gives up.
-    pub(crate) async fn write_with_guard(&self, write: Write, guard: Option<Guard>, deadline: Instant) -> WriteOutcome {
+    ///
+    /// Keeps `guard` for as long as the write is pending, even if the caller gives up.
+    pub async fn write(&self, write: Write, guard: Option<Guard>, deadline: Instant) -> CommandResult {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
         }
@@ -103,8 +100,8 @@ impl Node {
                         && !has_id
                         && let LeaderLocation::Remote(_, term) = leader
                     {
-                        // Wait until the leader can no longer propose the write: either its deadline has passed, or an
-                        // entry of a later term has been applied.
+                        // Wait until the leader can no longer propose the write: either the write's deadline has
+                        // passed, or an entry from a later term has been applied.
                         let _stage = Stage::Election.start();
                         let _ = timeout_at(retry_deadline, self.raft().wait_for_later_term(term)).await;
                     }
@@ -139,7 +136,7 @@ impl Node {
                     })
                 };
                 match self.forward_with_deadline(leader, term, propose_by, request).await? {
-                    Response::Command(response) => command::reply_from_proto(response).map_err(|_| Failure::Unknown),
+                    Response::Command(response) => reply::reply_from_proto(response).map_err(|_| Failure::Unknown),
                     _ => Err(Failure::Unknown),
                 }
             }
@@ -201,7 +198,8 @@ impl Node {
         }
     }
 
-    /// Sends renewals to the leader once. `ids` must be in ascending order. Renewals are safe to retry.
+    /// Makes a single attempt to send renewals to the leader. `ids` must be in ascending order. Renewals are safe to
+    /// retry.
     pub(super) async fn renew_on_leader(
         &self,
         ids: Vec<LeaseId>,
@@ -239,7 +237,8 @@ impl Node {
         let leader_deadline = match self.0.leader_clock.convert(leader, term, propose_by) {
             Some(propose_by) => propose_by,
             None => {
-                // Request a read index only to sample the leader's clock. Even an error response carries a reading.
+                // Request a read index only to sample the leader's clock. Even an error response includes the leader's
+                // current time.
                 let _ = self.read_index(Instant::now() + remaining()).await;
                 let converted = self.0.leader_clock.convert(leader, term, propose_by);
                 converted.ok_or(Failure::NotLeader)?
@@ -259,8 +258,8 @@ impl Node {
                 Err(_elapsed) => Err(Failure::NoQuorum),
             },
             LeaderLocation::Remote(leader, term) => {
-                // Tell the leader that this node still follows it. This confirmation is made after the waiting reads
-                // arrived, so the leader can count it towards the quorum for this read index.
+                // Confirm to the leader that this node is still its follower. All waiting reads arrived before this
+                // confirmation, so the leader can count the confirmation towards the quorum for this read index.
                 let confirmed_through = self.raft().confirm_leader(term, leader).map(|last| last.0);
                 let request = Request::ReadIndex(ReadIndexRequest { confirmed_through });
                 match self.forward(leader, term, request, remaining).await? {
@@ -294,10 +293,10 @@ impl Node {
     }
 }
 
-// The receiving side.
+// Methods that serve requests forwarded by other nodes.
 impl Node {
     /// Serves a forwarded request locally. All requests except `ConfirmLeader` fail unless this node is the leader in
-    /// the request's term. A write continues in [`ProposerHandle::write`](super::proposer::ProposerHandle::write).
+    /// the request's term. Writes are passed to [`ProposerHandle::write`](super::proposer::ProposerHandle::write).
     pub async fn serve_forwarded(&self, from: NodeId, request: ForwardRequest) -> ForwardResponse {
         let ForwardRequest { seq, term, request } = request;
         let response = match request {
@@ -326,12 +325,13 @@ impl Node {
             Request::Command(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
                 let write = Write::decode(forwarded.command).map_err(|error| reject_invalid_call(from, &error))?;
-                // A format that the members don't support would stop them all.
+                // Reject a forwarded `SetFormat`, because it would bypass the leader's check that all members support
+                // the format. A member stops if it applies a format that it doesn't support.
                 if matches!(write.request.command, Command::SetFormat(_)) {
-                    return Err(reject_invalid_call(from, &"only the leader may set the format"));
+                    return Err(reject_invalid_call(from, &"only the leader may set the log format"));
                 }
                 let (index, command_reply) = self.0.proposer.write(write, Some(term), propose_by).await?;
-                Ok(Response::Command(command::reply_to_proto(index, &command_reply)))
+                Ok(Response::Command(reply::reply_to_proto(index, &command_reply)))
             }
             Request::Renewals(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);

@@ -1,12 +1,12 @@
 //! Lets nodes join, and keeps a member's addresses and membership up to date (ADR 20).
 //!
-//! A member *checks in* by calling Join with its id on all nodes that it knows. It does so whenever it has lost contact
-//! with the leader, or its addresses differ from the configuration. That covers two cases in which the leader no longer
-//! calls it:
+//! A member *checks in* by sending a Join request with its id to all known nodes. It does so whenever it has lost
+//! contact with the leader, or its addresses differ from the configuration. Checking in handles two cases in which the
+//! member no longer hears from the leader:
 //!
-//! - The member has moved. Each node verifies the new address and uses it at once, so that there can be an election
-//!   even if all members have moved. The leader also commits it.
-//! - The member has been removed. Each node that knows says so.
+//! - The member's address has changed. Each node verifies the new address and uses it at once, so that an election is
+//!   possible even if all members have moved. The leader also commits the new address to the configuration.
+//! - The member has been removed. Any node that knows of the removal reports it in its response.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,9 +23,11 @@ use crate::{
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const CHECK_IN_INTERVAL: Duration = Duration::from_millis(750);
-/// A member checks in once its state is older than this. The state of a healthy member is at most half as old.
+/// The maximum time that a member may go without confirmation that its state is current. After that, it contacts its
+/// peers to verify that it is still a member. A healthy member receives two confirmations within this time.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A member logs a warning when it has had to check in for this long, and then at this interval.
+/// A member logs a warning once it has spent this long trying to confirm its membership or update its addresses, and
+/// repeats the warning at this interval.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const CHANGE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -33,15 +35,15 @@ const CHANGE_TIMEOUT: Duration = Duration::from_millis(1_500);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinReply {
     Joined(NodeId),
-    /// Holds the leader's peer address.
+    /// A redirect to the leader at the given peer address.
     AskLeader(String),
 }
 
 /// The reason why a node must stop taking part in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Departure {
+pub enum StopReason {
     Removed,
-    /// This node's data directory has been copied, and this process must not use it. Holds a description.
+    /// This node's data directory has been copied, and this process must not use it. The string describes the conflict.
     Duplicate(String),
 }
 
@@ -55,18 +57,19 @@ impl From<MembershipError> for JoinError {
     }
 }
 
-// The calling side.
+// Methods that contact other nodes to confirm this node's membership and report its addresses.
 impl Node {
-    /// Checks in whenever necessary, and returns once this node is no longer a member. `seeds` are peer addresses to
-    /// try besides those in the configuration.
-    pub async fn maintain_membership(&self, own: &Addresses, seeds: &[String]) -> Departure {
+    /// Checks in with the other nodes whenever this node needs to confirm its membership or update its addresses.
+    /// Returns once this node is no longer a member. `seeds` are peer addresses to try in addition to those in the
+    /// cluster configuration.
+    pub async fn maintain_membership(&self, own: &Addresses, seeds: &[String]) -> StopReason {
         let warning_log = Throttle::new(WARNING_INTERVAL);
         let mut healthy_at = Instant::now();
         loop {
             let request = tokio::time::timeout(CHECK_INTERVAL, self.0.check_in_requested.notified());
             let is_requested = request.await.is_ok();
             if self.raft().is_removed(self.node_id()) {
-                return Departure::Removed;
+                return StopReason::Removed;
             }
             let is_in_contact = self.age().is_some_and(|age| age <= CONTACT_TIMEOUT);
             if !is_requested && is_in_contact && self.is_configured_with(self.node_id(), &own.peer, &own.client) {
@@ -75,7 +78,7 @@ impl Node {
             }
             let errors = match self.check_in(own, seeds).await {
                 Ok(errors) => errors.join("; "),
-                Err(departure) => return departure,
+                Err(stop_reason) => return stop_reason,
             };
             if healthy_at.elapsed() >= WARNING_INTERVAL && warning_log.allow() {
                 if is_in_contact {
@@ -88,13 +91,14 @@ impl Node {
         }
     }
 
-    /// Makes this node check in now.
+    /// Triggers a check-in, in which this node sends its addresses to the other nodes and asks whether it is still a
+    /// member.
     pub(crate) fn request_check_in(&self) {
         self.0.check_in_requested.notify_one();
     }
 
     /// Calls Join on all known nodes, including this one, which may be the leader. Returns their errors.
-    async fn check_in(&self, own: &Addresses, seeds: &[String]) -> Result<Vec<String>, Departure> {
+    async fn check_in(&self, own: &Addresses, seeds: &[String]) -> Result<Vec<String>, StopReason> {
         let others = self.raft().members().into_iter().map(|member| member.node_id);
         let others = others.filter(|id| *id != self.node_id());
         let mut addresses: BTreeSet<String> = others.filter_map(|id| self.peers().address(id)).collect();
@@ -109,8 +113,8 @@ impl Node {
         while let Some((address, result)) = responses.next().await {
             match result {
                 Ok(_) => {}
-                Err(JoinError::Removed) => return Err(Departure::Removed),
-                Err(JoinError::Conflict(reason)) => return Err(Departure::Duplicate(reason)),
+                Err(JoinError::Removed) => return Err(StopReason::Removed),
+                Err(JoinError::Conflict(reason)) => return Err(StopReason::Duplicate(reason)),
                 Err(error) => errors.push(format!("{address}: {error}")),
             }
         }
@@ -124,9 +128,10 @@ impl Node {
     }
 }
 
-// The receiving side.
+// The server side of the Join RPC.
 impl Node {
-    /// Serves Join for a new node, or for a member that checks in.
+    /// Handles a Join request, either from a new node or from an existing member that is confirming its membership and
+    /// reporting its addresses.
     pub async fn serve_join(&self, request: JoinRequest) -> Result<JoinReply, JoinError> {
         let caller = joining_member_from_proto(request.node.clone());
         let caller = caller.map_err(|error| JoinError::Rejected(error.to_string()))?;
@@ -158,17 +163,17 @@ impl Node {
     async fn serve_check_in(&self, caller: &Member, request: &JoinRequest) -> Result<JoinReply, JoinError> {
         let id = caller.node_id;
         if ClusterId::parse(&request.cluster_id) != Some(self.cluster_id()) {
-            let reason = format!("that node belongs to cluster {}", self.cluster_id());
+            let reason = format!("the contacted node belongs to cluster {}", self.cluster_id());
             return Err(JoinError::Rejected(reason));
         }
         if self.raft().is_removed(id) {
             return Err(JoinError::Removed);
         }
-        let unknown = || JoinError::Unavailable(format!("that node doesn't know member {id}"));
+        let unknown = || JoinError::Unavailable(format!("the contacted node has no record of member {id}"));
         let known_address = self.peers().address(id).ok_or_else(unknown)?;
         if known_address != caller.peer_address {
             if !self.raft().is_log_intact(id, LogIndex(request.last_log_index)) {
-                // This isn't final, because the request may just be older than the member's last acknowledgement.
+                // Return a retryable error: the member may have acknowledged more entries since it sent this request.
                 return Err(JoinError::Unavailable(format!(
                     "this data directory lacks log entries that {} has acknowledged: use the original directory, or \
                      replace the node",
@@ -176,12 +181,12 @@ impl Node {
                 )));
             }
             let (vacated, verified) = tokio::join!(
-                self.verify_vacated(&known_address, caller, request),
+                self.verify_no_duplicate_at(&known_address, caller, request),
                 self.verify_address(caller, request)
             );
             vacated.and(verified)?;
             if self.peers().override_address(id, &caller.peer_address) {
-                tracing::info!(node = %caller.name, peer_addr = caller.peer_address, "a member has moved");
+                tracing::info!(node = %caller.name, peer_addr = caller.peer_address, "member address changed");
                 self.raft().peer_started(id).await;
             }
         }
@@ -189,7 +194,7 @@ impl Node {
             if let Some(redirect) = self.redirect_to_leader()? {
                 return Ok(redirect);
             }
-            // The request may have been delayed, so make sure that its sender is still running there.
+            // The request may have been delayed, so check that its sender is still running at the advertised address.
             self.verify_address(caller, request).await?;
             let change = self.raft().begin_change(Instant::now() + CHANGE_TIMEOUT).await?;
             change.set_addresses(caller).await?;
@@ -197,7 +202,7 @@ impl Node {
         Ok(JoinReply::Joined(id))
     }
 
-    /// Returns `None` if this node is the leader.
+    /// Returns a reply that redirects the caller to the leader, or `None` if this node is the leader.
     fn redirect_to_leader(&self) -> Result<Option<JoinReply>, MembershipError> {
         match self.leader_id().ok_or(MembershipError::NotLeader)? {
             leader if leader == self.node_id() => Ok(None),
@@ -214,7 +219,7 @@ impl Node {
         match self.peers().hello(address).await {
             Ok(hello) if hello.nonce == request.nonce && hello.node_id == caller.node_id.0 => Ok(()),
             Ok(hello) => Err(JoinError::Rejected(format!(
-                "{name} reaches another node ({}) at {address}: check --peer-advertise-addr",
+                "{name} found a different node ({}) at {address}: check --peer-advertise-addr",
                 hello.name
             ))),
             Err(error) => Err(JoinError::Unavailable(format!(
@@ -223,9 +228,14 @@ impl Node {
         }
     }
 
-    /// Checks that no other process with the caller's id responds at its previous address. Two such processes could
-    /// vote twice in one term.
-    async fn verify_vacated(&self, address: &str, caller: &Member, request: &JoinRequest) -> Result<(), JoinError> {
+    /// Checks that no other process with the caller's node id responds at the caller's previous address. Two processes
+    /// with the same id could each cast a vote in the same term.
+    async fn verify_no_duplicate_at(
+        &self,
+        address: &str,
+        caller: &Member,
+        request: &JoinRequest,
+    ) -> Result<(), JoinError> {
         let Ok(hello) = self.peers().hello(address).await else {
             return Ok(());
         };

@@ -52,7 +52,7 @@ pub use self::{
     clock::{Clock, SystemClock},
     error::NodeError,
     format::FORMAT_UPGRADE_DELAY,
-    membership::{Departure, JoinReply},
+    membership::{JoinReply, StopReason},
     pins::Pins,
 };
 pub use crate::raft::{Configuration, MembershipError};
@@ -68,8 +68,9 @@ use crate::{
 
 /// The timeout for each shutdown phase: transferring leadership and draining in-flight calls.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A watch that resumes before more changes than this waits for its turn to scan them.
-const INLINE_RESUME_MAX_CHANGES: usize = 1_024;
+/// A resumed watch waits in the hub's scan queue if the number of changes to scan, multiplied by the cost of its
+/// selector, exceeds this limit.
+const INLINE_RESUME_MAX_COST: usize = 1_024;
 
 pub struct NodeParts {
     pub cluster_id: ClusterId,
@@ -199,8 +200,8 @@ impl Node {
                 if revision > self.revision() {
                     self.read_barrier(quorum_deadline(deadline)).await?;
                 }
-                if self.hub().history_len_after(revision) > INLINE_RESUME_MAX_CHANGES / selector.cost() {
-                    self.hub().wait_for_scan().await;
+                if self.hub().history_len_after(revision) > INLINE_RESUME_MAX_COST / selector.cost() {
+                    self.hub().wait_for_scan_turn().await;
                 }
                 Start::After(revision)
             }
@@ -208,7 +209,8 @@ impl Node {
         self.open_watch(selector, start)
     }
 
-    /// Opens a watch that starts with the next change, for a caller that then reads the current state.
+    /// Opens a watch that starts at the next change. The caller is expected to read the current state after opening the
+    /// watch.
     pub(crate) fn watch_from_now(&self, selector: Selector) -> Result<Watch, NodeError> {
         self.open_watch(selector, Start::Now).map(Watch::without_coalescing)
     }

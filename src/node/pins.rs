@@ -1,8 +1,8 @@
 //! Pins the registry's state for paginated lists.
 //!
 //! A page token contains the id of a pin. Later pages are read from the pinned state, so all pages show the same
-//! revision. Unused pins expire. If there are too many, the token with the most loses its oldest one. If they take too
-//! much memory, the oldest are dropped.
+//! revision. Unused pins expire. If there are too many pins, the node finds the access token with the most pins, and
+//! evicts that token's oldest pin. If the pins retain too much memory, the oldest pins are evicted.
 
 use std::{cmp::Reverse, collections::VecDeque, time::Duration};
 
@@ -14,7 +14,8 @@ use crate::{model::SecretHash, registry::State};
 const PINS_MAX: usize = 64;
 /// The time for which a state is retained for a paginated list. Reading a page restarts the timeout.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit on the estimated memory that pins retain: old records that are no longer part of the live state.
+/// The limit on the estimated memory that pinned states retain. This memory consists of old records that are no longer
+/// part of the live state.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
 /// The estimated memory that a pinned state retains per lease. A renewal copies the lease in the live state, and the
 /// pinned state keeps the old copy alive.
@@ -53,7 +54,7 @@ impl Pins {
         if inner.pins.len() > PINS_MAX {
             let count = |owner| inner.pins.iter().filter(|pin| pin.owner == owner).count();
             let evicted = (0..PINS_MAX).min_by_key(|index| Reverse(count(inner.pins[*index].owner)));
-            inner.pins.remove(evicted.expect("there are pins"));
+            inner.pins.remove(evicted.expect("PINS_MAX is greater than 0"));
         }
         id
     }
@@ -115,7 +116,7 @@ mod tests {
         harness.registry.state().clone()
     }
 
-    /// Runs the eviction for some time, and returns the number of pins that remain.
+    /// Runs the eviction loop for `duration`, and returns the number of pins that remain.
     async fn run_eviction(pins: &Pins, duration: Duration, live_state: &State) -> usize {
         let eviction = pins.evict_periodically(|| live_state.clone());
         tokio::time::timeout(duration, eviction).await.unwrap_err();

@@ -52,10 +52,11 @@ const PENDING_WRITES_MAX_BYTES: usize = 32 << 20;
 const RENEWAL_QUEUE_CAPACITY: usize = 4_096;
 /// The maximum encoded size of an entry's writes (2.5 MiB). A single write may exceed it.
 const ENTRY_MAX_BYTES: usize = 2_560 << 10;
-/// The maximum number of writes in an entry. Each instance of a batch counts as one, because it takes as long to apply.
+/// The maximum number of writes in an entry. Each instance in a batch command counts as a write, because it takes as
+/// long to apply as a separate write.
 const ENTRY_MAX_WRITES: usize = 4_096;
-/// The minimum size that a write counts towards `ENTRY_MAX_BYTES`. Smaller writes are rounded up, so that the limit on
-/// an entry's bytes also enforces `ENTRY_MAX_WRITES`.
+/// The minimum number of bytes counted towards `ENTRY_MAX_BYTES` for each write. Smaller writes are rounded up, so that
+/// the limit on an entry's size also enforces `ENTRY_MAX_WRITES`.
 const MIN_BYTES_COUNTED_PER_WRITE: usize = ENTRY_MAX_BYTES / ENTRY_MAX_WRITES;
 /// The maximum number of renewals in an entry. A call is never split, so one large call can exceed this limit.
 pub(super) const ENTRY_MAX_RENEWALS: usize = 100_000;
@@ -66,7 +67,7 @@ const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The outcomes of a batch of renewals, and the revision at which they were applied.
 pub(super) type RenewalResults = (Vec<RenewalOutcome>, Revision);
 type WriteResult = (LogIndex, CommandReply);
-/// A write's result, and the time at which it was proposed.
+/// A write's result, and the time at which the write was proposed.
 type TimedWriteResult = (WriteResult, Instant);
 type WaitingWrite = (Write, Caller<TimedWriteResult>, OwnedSemaphorePermit);
 type WaitingRenewals = (Vec<LeaseId>, Caller<RenewalResults>);
@@ -79,7 +80,7 @@ impl Call for WaitingRenewals {
     }
 }
 
-/// Returns the size that a write counts towards [`ENTRY_MAX_BYTES`].
+/// Returns the number of bytes to count towards [`ENTRY_MAX_BYTES`] for a write.
 fn counted_bytes(write: &Write) -> usize {
     let count = match &write.request.command {
         Command::BatchRegister(batch) => batch.instances.len(),
@@ -138,7 +139,8 @@ pub(super) struct ProposerHandle {
 
 impl ProposerHandle {
     /// Queues a write for [`Proposer::propose_entry`], and returns the reply once the write is applied. The write is
-    /// proposed only before `propose_by`, and only if this node is the leader (in `term`, if set).
+    /// only proposed if the deadline `propose_by` hasn't passed and this node is the leader. If `term` is set, the node
+    /// must be the leader in that term.
     pub(super) async fn write(
         &self,
         write: Write,
@@ -158,7 +160,8 @@ impl ProposerHandle {
         Ok(result)
     }
 
-    /// Renews leases under the same conditions as `write`. The results are in the order of `ids`.
+    /// Renews leases. `term` and `propose_by` restrict when the renewals may be proposed, as in `write`. The results
+    /// are in the order of `ids`.
     pub(super) async fn renew(
         &self,
         ids: Vec<LeaseId>,
@@ -318,10 +321,10 @@ impl Proposer {
     /// Rejects queued calls whose preconditions no longer hold.
     fn reject_calls(&mut self, has_quorum: bool) {
         let (leader_term, now) = (self.lead.as_ref().map(|lead| lead.term), self.clock.now());
-        // Report `DiskFull` only with a quorum. Without one, the peers' disk reports may be outdated, and this node may
-        // have been deposed.
+        // Report `DiskFull` only while this node is in contact with a quorum. Otherwise, the peers' disk reports may be
+        // outdated, and this node may have been deposed.
         let quorum_lacks_space = has_quorum && self.writes.calls().next().is_some() && !self.raft.quorum_has_space();
-        let rejected = self.writes.remove(|(write, caller, _)| {
+        let rejected = self.writes.extract_if(|(write, caller, _)| {
             let disk_full = (quorum_lacks_space && write.request.command.adds_data()).then_some(Failure::DiskFull);
             caller.precondition_failure(leader_term, now).or(disk_full)
         });
@@ -329,10 +332,10 @@ impl Proposer {
             caller.respond(Err(failure));
         }
         self.renewals
-            .remove(|(_, caller)| caller.reply.is_closed().then_some(()));
+            .extract_if(|(_, caller)| caller.reply.is_closed().then_some(()));
         for ((_, caller), failure) in self
             .renewals
-            .remove(|(_, caller)| caller.precondition_failure(leader_term, now))
+            .extract_if(|(_, caller)| caller.precondition_failure(leader_term, now))
         {
             caller.respond(Err(failure));
         }

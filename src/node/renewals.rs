@@ -55,7 +55,7 @@ impl Call for ClientRenewals {
     }
 }
 
-/// The renewals that this node's clients have sent, by outcome.
+/// Counts the renewals received from this node's clients, by outcome.
 #[derive(Debug, Default)]
 pub(crate) struct RenewalCounts {
     pub(crate) renewed: Counter,
@@ -63,7 +63,7 @@ pub(crate) struct RenewalCounts {
     pub(crate) unconfirmed: Counter,
 }
 
-/// Renewals that count as unconfirmed if their caller stops waiting for them.
+/// A drop guard that counts in-flight renewals as unconfirmed if the caller stops waiting before they are confirmed.
 struct PendingRenewals<'a> {
     counts: &'a RenewalCounts,
     count: u64,
@@ -86,15 +86,15 @@ impl Drop for PendingRenewals<'_> {
 
 impl Node {
     /// Renews leases. Returns the revision at which they were renewed, and the outcomes in the order of `ids`. The
-    /// timeout is a quarter of the shortest TTL, at most 2 s. If it elapses, there are no outcomes, but the renewals
-    /// may still take effect.
+    /// timeout is a quarter of the shortest TTL, capped at 2 s. On timeout, returns `None` for the outcomes, but the
+    /// renewals may still take effect.
     ///
     /// The [`RenewalMerger`] task passes the ids to [`Node::renew_on_leader`].
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
         self.renew_with_permit(ids, None).await
     }
 
-    /// Like [`Self::renew`], but holds a permit for as long as the renewals are queued, which may be after the timeout.
+    /// Like [`Self::renew`], but holds a permit for as long as the renewals are queued, even after the call times out.
     pub(crate) async fn renew_with_permit(
         &self,
         ids: Vec<LeaseId>,
@@ -152,7 +152,7 @@ impl RenewalMerger {
             .map(Call::size)
             .sum::<usize>()
             .saturating_sub(UNCONFIRMED_RENEWALS_MAX);
-        self.queue.remove(|client| {
+        self.queue.extract_if(|client| {
             if excess == 0 || !client.reply.is_closed() {
                 return None;
             }

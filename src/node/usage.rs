@@ -1,4 +1,4 @@
-//! Counts the calls of each token, and of each address that calls without one, for `roster auth status`.
+//! Counts the calls per token, and per IP address for anonymous callers. `roster auth status` reports the counts.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -7,9 +7,10 @@ use tokio::time::Instant;
 
 use crate::model::{TokenName, limits::TOKENS_MAX};
 
-/// At this many users, a new one replaces the one that has been idle for the longest time.
+/// The maximum number of tracked users. At the limit, a new user evicts the least recently active user, preferably one
+/// without open streams.
 const USERS_MAX: usize = 2 * TOKENS_MAX;
-/// The time constant of the moving average of the calls.
+/// The time constant of the exponential moving average of the call rate.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,13 +23,17 @@ pub(crate) enum User {
 pub(crate) struct Activity {
     pub(crate) last_call: Instant,
     pub(crate) open_streams: u32,
-    /// The number of calls, each weighted by its age at `last_call`.
+    /// The exponentially decayed number of calls, as of `last_call`.
     weighted_calls: f64,
 }
 
 impl Activity {
     fn weighted_calls_at(&self, now: Instant) -> f64 {
         self.weighted_calls * (-(now - self.last_call).div_duration_f64(RATE_WINDOW)).exp()
+    }
+
+    fn advance_to(&mut self, now: Instant) {
+        (self.weighted_calls, self.last_call) = (self.weighted_calls_at(now), now);
     }
 
     pub(crate) fn calls_per_second(&self) -> f64 {
@@ -53,13 +58,15 @@ impl Usage {
             open_streams: 0,
             weighted_calls: 0.0,
         });
-        activity.weighted_calls = activity.weighted_calls_at(now) + 1.0;
-        activity.last_call = now;
+        activity.advance_to(now);
+        activity.weighted_calls += 1.0;
     }
 
-    /// Records that a stream has opened (+1) or closed (-1).
+    /// Records that a stream has opened (+1) or closed (-1). Both update the time of the last call, so that a client
+    /// doesn't look idle while it reconnects.
     pub(crate) fn record_stream(&self, user: &User, change: i32) {
         if let Some(activity) = self.0.lock().get_mut(user) {
+            activity.advance_to(Instant::now());
             activity.open_streams = activity.open_streams.saturating_add_signed(change);
         }
     }
@@ -90,6 +97,18 @@ mod tests {
         assert!((9.5..10.5).contains(&rate()), "{}", rate());
         tokio::time::advance(Duration::from_secs(60)).await;
         assert!(rate() < 0.1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_stream_counts_as_recent_call() {
+        let usage = Usage::default();
+        usage.record_call(address(1));
+        usage.record_stream(&address(1), 1);
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        usage.record_stream(&address(1), -1);
+        let activity = usage.users()[&address(1)];
+        assert_eq!((activity.last_call, activity.open_streams), (Instant::now(), 0));
+        assert!(activity.calls_per_second() < 0.001);
     }
 
     #[tokio::test(start_paused = true)]

@@ -39,7 +39,8 @@ use crate::{
     },
 };
 
-/// Each peer has one connection per `ConnectionClass`, and briefly more when it reconnects.
+/// The maximum number of connections to the peer port. Each peer opens one connection per `ConnectionClass`, and may
+/// briefly hold more while it reconnects.
 const CONNECTIONS_MAX: usize = 128;
 /// The maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 64;
@@ -77,7 +78,7 @@ pub trait Consensus: Send + Sync + 'static {
     fn transfer_leader(&self, from: NodeId, request: TransferLeaderRequest) -> ResponseFuture<TransferLeaderResponse>;
 }
 
-/// Handles the requests that other nodes forward on behalf of their clients, and their requests to join.
+/// Handles the client requests that other nodes forward, as well as join requests.
 ///
 /// `Node` implements this trait in `service/forward_handler.rs`.
 pub trait ForwardHandler: Send + Sync + 'static {
@@ -88,7 +89,7 @@ pub trait ForwardHandler: Send + Sync + 'static {
     /// Serves a page of a paginated list from a state pinned on this node.
     fn handle_page_request(&self, request: ForwardPageRequest) -> ResponseFuture<ForwardPageResponse>;
 
-    /// Returns this node's status, or lists or changes the members on the leader.
+    /// Returns this node's status or state hash. On the leader, also lists or changes the members.
     fn handle_cluster_request(&self, request: ClusterRequest) -> ResponseFuture<ClusterResponse>;
 
     fn handle_join(&self, request: JoinRequest) -> ResponseFuture<JoinResponse>;
@@ -109,7 +110,7 @@ pub struct PeerHandlers {
 pub struct PeerService {
     bootstrap: Arc<dyn BootstrapHandler>,
     handlers: Arc<OnceLock<PeerHandlers>>,
-    early_caller: Arc<OnceLock<ClusterId>>,
+    early_caller_cluster_id: Arc<OnceLock<ClusterId>>,
 }
 
 impl PeerService {
@@ -117,7 +118,7 @@ impl PeerService {
         Self {
             bootstrap,
             handlers: Arc::default(),
-            early_caller: Arc::default(),
+            early_caller_cluster_id: Arc::default(),
         }
     }
 
@@ -126,17 +127,17 @@ impl PeerService {
         self.handlers.get_or_init(|| handlers);
     }
 
-    /// Returns the cluster whose members have called this node before it had handlers, if any. They take it for a
-    /// member.
-    pub(crate) fn early_caller(&self) -> Option<ClusterId> {
-        self.early_caller.get().copied()
+    /// Returns the first cluster id that a peer sent before the handlers were set, if any. A call with a cluster id
+    /// suggests that an existing cluster considers this node a member.
+    pub(crate) fn early_caller_cluster_id(&self) -> Option<ClusterId> {
+        self.early_caller_cluster_id.get().copied()
     }
 
-    /// Returns the handlers for a call from a member of the cluster that `caller` returns.
+    /// Returns the handlers. If they aren't set yet, records the cluster id returned by `caller`, and fails.
     fn handlers(&self, caller: impl FnOnce() -> Option<ClusterId>) -> Result<&PeerHandlers, Status> {
         self.handlers.get().ok_or_else(|| {
             if let Some(cluster_id) = caller() {
-                self.early_caller.get_or_init(|| cluster_id);
+                self.early_caller_cluster_id.get_or_init(|| cluster_id);
             }
             Status::unavailable("this node has not joined the cluster yet")
         })
@@ -195,7 +196,9 @@ impl Peer for PeerService {
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
         // A `Hello` with cluster and node ids in its gRPC metadata announces that a member has started. Without them,
         // the caller is only asking for this node's identity.
-        if let Ok((handlers, from)) = self.check_call(request.metadata()) {
+        if cluster_id(request.metadata()).is_some()
+            && let Ok((handlers, from)) = self.check_call(request.metadata())
+        {
             handlers.consensus.peer_started(from).await;
         }
         Ok(Response::new(self.bootstrap.hello(request.into_inner())))

@@ -13,13 +13,13 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RaftStats, kept_log::KeptLog, leadership::TermStart};
+use super::{RaftStats, leadership::TermStart, log_retention::LogRetention};
 use crate::{
     model::{LeaseTime, LogIndex, Term},
     registry::{Registry, State},
 };
 
-/// The number of renewals that triggers a snapshot. Renewals are small in the log but slow to replay.
+/// The number of renewals that triggers a snapshot. Renewals take up little space in the log, but are slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
 /// When disk space is low, a snapshot is taken early if it would free enough space. The threshold is the larger of this
 /// value and `last_snapshot_bytes / RECLAIM_MIN_DIVISOR`.
@@ -46,11 +46,12 @@ pub(super) struct ApplyProgress {
 /// The log growth since the last snapshot was started. It determines when the next snapshot is needed.
 #[derive(Debug, Default)]
 struct LogGrowth {
-    /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
+    /// The minimum log growth that triggers a snapshot. The effective threshold is the larger of this value and the
+    /// size of the last snapshot.
     threshold_bytes: u64,
-    kept_log: KeptLog,
+    log_retention: LogRetention,
     current: GrowthCounters,
-    /// The counters at the start of the snapshot in progress, if any.
+    /// The value of `current` when the in-progress snapshot started, or `None` if no snapshot is in progress.
     in_progress: Option<GrowthCounters>,
     last_snapshot_bytes: u64,
     last_snapshot: GrowthCounters,
@@ -62,7 +63,7 @@ struct LogGrowth {
     backoff_until: Option<Instant>,
 }
 
-/// A point-in-time record of the state's size and of how much the log has grown since the previous snapshot.
+/// A point-in-time sample of the state's size and of the log's growth since the previous snapshot.
 #[derive(Clone, Copy, Debug, Default)]
 struct GrowthCounters {
     entries: u64,
@@ -137,7 +138,8 @@ impl ApplyProgress {
             }
             let later = guard.waiters.split_off(&(index + 1));
             let mut ready = std::mem::replace(&mut guard.waiters, later);
-            // A snapshot may have skipped earlier indexes. Dropping their senders wakes those waiters with an error.
+            // Installing a snapshot may have skipped earlier indexes that callers are waiting for. Dropping the senders
+            // for those indexes wakes the callers with an error.
             ready.remove(&index)
         };
         if let Some(waiters) = ready {
@@ -184,8 +186,8 @@ impl ApplyProgress {
         growth.current.key_bytes = state.keys().size_bytes();
         let worth_reclaiming = state.dedup_bytes().max(growth.last_snapshot.dedup_bytes) > RECLAIM_MIN_BYTES;
         // Request ids expire on the same replicated clock as leases, and an idle cluster only advances that clock while
-        // a deadline is pending. Report their expiry as a deadline so that they get evicted even when there are no
-        // leases.
+        // a deadline is pending. Report the request ids' expiry time as a deadline, so that they are evicted even when
+        // there are no leases.
         let requests_expire_at = state.dedup_expires_at().filter(|_| worth_reclaiming);
         let deadline = registry.next_deadline().or(requests_expire_at);
         self.next_expiry
@@ -202,7 +204,7 @@ impl ApplyProgress {
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
         let snapshot_bytes = growth.last_snapshot_bytes;
-        growth.kept_log.push(log_bytes as u64, snapshot_bytes);
+        growth.log_retention.push(log_bytes as u64, snapshot_bytes);
         growth.current.entries += 1;
         growth.current.log_bytes += log_bytes as u64;
         growth.current.renewals += renewals as u64;
@@ -211,9 +213,9 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Returns the number of entries to keep, if they are so large that the log should be purged early.
+    /// Returns the number of log entries to retain, or `None` if the log's size doesn't require an early purge.
     pub(super) fn take_entry_limit(&self) -> Option<u64> {
-        self.growth.lock().kept_log.take_entry_limit()
+        self.growth.lock().log_retention.take_entry_limit()
     }
 
     /// Marks a snapshot as in progress and resets the growth counters.

@@ -1,4 +1,5 @@
-//! Backups: snapshot files that also name their cluster, and from which a new cluster can start (ADR 21).
+//! Backups. A backup is a snapshot file that also identifies its source cluster, and can be used to bootstrap a new
+//! cluster (ADR 21).
 
 use std::{
     collections::BTreeMap,
@@ -23,10 +24,10 @@ use crate::{
     wire::{FORMAT, internal, snapshot::write_item},
 };
 
-/// The amount of log entries that is read at a time, in bytes.
-const READ_BYTES: usize = 2 << 20;
+/// The number of bytes of log entries to read at a time.
+const READ_BATCH_BYTES: usize = 2 << 20;
 
-/// The registry at one log entry of a cluster.
+/// A copy of a cluster's registry as of one log index.
 pub struct Backup {
     pub cluster_id: ClusterId,
     /// The Roster version that created the backup.
@@ -58,7 +59,7 @@ impl Raft {
         let (applied, membership) = self
             .shared
             .metrics(|metrics| (metrics.last_applied, metrics.membership_config.membership().clone()));
-        // The term is only informational. If the entry has been purged, that of the last applied entry will do.
+        // The term is only informational. If the entry has been purged, use the term of the last applied entry.
         let term = logged_id.or(applied).map_or(0, |id| id.committed_leader_id().term);
         let meta = SnapshotMeta {
             last_log_id: Some(log_id(term, index)),
@@ -83,7 +84,7 @@ impl Backup {
     pub fn read(path: &Path) -> Result<(Self, u32), BackupError> {
         let file = SnapshotFile::open_backup(path).map_err(|error| invalid(path, error))?;
         let read = || -> Result<Self, CodecError> {
-            let message = snapshot::read_meta_message(&mut file.read())?;
+            let message = snapshot::read_meta_message(&mut file.body_reader())?;
             let not_backup = "it is a node's snapshot, not a backup; use `roster snapshot save --data-dir`";
             let cluster_id = ClusterId::parse(&message.cluster_id).ok_or(CodecError::Invalid(not_backup.into()))?;
             let (meta, state) = snapshot::read_body(&file)?;
@@ -96,7 +97,7 @@ impl Backup {
         Ok((read().map_err(|error| invalid(path, error))?, file.checksum()))
     }
 
-    /// Returns the cluster that a backup file is from, without reading or verifying the rest.
+    /// Reads the cluster id from a backup file's metadata, without reading or verifying the rest of the file.
     pub fn read_cluster_id(path: &Path) -> Option<ClusterId> {
         ClusterId::parse(
             &snapshot::read_meta_message(&mut File::open(path).ok()?)
@@ -107,8 +108,8 @@ impl Backup {
 
     /// Builds a backup from the data directory of a stopped node, without changing the directory.
     ///
-    /// Applies the whole log, including entries that the node doesn't know to be committed. The node may have completed
-    /// their quorum, so their writes may have been acknowledged.
+    /// Applies the whole log, including entries beyond the node's last known commit index. Such an entry may have
+    /// reached a quorum when this node stored it, so the leader may already have acknowledged the write to the client.
     pub fn from_data_dir(path: &Path) -> Result<Self, BackupError> {
         let node = StoppedNode::open(path)?;
         let (meta, state) = replay(&node).map_err(|error| invalid(path, error))?;
@@ -151,8 +152,9 @@ impl Backup {
     }
 }
 
-/// Stores a state as the start of a new cluster of `members`. The snapshot takes the place of the first entry, which
-/// [`Raft::initialize`] would write, and Raft sends it to the other members. Blocks on I/O.
+/// Stores `state` as the initial snapshot of a new cluster that consists of `members`. The snapshot is used instead of
+/// the first log entry, which [`Raft::initialize`] would otherwise write. Raft sends the snapshot to the other members.
+/// Blocks on I/O.
 pub fn store_initial_state(state: &State, members: &[Member], store: &SnapshotStore) -> io::Result<()> {
     let node = |member: &Member| (member.node_id.0, codec::address_of(member));
     let nodes: BTreeMap<_, _> = members.iter().map(node).collect();
@@ -172,7 +174,7 @@ fn check_format(state: &State) -> Result<(), CodecError> {
     Ok(())
 }
 
-/// Applies all of a node's log to its latest snapshot.
+/// Loads a node's latest snapshot, and applies all subsequent log entries to it.
 fn replay(node: &StoppedNode) -> Result<(SnapshotMeta, State), CodecError> {
     let (mut meta, state) = match node.snapshots.latest() {
         Some(file) => snapshot::read_body(&file)?,
@@ -182,7 +184,7 @@ fn replay(node: &StoppedNode) -> Result<(SnapshotMeta, State), CodecError> {
     let mut registry = Registry::from_state(state);
     let end = node.log.bounds().1.map_or(0, |last| last + 1);
     while meta.last_log_id.next_index() < end {
-        let entries = node.log.read(meta.last_log_id.next_index()..end, READ_BYTES);
+        let entries = node.log.read(meta.last_log_id.next_index()..end, READ_BATCH_BYTES);
         let entries = entries.map_err(|error| CodecError::Invalid(error.to_string()))?;
         let entries = codec::entries_from_bytes(entries.into_iter().map(|entry| entry.bytes))?;
         if entries.is_empty() {
@@ -213,5 +215,5 @@ fn apply(entry: LogEntry, meta: &mut SnapshotMeta, registry: &mut Registry) -> R
 }
 
 fn gap_error(last: Option<LogId>) -> CodecError {
-    CodecError::Invalid(format!("the log doesn't continue at index {}", last.next_index()))
+    CodecError::Invalid(format!("the log has a gap at index {}", last.next_index()))
 }

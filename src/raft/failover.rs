@@ -26,17 +26,16 @@ use super::{Metrics, handle::SharedState};
 const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(5);
 /// The delay between the election attempts of successive voters. It is about as long as one election takes.
 const ELECTION_STAGGER: Duration = Duration::from_millis(60);
-/// Voters beyond this position in the election order don't wait any longer.
+/// The cap on a voter's rank in the election order. All voters at or beyond this rank have the same delay.
 const ELECTION_RANK_MAX: u32 = 4;
 /// The range of the random delay between two attempts, in milliseconds.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 20..=35;
 /// The initial backoff between election attempts after a member has started.
 const STARTUP_BACKOFF: Duration = Duration::from_millis(200);
-/// A leader that is silent for longer than this may be presumed dead. If it then sends another append, that counts as
-/// new contact and wakes [`LeaderContact::wait_for_new_contact`].
+/// A leader that is silent for longer than this may be presumed dead. The next append from that leader counts as new
+/// contact, and wakes the task that is waiting in [`LeaderContact::wait_for_new_contact`].
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The maximum number of queued notifications about closed connections. Further notifications are redundant and are
-/// dropped.
+/// The maximum number of queued notifications about closed connections. Further notifications are dropped.
 const CLOSED_CONNECTION_QUEUE_CAPACITY: usize = 16;
 
 /// A leader and its term, as identified by an append request that it sent.
@@ -82,7 +81,7 @@ impl LeaderContact {
     }
 
     pub(super) fn connection_closed(&self, leader: Leader) {
-        // If the queue is full, an election is already about to be requested.
+        // If the queue is full, drop the notification. The regular election timeout still applies.
         let _ = self.closed_connections.try_send(leader);
     }
 
@@ -94,10 +93,22 @@ impl LeaderContact {
 
 /// Requests elections whenever a connection from the leader closes. Runs until the node stops.
 pub(super) async fn handle_closed_connections(raft: Arc<SharedState>, mut closed: mpsc::Receiver<Leader>) {
-    while let Some(leader) = closed.recv().await {
+    let mut handled = None;
+    while let Some(leader) = next_disconnected_leader(&mut closed, handled).await {
         request_elections(&raft, leader).await;
-        while closed.try_recv().is_ok_and(|other| other.term <= leader.term) {}
+        handled = Some(leader);
     }
+}
+
+/// Waits until a leader's connection closes, and returns that leader. `handled` is the leader from the most recently
+/// handled disconnect. Discards any already queued notifications for that leader's term or an earlier term.
+async fn next_disconnected_leader(closed: &mut mpsc::Receiver<Leader>, handled: Option<Leader>) -> Option<Leader> {
+    while let Ok(leader) = closed.try_recv() {
+        if handled.is_none_or(|handled| leader.term > handled.term) {
+            return Some(leader);
+        }
+    }
+    closed.recv().await
 }
 
 /// Requests elections until the leader is replaced or turns out to be alive, or until the regular election timeouts
@@ -134,7 +145,8 @@ async fn request_elections(raft: &SharedState, leader: Leader) {
     }
 }
 
-/// Requests early elections whenever a member starts. After `election_max`, the regular election timeouts take over.
+/// Requests early elections whenever a member starts. Stops trying once `election_max` has elapsed, and relies on the
+/// regular election timeouts from then on.
 pub(super) async fn handle_started_members(raft: Arc<SharedState>) {
     raft.member_started.notified().await;
     loop {
@@ -173,12 +185,31 @@ fn count_voters_with_lower_id(metrics: &Metrics) -> u32 {
     voters.map(|id| u32::from(id < metrics.id)).sum()
 }
 
-/// Returns this node's position in the election order of the voters other than the leader. The order changes with each
-/// term. Returns `None` if this node isn't a voter, or is the leader itself.
+/// Returns this node's position in the order in which the voters, excluding the leader, start elections. The order
+/// rotates with each term. Returns `None` if this node isn't a voter, or is the leader itself.
 fn election_rank(metrics: &Metrics, leader: Leader) -> Option<u32> {
     let voters = metrics.membership_config.voter_ids();
     let candidates: Vec<u64> = voters.filter(|&id| id != leader.node_id).collect();
     let position = candidates.iter().position(|&id| id == metrics.id)? as u64;
     let rank = (position + leader.term) % candidates.len() as u64;
     u32::try_from(rank).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_connections_of_handled_leaders_are_skipped() {
+        let (leader, (tx, mut closed)) = (|term| Leader { term, node_id: term }, mpsc::channel(4));
+        for term in [2, 1, 3, 3] {
+            tx.try_send(leader(term)).unwrap();
+        }
+        drop(tx);
+        assert_eq!(
+            next_disconnected_leader(&mut closed, Some(leader(2))).await,
+            Some(leader(3))
+        );
+        assert_eq!(next_disconnected_leader(&mut closed, Some(leader(3))).await, None);
+    }
 }

@@ -53,7 +53,7 @@ const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_inte
 
 /// Fields that no node writes to its log or snapshots.
 const UNUSED_FIELDS: [&str; 12] = [
-    // Only backups have these two.
+    // The next two fields are only set in backups.
     "roster.internal.v1.SnapshotMeta.cluster_id",
     "roster.internal.v1.SnapshotMeta.version",
     "roster.internal.v1.CommandReply.log_index",
@@ -179,7 +179,7 @@ fn snapshot_bytes(meta: &SnapshotMeta, state: &State) -> Vec<u8> {
     let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
     let mut bytes = Vec::new();
     let file = snapshot::write(&store, meta, state).unwrap();
-    file.bytes().read_to_end(&mut bytes).unwrap();
+    file.file_reader().read_to_end(&mut bytes).unwrap();
     bytes
 }
 
@@ -306,7 +306,8 @@ fn batch_deregister(ids: [&str; 2]) -> WriteRequest {
     })
 }
 
-/// Returns a transaction with every kind of comparison. It fails while the key `lock` is missing, and then creates it.
+/// Returns a transaction with every kind of comparison. If the key `lock` is missing, the comparisons fail and the
+/// failure branch creates the key.
 fn txn(lease_id: i64) -> WriteRequest {
     use internal::{
         Relation,
@@ -421,7 +422,8 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (80, vec![batch_deregister(["b", "nobody"])]),
         (81, vec![set_quota_and_guard(), drain("a"), drain("c"), register("a", 7, lease), register("h", 0, lease)]),
         (81, vec![register("i", 0, lease), register("j", 0, permanent), register("k", 0, permanent)]),
-        // The guard keeps the dedicated leases, until one is renewed and the others reach the limit.
+        // The expiry guard keeps the overdue dedicated leases alive. One lease is then renewed, and the others expire
+        // once `keep_for` has elapsed.
         (85, vec![deregister("c", None, None), undrain("a")]),
         (86, vec![register("h", 0, lease)]),
         (110, vec![]),

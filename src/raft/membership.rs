@@ -1,13 +1,14 @@
-//! Changes the members of the cluster, on the leader (ADR 20).
+//! Performs cluster membership changes on the leader (ADR 20).
 //!
 //! ```text
 //! new node ──add_learner──► learner ──promote──► voter
-//!                              └──────remove───────┴──► gone for good
+//!                              └──────remove───────┴──► removed permanently
 //! ```
 //!
-//! Changes run one at a time. Each starts from a committed configuration, after a quorum has confirmed the leader, and
-//! is only appended if neither has changed since. A change of the voters takes two entries: a joint configuration, and
-//! the final one. If it is interrupted between them, the next leader completes it.
+//! Changes run one at a time. Each change starts from a committed configuration, after a quorum has confirmed the
+//! leader. The change is only appended if the leader and the configuration are still the same. Changing the set of
+//! voters requires two log entries: the joint configuration and the final configuration. If a change is interrupted
+//! between the two entries, the next leader completes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,10 +36,10 @@ use crate::model::{
 };
 
 /// A new member's id is the log index of the preceding configuration plus this offset, which skips the ids of the
-/// initial members. Only one configuration can be committed after another, so no id is ever used twice.
+/// initial members. Each configuration has at most one committed successor, so no id is ever used twice.
 pub(super) const ID_OFFSET: u64 = VOTERS_MAX as u64 + 1;
-/// A learner that has been silent for this long is replaced by a new node with the same name.
-const LEARNER_SILENCE_MIN: Duration = Duration::from_secs(5);
+/// A joining node may replace a learner with the same name once that learner has been unresponsive for this long.
+const LEARNER_REPLACE_AFTER: Duration = Duration::from_secs(5);
 /// The longest time that one call waits for members to catch up. The caller can try again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,7 +48,8 @@ const INTERRUPTION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 type Change = ChangeMembers<u64, NodeAddress>;
 type Result<T, E = MembershipError> = std::result::Result<T, E>;
 
-/// The reason why a membership change failed. Nothing has changed, except perhaps after `OutcomeUnknown`.
+/// The reason why a membership change failed. After `OutcomeUnknown`, the change may still take effect. After any other
+/// error, the configuration is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     #[error("no leader is known; an election may be in progress")]
@@ -60,7 +62,7 @@ pub enum MembershipError {
     InProgress,
     #[error("there is no member with id {0}")]
     NotFound(NodeId),
-    #[error("{name} {}", if *is_responsive { format!("is {lag} entries behind") } else { "doesn't respond".into() })]
+    #[error("{name} {}", if *is_responsive { format!("is {lag} entries behind") } else { "is unresponsive".into() })]
     NotCaughtUp {
         name: NodeName,
         lag: u64,
@@ -100,11 +102,11 @@ impl From<ReadIndexError> for MembershipError {
     }
 }
 
-/// The state that outlives a single change.
+/// The state that is carried over from one membership change to the next.
 #[derive(Debug, Default)]
 pub(super) struct ChangeState {
-    /// The term and configuration in which a join first found its name taken by a learner that has never responded, and
-    /// when that was.
+    /// The time of the first name conflict between a joining node and an existing learner that has never responded to
+    /// this leader. The time is only valid for the term and configuration stored alongside it.
     first_name_conflict: Option<((Term, Option<LogId>), Instant)>,
 }
 
@@ -115,15 +117,15 @@ pub struct MembershipChange {
     term: Term,
     /// The committed configuration that the change starts from.
     base: Arc<StoredMembership>,
-    /// The index after the last entry of the log, when the change began.
+    /// The index just past the last entry in the leader's log when the change began.
     log_end: u64,
     started_at: Instant,
     deadline: Instant,
 }
 
 impl Raft {
-    /// Waits for earlier changes to finish, and confirms that this node is the leader. The methods of the result return
-    /// by `deadline`, but a change that has been started runs to its end.
+    /// Waits for earlier membership changes to finish, and confirms that this node is the leader. Calls on the returned
+    /// `MembershipChange` time out at `deadline`, but a change that has already started continues in the background.
     pub async fn begin_change(&self, deadline: Instant) -> Result<MembershipChange> {
         if self.shared.leadership.borrow().lead.is_none() {
             return Err(MembershipError::NotLeader);
@@ -132,7 +134,8 @@ impl Raft {
         let state = timeout_at(deadline, lock)
             .await
             .map_err(|_| MembershipError::InProgress)?;
-        // A change may turn out to be unnecessary. That answer, too, must not come from a deposed leader.
+        // Confirm the leadership first. A change that turns out to be a no-op succeeds without committing anything, so
+        // a deposed leader could otherwise report success based on a stale configuration.
         let confirmed = async {
             self.read_index().await?;
             MembershipChange::new(Arc::clone(&self.shared), state, deadline).await
@@ -150,7 +153,7 @@ impl MembershipChange {
     async fn new(raft: Arc<SharedState>, state: OwnedMutexGuard<ChangeState>, deadline: Instant) -> Result<Self> {
         let term = raft.leadership.borrow().lead.ok_or(MembershipError::NotLeader)?.term;
         let vote = Vote::new_committed(term.0, raft.node_id.0);
-        // Ask the core, because the metrics may lag.
+        // Read the configuration from openraft's core, because the metrics may be stale.
         let (sender, receiver) = oneshot::channel();
         let request = raft.core.external_request(move |state| {
             let (effective, committed) = (state.membership_state.effective(), state.membership_state.committed());
@@ -174,7 +177,7 @@ impl MembershipChange {
         })
     }
 
-    /// Returns the members before the change.
+    /// Returns the members as they were before this change began.
     pub fn members(&self) -> Vec<Member> {
         codec::members_of(self.base.membership())
     }
@@ -188,13 +191,13 @@ impl MembershipChange {
         self.base.voter_ids().collect()
     }
 
-    /// Adds a learner with the name and addresses of `node`, and returns its new id. Replaces a silent learner with the
-    /// same name, which may be left over from an interrupted join.
+    /// Adds a learner with the name and addresses of `node`, and returns its new id. Replaces an unresponsive learner
+    /// with the same name, which may be left over from an interrupted join.
     pub async fn add_learner(mut self, node: &Member) -> Result<NodeId> {
         let members = self.members();
         let replaced = match members.iter().find(|member| member.name == node.name) {
             Some(other) if other.voter => return Err(MembershipError::NameTakenByVoter(node.name.clone())),
-            Some(other) if self.silence(other.node_id) < LEARNER_SILENCE_MIN => {
+            Some(other) if self.time_since_contact(other.node_id) < LEARNER_REPLACE_AFTER => {
                 return Err(MembershipError::NameTakenByLearner(node.name.clone()));
             }
             None if members.len() >= MEMBERS_MAX => return Err(MembershipError::TooManyMembers),
@@ -208,7 +211,7 @@ impl MembershipChange {
     }
 
     /// Returns a lower bound on the time since a member last responded.
-    fn silence(&mut self, id: NodeId) -> Duration {
+    fn time_since_contact(&mut self, id: NodeId) -> Duration {
         if let Some(silence) = self.raft.metrics(|metrics| since_contact(metrics, id.0)) {
             return silence;
         }
@@ -228,7 +231,7 @@ impl MembershipChange {
             .await
     }
 
-    /// Makes learners voters, once all of them have caught up.
+    /// Promotes learners to voters, once all of them have caught up.
     pub async fn promote(self, ids: &[NodeId]) -> Result<()> {
         let mut learners = ids.iter().map(|id| self.member(*id)).collect::<Result<Vec<_>>>()?;
         learners.retain(|member| !member.voter);
@@ -246,7 +249,7 @@ impl MembershipChange {
     /// Removes a member, if it exists. Unless `force` is set, a quorum of the remaining voters must be caught up.
     ///
     /// The leader doesn't remove itself. It transfers its leadership and fails with `NotLeader`, so that the caller
-    /// asks its successor.
+    /// retries on the new leader.
     pub async fn remove(self, id: NodeId, force: bool) -> Result<()> {
         let Ok(member) = self.member(id) else { return Ok(()) };
         if !member.voter {
@@ -265,7 +268,8 @@ impl MembershipChange {
         self.commit(Change::RemoveVoters(BTreeSet::from([id.0]))).await
     }
 
-    /// Makes a voter the leader, by default the best successor. Returns the name of the new leader.
+    /// Transfers leadership to the voter `to`, or to the most suitable voter if `to` is `None`. Returns the name of the
+    /// new leader.
     pub async fn transfer_leadership(self, to: Option<NodeId>) -> Result<NodeName> {
         let target = match to.or_else(|| best_successor(&self.raft).map(NodeId)) {
             Some(id) => self.member(id)?,
@@ -296,14 +300,14 @@ impl MembershipChange {
         since_contact(metrics, id).is_some_and(|silence| silence <= elapsed)
     }
 
-    /// Returns true if a member can acknowledge new entries: it responds, has acknowledged the leader's log as of the
-    /// start of this change, and can write to its disk.
+    /// Returns true if a member can acknowledge new entries. The member must be responsive, must have acknowledged all
+    /// entries that were in the leader's log when this change began, and must be able to write to its disk.
     fn is_caught_up(&self, metrics: &Metrics, id: u64) -> bool {
         let has_log = id == metrics.id || acknowledged_end(metrics, id) >= self.log_end;
         has_log && self.has_responded(metrics, id) && self.raft.disks.reported_space(id) != Some(DiskSpace::Exhausted)
     }
 
-    /// Sends a heartbeat, and waits for a limited time until the members' responses satisfy `is_done`.
+    /// Sends a heartbeat, and waits until the members' responses satisfy `is_done` or the wait times out.
     async fn wait_for_responses(&self, is_done: impl Fn(&Metrics) -> bool) -> Result<()> {
         let heartbeat = self.raft.core.trigger().heartbeat().await;
         heartbeat.map_err(|_| MembershipError::NotLeader)?;
@@ -363,7 +367,7 @@ impl MembershipChange {
         }
     }
 
-    /// Runs a change until it is complete, or until the term ends. Holds the lock in the meantime.
+    /// Runs a membership change until it completes or the term ends. Holds the membership change lock throughout.
     async fn run(self, change: Change) -> Result<()> {
         let preconditions = [
             Precondition::CommittedLeaderId {
@@ -375,12 +379,12 @@ impl MembershipChange {
         ];
         let mut leadership = self.raft.leadership.clone();
         let response = tokio::select! {
-            // An error doesn't tell whether the joint configuration has been appended.
+            // After an error, it is unknown whether the joint configuration was appended.
             result = self.raft.core.change_membership_if(change, false, preconditions) => result.ok(),
             _ = leadership.wait_for(|leadership| leadership.term != self.term) => None,
         };
         let log_id = Some(response.ok_or(MembershipError::OutcomeUnknown)?.log_id);
-        // Let callers see the change in `Raft::configuration`.
+        // Wait for openraft's metrics to reflect the change, so that callers see it in `Raft::configuration`.
         let is_visible = |metrics: &Metrics| (*metrics.committed_membership_config.log_id() >= log_id).then_some(());
         self.raft.wait_for(Instant::now() + CATCH_UP_TIMEOUT, is_visible).await;
         Ok(())
@@ -391,14 +395,16 @@ pub(super) fn is_joint(configuration: &StoredMembership) -> bool {
     configuration.membership().get_joint_config().len() > 1
 }
 
-/// On the leader, leaves a joint configuration for which no change is running. Runs until the node stops.
+/// On the leader, moves from a joint configuration to the final configuration if the change that began the transition
+/// is no longer running. Runs until the node stops.
 pub(super) async fn complete_interrupted_changes(raft: Arc<SharedState>) {
     loop {
         tokio::time::sleep(INTERRUPTION_CHECK_INTERVAL).await;
         if !raft.metrics(|metrics| metrics.state.is_leader() && is_joint(&metrics.membership_config)) {
             continue;
         }
-        // Queue for the lock. Callers that retry while the configuration is joint may never leave it free.
+        // Wait for the lock instead of using `try_lock`. Callers that keep retrying while the configuration is joint
+        // could otherwise starve this task.
         let state = Arc::clone(&raft.change_lock).lock_owned().await;
         if let Ok(change) = MembershipChange::new(Arc::clone(&raft), state, Instant::now()).await
             && is_joint(&change.base)

@@ -45,7 +45,7 @@ const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_QUEUE_CAPACITY: usize = 2;
-/// The delay before resending a snapshot to a node without disk space.
+/// The delay before resending a snapshot to a node that is out of disk space.
 const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
 /// The successive retry delays for an unreachable node, in milliseconds. The last delay is used for all further
 /// retries.
@@ -317,7 +317,7 @@ async fn send_chunks(vote: Vote, snapshot: Snapshot, chunks: mpsc::Sender<Snapsh
         meta: Some(codec::meta_to_proto(&snapshot.meta)),
         size_bytes: file.size_bytes,
     });
-    let mut reader = file.bytes();
+    let mut reader = file.file_reader();
     while chunks.send(SnapshotChunk { chunk: Some(chunk) }).await.is_ok() {
         let mut data = Vec::with_capacity(CHUNK_BYTES);
         let read_chunk = move || {

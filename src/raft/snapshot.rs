@@ -84,7 +84,7 @@ pub(super) fn read(file: &SnapshotFile, fatal: &FatalErrorSlot) -> Result<(Snaps
 }
 
 pub(super) fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
-    let mut bodies = [(); DECODER_THREADS].map(|()| file.read());
+    let mut bodies = [(); DECODER_THREADS].map(|()| file.body_reader());
     let mut meta = SnapshotMeta::default();
     for body in &mut bodies {
         meta = read_meta(body)?;

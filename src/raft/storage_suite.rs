@@ -27,8 +27,8 @@ use crate::{
     wire::{FORMAT, log::Proposal},
 };
 
-/// Pads index gaps with blank entries. openraft's suite skips indexes when applying, which real Raft never does and the
-/// state machine rejects.
+/// Fills gaps between log indexes with blank entries. Unlike real Raft, openraft's test suite skips indexes when
+/// applying entries, and the state machine rejects such gaps.
 struct GapFiller(StateMachine, SnapshotStore);
 
 impl RaftStateMachine<TypeConfig> for GapFiller {
@@ -67,12 +67,13 @@ impl RaftStateMachine<TypeConfig> for GapFiller {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        // The suite passes snapshots between stores without a network, so receive the file as `serve` would.
+        // The suite passes snapshots between stores without a network. Copy the file into this store, as `serve` does
+        // when it receives a snapshot from a peer.
         let SnapshotData::Stored(source) = snapshot else {
             panic!("expected an on-disk snapshot");
         };
         let mut file = Box::new(self.1.receive(source.index, source.size_bytes)?);
-        io::copy(&mut source.bytes(), &mut file)?;
+        io::copy(&mut source.file_reader(), &mut file)?;
         let (_, state) = snapshot::read(&file.verify_and_sync()?, &FatalErrorSlot::default())?;
         self.0
             .install_snapshot(meta, SnapshotData::Received(file, Box::new(state)))

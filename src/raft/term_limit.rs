@@ -1,9 +1,9 @@
-//! Keeps other nodes from using up the terms.
+//! Rejects implausibly high terms, so that another node can't exhaust the range of terms.
 //!
 //! Terms are durable and never decrease, so a single message with the largest term would prevent all further elections.
-//! A limit on each jump would let an attacker move the nodes so far apart that they reject each other. So all nodes
-//! have the same limit, which rises with the wall clock. Without an attack, no term comes near it, whatever the clock
-//! shows.
+//! Limiting the increase per message isn't enough: with repeated messages, an attacker could drive the nodes' terms so
+//! far apart that the nodes reject each other. All nodes therefore use the same absolute limit, which rises with the
+//! wall clock. In normal operation, no term comes near the limit, even if the clock is wrong.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,8 +11,9 @@ use tonic::Status;
 
 use super::types::Vote;
 
-/// The limit if the clock shows 1970. Ten elections per second need thousands of years for this many terms.
-const ALWAYS_ACCEPTED: u128 = 1 << 40;
+/// Terms up to this value are accepted regardless of the clock. At ten elections per second, reaching it takes
+/// thousands of years.
+const TERM_LIMIT_BASE: u128 = 1 << 40;
 
 /// Checks the vote in another node's request or response. Raft treats a rejected message as lost.
 pub(super) fn check(vote: &Vote) -> Result<(), Status> {
@@ -21,12 +22,12 @@ pub(super) fn check(vote: &Vote) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "term {term} exceeds the limit for this node's clock"
+        "term {term} is implausibly high: the sender is faulty, or this node's clock is far behind"
     )))
 }
 
 fn is_accepted(term: u64, unix_time: impl FnOnce() -> Duration) -> bool {
-    let excess = u128::from(term).saturating_sub(ALWAYS_ACCEPTED);
+    let excess = u128::from(term).saturating_sub(TERM_LIMIT_BASE);
     excess == 0 || excess <= unix_time().as_millis()
 }
 

@@ -1,6 +1,6 @@
-//! The replicated tokens, the role of callers without one, and the owners of leases.
+//! The replicated access control state: tokens, the role of anonymous callers, and lease owners.
 //!
-//! The state machine only stores these. The node that a client has called decides what that client may do (ADR 25).
+//! The state machine only stores the access rules. The node that receives a call enforces them (ADR 25).
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ impl AccessRules {
         self.by_name.values()
     }
 
-    /// Returns true if there are no tokens, and everybody may do everything.
+    /// Returns true if there are no tokens, and anonymous callers have the admin role.
     pub fn is_unused(&self) -> bool {
         self.anonymous == Some(Role::Admin) && self.by_name.is_empty()
     }
@@ -64,30 +64,30 @@ impl AccessRules {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessChange {
-    /// Creates a token, with the time of the entry. Does nothing if the same token exists.
+    /// Creates a token, and sets `created_at_ms` to the entry's wall-clock time. Does nothing if the same token exists.
     CreateToken(Token),
     RevokeToken(TokenName),
     SetAnonymous(Option<Role>),
 }
 
-/// A part of a snapshot. The variants are in the canonical order.
+/// A snapshot item that holds access control state. The variants are declared in canonical snapshot order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessItem {
-    /// Omitted for the default role.
+    /// The role of callers without a token. Omitted from the snapshot if it is the default role.
     Anonymous(Option<Role>),
     Token(Arc<Token>),
     LeaseOwner(LeaseId, LeaseOwner),
 }
 
 impl State {
-    /// Returns the state of a new cluster in which callers without a token may do nothing.
+    /// Returns the initial state of a cluster that denies all access to callers without a token.
     pub fn requiring_tokens() -> Self {
         let mut state = Self::default();
         Arc::make_mut(&mut state.access).anonymous = None;
         state
     }
 
-    /// Returns the rules. The pointer changes whenever they do.
+    /// Returns the access rules. Each change allocates a new `Arc`, so comparing pointers detects changes.
     pub fn access(&self) -> &Arc<AccessRules> {
         &self.access
     }
@@ -96,22 +96,22 @@ impl State {
         self.lease_owners.get(&id).copied()
     }
 
-    /// Returns the number of leases that a token has granted.
+    /// Returns the number of leases that a token owns.
     pub fn count_leases_of(&self, owner: LeaseOwner) -> u64 {
-        self.owned_leases.get(&owner).copied().unwrap_or(0)
+        self.lease_counts_by_owner.get(&owner).copied().unwrap_or(0)
     }
 
     fn set_lease_owner(&mut self, id: LeaseId, owner: LeaseOwner) {
         self.remove_lease_owner(id);
         self.lease_owners.insert(id, owner);
-        *self.owned_leases.entry(owner).or_default() += 1;
+        *self.lease_counts_by_owner.entry(owner).or_default() += 1;
     }
 
     pub(super) fn remove_lease_owner(&mut self, id: LeaseId) {
         if let Some(owner) = self.lease_owners.remove(&id)
-            && let Some(count @ 2..) = self.owned_leases.remove(&owner)
+            && let Some(count @ 2..) = self.lease_counts_by_owner.remove(&owner)
         {
-            self.owned_leases.insert(owner, count - 1);
+            self.lease_counts_by_owner.insert(owner, count - 1);
         }
     }
 
@@ -127,7 +127,7 @@ impl State {
             .chain(owners)
     }
 
-    /// Adds an item of a snapshot. Returns false if it is out of order or contradicts an earlier one.
+    /// Restores a snapshot item. Returns false if the item is out of order or conflicts with an earlier item.
     pub(super) fn restore_access_item(&mut self, item: AccessItem) -> bool {
         let (rules, owners) = (Arc::make_mut(&mut self.access), &self.lease_owners);
         match item {
@@ -183,7 +183,7 @@ impl Applier<'_> {
         Ok(Outcome::AccessChanged { changed })
     }
 
-    /// Grants a lease. If it already exists, its owner stays the same.
+    /// Grants a lease to `owner`. If the lease already exists, its owner doesn't change.
     pub(super) fn grant_owned_lease(
         &mut self,
         lease_id: Option<LeaseId>,

@@ -11,8 +11,8 @@ use std::{
 
 use super::{
     ApplyResult, BatchRegister, Change, Command, CommandReply, Deregister, Entry, InvalidFieldReason, KeyChange,
-    Outcome, Register, RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_guard::Verdicts,
-    expiry_heap::ExpiryHeap, leases::LeaseKeys, requests::DedupIndex,
+    Outcome, Register, RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_guard::MassExpiryCache,
+    expiry_heap::ExpiryHeap, leases::LeaseInstances, requests::DedupIndex,
 };
 use crate::model::{
     Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Marks, Revision, Text,
@@ -20,8 +20,8 @@ use crate::model::{
     limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
-/// The maximum number of instances and keys that one log entry removes because their leases expired. An empty lease
-/// counts as one. At least one overdue lease expires per entry, even if it has more than this.
+/// The maximum number of instances and keys that lease expiry removes in one log entry. An empty lease counts as one
+/// removal. At least one overdue lease expires per entry, even if that lease alone exceeds the limit.
 ///
 /// The remaining leases expire in later entries, so that a mass expiry doesn't delay other writes. In benchmarks, a
 /// limit of 1,000 tripled renewal latency. The limit isn't configurable, because nodes with different limits would
@@ -53,8 +53,8 @@ impl Registry {
     ///
     /// 1. The replicated clock advances to the entry's timestamp, and leases are renewed. The clock never goes
     ///    backwards, so a renewal gets its full TTL even if a new leader's timestamp is behind.
-    /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is deferred
-    ///    is still listed and can be renewed. So is a lease that the expiry guard keeps instead.
+    /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is
+    ///    deferred, either by this limit or by an expiry guard, is still listed and can be renewed.
     /// 3. The commands run in order. Retries of already applied requests are deduplicated.
     pub fn apply(&mut self, entry: &Entry) -> ApplyResult {
         let state = &mut self.state;
@@ -72,10 +72,10 @@ impl Registry {
             changes: Vec::with_capacity(entry.requests.len()),
             key_changes: Vec::new(),
             examined_keys: 0,
-            verdicts: Verdicts::default(),
+            mass_expiries: MassExpiryCache::default(),
         };
         applier.stop_keeping(&entry.renewals);
-        applier.restore_instances();
+        applier.clear_kept_marks();
         applier.expire_leases();
         let replies = entry
             .requests
@@ -83,7 +83,7 @@ impl Registry {
             .map(|request| applier.apply_request(request))
             .collect();
         let (changes, key_changes) = (applier.changes, applier.key_changes);
-        self.state.drains.make_room();
+        self.state.drains.evict_excess();
         self.expiry_heap.compact(&self.state.leases);
         ApplyResult {
             renewals,
@@ -98,11 +98,11 @@ impl Registry {
         &self.state
     }
 
-    /// Returns the time after which an empty entry has work to do, such as expiring a lease.
+    /// Returns the lease time after which applying an empty log entry would have an effect, such as expiring a lease.
     pub fn next_deadline(&mut self) -> Option<LeaseTime> {
         let state = &self.state;
         let lease = self.expiry_heap.earliest(&state.leases).map(|(deadline, _)| deadline);
-        let restoration = (!state.to_restore.is_empty()).then_some(state.clock);
+        let restoration = (!state.leases_to_unmark.is_empty()).then_some(state.clock);
         [lease, restoration, state.drains.next_expiry()]
             .into_iter()
             .flatten()
@@ -122,9 +122,9 @@ pub(super) struct Applier<'a> {
     pub(super) wall_ms: u64,
     changes: Vec<Change>,
     pub(super) key_changes: Vec<KeyChange>,
-    /// The number of keys that the ranges of the entry's transactions have visited.
+    /// The number of keys that the entry's transactions have examined in range scans so far.
     pub(super) examined_keys: usize,
-    pub(super) verdicts: Verdicts,
+    pub(super) mass_expiries: MassExpiryCache,
 }
 
 /// The validated form of a [`LeaseMode`]: the lease to attach an instance to, if any.
@@ -149,10 +149,10 @@ impl Applier<'_> {
             }
             let removals = self.state.lease_size(id).max(1);
             let is_first = budget == REMOVALS_PER_ENTRY;
-            if (removals > budget || self.verdicts.must_postpone(self.state, id)) && !is_first {
+            if (removals > budget || self.mass_expiries.must_postpone(self.state, id)) && !is_first {
                 return;
             }
-            if !self.keep_lease(id) {
+            if !self.defer_expiry(id) {
                 self.remove_lease(id, RemoveReason::Expired);
             }
             budget = budget.saturating_sub(removals);
@@ -203,7 +203,7 @@ impl Applier<'_> {
             LeaseMode::Permanent => TargetLease::Permanent,
         };
         self.state.check_capacity(&[before.as_deref()], target)?;
-        self.state.check_record_quota(spec, before.as_deref())?;
+        self.state.check_record_memory(spec, before.as_deref())?;
         self.state.check_namespace_quotas(std::slice::from_ref(&key))?;
         let revision = self.next_revision();
         let (instance, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
@@ -240,7 +240,7 @@ impl Applier<'_> {
         let records: Vec<_> = before.iter().map(Option::as_deref).collect();
         self.state.check_capacity(&records, target)?;
         for ((spec, _), record) in sorted.iter().zip(records) {
-            self.state.check_record_quota(spec, record)?;
+            self.state.check_record_memory(spec, record)?;
         }
         self.state.check_namespace_quotas(&keys)?;
         if let TargetLease::Shared { lease_id, ttl } = target {
@@ -304,7 +304,7 @@ impl Applier<'_> {
             }
             TargetLease::NewDedicated { ttl } => {
                 let lease_id = self.state.leases.allocate_id();
-                self.insert_lease(lease_id, LeaseKeys::Dedicated(key.clone()), ttl);
+                self.insert_lease(lease_id, LeaseInstances::Dedicated(key.clone()), ttl);
                 Some((lease_id, ttl))
             }
             TargetLease::Shared { lease_id, ttl } => {
@@ -331,7 +331,7 @@ impl Applier<'_> {
         let changed = spec != before.spec;
         let instance = if changed {
             check_record_limits(&spec, command)?;
-            self.state.check_record_quota(&spec, Some(&before))?;
+            self.state.check_record_memory(&spec, Some(&before))?;
             self.state.revision = self.next_revision();
             Some(self.put(self.state.revision, spec, before.lease, before.marks, Some(&before)))
         } else {
@@ -419,7 +419,7 @@ impl Applier<'_> {
                 self.state.check_lease_limit()?;
                 self.state.revision = self.next_revision();
                 let lease_id = lease_id.unwrap_or_else(|| self.state.leases.allocate_id());
-                self.insert_lease(lease_id, LeaseKeys::Shared(Arc::default()), ttl);
+                self.insert_lease(lease_id, LeaseInstances::Shared(Arc::default()), ttl);
                 lease_id
             }
         };
@@ -441,13 +441,13 @@ impl Applier<'_> {
     }
 
     /// Adds a new lease, which expires one TTL from now unless it is renewed.
-    fn insert_lease(&mut self, id: LeaseId, keys: LeaseKeys, ttl: Ttl) {
+    fn insert_lease(&mut self, id: LeaseId, keys: LeaseInstances, ttl: Ttl) {
         let deadline = self.state.clock.after(ttl.as_duration());
         self.state.leases.insert(id, keys, ttl, deadline);
         self.expiry_heap.push(deadline, id);
     }
 
-    /// Renews a lease, and changes its TTL if it differs.
+    /// Renews a lease and sets its TTL to `ttl`.
     fn renew_with_ttl(&mut self, id: LeaseId, ttl: Ttl) {
         if let Some(earlier_deadline) = self.state.leases.renew_with_ttl(id, ttl, self.state.clock) {
             self.expiry_heap.push(earlier_deadline, id);
@@ -460,7 +460,7 @@ impl Applier<'_> {
         self.state.revision.next()
     }
 
-    /// Changes the marks of an existing record at the current revision.
+    /// Updates the `drained` and `kept` flags of an existing record at the current revision.
     pub(super) fn mark(&mut self, key: &InstanceKey, change: impl FnOnce(&mut Marks)) {
         if let Some(before) = self.state.instance(key).cloned() {
             let mut marks = before.marks;
@@ -549,7 +549,7 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Returns the record that a command of a batch would remove.
+    /// Returns the record that one element of a BatchDeregister would remove.
     fn record_to_deregister(&self, command: &Deregister) -> Result<&Arc<Instance>, Rejection> {
         let (key, record) = (&command.key, self.instance(&command.key));
         let record = record.filter(|record| command.lease_id.is_none_or(|id| record.lease_id() == Some(id)));
@@ -622,7 +622,9 @@ impl State {
     }
 
     fn is_dedicated_lease(&self, lease_id: LeaseId) -> bool {
-        self.leases.keys(lease_id).is_some_and(LeaseKeys::is_dedicated)
+        self.leases
+            .instances(lease_id)
+            .is_some_and(LeaseInstances::is_dedicated)
     }
 
     /// Checks that one more lease can be created.

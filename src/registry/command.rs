@@ -37,12 +37,13 @@ pub struct Request {
 }
 
 impl Command {
-    /// Returns the id under which this command is deduplicated. It depends on the command's target, so that a caller
-    /// can't use up the ids of writes that it may not make. A token may be replaced between two attempts, so it only
-    /// counts for a new lease, which no other token could use.
+    /// Returns the id under which this command is deduplicated. The id is scoped to the command's target, so that a
+    /// caller can't occupy the request ids of writes that it isn't authorized to make. The scope normally excludes the
+    /// caller's token, which may be rotated between two attempts. `GrantOwnedLease` is the exception, because the new
+    /// lease belongs to that token.
     pub fn scoped_id(&self, id: RequestId) -> RequestId {
-        let of_service = |key: &InstanceKey| id.within(&["service", key.namespace.as_str(), key.service.as_str()]);
-        let of_batch = |key: Option<&InstanceKey>| key.map_or_else(|| id.within(&["empty"]), of_service);
+        let of_service = |key: &InstanceKey| id.scoped_to(&["service", key.namespace.as_str(), key.service.as_str()]);
+        let of_batch = |key: Option<&InstanceKey>| key.map_or_else(|| id.scoped_to(&["empty"]), of_service);
         match self {
             Self::Register(register) => of_service(&register.instance.key),
             Self::Update(Update { key, .. })
@@ -51,9 +52,10 @@ impl Command {
             | Self::Undrain(key) => of_service(key),
             Self::BatchRegister(batch) => of_batch(batch.instances.first().map(|spec| &spec.key)),
             Self::BatchDeregister(batch) => of_batch(batch.first().map(|it| &it.key)),
-            Self::GrantOwnedLease { owner, .. } => id.within(&["owner", &owner.0.to_string()]),
-            Self::RevokeLease { lease_id } => id.within(&["lease", &lease_id.to_string()]),
-            // Transactions have no ids, and only callers that may write everything send the others.
+            Self::GrantOwnedLease { owner, .. } => id.scoped_to(&["owner", &owner.0.to_string()]),
+            Self::RevokeLease { lease_id } => id.scoped_to(&["lease", &lease_id.to_string()]),
+            // These commands don't need a scoped request id: transactions have no request id, and the others require at
+            // least cluster-wide write access.
             Self::Txn(_)
             | Self::GrantLease { .. }
             | Self::SetFormat(_)
@@ -84,10 +86,10 @@ pub enum Command {
     Update(Update),
     /// Removes an instance. It isn't an error if the instance doesn't exist.
     Deregister(Deregister),
-    /// Removes instances in one revision, and skips those that are missing or fail a condition. If such an instance
-    /// has an `expected_mod_revision`, the whole command is rejected instead.
+    /// Removes instances in one revision. An instance that is missing or fails a precondition is skipped, unless its
+    /// `Deregister` sets `expected_mod_revision`, in which case the whole command is rejected.
     BatchDeregister(Vec<Deregister>),
-    /// Creates a shared lease, or renews the existing one if it has the same TTL.
+    /// Creates a shared lease. If a lease with the same id and TTL already exists, renews it instead.
     GrantLease {
         /// The id that the caller chose, or `None` to assign the next id in sequence.
         lease_id: Option<LeaseId>,
@@ -99,17 +101,18 @@ pub enum Command {
     SetFormat(Format),
     /// Changes replicated settings.
     ChangeSettings(SettingsChange),
-    /// Compares and writes stored keys.
+    /// Runs a transaction on stored keys: evaluates the comparisons, then applies either the `success` or the `failure`
+    /// writes.
     Txn(Txn),
-    /// Changes the tokens, or the role of callers without one.
+    /// Creates or revokes a token, or sets the role of anonymous callers.
     ChangeAccess(AccessChange),
-    /// Like [`Command::GrantLease`], but also records the token that has asked for the lease.
+    /// Like [`Command::GrantLease`], but also records the caller's token as the lease's owner.
     GrantOwnedLease {
         lease_id: Option<LeaseId>,
         ttl: Ttl,
         owner: LeaseOwner,
     },
-    /// Makes an instance DRAINING, whatever its owner writes.
+    /// Makes an instance DRAINING, regardless of the status that its owner sets.
     Drain(InstanceKey),
     /// Ends a drain.
     Undrain(InstanceKey),
@@ -146,7 +149,8 @@ pub struct Register {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchRegister {
-    /// The instances, with distinct keys; at most [`BATCH_SIZE_MAX`](crate::model::limits::BATCH_SIZE_MAX).
+    /// The instances to register. Their keys must be distinct, and a batch may contain at most
+    /// [`BATCH_SIZE_MAX`](crate::model::limits::BATCH_SIZE_MAX) instances.
     pub instances: Vec<InstanceSpec>,
     /// The lease mode of all instances in the batch. [`LeaseMode::Dedicated`] isn't allowed.
     pub lease_mode: LeaseMode,
@@ -224,8 +228,8 @@ pub enum Outcome {
         changed: bool,
     },
     Updated {
-        /// The updated record. A retry gets `None` if the record was evicted from the deduplication table and the
-        /// instance has since been removed.
+        /// The updated record. For a retried request, this is `None` if the deduplication table has dropped its copy of
+        /// the record and the instance has since been removed.
         instance: Option<Arc<Instance>>,
         changed: bool,
     },
@@ -246,13 +250,13 @@ pub enum Outcome {
     /// The complete settings after the change. Boxed, because they are much larger than other outcomes.
     SettingsChanged(Box<Settings>),
     /// The outcome of a Drain or an Undrain.
-    DrainSet {
+    DrainChanged {
         changed: bool,
     },
     Txn {
         /// True if all comparisons held.
         succeeded: bool,
-        /// The number of deleted keys, for each write of the branch that ran.
+        /// The number of keys deleted by each write in the executed branch.
         deleted: Vec<u32>,
     },
     AccessChanged {

@@ -1,7 +1,7 @@
-//! Drains, with which an operator overrides the status of an instance (ADR 27).
+//! Drains, which let an operator override the status of an instance (ADR 27).
 //!
 //! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
-//! [`DRAIN_RETENTION`], and a new record with that key starts drained.
+//! [`DRAIN_RETENTION`], and a new record with that key is drained as soon as it is registered.
 
 use std::{iter, ops::Bound::Unbounded, time::Duration};
 
@@ -12,15 +12,17 @@ use super::{
     apply::Applier,
     sort_key::{SortKey, lower_bound},
 };
-use crate::model::{InstanceKey, LeaseTime, Namespace};
+use crate::model::{InstanceKey, LeaseTime, Namespace, ServiceKey, ServiceName};
 
-/// The lease time for which the drain of a removed instance is remembered. It is long enough to reboot a host, and
-/// short enough that another instance rarely gets the same address as its id meanwhile.
+/// The time for which a drain is retained after its instance is removed, measured on the lease clock. It is long enough
+/// to reboot a host, and short enough that the instance's id, which is often an address, is rarely reused by another
+/// instance in that time.
 pub(super) const DRAIN_RETENTION: Duration = Duration::from_secs(60 * 60);
-/// The maximum number of remembered drains.
+/// The maximum number of drains that are retained after their instances have been removed.
 pub(super) const REMEMBERED_DRAINS_MAX: usize = 10_000;
-/// The number of drains that are forgotten at that limit. Choosing them visits all.
-const FORGOTTEN_AT_ONCE: usize = 500;
+/// The number of drains that are evicted together when `REMEMBERED_DRAINS_MAX` is exceeded. Eviction is batched,
+/// because choosing the drains to evict requires a full scan.
+const EVICTION_BATCH_SIZE: usize = 500;
 
 /// A drain as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ pub struct DrainSummary {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Drains {
-    /// All drains. Those that are remembered have an expiry.
+    /// All drains. A drain has an expiry time only if its instance has been removed.
     by_key: OrdMap<InstanceKey, Option<LeaseTime>>,
     by_expiry: OrdSet<(LeaseTime, InstanceKey)>,
 }
@@ -48,7 +50,8 @@ impl Drains {
         self.by_expiry.extend(expires_at.map(|time| (time, key.clone())));
     }
 
-    /// Remembers the drain of a removed instance, counting from `clock`. The entry must end with [`Self::make_room`].
+    /// Remembers the drain of a removed instance, for a retention period that starts at `clock`. The number of
+    /// remembered drains may then exceed its limit, so [`Self::evict_excess`] must run at the end of the log entry.
     pub(super) fn remember(&mut self, key: &InstanceKey, clock: LeaseTime) {
         self.insert(key, Some(clock.after(DRAIN_RETENTION)));
     }
@@ -63,7 +66,7 @@ impl Drains {
         self.by_expiry.get_min().map(|(expires_at, _)| *expires_at)
     }
 
-    /// Returns the remembered drains with their expiries, in key order.
+    /// Returns the drains that are retained for removed instances, with their expiry times, in key order.
     pub(super) fn remembered(&self) -> impl Iterator<Item = (&InstanceKey, LeaseTime)> {
         self.by_key
             .iter()
@@ -74,11 +77,11 @@ impl Drains {
         self.by_expiry.len()
     }
 
-    /// Enforces the limit by forgetting the oldest drains among those with the most common prefix. Grants are prefixes
-    /// too, so a team that fills the table only loses its own drains.
+    /// Enforces `REMEMBERED_DRAINS_MAX`. Groups the drains by key prefix, and evicts the oldest drains of the largest
+    /// group. Because token grants are also based on prefixes, eviction targets the client that filled the table.
     ///
-    /// This sorts all drains, so it runs once per entry, however many instances the entry has removed.
-    pub(super) fn make_room(&mut self) {
+    /// Eviction sorts all remembered drains, so it runs once per log entry rather than once per removed instance.
+    pub(super) fn evict_excess(&mut self) {
         if self.remembered_count() <= REMEMBERED_DRAINS_MAX {
             return;
         }
@@ -88,8 +91,8 @@ impl Drains {
         let mut is_forgotten = vec![false; oldest_first.len()];
         while by_name.len() > REMEMBERED_DRAINS_MAX {
             let mut ranks = Vec::from_iter(largest_group(&by_name).iter().map(|(_, rank)| *rank));
-            ranks.select_nth_unstable(FORGOTTEN_AT_ONCE - 1);
-            for &rank in &ranks[..FORGOTTEN_AT_ONCE] {
+            ranks.select_nth_unstable(EVICTION_BATCH_SIZE - 1);
+            for &rank in &ranks[..EVICTION_BATCH_SIZE] {
                 self.remove(&oldest_first[rank]);
                 is_forgotten[rank] = true;
             }
@@ -103,7 +106,7 @@ impl Drains {
         }
     }
 
-    /// Returns true if there was a drain.
+    /// Removes the drain for `key`. Returns true if the drain existed.
     fn remove(&mut self, key: &InstanceKey) -> bool {
         let removed = self.by_key.remove(key);
         if let Some(Some(expires_at)) = removed {
@@ -113,7 +116,8 @@ impl Drains {
     }
 }
 
-/// Narrows sorted names down to those with the most common prefix, as long as [`FORGOTTEN_AT_ONCE`] remain.
+/// Repeatedly narrows the sorted names to the largest subgroup that shares a longer prefix. Stops when that subgroup
+/// would have fewer than [`EVICTION_BATCH_SIZE`] names.
 fn largest_group(mut group: &[(String, usize)]) -> &[(String, usize)] {
     while let [(first, _), .., (last, _)] = group {
         let depth = first.bytes().zip(last.bytes()).take_while(|(a, b)| a == b).count();
@@ -124,25 +128,43 @@ fn largest_group(mut group: &[(String, usize)]) -> &[(String, usize)] {
             rest.split_off(..len)
         });
         match parts.max_by_key(|part| part.len()) {
-            Some(largest) if largest.len() >= FORGOTTEN_AT_ONCE => group = largest,
+            Some(largest) if largest.len() >= EVICTION_BATCH_SIZE => group = largest,
             _ => break,
         }
     }
     group
 }
 
+/// The part of the registry whose drains are listed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DrainScope {
+    All,
+    Namespace(Namespace),
+    Service(ServiceKey),
+}
+
 impl State {
-    /// Returns the drains in key order, starting after `after`. If `namespace` is set, returns only those in it.
+    /// Returns the drains in `scope` in key order, starting after `after`.
     pub fn drains<'a>(
         &'a self,
-        namespace: Option<&'a Namespace>,
+        scope: &'a DrainScope,
         after: Option<&InstanceKey>,
     ) -> impl Iterator<Item = DrainSummary> + use<'a> {
-        let from = (namespace.map_or("", Namespace::as_str), "", "");
+        let (namespace, service) = match scope {
+            DrainScope::All => (None, None),
+            DrainScope::Namespace(namespace) => (Some(namespace), None),
+            DrainScope::Service((namespace, service)) => (Some(namespace), Some(service)),
+        };
+        let from = (
+            namespace.map_or("", Namespace::as_str),
+            service.map_or("", ServiceName::as_str),
+            "",
+        );
         let range = (lower_bound(&from, after), Unbounded);
         let drains = self.drains.by_key.range::<_, dyn SortKey + '_>(range);
         drains
             .take_while(move |(key, _)| namespace.is_none_or(|namespace| *namespace == key.namespace))
+            .take_while(move |(key, _)| service.is_none_or(|service| *service == key.service))
             .map(|(key, expires_at)| DrainSummary {
                 key: key.clone(),
                 remaining: expires_at.map(|time| time.since(self.clock)),
@@ -161,10 +183,10 @@ impl Applier<'_> {
             (true, false) => {}
             // A mistyped key must not look like a successful drain.
             (false, true) => return Err(Rejection::InstanceNotFound(key.clone())),
-            // Like the renewal of a lease, this creates no revision.
+            // Restart the retention period. Like a lease renewal, this creates no revision.
             (false, false) => self.state.drains.remember(key, self.state.clock),
         }
-        Ok(Outcome::DrainSet { changed })
+        Ok(Outcome::DrainChanged { changed })
     }
 
     pub(super) fn undrain(&mut self, key: &InstanceKey) -> Result<Outcome, Rejection> {
@@ -175,7 +197,7 @@ impl Applier<'_> {
         } else if self.state.instance(key).is_none() {
             return Err(Rejection::InstanceNotFound(key.clone()));
         }
-        Ok(Outcome::DrainSet { changed })
+        Ok(Outcome::DrainChanged { changed })
     }
 }
 
@@ -186,17 +208,17 @@ mod tests {
         model::{LeaseMode, Status},
         registry::{
             Command, Entry, RegisterEffect, Registry, Update,
-            fixture::{RegistryHarness, key, own_lease, spec, update},
+            fixture::{RegistryHarness, dedicated_lease, key, spec, update},
         },
     };
 
     #[test]
     fn drain_hides_the_owners_status_until_undrain() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
+        harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
         harness.run(Command::Drain(key("api/a"))).unwrap();
         assert_eq!(
-            harness.register(spec("api/a"), own_lease(5)),
+            harness.register(spec("api/a"), dedicated_lease(5)),
             Ok(RegisterEffect::Unchanged)
         );
         let set_down = Update {
@@ -213,23 +235,30 @@ mod tests {
     }
 
     #[test]
-    fn drains_are_listed_by_namespace_and_page() {
+    fn drains_are_listed_by_scope_and_page() {
         let mut harness = RegistryHarness::default();
         let names = ["a/api/1", "b/api/1", "b/web/1", "c/api/1"];
         for name in names {
             harness.register(spec(name), LeaseMode::Permanent).unwrap();
             harness.run(Command::Drain(key(name))).unwrap();
         }
-        let (state, b) = (harness.registry.state(), Namespace::parse("b").unwrap());
-        let list = |namespace, after| Vec::from_iter(state.drains(namespace, after).map(|drain| drain.key.to_string()));
-        let second = key(names[1]);
-        assert_eq!(list(None, None), names);
-        assert_eq!(list(Some(&b), None), names[1..3]);
-        assert_eq!(list(Some(&b), Some(&second)), names[2..3]);
+        let (state, keys) = (harness.registry.state(), names.map(key));
+        let list = |scope: &_, after| Vec::from_iter(state.drains(scope, after).map(|drain| drain.key.to_string()));
+        let namespace = DrainScope::Namespace(keys[1].namespace.clone());
+        let [api, web] = [1, 2].map(|index| DrainScope::Service(keys[index].service_key()));
+        assert_eq!(list(&DrainScope::All, None), names);
+        assert_eq!(list(&namespace, None), names[1..3]);
+        assert_eq!(list(&namespace, Some(&keys[1])), names[2..3]);
+        assert_eq!(list(&api, None), names[1..2]);
+        assert_eq!(
+            list(&web, Some(&keys[0])),
+            names[2..3],
+            "a forged cursor can't widen the scope"
+        );
     }
 
     #[test]
-    fn team_that_exceeds_the_limit_only_loses_its_own_remembered_drains() {
+    fn eviction_only_affects_the_largest_prefix_group() {
         let (mut drains, mut kept) = (Drains::default(), vec![key("pay-0/registered")]);
         drains.insert(&kept[0], None);
         for number in 0..3 * REMEMBERED_DRAINS_MAX as u64 {
@@ -240,10 +269,10 @@ mod tests {
                     drains.remember(kept.last().unwrap(), LeaseTime(number));
                 }
             }
-            drains.make_room();
+            drains.evict_excess();
             assert!(drains.remembered_count() <= REMEMBERED_DRAINS_MAX);
         }
-        assert!(drains.remembered_count() > REMEMBERED_DRAINS_MAX - FORGOTTEN_AT_ONCE);
+        assert!(drains.remembered_count() > REMEMBERED_DRAINS_MAX - EVICTION_BATCH_SIZE);
         assert!(kept.iter().all(|key| drains.contains(key)));
     }
 

@@ -3,7 +3,7 @@
 //! Every lease has a heap entry whose time is at or before the lease's deadline. A renewal only extends the deadline,
 //! so renewals don't touch the heap. A heap entry is corrected when it reaches the top: the entry moves to the current
 //! deadline if the lease was renewed, and is dropped if the lease no longer exists. For a lease that the expiry guard
-//! keeps, the end of that time counts as its deadline.
+//! keeps, the heap uses `kept_until` instead of the deadline.
 //!
 //! The next lease to expire depends only on the lease table, never on stale heap entries. The heap is therefore not
 //! part of the replicated state, and is rebuilt after a restart.
@@ -68,12 +68,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{model::Ttl, registry::leases::LeaseKeys};
+    use crate::{model::Ttl, registry::leases::LeaseInstances};
 
     fn grant(leases: &mut Leases, expiry_heap: &mut ExpiryHeap, deadline: u64) -> LeaseId {
         let id = leases.allocate_id();
         let ttl = Ttl::from_ms(1_000).unwrap();
-        leases.insert(id, LeaseKeys::Shared(Arc::default()), ttl, LeaseTime(deadline));
+        leases.insert(id, LeaseInstances::Shared(Arc::default()), ttl, LeaseTime(deadline));
         expiry_heap.push(LeaseTime(deadline), id);
         id
     }

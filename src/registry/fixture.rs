@@ -60,7 +60,7 @@ pub(super) fn ttl(seconds: u64) -> Ttl {
     Ttl::from_ms(seconds * 1_000).unwrap()
 }
 
-pub(super) fn own_lease(seconds: u64) -> LeaseMode {
+pub(super) fn dedicated_lease(seconds: u64) -> LeaseMode {
     LeaseMode::Dedicated { ttl: ttl(seconds) }
 }
 
@@ -159,7 +159,7 @@ impl RegistryHarness {
         self.apply(&[id], Vec::new()).renewals[0]
     }
 
-    /// Applies an empty entry that advances the lease expiry clock to `ms`. Returns the keys of the expired instances.
+    /// Applies an empty entry that advances lease time to `ms`. Returns the keys of the expired instances.
     pub(super) fn advance_to(&mut self, ms: u64) -> Vec<InstanceKey> {
         self.now_ms = ms;
         let applied = self.apply(&[], Vec::new());

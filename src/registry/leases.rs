@@ -20,7 +20,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    fn new(keys: &LeaseKeys, ttl: Ttl, deadline: LeaseTime) -> Self {
+    fn new(keys: &LeaseInstances, ttl: Ttl, deadline: LeaseTime) -> Self {
         Self {
             deadline,
             ttl,
@@ -31,12 +31,12 @@ impl Lease {
 
 /// The keys of the instances that are attached to a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum LeaseKeys {
+pub(super) enum LeaseInstances {
     Dedicated(InstanceKey),
     Shared(Arc<OrdSet<InstanceKey>>),
 }
 
-impl LeaseKeys {
+impl LeaseInstances {
     pub(super) fn is_dedicated(&self) -> bool {
         matches!(self, Self::Dedicated(_))
     }
@@ -59,17 +59,18 @@ impl LeaseKeys {
 
 /// The lease table and its id counter.
 ///
-/// Instance keys are stored in a separate map, so that renewals (by far the most frequent writes) don't copy them. The
-/// numbers of slots are chosen so that a page fits an allocator size class: 256 bytes for `keys` and 1,024 bytes for
-/// `deadlines`.
+/// Instance keys are stored in a separate map, so that renewals (by far the most frequent writes) don't copy them. For
+/// each `LeaseMap`, the number of slots per page is chosen so that a page fits an allocator size class: 256 bytes for
+/// `keys` and 1,024 bytes for `deadlines`.
 #[derive(Clone, Debug)]
 pub(super) struct Leases {
     next_id: LeaseId,
-    keys: LeaseMap<LeaseKeys, 15>,
+    keys: LeaseMap<LeaseInstances, 15>,
     deadlines: LeaseMap<Lease, 63>,
-    /// The leases that the expiry guard keeps beyond their deadlines, each with the time at which it expires anyway.
+    /// The leases that the expiry guard keeps beyond their deadlines, each with its final expiry time.
     pub(super) kept: OrdMap<LeaseId, LeaseTime>,
-    /// The leases that were renewed while they were kept, each with the last time that this happened.
+    /// The leases that were renewed while the expiry guard was keeping them alive past their deadlines. Maps each lease
+    /// to the time when this last happened.
     pub(super) restored_at: OrdMap<LeaseId, LeaseTime>,
 }
 
@@ -91,7 +92,7 @@ impl Leases {
     }
 
     /// Builds a table from each lease's id, keys, TTL and deadline. The ids must be strictly ascending.
-    pub(super) fn from_ascending(next_id: LeaseId, leases: Vec<(LeaseId, LeaseKeys, Ttl, LeaseTime)>) -> Self {
+    pub(super) fn from_ascending(next_id: LeaseId, leases: Vec<(LeaseId, LeaseInstances, Ttl, LeaseTime)>) -> Self {
         let deadlines = leases
             .iter()
             .map(|(id, keys, ttl, deadline)| (*id, Lease::new(keys, *ttl, *deadline)));
@@ -112,7 +113,7 @@ impl Leases {
         self.keys.len()
     }
 
-    pub(super) fn keys(&self, id: LeaseId) -> Option<&LeaseKeys> {
+    pub(super) fn instances(&self, id: LeaseId) -> Option<&LeaseInstances> {
         self.keys.get(id)
     }
 
@@ -121,17 +122,21 @@ impl Leases {
     }
 
     /// Returns the leases whose id is greater than `after`, ordered by id.
-    pub(super) fn iter_after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &LeaseKeys, &Lease)> {
+    pub(super) fn iter_after(
+        &self,
+        after: Option<LeaseId>,
+    ) -> impl Iterator<Item = (LeaseId, &LeaseInstances, &Lease)> {
         let leases = self.keys.iter_after(after).zip(self.deadlines.iter_after(after));
         leases.map(|((id, keys), (_, lease))| (id, keys, lease))
     }
 
-    /// Returns the time after which a lease expires. That is its deadline, unless the lease is kept.
+    /// Returns the time after which a lease expires. This is the lease's deadline, unless an expiry guard has deferred
+    /// the expiry.
     pub(super) fn expiry(&self, id: LeaseId) -> Option<LeaseTime> {
         self.kept_until(id).or_else(|| Some(self.get(id)?.deadline))
     }
 
-    /// Returns the [expiry](Self::expiry) of all leases, ordered by id.
+    /// Returns each lease's [expiry](Self::expiry), ordered by lease id.
     pub(super) fn expiries(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
         let leases = self.deadlines.iter_after(None);
         leases.map(|(id, lease)| (id, self.kept_until(id).unwrap_or(lease.deadline)))
@@ -148,14 +153,14 @@ impl Leases {
     }
 
     /// Adds a new lease, whose id must be unused.
-    pub(super) fn insert(&mut self, id: LeaseId, keys: LeaseKeys, ttl: Ttl, deadline: LeaseTime) {
+    pub(super) fn insert(&mut self, id: LeaseId, keys: LeaseInstances, ttl: Ttl, deadline: LeaseTime) {
         let lease = Lease::new(&keys, ttl, deadline);
         self.keys.insert(id, keys);
         self.deadlines.insert(id, lease);
     }
 
     /// Removes a lease, and returns the keys of its instances.
-    pub(super) fn remove(&mut self, id: LeaseId) -> Option<LeaseKeys> {
+    pub(super) fn remove(&mut self, id: LeaseId) -> Option<LeaseInstances> {
         self.kept.remove(&id);
         self.restored_at.remove(&id);
         self.deadlines.remove(id);
@@ -176,8 +181,8 @@ impl Leases {
         })
     }
 
-    /// Renews a lease, and changes its TTL if it differs. Returns the new deadline if it is earlier than the old one,
-    /// which only happens with a shorter TTL.
+    /// Renews a lease and sets its TTL to `ttl`. Returns the new deadline if the deadline moved earlier, which only
+    /// happens when the TTL is shortened.
     pub(super) fn renew_with_ttl(&mut self, id: LeaseId, ttl: Ttl, clock: LeaseTime) -> Option<LeaseTime> {
         let lease = self.deadlines.get_mut(id)?;
         let old_deadline = lease.deadline;
@@ -188,7 +193,7 @@ impl Leases {
 
     /// Adds an instance to a shared lease.
     pub(super) fn attach(&mut self, id: LeaseId, key: InstanceKey) {
-        if let Some(LeaseKeys::Shared(keys)) = self.keys.get_mut(id) {
+        if let Some(LeaseInstances::Shared(keys)) = self.keys.get_mut(id) {
             Arc::make_mut(keys).insert(key);
             self.update_instance_count(id);
         }
@@ -197,19 +202,19 @@ impl Leases {
     /// Detaches an instance from a lease, and removes the lease unless it is shared.
     pub(super) fn detach(&mut self, id: LeaseId, key: &InstanceKey) {
         match self.keys.get_mut(id) {
-            Some(LeaseKeys::Dedicated(attached_key)) if attached_key == key => {
+            Some(LeaseInstances::Dedicated(attached_key)) if attached_key == key => {
                 self.remove(id);
             }
-            Some(LeaseKeys::Shared(keys)) => {
+            Some(LeaseInstances::Shared(keys)) => {
                 Arc::make_mut(keys).remove(key);
                 self.update_instance_count(id);
             }
-            Some(LeaseKeys::Dedicated(_)) | None => {}
+            Some(LeaseInstances::Dedicated(_)) | None => {}
         }
     }
 
     fn update_instance_count(&mut self, id: LeaseId) {
-        let instances = self.keys.get(id).map_or(0, LeaseKeys::len);
+        let instances = self.keys.get(id).map_or(0, LeaseInstances::len);
         if let Some(lease) = self.deadlines.get_mut(id) {
             lease.instances = instances;
         }
@@ -237,7 +242,7 @@ mod tests {
     fn dedicated_lease_is_removed_with_its_instance() {
         let mut leases = Leases::default();
         let id = leases.allocate_id();
-        leases.insert(id, LeaseKeys::Dedicated(key("a")), ttl(1_000), LeaseTime(9));
+        leases.insert(id, LeaseInstances::Dedicated(key("a")), ttl(1_000), LeaseTime(9));
         leases.detach(id, &key("b"));
         assert_eq!(leases.len(), 1, "b was never attached to the lease");
         leases.detach(id, &key("a"));
@@ -249,11 +254,14 @@ mod tests {
     fn shared_lease_survives_without_instances() {
         let mut leases = Leases::default();
         let id = leases.allocate_id();
-        leases.insert(id, LeaseKeys::Shared(Arc::default()), ttl(1_000), LeaseTime(9));
+        leases.insert(id, LeaseInstances::Shared(Arc::default()), ttl(1_000), LeaseTime(9));
         leases.attach(id, key("b"));
         leases.attach(id, key("a"));
         leases.attach(id, key("a"));
-        assert_eq!(leases.keys(id).map(LeaseKeys::to_vec), Some(vec![key("a"), key("b")]));
+        assert_eq!(
+            leases.instances(id).map(LeaseInstances::to_vec),
+            Some(vec![key("a"), key("b")])
+        );
         assert_eq!(leases.get(id).map(|lease| lease.instances), Some(2));
         leases.detach(id, &key("a"));
         leases.detach(id, &key("b"));
@@ -264,7 +272,12 @@ mod tests {
     fn renewal_with_shorter_ttl_moves_deadline_earlier() {
         let mut leases = Leases::default();
         let id = leases.allocate_id();
-        leases.insert(id, LeaseKeys::Dedicated(key("a")), ttl(5_000), LeaseTime(5_000_000_000));
+        leases.insert(
+            id,
+            LeaseInstances::Dedicated(key("a")),
+            ttl(5_000),
+            LeaseTime(5_000_000_000),
+        );
         assert_eq!(leases.renew_with_ttl(id, ttl(5_000), LeaseTime(1)), None);
         let earlier = leases.renew_with_ttl(id, ttl(1_000), LeaseTime(2));
         assert_eq!(earlier, Some(LeaseTime(1_000_000_002)));

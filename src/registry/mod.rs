@@ -1,8 +1,8 @@
 //! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
 //! The state is in memory: instances, stored keys, leases, tombstones, drains, outcomes of recent requests, counts by
-//! service and namespace, the revision and lease time. *Lease time* is the replicated clock that decides expiry. Each
-//! entry advances it to the entry's timestamp, which comes from the leader's lease clock.
+//! service and namespace, the revision and lease time. *Lease time* is the replicated clock that determines when leases
+//! expire. Each entry advances it to the entry's timestamp, which comes from the leader's lease clock.
 //!
 //! Invariants:
 //!
@@ -13,8 +13,9 @@
 //!   watchers.
 //! - Expiring or revoking a lease removes all of its instances and keys in one revision, in key order.
 //! - Each instance's lease exists, and a dedicated lease (`own_lease`) has exactly one instance.
-//! - Each stored key's lease exists, and is shared.
-//! - A lease that the expiry guard keeps has no stored keys, and all of its instances are marked as kept.
+//! - Each stored key's lease exists, and is a shared lease rather than a dedicated one.
+//! - If the expiry guard is keeping a lease alive past its deadline, the lease has no stored keys, and all of its
+//!   instances are marked as kept.
 //!
 //! This module does no I/O, blocking or logging, and is independent of Raft, gRPC and the wire encoding. Callers must
 //! validate individual fields and fill in the default lease and instance id beforehand.
@@ -47,7 +48,7 @@ mod txn;
 pub use access::{AccessChange, AccessItem, AccessRules};
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;
-pub use drains::DrainSummary;
+pub use drains::{DrainScope, DrainSummary};
 pub use expiry_guard::{ExpiryGuard, GuardScope};
 pub use keys::{KeyChange, Keys};
 pub use rejection::{InvalidFieldReason, Rejection};
@@ -71,7 +72,7 @@ mod tests {
         assert_eq!(EXAMINED_KEYS_MAX, 100_000);
         assert_eq!(drains::REMEMBERED_DRAINS_MAX, 10_000);
         assert_eq!(drains::DRAIN_RETENTION.as_secs(), 3_600);
-        assert_eq!(expiry_guard::EXAMINED_INSTANCES_PER_ENTRY, 50_000);
+        assert_eq!(expiry_guard::EXAMINED_INSTANCES_SOFT_LIMIT, 50_000);
         assert_eq!(crate::model::limits::SETTING_SCOPES_MAX, 1_000);
         assert_eq!(crate::model::limits::KEEP_FOR_DEFAULT_MS, 900_000);
     }

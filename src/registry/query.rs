@@ -11,7 +11,7 @@ use imbl::ordmap::DiffItem;
 
 use super::{
     Change, NamespaceSummary, ServiceCountsView, ServiceSummary, State,
-    leases::{Lease, LeaseKeys},
+    leases::{Lease, LeaseInstances},
     sort_key::{SortKey, lower_bound},
     summary::{ServiceCounts, status_index},
 };
@@ -82,12 +82,12 @@ impl State {
         Box::new(services.map(|(key, counts)| self.summary(key, counts)))
     }
 
-    /// Returns the number of instances that have a status.
+    /// Returns the number of instances with the given status.
     pub fn count_with_status(&self, status: Status) -> u64 {
         self.summaries.by_status[status_index(status)]
     }
 
-    /// Returns the number of services in one namespace, or in all.
+    /// Returns the number of services in `namespace`, or in all namespaces if it is `None`.
     pub fn service_count(&self, namespace: Option<&Namespace>) -> usize {
         match namespace {
             Some(namespace) => self
@@ -129,6 +129,7 @@ impl State {
             up: counts.by_status[status_index(Status::Up)],
             draining: counts.by_status[status_index(Status::Draining)],
             down: counts.by_status[status_index(Status::Down)],
+            kept: counts.kept,
             mod_revision: counts.max_mod_revision.get(|| {
                 let records = self.service_instances(namespace, service);
                 records.map(|record| record.mod_revision).max().unwrap_or_default()
@@ -157,7 +158,7 @@ impl State {
     }
 
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
-        let keys = self.leases.keys(id)?;
+        let keys = self.leases.instances(id)?;
         Some(self.lease_info(id, keys, self.leases.get(id)?))
     }
 
@@ -171,7 +172,7 @@ impl State {
         Box::new(leases.map(|(id, keys, lease)| self.lease_info(id, keys, lease)))
     }
 
-    fn lease_info(&self, lease_id: LeaseId, keys: &LeaseKeys, lease: &Lease) -> LeaseInfo {
+    fn lease_info(&self, lease_id: LeaseId, keys: &LeaseInstances, lease: &Lease) -> LeaseInfo {
         LeaseInfo {
             lease_id,
             ttl: lease.ttl,
@@ -183,22 +184,22 @@ impl State {
 
     /// Returns the keys of a lease's instances in order, starting after the key `after`.
     pub fn lease_instances(&self, id: LeaseId, after: Option<&InstanceKey>) -> Iter<'_, &InstanceKey> {
-        match self.leases.keys(id) {
-            Some(LeaseKeys::Dedicated(key)) if Some(key) > after => Box::new(iter::once(key)),
-            Some(LeaseKeys::Dedicated(_)) | None => Box::new(iter::empty()),
-            Some(LeaseKeys::Shared(keys)) => {
+        match self.leases.instances(id) {
+            Some(LeaseInstances::Dedicated(key)) if Some(key) > after => Box::new(iter::once(key)),
+            Some(LeaseInstances::Dedicated(_)) | None => Box::new(iter::empty()),
+            Some(LeaseInstances::Shared(keys)) => {
                 let lower = after.map_or(Unbounded, Excluded);
                 Box::new(keys.range::<_, InstanceKey>((lower, Unbounded)))
             }
         }
     }
 
-    /// Returns the first instance of a lease whose namespace and service don't sort before these.
+    /// Returns the first of a lease's instance keys that sorts at or after (`namespace`, `service`).
     pub fn first_lease_instance(&self, id: LeaseId, namespace: &str, service: &str) -> Option<&InstanceKey> {
         let start: &dyn SortKey = &(namespace, service, "");
-        match self.leases.keys(id)? {
-            LeaseKeys::Dedicated(key) => Some(key).filter(|key| key.sort_key() >= start.sort_key()),
-            LeaseKeys::Shared(keys) => keys.range::<_, dyn SortKey + '_>((Included(start), Unbounded)).next(),
+        match self.leases.instances(id)? {
+            LeaseInstances::Dedicated(key) => Some(key).filter(|key| key.sort_key() >= start.sort_key()),
+            LeaseInstances::Shared(keys) => keys.range::<_, dyn SortKey + '_>((Included(start), Unbounded)).next(),
         }
     }
 

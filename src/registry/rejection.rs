@@ -29,7 +29,8 @@ pub enum Rejection {
     #[error("stale incarnation for {key}: superseded by a write with incarnation {current} or higher")]
     Fenced {
         key: InstanceKey,
-        /// The record's incarnation. If the record was removed, this is the highest incarnation that is rejected.
+        /// The record's incarnation. If the record was removed, writes with this incarnation or a lower one are
+        /// rejected.
         current: Incarnation,
     },
     #[error("too many {}: the limit is {limit}", describe_scope(*lease_id))]
@@ -86,23 +87,23 @@ pub enum InvalidFieldReason {
     AboveFormatMax(u64),
     #[error("must be 0 (auto) or at least {0}, the log format version in use; downgrades are not supported")]
     BelowFormatInUse(u64),
-    #[error("must exist, because the put keeps its value or lease")]
+    #[error("must exist if ignore_value or ignore_lease is set")]
     KeyNotFound,
     #[error("would make the stored keys larger than the max_total_key_bytes setting ({0})")]
     KeyQuotaExceeded(u64),
     #[error("would compare or delete more than {EXAMINED_KEYS_MAX} keys; use smaller ranges")]
     TooManyKeysExamined,
-    #[error("covers too many keys while the cluster is busy; try again")]
+    #[error("covers more keys than are allowed while the cluster is busy; try again")]
     EntryBusy,
     #[error("already belongs to a token; revoke that token first, or choose another")]
     TokenExists,
-    #[error("would be one token too many; at most {TOKENS_MAX} are allowed")]
+    #[error("would exceed the token limit; at most {TOKENS_MAX} are allowed")]
     TooManyTokens,
-    #[error("cannot be lowered while there is no admin token; create one with `roster auth token create NAME --admin`")]
+    #[error("cannot be reduced until an admin token exists; create one with `roster auth token create NAME --admin`")]
     NoAdminToken,
     #[error("would result in {0} elements; at most {SETTING_SCOPES_MAX} are allowed")]
     TooManyScopes(u64),
-    #[error("may have at most {0} bytes, because the cluster's records take too much memory; remove large instances")]
+    #[error("must be at most {0} bytes, because registered instances use too much memory; remove large instances")]
     RecordQuotaExceeded(u64),
 }
 

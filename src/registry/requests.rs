@@ -213,7 +213,8 @@ impl DedupEntry {
                     encoded: OnceLock::new(),
                 }),
             }),
-            // The checksum can be forged, and the caller may only be allowed to read the instance that it names.
+            // A client can forge the checksum, so compare the keys too. Otherwise, the reply could leak a record that
+            // the caller isn't authorized to read.
             (CachedOutcome::Updated { instance, changed }, Command::Update(update))
                 if instance.as_ref().is_none_or(|it| *it.key() == update.key) =>
             {
@@ -285,7 +286,9 @@ impl Applier<'_> {
             Ok(Outcome::BatchRegistered { .. }) => named,
             _ => None,
         };
-        // A chosen id may belong to somebody else by now, so only renew it if the retry was authorized for it.
+        // Another client may have reused a caller-chosen lease id since the first attempt. Renew such a lease only if
+        // the retried request specifies the lease id, because only then has the caller's access to the lease been
+        // checked.
         let lease_id = lease_id.filter(|id| !id.is_caller_chosen() || named == Some(*id));
         self.state.leases.renew(lease_id.as_slice(), self.state.clock);
         self.stop_keeping(lease_id.as_slice());
@@ -299,7 +302,7 @@ mod tests {
         model::{Revision, limits::REMEMBERED_REQUESTS_MAX_DEFAULT},
         registry::{
             Entry, Registry, Update,
-            fixture::{RegistryHarness, deregister, key, own_lease, spec, ttl, update},
+            fixture::{RegistryHarness, dedicated_lease, deregister, key, spec, ttl, update},
         },
     };
 
@@ -314,7 +317,7 @@ mod tests {
     fn register(text: &str) -> Command {
         Command::Register(Register {
             instance: spec(text),
-            lease_mode: own_lease(5),
+            lease_mode: dedicated_lease(5),
             expected_mod_revision: None,
         })
     }
@@ -351,9 +354,9 @@ mod tests {
     }
 
     #[test]
-    fn forged_checksum_reaches_no_other_instance_or_lease() {
+    fn forged_checksum_cannot_access_other_instances_or_leases() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own_lease(9)).unwrap();
+        harness.register(spec("api/a"), dedicated_lease(9)).unwrap();
         harness
             .request(request("r1", Command::Update(update("api/a"))))
             .result
@@ -392,7 +395,7 @@ mod tests {
     #[test]
     fn update_is_deduplicated_after_record_eviction() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
+        harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
         let drain = || {
             Command::Update(Update {
                 weight: Some(0),
@@ -442,7 +445,7 @@ mod tests {
             harness.request(drain()).result,
             Err(Rejection::InstanceNotFound(key("api/a")))
         );
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
+        harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
         assert_eq!(
             harness.request(drain()).result,
             Err(Rejection::InstanceNotFound(key("api/a")))

@@ -55,9 +55,9 @@ pub struct SettingsChange {
     pub format_max: Option<u32>,
     pub max_remembered_requests: Option<u64>,
     pub max_total_key_bytes: Option<u64>,
-    /// The quotas to set, or with `None`, to remove.
+    /// The quotas to change. A value of `None` removes the quota.
     pub namespace_quotas: BTreeMap<Namespace, Option<u64>>,
-    /// The guards to set, or with `None`, to remove.
+    /// The guards to change. A value of `None` removes the guard.
     pub expiry_guards: BTreeMap<GuardScope, Option<ExpiryGuard>>,
 }
 
@@ -140,8 +140,8 @@ impl Applier<'_> {
         Ok(Outcome::FormatSet { format })
     }
 
-    /// Changes settings, and rejects limits below the current usage. The exception is `max_remembered_requests`:
-    /// lowering it evicts the oldest requests.
+    /// Applies a settings change. Rejects any limit that is below the current usage, except for
+    /// `max_remembered_requests`: lowering that limit evicts the oldest deduplication entries instead.
     pub(super) fn change_settings(&mut self, change: &SettingsChange) -> Result<Outcome, Rejection> {
         let state = &*self.state;
         let largest_lease = || {
@@ -189,7 +189,8 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Checks that the namespaces have room for those of the sorted `keys` that aren't registered yet.
+    /// Checks that registering `keys` wouldn't exceed any namespace quota. Keys that are already registered aren't
+    /// counted again. `keys` must be sorted.
     pub(super) fn check_namespace_quotas(&self, keys: &[InstanceKey]) -> Result<(), Rejection> {
         for keys in keys.chunk_by(|a, b| a.namespace == b.namespace) {
             let namespace = &keys[0].namespace;
@@ -232,7 +233,7 @@ mod tests {
         model::Revision,
         registry::{
             Command,
-            fixture::{RegistryHarness, deregister, own_lease, shared_lease, spec, spec_with_incarnation},
+            fixture::{RegistryHarness, dedicated_lease, deregister, shared_lease, spec, spec_with_incarnation},
         },
     };
 
@@ -268,9 +269,9 @@ mod tests {
             assert_eq!(outcome, Ok(Outcome::SettingsChanged(expected.clone().into())));
             assert_eq!(harness.revision(), Revision(1), "repeating the change is a no-op");
         }
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
+        harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
         assert!(matches!(
-            harness.register(spec("api/b"), own_lease(5)),
+            harness.register(spec("api/b"), dedicated_lease(5)),
             Err(Rejection::TooManyInstances { limit: 1, .. })
         ));
     }
@@ -283,10 +284,10 @@ mod tests {
             harness.register(spec(name), shared_lease(lease)).unwrap();
         }
         harness
-            .register(spec_with_incarnation("api/c", 7), own_lease(5))
+            .register(spec_with_incarnation("api/c", 7), dedicated_lease(5))
             .unwrap();
         harness.run(Command::Deregister(deregister("api/c", 7))).unwrap();
-        harness.register(spec("api/d"), own_lease(5)).unwrap();
+        harness.register(spec("api/d"), dedicated_lease(5)).unwrap();
         let before = harness.revision();
         let unset = SettingsChange::default;
         let too_low = [
@@ -340,9 +341,9 @@ mod tests {
         let prod = |quota| quotas([("prod".into(), quota)]);
         change(&mut harness, prod(Some(2))).unwrap();
         for name in ["prod/api/a", "prod/web/a", "prod/api/a", "test/api/a"] {
-            harness.register(spec(name), own_lease(5)).unwrap();
+            harness.register(spec(name), dedicated_lease(5)).unwrap();
         }
-        let rejection = harness.register(spec("prod/api/b"), own_lease(5)).unwrap_err();
+        let rejection = harness.register(spec("prod/api/b"), dedicated_lease(5)).unwrap_err();
         assert_eq!(
             rejection.to_string(),
             "too many instances in namespace prod: its quota is 2"
@@ -350,7 +351,7 @@ mod tests {
         let field = rejected_field(change(&mut harness, prod(Some(1))));
         assert_eq!(field, r#"settings.namespace_quotas["prod"]"#);
         change(&mut harness, prod(None)).unwrap();
-        harness.register(spec("prod/api/b"), own_lease(5)).unwrap();
+        harness.register(spec("prod/api/b"), dedicated_lease(5)).unwrap();
     }
 
     #[test]

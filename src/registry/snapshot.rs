@@ -13,7 +13,7 @@ use std::{iter, mem, sync::Arc, time::Duration};
 use super::{
     AccessItem, CachedOutcome, DedupEntry, Format, KeyChange, Settings, State,
     drains::{DRAIN_RETENTION, REMEMBERED_DRAINS_MAX},
-    leases::{Lease, LeaseKeys, Leases},
+    leases::{Lease, LeaseInstances, Leases},
     tombstones::{self, Tombstone},
 };
 use crate::model::{
@@ -67,9 +67,10 @@ pub enum SnapshotItem {
         /// True if the lease belongs to a single instance and is removed with it.
         own: bool,
         deadline: LeaseTime,
-        /// The time until which the expiry guard keeps the lease, if it does.
+        /// The time until which the expiry guard defers the lease's expiry, or `None` if the guard isn't keeping the
+        /// lease.
         kept_until: Option<LeaseTime>,
-        /// The last time that the lease was renewed while it was kept.
+        /// The time of the last renewal that arrived while the expiry guard was keeping the lease past its deadline.
         restored_at: Option<LeaseTime>,
     },
     Instance(Arc<Instance>),
@@ -78,7 +79,7 @@ pub enum SnapshotItem {
         incarnation: Incarnation,
         expires_at: LeaseTime,
     },
-    /// The drain of a removed instance.
+    /// A drain that is retained after its instance was removed.
     Drain {
         key: InstanceKey,
         expires_at: LeaseTime,
@@ -97,7 +98,7 @@ impl State {
             next_lease_id: self.leases.next_id(),
             settings: self.settings.clone(),
         };
-        let lease = |(lease_id, keys, lease): (LeaseId, &LeaseKeys, &Lease)| SnapshotItem::Lease {
+        let lease = |(lease_id, keys, lease): (LeaseId, &LeaseInstances, &Lease)| SnapshotItem::Lease {
             lease_id,
             ttl: lease.ttl,
             own: keys.is_dedicated(),
@@ -128,13 +129,14 @@ impl State {
         )
     }
 
-    /// Returns the state with which a cluster starts when it is restored from a backup of this state.
+    /// Returns the initial state for a cluster that is restored from a backup of this state.
     ///
-    /// The old cluster went on after the backup. Revisions and lease ids skip ahead, so that its clients can't mistake
-    /// new ones for those that they know. Every lease gets its full TTL, so that its owner has time to reconnect.
+    /// The old cluster may have issued more revisions and lease ids after the backup was taken. Both counters skip
+    /// ahead, so that clients can't confuse new values with those from the old cluster. Every lease is reset to its
+    /// full TTL, so that its owner has time to reconnect.
     ///
-    /// The revision and the next lease id are at least the wall clock in microseconds, `wall_us`. Otherwise, restoring
-    /// the same backup twice would reuse fencing tokens and lease ids.
+    /// The revision and the next lease id are raised to at least `wall_us`, the wall-clock time in microseconds.
+    /// Otherwise, restoring the same backup twice would reuse fencing tokens and lease ids.
     pub fn for_new_cluster(&self, wall_us: u64) -> Result<Self, InvalidSnapshot> {
         Self::from_items(self.items().map(|mut item| {
             match &mut item {
@@ -170,7 +172,7 @@ impl State {
             let is_upgrade = current.number > Format::FIRST;
             ensure!(
                 is_upgrade,
-                "unexpected log format version: only versions 2 and higher are stored"
+                "invalid log format item: expected version 2 or higher, because version 1 omits this item"
             );
             format = current;
             first = items.next().transpose()?;
@@ -222,7 +224,7 @@ struct PendingLease {
     ttl: Ttl,
     deadline: LeaseTime,
     /// The instance keys restored so far. `None` for a dedicated lease until its instance has been restored.
-    keys: Option<LeaseKeys>,
+    keys: Option<LeaseInstances>,
 }
 
 #[derive(Default)]
@@ -271,13 +273,13 @@ impl StateBuilder {
                 self.add_lease(lease_id, ttl, own, deadline)?;
                 ensure!(
                     restored_at <= Some(self.state.clock),
-                    "lease {lease_id} was restored in the future"
+                    "lease {lease_id} has a restored_at in the future"
                 );
                 self.state
                     .leases
                     .restored_at
                     .extend(restored_at.map(|time| (lease_id, time)));
-                kept_until.map_or(Ok(()), |until| self.keep_lease(lease_id, deadline, until))
+                kept_until.map_or(Ok(()), |until| self.restore_kept_lease(lease_id, deadline, until))
             }
             SnapshotItem::Instance(instance) => self.add_instance(instance),
             SnapshotItem::Tombstone {
@@ -312,18 +314,15 @@ impl StateBuilder {
         let in_range = deadline <= self.state.clock.after(ttl.as_duration());
         ensure!(in_range, "lease {lease_id} expires more than one TTL in the future");
         self.lease_ids.push(lease_id);
-        let keys = (!own).then(|| LeaseKeys::Shared(Arc::default()));
+        let keys = (!own).then(|| LeaseInstances::Shared(Arc::default()));
         self.leases.push(PendingLease { ttl, deadline, keys });
         Ok(())
     }
 
-    fn keep_lease(&mut self, lease_id: LeaseId, deadline: LeaseTime, until: LeaseTime) -> ValidationResult {
+    fn restore_kept_lease(&mut self, lease_id: LeaseId, deadline: LeaseTime, until: LeaseTime) -> ValidationResult {
         let in_range =
             deadline < self.state.clock.min(until) && until.since(deadline) <= Duration::from_millis(TTL_MAX_MS);
-        ensure!(
-            in_range,
-            "lease {lease_id} is kept before its deadline, or for too long"
-        );
+        ensure!(in_range, "lease {lease_id} has an invalid kept_until");
         self.state.leases.kept.insert(lease_id, until);
         Ok(())
     }
@@ -353,9 +352,9 @@ impl StateBuilder {
             let same_ttl = lease.ttl == ttl;
             ensure!(same_ttl, "instance {key} and its lease {lease_id} have different TTLs");
             match &mut lease.keys {
-                None => lease.keys = Some(LeaseKeys::Dedicated(key.clone())),
-                Some(LeaseKeys::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
-                Some(LeaseKeys::Dedicated(_)) => bail!("dedicated lease {lease_id} has multiple instances"),
+                None => lease.keys = Some(LeaseInstances::Dedicated(key.clone())),
+                Some(LeaseInstances::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
+                Some(LeaseInstances::Dedicated(_)) => bail!("dedicated lease {lease_id} has multiple instances"),
             }
         }
         let has_kept_lease = instance
@@ -363,8 +362,10 @@ impl StateBuilder {
             .and_then(|id| self.state.leases.kept_until(id))
             .is_some();
         match (instance.marks.kept, has_kept_lease) {
-            (true, false) if instance.lease.is_none() => bail!("permanent instance {key} is marked as kept"),
-            (false, true) => bail!("instance {key} has a kept lease, but isn't marked as kept"),
+            (true, false) if instance.lease.is_none() => {
+                bail!("instance {key} has no lease, but is marked as kept by the expiry guard")
+            }
+            (false, true) => bail!("instance {key} isn't marked as kept, but the expiry guard is keeping its lease"),
             (true, _) | (false, false) => {}
         }
         self.last_instance_key = Some(key.clone());
@@ -438,7 +439,10 @@ impl StateBuilder {
                 "stored key {key} refers to lease {id}, which isn't a shared lease"
             );
             let is_kept = self.state.leases.kept_until(id).is_some();
-            ensure!(!is_kept, "stored key {key} refers to lease {id}, which is kept");
+            ensure!(
+                !is_kept,
+                "stored key {key} has lease {id}, which the expiry guard is keeping"
+            );
         }
         self.last_stored_key = Some(Arc::clone(&stored.key));
         self.state.keys.apply(&KeyChange {
@@ -448,7 +452,7 @@ impl StateBuilder {
         });
         let limit = self.state.settings.max_total_key_bytes;
         let fits = self.state.keys.size_bytes() <= limit;
-        ensure!(fits, "the stored keys have more than {limit} bytes");
+        ensure!(fits, "the stored keys exceed {limit} bytes");
         Ok(())
     }
 

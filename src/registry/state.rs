@@ -12,9 +12,10 @@ use crate::model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, Lea
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
-/// The estimated memory usage of all records, above which only small ones are accepted. These numbers and the estimate
-/// are part of the log's format.
-const RECORDS_MAX_BYTES: u64 = 4 << 30;
+/// The limit on the estimated memory usage of all records. Above this limit, a write is rejected if it creates or grows
+/// a record and the resulting record is larger than `SMALL_RECORD_MAX_BYTES`. These two limits and `estimated_bytes`
+/// determine which commands are rejected, so they are part of the log format.
+const ALL_RECORDS_MAX_BYTES: u64 = 4 << 30;
 const SMALL_RECORD_MAX_BYTES: usize = 2 << 10;
 
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
@@ -28,24 +29,24 @@ pub struct State {
     pub(super) keys: Keys,
     pub(super) leases: Leases,
     pub(super) access: Arc<AccessRules>,
-    /// The owners of the shared leases that tokens with limited grants have asked for.
+    /// The owner of each shared lease that was granted to a token with restricted write access.
     pub(super) lease_owners: OrdMap<LeaseId, LeaseOwner>,
-    /// The number of leases of each owner.
-    pub(super) owned_leases: OrdMap<LeaseOwner, u64>,
+    /// The number of leases per owner.
+    pub(super) lease_counts_by_owner: OrdMap<LeaseOwner, u64>,
     pub(super) tombstones: Tombstones,
     pub(super) drains: Drains,
-    /// The instances that are marked as kept, by their lease.
+    /// The instances that the expiry guard has marked as kept past their lease deadlines, grouped by lease.
     pub(super) marked_as_kept: OrdMap<LeaseId, OrdSet<InstanceKey>>,
-    /// The leases that have been renewed, but still have such instances.
-    pub(super) to_restore: OrdSet<LeaseId>,
-    /// The number of instances that are marked as kept.
+    /// The renewed leases that still have instances whose `kept` mark (set by the expiry guard) must be cleared.
+    pub(super) leases_to_unmark: OrdSet<LeaseId>,
+    /// The number of instances that the expiry guard has marked as kept past their lease deadline.
     pub(super) kept_instances: usize,
     pub(super) requests: DedupTable,
     pub(super) summaries: InstanceCounts,
     /// The estimated memory usage of all records.
     pub(super) record_bytes: u64,
-    /// The cumulative size of all overwritten and removed records. This counter is local to a node and not part of
-    /// snapshots.
+    /// The cumulative size of all overwritten and removed records, plus `RECORD_OVERHEAD_BYTES` for each new record.
+    /// This counter is local to a node and not part of snapshots.
     pub(super) replaced_bytes: u64,
 }
 
@@ -74,7 +75,7 @@ impl State {
         self.instances.len()
     }
 
-    /// Returns the number of instances that the expiry guard keeps.
+    /// Returns the number of instances that the expiry guard has marked as kept past their lease deadlines.
     pub fn kept_instance_count(&self) -> usize {
         self.kept_instances
     }
@@ -106,8 +107,8 @@ impl State {
         before
     }
 
-    /// Removes and returns a record, and updates the counts. The caller must update the record's lease, and the
-    /// tombstone that rejects stale incarnations.
+    /// Removes and returns a record, and updates the instance counts. The caller is responsible for updating both the
+    /// record's lease and the tombstone used to reject stale incarnations.
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
@@ -131,14 +132,14 @@ impl State {
             keys.remove(key);
             if keys.is_empty() {
                 self.marked_as_kept.remove(&id);
-                self.to_restore.remove(&id);
+                self.leases_to_unmark.remove(&id);
             }
         }
         if let Some((id, key)) = after {
             self.kept_instances += 1;
             self.marked_as_kept.entry(id).or_default().insert(key.clone());
             if self.leases.kept_until(id).is_none() {
-                self.to_restore.insert(id);
+                self.leases_to_unmark.insert(id);
             }
         }
     }
@@ -165,10 +166,11 @@ impl State {
         self.replaced_bytes.saturating_sub(older.replaced_bytes)
     }
 
-    /// Rejects a large record if the records already take too much memory, unless it replaces one that is no smaller.
-    /// The limit on the number of instances bounds the others.
-    pub(super) fn check_record_quota(&self, spec: &InstanceSpec, before: Option<&Instance>) -> Result<(), Rejection> {
-        if self.record_bytes <= RECORDS_MAX_BYTES {
+    /// Rejects a large record if the total memory usage of all records is already over the limit. A record is still
+    /// accepted if it is no larger than the record that it replaces. Small records are exempt, because `max_instances`
+    /// bounds their memory usage.
+    pub(super) fn check_record_memory(&self, spec: &InstanceSpec, before: Option<&Instance>) -> Result<(), Rejection> {
+        if self.record_bytes <= ALL_RECORDS_MAX_BYTES {
             return Ok(());
         }
         let allowed = SMALL_RECORD_MAX_BYTES.max(before.map_or(0, |it| it.spec.encoded_bytes()));
@@ -225,7 +227,7 @@ mod tests {
         let mut harness = RegistryHarness::default();
         harness.run(register(sized("api/large", 5_000))).unwrap();
         let mut state = harness.registry.state().clone();
-        state.record_bytes += RECORDS_MAX_BYTES;
+        state.record_bytes += ALL_RECORDS_MAX_BYTES;
         let mut registry = Registry::from_state(state);
         let instances = vec![sized("api/a", 10), sized("api/b", 3_000)];
         let version = Some("x".repeat(3_000));

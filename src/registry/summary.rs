@@ -17,6 +17,8 @@ pub struct ServiceSummary {
     pub up: u32,
     pub draining: u32,
     pub down: u32,
+    /// The number of instances that an expiry guard is keeping.
+    pub kept: u32,
     /// The highest `mod_revision` of the current instances.
     pub mod_revision: Revision,
 }
@@ -30,7 +32,7 @@ pub struct NamespaceSummary {
     pub instances: u32,
 }
 
-/// The counts of all services at one revision. Unlike a state, it keeps no records in memory.
+/// The instance counts of all services at one revision. Unlike a full `State`, this view keeps no records in memory.
 #[derive(Debug)]
 pub struct ServiceCountsView(pub(super) OrdMap<ServiceKey, ServiceCounts>);
 
@@ -38,6 +40,7 @@ pub struct ServiceCountsView(pub(super) OrdMap<ServiceKey, ServiceCounts>);
 pub(super) struct ServiceCounts {
     /// The number of instances, indexed by [`status_index`].
     pub(super) by_status: [u32; 4],
+    pub(super) kept: u32,
     pub(super) max_mod_revision: MaxRevision,
 }
 
@@ -45,7 +48,8 @@ pub(super) struct ServiceCounts {
 #[derive(Clone, Debug)]
 pub(super) enum MaxRevision {
     Known(Revision),
-    /// The newest instance has been removed. The first reader scans the others, and all readers share the result.
+    /// The maximum must be recomputed, because the most recently modified instance has been removed. The first reader
+    /// computes the maximum from the remaining instances, and caches it for later readers.
     Lazy(Arc<OnceLock<Revision>>),
 }
 
@@ -66,7 +70,8 @@ impl PartialEq for MaxRevision {
 }
 
 impl MaxRevision {
-    /// Accounts for a changed record. A record that is written is never older than one that was removed before.
+    /// Updates the maximum after a record is written or removed. Revisions never decrease, so if a write follows a
+    /// removal, the write's revision is the new maximum and no scan is needed.
     fn update(&mut self, before: Option<Revision>, after: Option<Revision>) {
         *self = match (&*self, after) {
             (Self::Known(max), Some(after)) => Self::Known(after.max(*max)),
@@ -94,7 +99,7 @@ fn service_sort_key(key: &InstanceKey) -> (&str, &str, &str) {
     (key.namespace.as_str(), key.service.as_str(), "")
 }
 
-/// The counts of all services and namespaces that have instances.
+/// The instance counts for each non-empty service and namespace.
 #[derive(Clone, Debug, Default)]
 pub(super) struct InstanceCounts {
     pub(super) services: OrdMap<ServiceKey, ServiceCounts>,
@@ -123,10 +128,12 @@ impl InstanceCounts {
         if let Some(before) = before {
             counts.by_status[status_index(before.status())] -= 1;
             self.by_status[status_index(before.status())] -= 1;
+            counts.kept -= u32::from(before.marks.kept);
         }
         if let Some(after) = after {
             counts.by_status[status_index(after.status())] += 1;
             self.by_status[status_index(after.status())] += 1;
+            counts.kept += u32::from(after.marks.kept);
         }
         let [old, new] = [before, after].map(|record| record.map(|record| record.mod_revision));
         counts.max_mod_revision.update(old, new);
@@ -191,14 +198,14 @@ mod tests {
         model::{LeaseMode, Revision, Status},
         registry::{
             Command, Outcome,
-            fixture::{RegistryHarness, deregister, own_lease, spec},
+            fixture::{RegistryHarness, dedicated_lease, deregister, spec},
         },
     };
 
     #[test]
     fn service_exists_while_it_has_instances() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("a/api/1"), own_lease(1)).unwrap();
+        harness.register(spec("a/api/1"), dedicated_lease(1)).unwrap();
         harness.register(spec("a/web/1"), LeaseMode::Permanent).unwrap();
         assert_eq!(harness.registry.state().services(None, None).count(), 2);
         harness.advance_to(1_001);

@@ -1,6 +1,6 @@
 //! Transactions, the only command that writes stored keys (ADR 24).
 //!
-//! A transaction makes all checks before its first change, so that a rejection leaves no trace and costs little.
+//! A transaction is fully validated before its first write, so a rejection is cheap and needs no rollback.
 
 use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 
@@ -9,11 +9,14 @@ use bytes::Bytes;
 use super::{InvalidFieldReason, KeyChange, Keys, Outcome, Rejection, State, apply::Applier};
 use crate::model::{KeyRange, LeaseId, Revision, StoredKey};
 
-/// The maximum number of keys that the ranges of one transaction may examine. Renewals and heartbeats wait meanwhile.
+/// The maximum number of keys that the range operations in one transaction may scan. This limits how long a transaction
+/// can delay renewals and heartbeats.
 pub const EXAMINED_KEYS_MAX: usize = 100_000;
-/// The lower limit that applies once the transactions of an entry have examined [`EXAMINED_KEYS_MAX`] keys together.
+/// The reduced limit on the number of keys that one transaction may examine. It applies once earlier transactions in
+/// the same log entry have examined a total of [`EXAMINED_KEYS_MAX`] keys.
 const EXAMINED_KEYS_IN_BUSY_ENTRY_MAX: usize = 16;
-/// Comparing a key with this many bytes of bounds and values counts as examining one more key.
+/// The conversion factor from compared bytes to keys, for the scan limit. Each examined key counts as one key, plus one
+/// more for every `COMPARED_BYTES_PER_KEY` bytes in the range bounds and the compared value combined.
 const COMPARED_BYTES_PER_KEY: usize = 1 << 10;
 
 /// A transaction. Within a branch, a key that is put must not be put again or deleted.
@@ -22,12 +25,12 @@ pub struct Txn {
     pub compares: Vec<Compare>,
     /// The writes that run if all comparisons hold.
     pub success: Vec<KeyWrite>,
-    /// The writes that run otherwise.
+    /// The writes that run if any comparison fails.
     pub failure: Vec<KeyWrite>,
 }
 
-/// A condition that all keys of a range must meet. An empty range is treated as one missing key, whose numbers are 0
-/// and whose value meets no condition.
+/// A condition that all keys of a range must meet. A range without keys is treated as one missing key: its version and
+/// revisions are 0, it has no lease, and every comparison of its value fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     pub range: KeyRange,
@@ -43,7 +46,7 @@ pub enum Relation {
     Less,
 }
 
-/// The field that is compared, with the right-hand side of the comparison.
+/// The field to compare, and the value to compare it against.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompareTarget {
     Version(u64),
@@ -64,7 +67,8 @@ pub struct PutKey {
     pub key: Arc<[u8]>,
     /// The new value, or `None` to keep the current one.
     pub value: Option<Bytes>,
-    /// The new lease, if any, or `None` to keep the current one. A put doesn't renew the lease.
+    /// The new lease. `Some(None)` detaches the key from its lease, and `None` keeps the current lease. A put doesn't
+    /// renew the lease.
     pub lease_id: Option<Option<LeaseId>>,
 }
 
@@ -83,8 +87,9 @@ impl Txn {
         self.evaluate_within(keys, &mut ScanLimit::new(0))
     }
 
-    /// Returns the most keys that the transaction can examine, but stops counting beyond `limit`.
-    pub fn examined_keys(&self, keys: &Keys, limit: usize) -> usize {
+    /// Returns an upper bound on the number of keys that the transaction's range comparisons and range deletes scan.
+    /// Stops counting once the count exceeds `limit`.
+    pub fn estimate_examined_keys(&self, keys: &Keys, limit: usize) -> usize {
         let deletes = self
             .success
             .iter()
@@ -154,7 +159,7 @@ impl Compare {
     }
 }
 
-/// Limits the keys that the ranges of a transaction examine.
+/// Limits how many keys a transaction may scan, across all its ranges.
 struct ScanLimit {
     examined: usize,
     is_entry_busy: bool,
@@ -168,7 +173,8 @@ impl ScanLimit {
         }
     }
 
-    /// Accounts for one key of a range. Single keys are free, because their cost is proportional to the request's size.
+    /// Counts one examined key of `range` towards the scan limit. Single-key ranges aren't counted, because their cost
+    /// is proportional to the request's size.
     fn examine(&mut self, range: &KeyRange, value_len: usize) -> Result<(), Rejection> {
         if range.is_single_key() {
             return Ok(());
@@ -205,7 +211,7 @@ impl Applier<'_> {
                 .range(range)
                 .map(|it| KeyChange::deletion(revision, it))
                 .collect();
-            deleted.push(u32::try_from(deletions.len()).expect("the number of examined keys is limited"));
+            deleted.push(u32::try_from(deletions.len()).expect("at most EXAMINED_KEYS_MAX keys are deleted"));
             self.change_keys(deletions);
         }
         if self.key_changes.len() > first_change {
@@ -214,7 +220,7 @@ impl Applier<'_> {
         Ok(Outcome::Txn { succeeded, deleted })
     }
 
-    /// Deletes the keys of a lease at the current revision.
+    /// Deletes the keys attached to a lease. The deletions are part of the current revision.
     pub(super) fn delete_keys_of_lease(&mut self, id: LeaseId) {
         if self.state.keys.count_of_lease(id) > 0 {
             let deletion = |stored| KeyChange::deletion(self.state.revision, stored);
@@ -232,7 +238,8 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Makes all checks of a transaction. Returns the result of its comparisons, and the changes of its puts.
+    /// Validates a transaction without applying it. Returns whether its comparisons hold, and the changes that its puts
+    /// would make.
     fn plan_txn(
         &self,
         txn: &Txn,
@@ -280,8 +287,9 @@ impl State {
         })
     }
 
-    /// Checks the total size of the keys, and the size of each lease, as they would be after a transaction's puts. Its
-    /// deletes don't make room for them.
+    /// Checks that a transaction's puts won't exceed the limit on the total size of stored keys, or the limit on the
+    /// number of instances and keys per lease. Space that the same transaction frees by deleting keys isn't taken into
+    /// account.
     fn check_key_limits(&self, changes: &[KeyChange]) -> Result<(), Rejection> {
         let (mut size_bytes, mut added) = (self.keys.size_bytes(), BTreeMap::<LeaseId, i64>::new());
         let mut count = |stored: &StoredKey, delta| {

@@ -53,10 +53,10 @@ pub struct DevOptions {
     /// Use TLS and tokens, with a CA and an admin token that are created in the data directory
     #[arg(long)]
     tls: bool,
-    /// Also serve Consul, DNS, Redis, ZooKeeper and etcd on their usual ports, or with --port 0 on free ones
+    /// Also serve Consul, DNS, Redis, ZooKeeper and etcd on their usual ports; --port 0 picks free ports
     #[arg(long)]
     agent: bool,
-    /// The agent's TOML file, whose etcd mounts go to the nodes
+    /// The agent's TOML file; its etcd mounts are served by the nodes
     #[arg(long, value_name = "FILE", requires = "agent")]
     config: Option<PathBuf>,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
@@ -67,16 +67,16 @@ pub struct DevOptions {
     log_json: bool,
 }
 
-/// The settings with which clients reach a running development cluster.
+/// The settings that clients need to connect to a running development cluster.
 #[derive(Clone, Debug)]
 pub struct DevCluster {
     /// The client addresses, with `https://` if the cluster uses TLS.
     pub endpoints: Vec<String>,
     /// The certificate of the CA, if the cluster uses TLS.
     pub ca: Option<PathBuf>,
-    /// The file with an admin token, if the cluster uses TLS.
+    /// The path of the admin token file, if the cluster uses TLS.
     pub token_file: Option<PathBuf>,
-    /// The names and addresses of the other protocols, with `--agent`.
+    /// The name and listen address of each additional protocol that `--agent` enables.
     pub protocols: Vec<(&'static str, String)>,
 }
 
@@ -145,7 +145,8 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
     })
 }
 
-/// Returns the configuration of the agent. Also gives the nodes its mounts, and the first node etcd's port.
+/// Returns the agent's configuration. Also copies the agent's mounts to the nodes and, unless `--port` is 0, makes the
+/// first node listen on etcd's default port too.
 fn agent_config(options: &DevOptions, root: &Path, nodes: &mut [Config]) -> Result<agent::Config, ConfigError> {
     let invalid = |reason| ConfigError::new("agent", reason);
     let free_port = (options.port == 0).then(|| SocketAddr::from(([127, 0, 0, 1], 0)));
@@ -161,7 +162,7 @@ fn agent_config(options: &DevOptions, root: &Path, nodes: &mut [Config]) -> Resu
     if let Some(path) = &options.config {
         settings = settings.with_file(path).map_err(invalid)?;
     }
-    // The host name may change between two runs on one data directory.
+    // Default to a fixed name, because the host name may change between runs on the same data directory.
     settings.name.get_or_insert_with(|| "dev".into());
     let config = settings
         .validate(Namespace::default(), "127.0.0.1".into())
@@ -172,7 +173,7 @@ fn agent_config(options: &DevOptions, root: &Path, nodes: &mut [Config]) -> Resu
     let first = nodes
         .first_mut()
         .ok_or_else(|| invalid("all nodes have been removed".into()))?;
-    first.other_clients.extend(free_port.is_none().then(|| PortConfig {
+    first.extra_client_ports.extend(free_port.is_none().then(|| PortConfig {
         setting: "agent",
         listen: ETCD_ADDR.into(),
         advertise: None,
@@ -205,7 +206,7 @@ async fn start_agent(
         .protocols
         .extend(addresses.map(|(protocol, address)| (protocol.name(), address.to_string())));
     let etcd = first
-        .other_clients
+        .extra_client_ports
         .first()
         .map_or(&cluster.endpoints[0], |port| &port.listen);
     cluster.protocols.push(("etcd", etcd.clone()));
@@ -215,7 +216,7 @@ async fn start_agent(
     Ok(task)
 }
 
-/// Creates an admin token, unless an earlier run has, and returns the path of its file.
+/// Creates an admin token, unless an earlier run has already written the token file. Returns the path of that file.
 async fn create_token(root: &Path, node: &Config) -> Result<PathBuf, ServerError> {
     let path = root.join(TOKEN_FILE);
     let create = async {
@@ -224,7 +225,7 @@ async fn create_token(root: &Path, node: &Config) -> Result<PathBuf, ServerError
         }
         let admin_socket = Endpoint::unix(&node.data_dir.join(ADMIN_SOCKET_FILE));
         let client = Client::new(admin_socket.into(), Options::default());
-        // A run that was interrupted here may have lost the secret.
+        // An interrupted run may have created the token without saving its secret, so revoke the token first.
         client.revoke_token("dev").await.map_err(io::Error::other)?;
         let name = "dev".parse().expect("the name is valid");
         let (secret, request) = new_token(name, vec![Grant::Admin], rand::random());
@@ -291,7 +292,7 @@ fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config
             ..Settings::default()
         };
         Ok(Config {
-            founding_delay: Duration::ZERO,
+            bootstrap_delay: Duration::ZERO,
             ..settings.validate()?
         })
     });

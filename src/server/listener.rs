@@ -43,7 +43,7 @@ const PENDING_RESETS_MAX: usize = 20;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-const UNREAD_TIMEOUT_MS: u32 = 300_000;
+const TCP_USER_TIMEOUT_MS: u32 = 300_000;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between two log messages about rejected connections.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,7 +62,8 @@ impl ClientQuotas {
         Self {
             connections: Quota::new(connections),
             per_address: AddressQuota::new(per_address.unwrap_or(connections.div_ceil(4))),
-            // With HTTP/1, each stream occupies a connection. Leave the other half for renewals and probes.
+            // With HTTP/1, each event stream occupies a connection. Limit these streams to half of the connections, to
+            // leave the rest for renewals and probes.
             event_streams: Quota::new(connections / 2),
         }
     }
@@ -104,8 +105,9 @@ pub(super) async fn serve(
     service: ClientPort,
     stop: CancellationToken,
 ) {
-    // HTTP/1 has no pings, so let the kernel close connections whose clients don't read. They inherit this option.
-    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&listener, UNREAD_TIMEOUT_MS) {
+    // HTTP/1 has no pings, so let the kernel close connections whose clients have stopped reading. Accepted sockets
+    // inherit this option from the listener.
+    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&listener, TCP_USER_TIMEOUT_MS) {
         tracing::warn!(%error, "cannot set TCP_USER_TIMEOUT on the client port");
     }
     let mut acceptor = Acceptor::new(listener, Port::Client, connections.clone(), tls);
@@ -118,7 +120,7 @@ pub(super) async fn serve(
                 .try_acquire(address)
                 .and_then(|_| unprotected.evict(connections.limit()));
             if let Some(from) = origin.filter(|_| eviction_log.allow()) {
-                tracing::warn!(%from, "client limit reached: closing connections without a token, or beyond its share");
+                tracing::warn!(%from, "client limit reached: closing unauthenticated or over-quota connections");
             }
             origin.is_some()
         };
@@ -168,10 +170,10 @@ async fn serve_client(
     let pacing = PacedInput::new(Arc::clone(client));
     match stop.run_until_cancelled(connection.open(pacing)).await {
         Some(Ok(Handshake::Complete)) => serve_api(connection, Arc::clone(client), service, stop).await,
-        Some(Ok(Handshake::Missing)) => {
+        Some(Ok(Handshake::TlsRequired)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
             let executor = SlicedExecutor(Arc::clone(client));
-            // The connection is of no use, so don't let the client keep it open.
+            // Every request on this connection is rejected, so don't let the client keep it open.
             let _ = tokio::time::timeout(HEADER_TIMEOUT, serve_connection(connection, executor, refuse, stop)).await;
         }
         Some(Err(error)) => tracing::debug!(%error, "client handshake failed"),
@@ -197,7 +199,7 @@ pub(super) async fn serve_api(
     stop: CancellationToken,
 ) {
     let executor = SlicedExecutor(Arc::clone(&connection));
-    let mut service = service.on_connection(Arc::clone(&connection));
+    let mut service = service.for_connection(Arc::clone(&connection));
     let service = service_fn(move |request| {
         let (request, call) = Arc::clone(&connection).charge_request(request);
         let response = service.call(request);

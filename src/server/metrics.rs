@@ -1,4 +1,4 @@
-//! The metrics of a node, grouped by the question that they answer. `docs/operations.md` lists them for operators.
+//! The metrics of a node, grouped by topic. `docs/operations.md` lists them for operators.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -13,7 +13,7 @@ use crate::{
     transport::Tls,
 };
 
-/// The parts of a server that have metrics, apart from the node itself and its API.
+/// The server components that provide metrics, other than the node itself and its API.
 #[derive(Clone)]
 pub(super) struct Sources {
     pub(super) storage: NodeStorage,
@@ -58,12 +58,12 @@ pub(super) async fn count_leader_changes(node: Node, counts: Arc<Counts>) {
 pub(super) fn render(node: &Node, api: &Api, sources: &Sources) -> String {
     let mut page = Page::default();
     add_alarms(&mut page, node, sources);
-    add_serving(&mut page, node, api, &sources.quotas);
+    add_client_traffic(&mut page, node, api, &sources.quotas);
     add_quorum(&mut page, node, &sources.counts);
     add_disk(&mut page, node, &sources.storage);
     add_leases(&mut page, node);
     add_watches(&mut page, node);
-    add_contents(&mut page, node);
+    add_registry(&mut page, node);
     add_process_metrics(&mut page, sources.started_at);
     page.encode()
 }
@@ -89,7 +89,7 @@ fn add_alarms(page: &mut Page, node: &Node, sources: &Sources) {
     let checks = checks.map(|(outcome, count)| ([("outcome", outcome)], count.value()));
     page.counters(
         "state_checks",
-        "Comparisons of all members' states by this node",
+        "Cluster-wide state hash checks that this node has run",
         checks,
     );
     if let Some(tls) = &sources.tls {
@@ -103,21 +103,21 @@ fn add_alarms(page: &mut Page, node: &Node, sources: &Sources) {
 }
 
 #[rustfmt::skip] // a table is easiest to read with one row per line
-fn add_serving(page: &mut Page, node: &Node, api: &Api, quotas: &ClientQuotas) {
+fn add_client_traffic(page: &mut Page, node: &Node, api: &Api, quotas: &ClientQuotas) {
     add_gauges(page, [
         ("ready", "1 while this node can serve linearizable reads", is_ready(node).into()),
         ("client_connections", "Open connections on the client port", quotas.connections.used() as u64),
         ("client_connections_limit", "The maximum number of client connections", quotas.connections.limit() as u64),
         ("event_streams", "Open HTTP event streams", quotas.event_streams.used() as u64),
         ("overloaded", "1 while lists and watches wait for admission", service::is_overloaded().into()),
-        ("unread_bytes", "The memory of calls, buffered input and unread responses", service::unread_bytes() as u64),
+        ("unread_bytes", "Memory used by in-flight requests and unread responses", service::charged_bytes() as u64),
     ]);
     page.gauge("uptime_seconds", "The time since this node started", node.uptime().as_secs_f64());
     api.request_metrics().add_to(page);
     http_responses::add_to(page);
     page.counter("overload_rejections", "Calls that admission control has rejected", service::overload_rejections());
-    page.counter("evicted_connections", "Connections closed to free memory or room", service::evicted_connections());
-    page.counter("log_lines_dropped", "Log lines that were dropped as stderr was blocked", telemetry::dropped_lines());
+    page.counter("evicted_connections", "Connections closed to free memory or connection slots", service::evicted_connections());
+    page.counter("log_lines_dropped", "Log lines dropped because stderr was blocked", telemetry::dropped_lines());
 }
 
 #[rustfmt::skip] // a table is easiest to read with one row per line
@@ -132,7 +132,7 @@ fn add_quorum(page: &mut Page, node: &Node, counts: &Counts) {
         ("voters", "The number of voters in the cluster", voters().count() as u64),
         ("term", "The current Raft term of this node", node.term().0),
     ]);
-    page.counter("leader_changes", "Elections whose winner this node has learned of", counts.leader_changes.value());
+    page.counter("leader_changes", "Leader elections seen by this node", counts.leader_changes.value());
     page.gauge("quorum_age_seconds", "The time since this node heard from a quorum", status.quorum_age().as_secs_f64());
 
     let others = configuration.members.iter().filter(|member| member.node_id != node.node_id());
@@ -167,7 +167,7 @@ fn add_disk(page: &mut Page, node: &Node, storage: &NodeStorage) {
         ]);
     }
     let snapshot_duration = *node.raft().stats().snapshot_duration.lock();
-    page.gauge("snapshot_seconds", "The time that writing the last snapshot took", snapshot_duration.as_secs_f64());
+    page.gauge("snapshot_seconds", "The time taken to write the last snapshot", snapshot_duration.as_secs_f64());
     page.gauge("log_write_wait_seconds", "The age of the oldest unsynced write", log.oldest_write_age.as_secs_f64());
     page.counter("log_syncs", "Syncs of the Raft log", log.syncs);
     page.histogram("log_fsync_seconds", "The time to write and sync log entries", storage.log.sync_durations());
@@ -188,7 +188,7 @@ fn add_leases(page: &mut Page, node: &Node) {
     ]);
     let delays = node.raft().stats().expiry_delays.sample();
     page.counter("expired_instances", "Instances that expired while this node was the leader", delays.count());
-    page.histogram("expiry_delay_seconds", "The lease time from an instance's deadline to its removal", delays);
+    page.histogram("expiry_delay_seconds", "Time from lease expiry to instance removal, on the lease clock", delays);
 }
 
 #[rustfmt::skip] // a table is easiest to read with one row per line
@@ -203,8 +203,8 @@ fn add_watches(page: &mut Page, node: &Node) {
         ("key_history_changes", "The number of changes in the history of stored keys", keys.change_count() as u64),
         ("key_history_bytes", "The size of the old versions in the history of stored keys", keys.size_bytes()),
     ]);
-    page.counter("watch_changes", "Changes of instances, counted for each watcher", hub.delivered_changes);
-    page.counter("watch_overflows", "Watch queue overflows caused by slow watchers", hub.overflows);
+    page.counter("watch_changes", "Instance changes delivered, counted once per watcher", hub.delivered_changes);
+    page.counter("watch_overflows", "Watch queues dropped for their size or their matching cost", hub.overflows);
     page.counters("watch_resets", "Snapshots sent to watchers in place of individual changes", [
         ([("reason", "compacted")], hub.resets.compacted),
         ([("reason", "lagged")], hub.resets.lagged),
@@ -213,13 +213,13 @@ fn add_watches(page: &mut Page, node: &Node) {
 }
 
 #[rustfmt::skip] // a table is easiest to read with one row per line
-fn add_contents(page: &mut Page, node: &Node) {
+fn add_registry(page: &mut Page, node: &Node) {
     let view = node.hub().view();
     let (state, statuses) = (&view.state, [Status::Starting, Status::Up, Status::Draining, Status::Down]);
     let instances = statuses.map(|status| ([("status", status.name())], state.count_with_status(status)));
     page.gauges("instances", "Registered instances", instances);
     add_gauges(page, [
-        ("kept_instances", "Instances that an expiry guard keeps", state.kept_instance_count() as u64),
+        ("kept_instances", "Instances kept registered by an expiry guard", state.kept_instance_count() as u64),
         ("keys", "Stored keys", state.keys().count() as u64),
         ("key_bytes", "The size of the stored keys in bytes", state.keys().size_bytes()),
         ("key_bytes_limit", "The maximum size of the stored keys in bytes", state.settings().max_total_key_bytes),
@@ -230,5 +230,5 @@ fn add_contents(page: &mut Page, node: &Node) {
     page.gauge("state_age_seconds", "Upper bound on how stale this node's data is; -1 if unknown", age);
     let (version, format) = (env!("CARGO_PKG_VERSION").to_owned(), node.raft().newest_format().to_string());
     let build = [("version", version), ("format", format)];
-    page.gauges("build_info", "Always 1; the labels are this node's version and its newest format", [(build, 1_u64)]);
+    page.gauges("build_info", "Always 1; labels: Roster version and newest supported log format", [(build, 1_u64)]);
 }

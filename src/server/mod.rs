@@ -77,7 +77,7 @@ pub struct ServerOptions {
 pub enum ServerError {
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A call to the operating system failed, for example to start a thread or create a directory.
+    /// An operating system call failed, for example while starting a thread or creating a directory.
     #[error("{context}: {error}")]
     System {
         context: String,
@@ -93,8 +93,8 @@ pub enum ServerError {
     #[error("{0}")]
     Bootstrap(String),
     #[error(
-        "cluster {cluster_id} is already running on {node}, and this node has no data. Restore its data directory. If \
-         that is lost, remove the node with `roster cluster remove`, and start it with --join"
+        "cluster {cluster_id} is already running on {node}, but this node has no data. Restore this node's data \
+         directory. If the data is lost, remove this node with `roster cluster remove`, then start it with --join"
     )]
     AlreadyRunning { cluster_id: String, node: String },
     #[error(
@@ -196,8 +196,8 @@ fn run_process(
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft_threads = (cpus / CPUS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
     let (mut api, mut raft) = (Builder::new_multi_thread(), Builder::new_multi_thread());
-    // By default, a task that another has woken runs next. A connection would then send each response with its own
-    // system call, although more are ready.
+    // With tokio's LIFO slot, a newly woken task runs next. A connection's task would then run after every single
+    // response and write it with a separate system call, instead of writing several responses at once.
     #[cfg(tokio_unstable)]
     api.disable_lifo_slot();
     let api = start(api.thread_name("api").worker_threads((cpus - raft_threads).max(1)))?;

@@ -1,12 +1,12 @@
-//! Makes client connections take turns with their input, so that floods of frames can't delay renewals (ADR 25).
+//! Paces the input of client connections with fair queues, so that floods of frames can't delay renewals (ADR 25).
 //!
 //! TLS and HTTP process a connection's input before admission control sees a call, and some records and frames never
-//! become a call. So the socket's input waits in a queue, which passes on one chunk each time that the runtime has done
-//! its other work.
+//! become a call. The socket's input therefore waits in a queue, which releases one chunk at a time and yields to the
+//! runtime's other tasks between chunks.
 //!
-//! - A connection without an authenticated call waits for all of its input, except for the start.
-//! - Other connections only wait while the node is overloaded or has a backlog of tasks, and only if more than one
-//!   chunk has arrived at once. They have their own queue.
+//! - Until a connection has made an authenticated call, all input after its first `INITIAL_UNPACED_BYTES` is queued.
+//! - Authenticated connections use a separate queue. Their input is only queued while the node is overloaded or has a
+//!   backlog of tasks, and only if more than one chunk has arrived at once.
 
 use std::{
     io,
@@ -25,23 +25,27 @@ use crate::{
     transport::ReadFilter,
 };
 
-/// The most input that one turn passes on.
+/// The maximum number of bytes that a connection may read per turn.
 const CHUNK_BYTES: usize = 4 << 10;
-/// The input of a new connection that doesn't wait. It is enough for the headers of a first call with a token,
-/// unless they share a TLS record with a large message. A whole record of key updates would take too long.
-const FIRST_BYTES: usize = 1 << 10;
+/// The number of bytes that a new connection may read without queuing. This allowance covers the headers of the first
+/// call, including a token, unless the headers share a TLS record with a large message. The allowance is smaller than a
+/// full TLS record, because a record filled with TLS key updates would take too long to process.
+const INITIAL_UNPACED_BYTES: usize = 1 << 10;
 
-static UNAUTHENTICATED: PacedQueue = PacedQueue::new();
-static AUTHENTICATED: PacedQueue = PacedQueue::new();
+static UNAUTHENTICATED_QUEUE: PacedQueue = PacedQueue::new();
+static AUTHENTICATED_QUEUE: PacedQueue = PacedQueue::new();
 
 pub(super) struct PacedInput {
     connection: Arc<Connection>,
     is_authenticated: bool,
-    /// The input that may still pass without waiting.
-    free_bytes: usize,
-    /// Input that has been read, but not passed on. Reading first keeps idle connections from saving up turns.
+    /// The number of bytes that may still be read without queuing.
+    unpaced_bytes: usize,
+    /// Input that has been read from the socket but not yet returned to the reader. A connection joins the queue only
+    /// after input has arrived, so that idle connections can't reserve a turn in advance.
     chunk: Bytes,
-    /// Waits for the chunk's turn. This is a task because HTTP may stop reading, which must not block the queue.
+    /// The task that waits in the queue for this connection's turn, after which `chunk` may be returned to the reader.
+    /// It is spawned because a plain future would block the queue if the HTTP server stopped polling this connection
+    /// for input.
     turn: Option<AbortOnDropHandle<()>>,
 }
 
@@ -50,29 +54,29 @@ impl PacedInput {
         Self {
             connection,
             is_authenticated: false,
-            free_bytes: FIRST_BYTES,
+            unpaced_bytes: INITIAL_UNPACED_BYTES,
             chunk: Bytes::new(),
             turn: None,
         }
     }
 
     fn poll_chunk(&mut self, stream: Pin<&mut impl AsyncRead>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (is_free, mut bytes) = (self.free_bytes > 0, [0; CHUNK_BYTES]);
-        let mut chunk = ReadBuf::new(&mut bytes[..if is_free { self.free_bytes } else { CHUNK_BYTES }]);
+        let (is_unpaced, mut bytes) = (self.unpaced_bytes > 0, [0; CHUNK_BYTES]);
+        let mut chunk = ReadBuf::new(&mut bytes[..if is_unpaced { self.unpaced_bytes } else { CHUNK_BYTES }]);
         let result = stream.poll_read(cx, &mut chunk);
         if result.is_pending() && self.is_authenticated {
-            self.free_bytes = CHUNK_BYTES;
+            self.unpaced_bytes = CHUNK_BYTES;
         }
         ready!(result)?;
         self.chunk = Bytes::copy_from_slice(chunk.filled());
-        self.connection.count_input(self.chunk.len());
-        if is_free {
-            self.free_bytes -= self.chunk.len();
+        self.connection.record_received(self.chunk.len());
+        if is_unpaced {
+            self.unpaced_bytes -= self.chunk.len();
         } else {
             let queue = if self.is_authenticated {
-                &AUTHENTICATED
+                &AUTHENTICATED_QUEUE
             } else {
-                &UNAUTHENTICATED
+                &UNAUTHENTICATED_QUEUE
             };
             let turn = tokio::spawn(queue.wait(self.connection.client_key()));
             self.turn = Some(AbortOnDropHandle::new(turn));
@@ -93,14 +97,14 @@ impl ReadFilter for PacedInput {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if !self.is_authenticated && self.connection.is_authenticated() {
-            (self.is_authenticated, self.free_bytes, self.turn) = (true, CHUNK_BYTES, None);
+            (self.is_authenticated, self.unpaced_bytes, self.turn) = (true, CHUNK_BYTES, None);
         }
         if self.chunk.is_empty() && self.turn.is_none() {
             if self.is_authenticated && !must_wait(&self.connection) && !has_backlog() {
-                self.free_bytes = CHUNK_BYTES;
+                self.unpaced_bytes = CHUNK_BYTES;
                 let start = buffer.filled().len();
                 ready!(stream.poll_read(cx, buffer))?;
-                self.connection.count_input(buffer.filled().len() - start);
+                self.connection.record_received(buffer.filled().len() - start);
                 return Poll::Ready(Ok(()));
             }
             ready!(self.poll_chunk(stream, cx))?;
@@ -125,7 +129,7 @@ mod tests {
     use super::*;
     use crate::service::Origin;
 
-    /// Returns the node's end of a connection whose client has sent `input` and closed its end.
+    /// Returns the server side of a connection whose client has sent `input` and then disconnected.
     async fn connect(origin: Origin, input: &[u8]) -> impl ByteStream + use<> {
         let (mut client, node) = duplex(input.len());
         client.write_all(input).await.unwrap();
@@ -135,10 +139,13 @@ mod tests {
     const CLIENT: Origin = Origin::Client(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST));
 
     #[tokio::test]
-    async fn only_unauthenticated_input_after_the_start_waits() {
+    async fn only_unauthenticated_input_waits_after_initial_bytes() {
         let (input, mut buffer) = (vec![7; 3 * CHUNK_BYTES], vec![0; 3 * CHUNK_BYTES]);
         let mut stream = connect(CLIENT, &input).await;
-        assert_eq!(stream.read(&mut buffer).now_or_never().unwrap().unwrap(), FIRST_BYTES);
+        assert_eq!(
+            stream.read(&mut buffer).now_or_never().unwrap().unwrap(),
+            INITIAL_UNPACED_BYTES
+        );
         assert!(stream.read(&mut buffer).now_or_never().is_none());
         assert_eq!(stream.read(&mut buffer).await.unwrap(), CHUNK_BYTES);
 

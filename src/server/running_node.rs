@@ -24,7 +24,7 @@ use crate::{
     config::Config,
     http::ClientPort,
     model::{Member, Role},
-    node::{Departure, FORMAT_UPGRADE_DELAY, Node, NodeParts, SystemClock},
+    node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, StopReason, SystemClock},
     peer::{self, Addresses, PeerHandlers, PeerService, Peers},
     raft::{Backup, Raft, RaftOptions, store_initial_state},
     registry::State,
@@ -36,7 +36,7 @@ use crate::{
 
 /// The timeout for checking the peers' cluster ids after a restart.
 const CLUSTER_ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for transferring the leadership and draining the calls and connections at shutdown.
+/// The timeout for transferring leadership and draining calls and connections during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The graceful shutdown timeout, chosen so that the process exits within 10 s, including runtime shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(7);
@@ -51,7 +51,7 @@ pub(super) struct RunningNode {
     ports: Ports,
 }
 
-/// The ports of a node, which are served from before it has joined its cluster.
+/// The ports of a node. The node starts to serve them before it has joined its cluster.
 struct Ports {
     api: Api,
     /// The node that `/readyz` and `/metrics` report on, once it has started.
@@ -110,7 +110,7 @@ impl Ports {
 }
 
 impl RunningNode {
-    /// Opens the data directory, serves the ports and joins the cluster.
+    /// Opens the data directory, starts serving on the node's ports, and joins the cluster.
     pub(super) async fn start(config: &Config, raft_runtime: &Handle) -> Result<Self, ServerError> {
         if DataDir::is_removed(&config.data_dir) {
             return Err(ServerError::Removed);
@@ -119,7 +119,7 @@ impl RunningNode {
         let (listeners, addresses) = bind(config).await?;
         let storage = NodeStorage::open(config).await?;
         let (data_dir, has_log) = (storage.data_dir.clone(), storage.has_log);
-        let backup = check_first_start(config, &storage)?;
+        let backup = prepare_first_start(config, &storage)?;
 
         let peers = new_peers(config, raft_runtime, tls.clone());
         let bootstrap = Bootstrap::new(
@@ -180,7 +180,7 @@ impl RunningNode {
             ports.api.clone(),
             is_ready.clone(),
         ));
-        tasks.spawn(warn_if_open(node.clone(), is_ready.subscribe()));
+        tasks.spawn(warn_if_anonymous_admin(node.clone(), is_ready.subscribe()));
         spawn_monitors(tasks, &node, sources, config, raft_runtime);
         tasks.close();
         let cluster_id = identity.cluster_id;
@@ -201,17 +201,17 @@ impl RunningNode {
         let _ = self.is_ready.subscribe().wait_for(|is_ready| *is_ready).await;
     }
 
-    /// Keeps the node's membership up to date until the node has to stop, and returns the reason.
+    /// Keeps the node's membership up to date until the node must stop. Returns the reason for stopping.
     pub(super) async fn run_until_stopped(&self) -> ServerError {
         let mut fatal = self.node.raft().fatal();
-        let departure = tokio::select! {
-            departure = self.node.maintain_membership(&self.addresses, &self.seeds) => departure,
+        let stop_reason = tokio::select! {
+            stop_reason = self.node.maintain_membership(&self.addresses, &self.seeds) => stop_reason,
             reason = fatal.wait_for(Option::is_some) => {
                 let reason = reason.ok().and_then(|reason| reason.clone());
                 return ServerError::Fatal(reason.unwrap_or_else(|| "Raft stopped".to_owned()));
             }
         };
-        if let Departure::Duplicate(reason) = departure {
+        if let StopReason::Duplicate(reason) = stop_reason {
             return ServerError::Fatal(reason);
         }
         if let Err(error) = self.storage.data_dir.mark_removed() {
@@ -272,7 +272,7 @@ fn new_peers(config: &Config, raft_runtime: &Handle, tls: Option<Tls>) -> Arc<Pe
 /// Binds the client ports and the peer port.
 async fn bind(config: &Config) -> Result<((Vec<Listener>, Listener), Addresses), ServerError> {
     let mut clients = Vec::new();
-    for port in [&config.client].into_iter().chain(&config.other_clients) {
+    for port in [&config.client].into_iter().chain(&config.extra_client_ports) {
         clients.push(Listener::bind(port, config.allows_remote).await?);
     }
     let client = &clients[0];
@@ -293,9 +293,9 @@ async fn bind(config: &Config) -> Result<((Vec<Listener>, Listener), Addresses),
     Ok(((clients, peer), addresses))
 }
 
-/// Checks the settings that only matter for a node without data, and reads the backup that it is to restore. An invalid
-/// backup thus fails before the other nodes are involved. Blocks on disk I/O.
-fn check_first_start(config: &Config, storage: &NodeStorage) -> Result<Option<Backup>, ServerError> {
+/// Checks the settings that only matter for a node without data, and reads the backup given by `--restore`. Reading the
+/// backup this early detects an invalid file before any other node is contacted. Blocks on disk I/O.
+fn prepare_first_start(config: &Config, storage: &NodeStorage) -> Result<Option<Backup>, ServerError> {
     if storage.data_dir.identity().is_none() {
         config.check_initial_cluster()?;
     }
@@ -307,19 +307,23 @@ fn check_first_start(config: &Config, storage: &NodeStorage) -> Result<Option<Ba
     Ok(None)
 }
 
-/// Logs that `--restore` has no effect. That is normal after the restore, but deserves a warning before it.
+/// Logs that `--restore` is ignored because the node has data. This is expected when a restored node restarts. Logs a
+/// warning if the cluster ids show that the node's data doesn't come from the backup.
 fn log_ignored_backup(path: &Path, storage: &NodeStorage) {
     let own = storage.data_dir.identity().map(|identity| identity.cluster_id);
     match own.zip(Backup::read_cluster_id(path)) {
         Some((own, backup)) if own == backup || !is_same_lineage(&own.to_string(), &backup.to_string()) => {
-            tracing::warn!("the backup was not restored: this node already has data; stop and empty all nodes first");
+            tracing::warn!(
+                "the backup was not restored: this node already has data; stop all nodes and empty their \
+                data directories first"
+            );
         }
         _ => tracing::info!("ignoring --restore: this node already has data"),
     }
 }
 
-/// Returns the node's identity, which it gets by forming or joining a cluster if it has none. The node that creates a
-/// cluster also gets the initial members.
+/// Returns the node's identity. A node without an identity first bootstraps or joins a cluster. If this node creates
+/// the cluster, also returns the initial members.
 async fn obtain_identity(
     config: &Config,
     bootstrap: &Bootstrap,
@@ -328,18 +332,19 @@ async fn obtain_identity(
     peers: &Peers,
 ) -> Result<(Identity, Option<Vec<Member>>), ServerError> {
     let is_new = || !bootstrap.has_identity();
-    // A node that starts alone has nobody to ask whether its cluster exists, and has grown since it was founded. If so,
-    // the other members will call it soon.
+    // A node without data or seeds isn't necessarily new: it may have started as a single-node cluster, and lost its
+    // disk after other members joined. It has no peers to ask, so wait before bootstrapping. If other members exist,
+    // they will contact this node soon.
     if is_new() && config.initial_cluster.len() <= 1 && config.join.is_empty() {
-        tokio::time::sleep(config.founding_delay).await;
-        if let Some(cluster_id) = ports.peer_service.early_caller() {
+        tokio::time::sleep(config.bootstrap_delay).await;
+        if let Some(cluster_id) = ports.peer_service.early_caller_cluster_id() {
             return Err(ServerError::AlreadyRunning {
                 cluster_id: cluster_id.to_string(),
-                node: "nodes that call this address".into(),
+                node: "other nodes that are contacting this address".into(),
             });
         }
     }
-    if !(is_new() && config.only_joins()) {
+    if !(is_new() && config.is_join_only()) {
         let initial_cluster = match config.initial_cluster.as_slice() {
             [] => &[(config.name.clone(), own.peer.clone())],
             nodes => nodes,
@@ -355,8 +360,8 @@ async fn obtain_identity(
     Ok((bootstrap.join_as_learner(&config.seeds(), own, peers).await?, None))
 }
 
-/// Stores the first snapshot of a new cluster: a backup, or else an empty state that requires tokens. Blocks on
-/// disk I/O.
+/// Stores the first snapshot of a new cluster. The snapshot contains the state from `backup` if given, and otherwise an
+/// empty state that requires all callers to present a token. Blocks on disk I/O.
 fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &NodeStorage) -> Result<(), ServerError> {
     let store = |state| store_initial_state(&state, members, &storage.snapshots);
     let Some(backup) = backup else {
@@ -374,12 +379,12 @@ fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &No
     Ok(())
 }
 
-/// Warns once the node is ready, if TLS suggests a protection that the cluster doesn't have.
-async fn warn_if_open(node: Node, mut is_ready: watch::Receiver<bool>) {
+/// Once the node is ready, logs a warning if it uses TLS but anonymous callers still have admin access.
+async fn warn_if_anonymous_admin(node: Node, mut is_ready: watch::Receiver<bool>) {
     let ready = async { is_ready.wait_for(|is_ready| *is_ready).await.is_ok() };
     let is_ready = node.stopping().run_until_cancelled(ready).await == Some(true);
     if is_ready && node.peers().uses_tls() && node.state().access().anonymous() == Some(Role::Admin) {
-        tracing::warn!("callers without a token control the cluster: see `roster auth anonymous --help`");
+        tracing::warn!("callers without a token have admin access: see `roster auth anonymous --help`");
     }
 }
 
@@ -423,7 +428,7 @@ async fn announce_restart(raft: Raft, peers: Arc<Peers>) {
     raft.elect_if_no_leader();
 }
 
-/// Marks the bootstrap as complete when the cluster has its first leader.
+/// Marks the bootstrap as complete once the cluster has elected its first leader.
 async fn complete_bootstrap(raft: Raft, bootstrap: Bootstrap) {
     if raft.leadership().wait_for(|state| state.leader.is_some()).await.is_ok() {
         bootstrap.mark_complete();

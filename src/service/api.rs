@@ -1,8 +1,8 @@
 //! The entry point for gRPC calls, which routes each call to a service by its path.
 //!
 //! API calls bypass axum's router, because the router boxes requests and responses once for each of its layers. For a
-//! short call, the boxing costs as much as the call itself. Routers serve only health, reflection and etcd's rarer
-//! calls.
+//! short call, the boxing costs as much as the call itself. Only health checks, reflection and the less frequent etcd
+//! calls go through an axum router.
 
 use std::{
     convert::Infallible,
@@ -60,12 +60,15 @@ use crate::{
     },
 };
 
-/// The size limit for requests to the services that need no token. They only contain a name or a password.
+/// The size limit for requests to the services that don't require a token. Such requests contain only a name or a
+/// password.
 pub(super) const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
-/// Limits reads and all of etcd's KV calls, which keep an old state in memory while they are queued. It exceeds
-/// [`READ_TIMEOUT`], so that a slow request gets its own error.
+/// The timeout for reads and for all etcd KV calls. These calls need a timeout because they keep an old state in memory
+/// while they are queued. The value exceeds [`READ_TIMEOUT`], so that a request that arrives too slowly hits that
+/// timeout first and fails with a more specific error.
 const HANDLER_TIMEOUT: Duration = READ_TIMEOUT.saturating_add(Duration::from_secs(2));
-/// A shorter wait before a call's handler isn't deducted from its timeout.
+/// The longest delay between a call's arrival and the start of its handler that is ignored. A longer delay is deducted
+/// from the call's timeout.
 const NEGLIGIBLE_WAIT: Duration = Duration::from_micros(100);
 
 const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
@@ -74,7 +77,7 @@ const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
 const AUTH_SERVICE: &str = AuthServer::<AuthService>::NAME;
 const ETCD_KV_SERVICE: &str = KvServer::<EtcdApi>::NAME;
 const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
-/// The services that check tokens, apart from etcd's.
+/// The gRPC services that check the caller's token. The etcd services aren't listed here.
 const AUTHENTICATED_SERVICES: [&str; 5] = [
     REGISTRY_SERVICE,
     LEASES_SERVICE,
@@ -93,12 +96,12 @@ pub enum Readiness {
     Stopping,
 }
 
-/// The gRPC services of the client port, as one connection sees them. Clones share their state.
+/// A per-connection handle to the gRPC services of the client port. Clones share their state.
 #[derive(Clone)]
 pub struct Api {
     shared: Arc<Shared>,
     connection: Arc<Connection>,
-    /// The metadata that is added to each call.
+    /// The `Authorization` header to add to each call that is made on behalf of an HTTP request.
     authorization: Option<HeaderValue>,
 }
 
@@ -201,9 +204,9 @@ impl Api {
         });
     }
 
-    /// Returns the services for the calls of a connection.
+    /// Returns an `Api` that serves the calls on `connection`.
     #[must_use]
-    pub fn on_connection(&self, connection: Arc<Connection>) -> Self {
+    pub fn for_connection(&self, connection: Arc<Connection>) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
             connection,
@@ -211,7 +214,7 @@ impl Api {
         }
     }
 
-    /// Returns the services for the calls that an HTTP request with this `Authorization` header leads to.
+    /// Returns an `Api` that adds an HTTP request's `Authorization` header to each call.
     #[must_use]
     pub fn with_authorization(self, authorization: Option<HeaderValue>) -> Self {
         Self { authorization, ..self }
@@ -221,7 +224,7 @@ impl Api {
         &self.connection
     }
 
-    /// Counts an event stream towards the share of the HTTP request's token.
+    /// Reserves an event stream for the HTTP request's token. The stream counts towards that token's share of `limit`.
     pub(crate) fn reserve_event_stream(&self, limit: usize) -> Result<Share, Status> {
         let (mut head, ()) = Request::new(()).into_parts();
         head.headers
@@ -319,7 +322,8 @@ impl Api {
 
         let caller = Caller::identify(&services.node, &self.connection, &head);
         let lane = if caller.is_known() {
-            // Do this before the call waits, so that the rest of the connection's input doesn't have to.
+            // Mark the connection as authenticated before the call waits for admission, so that the rest of the
+            // connection's input isn't paced as unauthenticated traffic in the meantime.
             self.connection.set_authenticated(caller.token(), || caller.holder());
             Lane::of(kind)
         } else {
@@ -363,12 +367,13 @@ impl Api {
     }
 }
 
-/// Returns true if a call with this `Authorization` header can only succeed with a valid token.
-pub fn claims_token(value: &HeaderValue) -> bool {
+/// Returns true if the `Authorization` header contains what looks like a Roster token. Such a call can only succeed if
+/// the token is valid.
+pub fn looks_like_roster_token(value: &HeaderValue) -> bool {
     bearer_token(value).is_some_and(|secret| secret.starts_with(Token::SECRET_PREFIX.as_bytes()))
 }
 
-/// Returns the token in the value of an `Authorization` header, unless that has another scheme than Bearer.
+/// Returns the token in an `Authorization` header, or `None` if the scheme isn't Bearer.
 pub(super) fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
     let (scheme, token) = value.as_bytes().split_at_checked("Bearer ".len())?;
     scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
@@ -396,7 +401,8 @@ fn wrong_cluster(cluster_id: &str) -> Status {
 
 fn handler_timed_out(is_etcd: bool) -> Status {
     let error = admission::reject(Lane::Reads);
-    // The read may be part of a transaction that has been applied, so etcd's error must leave the outcome open.
+    // The read that timed out may be part of a transaction that has already been applied, so etcd clients must receive
+    // an error that means "outcome unknown".
     if is_etcd {
         Status::unavailable(etcd_errors::TIMED_OUT)
     } else {

@@ -76,7 +76,7 @@ impl Auth for AuthService {
         request: Request<v1::GetAuthStatusRequest>,
     ) -> RpcResult<v1::GetAuthStatusResponse> {
         let caller = Caller::of(&request);
-        let node = caller.authorize_admin("read the use of the tokens")?;
+        let node = caller.authorize_admin("read token usage statistics")?;
         let mut others = node.raft().members();
         others.retain(|member| member.node_id != node.node_id());
         let call = || ClusterCall::AuthStatus(v1::GetAuthStatusRequest {});
@@ -108,7 +108,8 @@ impl Auth for AuthService {
     }
 }
 
-/// Generates a secret if the request has no hash of one, and returns it.
+/// If the request has no secret hash, generates a secret, stores its hash in the request, and returns the secret.
+/// Otherwise, returns an empty string.
 fn generate_missing_secret(request: &mut v1::CreateTokenRequest) -> Result<String, FieldErrors> {
     if !request.secret_hash.is_empty() {
         return Ok(String::new());
@@ -124,7 +125,7 @@ fn generate_missing_secret(request: &mut v1::CreateTokenRequest) -> Result<Strin
     Ok(secret)
 }
 
-/// Returns the response header, and whether anything has changed.
+/// Applies a change to the access rules. Returns the response header and a flag that is true if the rules changed.
 async fn change_access(request: Request<WriteRequest>) -> Result<(Option<v1::Header>, bool), Status> {
     match write(request).await? {
         (header, Outcome::AccessChanged { changed }) => Ok((Some(header), changed)),
@@ -132,12 +133,12 @@ async fn change_access(request: Request<WriteRequest>) -> Result<(Option<v1::Hea
     }
 }
 
-/// Returns the calls that this node has counted.
+/// Returns this node's usage statistics for each token and anonymous caller.
 pub(super) fn own_auth_status(node: &Node) -> v1::GetAuthStatusResponse {
     let (state, users) = (node.state(), node.usage().users());
     let usage = |caller: String, user: &User| {
         let activity = users.get(user);
-        #[expect(clippy::cast_possible_truncation, reason = "a rate is far below the maximum")]
+        #[expect(clippy::cast_possible_truncation, reason = "calls per minute fit in i64")]
         let calls_per_minute = activity.map_or(0, |it| (it.calls_per_second() * 60.0).round() as i64);
         v1::Usage {
             caller,
@@ -161,7 +162,7 @@ pub(super) fn own_auth_status(node: &Node) -> v1::GetAuthStatusResponse {
     }
 }
 
-/// Adds up the counts of several nodes, and orders them by caller.
+/// Merges the usage statistics from several nodes into one entry per caller, sorted by caller.
 fn merge(counts: Vec<v1::Usage>) -> Vec<v1::Usage> {
     let mut totals = BTreeMap::<_, v1::Usage>::new();
     for count in counts {

@@ -2,19 +2,22 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallKind {
-    /// A list, get or watch. It is the first to wait when the node is overloaded, because a retry is harmless.
+    /// A list, get or watch. An overloaded node delays these calls, and rejects those that have waited too long.
     Read,
-    /// A read that an operator needs when the node is overloaded.
+    /// A status read, which must remain available to operators even when the node is overloaded.
     Status,
     Renewal,
-    /// A write that usually adds something. It waits only if the node is heavily overloaded.
+    /// A write that usually adds an instance, lease or key. An overloaded node delays or rejects these writes as it
+    /// does reads, but queues them in a separate lane.
     Registration,
-    /// Any other call. It may change something, and never waits.
+    /// Any other call, which may modify state. It may have to wait for admission, but if the wait times out, the call
+    /// is admitted rather than rejected.
     Change,
 }
 
 impl CallKind {
-    /// Returns the kind of a method, such as `List`. Roster's and etcd's methods of the same name are of the same kind.
+    /// Classifies a method by its name, such as `List`. A name that exists in both the Roster and etcd APIs maps to the
+    /// same kind in both.
     pub(super) fn of(method: &str) -> Self {
         match method {
             "Get" | "List" | "ListServices" | "ListNamespaces" | "ExplainInstance" | "GetLease" | "ListLeases" => {
@@ -36,5 +39,23 @@ impl CallKind {
 
     pub(super) fn is_write(self) -> bool {
         matches!(self, Self::Registration | Self::Change)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::descriptor_pool;
+
+    /// A read that is missing from [`CallKind::of`] would bypass the limits on reads.
+    #[test]
+    fn only_the_expected_methods_are_changes() {
+        let services = descriptor_pool().services();
+        let methods = services.flat_map(|service| service.methods().map(|it| it.name().to_owned()).collect::<Vec<_>>());
+        let mut changes = Vec::from_iter(methods.filter(|method| CallKind::of(method) == CallKind::Change));
+        changes.sort_unstable();
+        let expected = "ChangeSettings CreateToken Deregister Drain ListTokens PromoteMembers RemoveMember RevokeLease \
+                        RevokeToken SaveSnapshot SetAnonymousAccess TransferLeadership Undrain Update";
+        assert_eq!(changes.join(" "), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! The `roster.v1.Cluster` service. The calls for statuses, hashes and the list of members work without a quorum.
+//! The `roster.v1.Cluster` service. The status, hash and member list RPCs work without a quorum.
 
 use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
@@ -10,7 +10,7 @@ use super::{
     members,
     registry::{unexpected_outcome, write},
     status::read_error,
-    stream_body::{Streamed, respond},
+    stream_body::{PlaceholderStream, respond},
 };
 use crate::{
     model::{Member, Role},
@@ -33,7 +33,7 @@ use crate::{
 };
 
 pub(super) struct ClusterService {
-    /// Allows one backup at a time, because each keeps an old state in memory.
+    /// Allows only one backup at a time, because each backup pins an old version of the state in memory.
     backups: Quota,
 }
 
@@ -90,7 +90,8 @@ async fn member_status(node: &Node, member: Member) -> v1::MemberStatus {
     }
 }
 
-/// Asks a member over the peer port, because its client address may only be reachable from outside the cluster.
+/// Fetches another member's status. Uses the peer port, because the member's client address may only be reachable from
+/// outside the cluster.
 async fn remote_status(node: &Node, member: &Member) -> Result<v1::GetNodeStatusResponse, String> {
     let call = ClusterCall::NodeStatus(v1::GetNodeStatusRequest {});
     let (name, address) = (node.name(), &member.peer_address);
@@ -101,7 +102,7 @@ async fn remote_status(node: &Node, member: &Member) -> Result<v1::GetNodeStatus
     }
 }
 
-/// Runs a membership change, and returns the response header with the leader's response.
+/// Runs a membership change. Returns this node's response header and the leader's response.
 async fn change_members(request: Request<ClusterCall>) -> Result<(Option<v1::Header>, ClusterResponse), Status> {
     let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
     let node = caller.authorize_admin(format!("{:?}", request.get_ref()))?;
@@ -120,7 +121,7 @@ fn members_after_change(
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    type SaveSnapshotStream = Streamed<v1::SaveSnapshotResponse>;
+    type SaveSnapshotStream = PlaceholderStream<v1::SaveSnapshotResponse>;
 
     async fn get_node_status(
         &self,
@@ -191,7 +192,7 @@ impl Cluster for ClusterService {
 
     async fn get_settings(&self, request: Request<v1::GetSettingsRequest>) -> RpcResult<v1::GetSettingsResponse> {
         let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
-        // The settings name namespaces and services.
+        // Require read access to all namespaces, because the settings contain namespace and service names.
         let node = caller.authorize_namespace(Role::Read, None)?;
         let options = request::get_settings(request.into_inner()).map_err(read_error)?;
         let (header, state) = read(node, options, deadline).await?;

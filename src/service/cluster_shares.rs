@@ -1,9 +1,10 @@
-//! Keeps one token from using up the cluster's instances, leases or space for keys, by the rule in
-//! [`shares`](super::shares).
+//! Prevents a single token from exhausting the cluster's limits on instances, leases or key storage, by enforcing the
+//! rule in [`shares`](super::shares).
 //!
-//! The state machine doesn't know tokens, so the node that is called checks this before it passes on a write. A token
-//! holds what its grants let it write, and the leases that it has granted. Counting that takes a scan, which is only
-//! needed while more than half of a limit is in use. The writes that are pending on this node count as applied.
+//! The state machine doesn't know which token made a write, so the node that receives the call checks the rule before
+//! it submits the write. A token *holds* the instances and keys that it has permission to write, and the leases that it
+//! has created. Counting them requires a scan, which is only needed once usage reaches about half of a limit. Writes
+//! that are pending on this node are counted as if they had been applied.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,10 +25,11 @@ use crate::{
     wire::{ApiError, Reason},
 };
 
-/// The time for which a count that exceeds the share is used to reject writes.
-const REJECTION_MAX_AGE: Duration = Duration::from_secs(1);
-/// The time for which a count is used to allow writes. The token may meanwhile have taken what others have freed.
-const COUNT_MAX_AGE: Duration = Duration::from_secs(10);
+/// The maximum age at which a cached count may still be used to reject a write.
+const COUNT_MAX_AGE_TO_REJECT: Duration = Duration::from_secs(1);
+/// The maximum age at which a cached count may still be used to allow a write. The count must expire even if total
+/// usage is unchanged, because a token can consume capacity that other tokens have freed.
+const COUNT_MAX_AGE_TO_ALLOW: Duration = Duration::from_secs(10);
 
 type LastCount = Arc<tokio::sync::Mutex<Option<Count>>>;
 static COUNTS: Mutex<BTreeMap<(LeaseOwner, Limit), LastCount>> = Mutex::new(BTreeMap::new());
@@ -39,7 +41,7 @@ enum Limit {
     KeyBytes,
 }
 
-/// The amount that a token held at some time, and that was in use by all.
+/// The cached result of a scan: one token's usage of a limit, and the total usage at the time of the scan.
 #[derive(Clone, Copy)]
 struct Count {
     held: u64,
@@ -47,13 +49,14 @@ struct Count {
     at: Instant,
 }
 
-/// Rejects a write that would make a token hold more of a limit than remains free. Keep the result until the write has
-/// completed.
+/// Checks a write against each cluster limit, and rejects the write if the token's usage would then exceed the
+/// remaining free capacity. The caller must hold the returned shares until the write has completed.
 pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Result<Vec<Share>, Box<ApiError>> {
     static PENDING: [Shares; 3] = [const { Shares::new() }; 3];
     let (holder, mut shares) = (Some(Holder(token.as_lease_owner().0)), Vec::new());
     for limit in [Limit::Instances, Limit::Leases, Limit::KeyBytes] {
-        // Later writes must count this one in full, because what it replaces may be removed before it is applied.
+        // Count everything that the command writes as pending usage, even if it overwrites existing data. That data may
+        // be removed before the write is applied.
         let written @ 1.. = limit.added_by(command, None) else {
             continue;
         };
@@ -74,8 +77,8 @@ pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Re
         if !fits(held) {
             let (name, unit) = (&token.name, limit.unit());
             let message = format!(
-                "token {name} holds {held} {unit} and is adding {pending}, but only {free} of {max} are free; a \
-                 token must leave as much free as it holds"
+                "token {name} would exceed its share: it holds {held} {unit} and is adding {pending}, with {free} of \
+                 {max} free; a token may use at most half of the capacity that others aren't using"
             );
             let error = ApiError::new(Reason::ShareExceeded, message);
             return Err(with_quota(error, "token", format!("{held} {unit}")).into());
@@ -84,7 +87,8 @@ pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Re
     Ok(shares)
 }
 
-/// Returns the amount that a token holds, or an estimate that gives the same result for `fits`.
+/// Returns a token's usage of `limit`. May return a cached count if recounting is unlikely to change the result of
+/// `fits`.
 async fn estimate(token: &Token, limit: Limit, state: &State, fits: impl Fn(u64) -> bool) -> u64 {
     static SCANS: SerialQueue = SerialQueue::new();
     let last_count = {
@@ -97,17 +101,17 @@ async fn estimate(token: &Token, limit: Limit, state: &State, fits: impl Fn(u64)
     let (mut last_count, (used, _)) = (last_count.lock_owned().await, limit.usage(state));
     if let Some(count) = *last_count {
         let (at_most, age) = (count.held + used.saturating_sub(count.used), count.at.elapsed());
-        if (fits(at_most) && age < COUNT_MAX_AGE) || (!fits(count.held) && age < REJECTION_MAX_AGE) {
+        if (fits(at_most) && age < COUNT_MAX_AGE_TO_ALLOW) || (!fits(count.held) && age < COUNT_MAX_AGE_TO_REJECT) {
             return count.held;
         }
     }
     let (grants, owner, state) = (token.grants.clone(), token.as_lease_owner(), state.clone());
-    // The job stores the count itself, because the call may be canceled.
+    // Update the cache inside the scan, so that the count isn't lost if the call is canceled.
     let scan = move || {
-        let (held, at) = (limit.held(&grants, owner, &state), Instant::now());
+        let (held, at) = (limit.token_usage(&grants, owner, &state), Instant::now());
         last_count.insert(Count { held, used, at }).held
     };
-    // The scan only fails while the process is stopping, and the write then fails too.
+    // The scan can only fail during shutdown. Returning 0 is harmless in that case, because the write fails too.
     SCANS.run(scan).await.unwrap_or(0)
 }
 
@@ -130,7 +134,8 @@ impl Limit {
         }
     }
 
-    /// Returns an upper bound on the amount that a command adds to a state, or to an empty one.
+    /// Returns an upper bound on the additional usage of this limit that results from applying `command` to `state`. If
+    /// `state` is `None`, an empty state is assumed.
     fn added_by(self, command: &Command, state: Option<&State>) -> usize {
         let current = |spec: &InstanceSpec| state?.instance(&spec.key);
         match (self, command) {
@@ -141,7 +146,7 @@ impl Limit {
             (Self::Leases, Command::Register(register)) => {
                 let is_dedicated = matches!(register.lease_mode, LeaseMode::Dedicated { .. });
                 let current = current(&register.instance).zip(state);
-                (is_dedicated && !current.is_some_and(|(it, state)| has_own_lease(it, state))).into()
+                (is_dedicated && !current.is_some_and(|(it, state)| has_dedicated_lease(it, state))).into()
             }
             (Self::Leases, Command::GrantOwnedLease { lease_id, .. }) => {
                 lease_id.and_then(|id| state?.lease(id)).is_none().into()
@@ -154,7 +159,7 @@ impl Limit {
         }
     }
 
-    fn held(self, grants: &[Grant], owner: LeaseOwner, state: &State) -> u64 {
+    fn token_usage(self, grants: &[Grant], owner: LeaseOwner, state: &State) -> u64 {
         let (mut services, mut keys) = (Vec::new(), Vec::new());
         for grant in grants {
             match grant {
@@ -166,14 +171,14 @@ impl Limit {
         match self {
             Self::Instances => count_instances(&services, state, |_| true),
             Self::Leases => {
-                count_instances(&services, state, |it| has_own_lease(it, state)) + state.count_leases_of(owner)
+                count_instances(&services, state, |it| has_dedicated_lease(it, state)) + state.count_leases_of(owner)
             }
             Self::KeyBytes => count_key_bytes(&keys, state),
         }
     }
 }
 
-fn has_own_lease(instance: &Instance, state: &State) -> bool {
+fn has_dedicated_lease(instance: &Instance, state: &State) -> bool {
     let lease = instance.lease_id().and_then(|id| state.lease(id));
     lease.is_some_and(|lease| lease.own)
 }
@@ -187,7 +192,7 @@ fn added_bytes(write: &KeyWrite, state: Option<&State>) -> usize {
     }
 }
 
-/// Counts the instances that any of the patterns covers.
+/// Counts the instances that match at least one pattern and satisfy `is_counted`.
 fn count_instances(patterns: &[&ServicePattern], state: &State, is_counted: impl Fn(&Instance) -> bool) -> u64 {
     let mut count = 0;
     for (index, pattern) in patterns.iter().enumerate() {

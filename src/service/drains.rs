@@ -14,24 +14,28 @@ use crate::{
     model::{Member, Revision, Role},
     node::Node,
     peer::PeerError,
-    registry::DrainSummary,
+    registry::{DrainScope, DrainSummary},
     wire::{
         instance::key_to_proto, internal::cluster_request::Request as ClusterCall, lease::count_to_proto, request,
         time::duration_to_proto, v1,
     },
 };
 
-/// The method name in forwarded page requests.
+/// The method name that identifies ListDrains when a page request is forwarded to another node.
 pub(super) const LIST_DRAINS_METHOD: &str = "ListDrains";
 
 pub(super) async fn list_drains(
     caller: &Caller,
     request: Request<v1::ListDrainsRequest>,
 ) -> RpcResult<v1::ListDrainsResponse> {
-    let (namespace, page) = request::list_drains(request.get_ref()).map_err(read_error)?;
-    let node = caller.authorize_namespace(Role::Read, namespace.as_ref())?;
+    let (scope, page) = request::list_drains(request.get_ref()).map_err(read_error)?;
+    let node = match &scope {
+        DrainScope::All => caller.authorize_namespace(Role::Read, None)?,
+        DrainScope::Namespace(namespace) => caller.authorize_namespace(Role::Read, Some(namespace))?,
+        DrainScope::Service((namespace, service)) => caller.authorize_service(Role::Read, namespace, service)?,
+    };
     serve_page(node, LIST_DRAINS_METHOD, &request, page, |header, page| async move {
-        let drains = page.state.drains(namespace.as_ref(), page.after());
+        let drains = page.state.drains(&scope, page.after());
         let (drains, next_page_token) = page.fill(drains.map(|DrainSummary { key, remaining }| {
             let message = v1::DrainSummary {
                 key: Some(key_to_proto(&key)),
@@ -48,7 +52,7 @@ pub(super) async fn list_drains(
     .await
 }
 
-/// Asks all members at once.
+/// Collects the watcher counts of all members concurrently.
 pub(super) async fn count_watchers(
     caller: &Caller,
     mut request: v1::CountWatchersRequest,
@@ -75,8 +79,10 @@ async fn count_on_member(node: &Node, member: &Member, request: v1::CountWatcher
         result.map_err(|status| status.message().to_owned())
     } else {
         match members::query(node, member.node_id, ClusterCall::CountWatchers(request)).await {
-            Ok(response) => response.watcher_count.ok_or_else(|| "sent no counts".to_owned()),
-            Err(PeerError::Remote(status)) => Err(format!("cannot be asked: {}", status.message())),
+            Ok(response) => response
+                .watcher_count
+                .ok_or_else(|| "returned no watcher count".to_owned()),
+            Err(PeerError::Remote(status)) => Err(format!("returned an error: {}", status.message())),
             Err(_) => Err(format!("cannot be reached from {}", node.name())),
         }
     };

@@ -1,4 +1,4 @@
-//! Limits the pending writes that take much memory, or much of Raft's time. All nodes of a process share these limits.
+//! Limits pending writes that are large or slow to apply. All nodes of a process share these limits.
 
 use tokio::{
     sync::{Mutex, Semaphore, SemaphorePermit},
@@ -12,55 +12,63 @@ use crate::{
     wire::{ApiError, FieldErrors, Path, command::Write},
 };
 
-/// The leader has a lower limit. This one is for a follower whose leader is slow.
+/// The maximum total size of pending large writes. The leader enforces a separate, lower limit, so this limit matters
+/// on a follower, where writes accumulate if the leader is slow.
 const PENDING_MAX_BYTES: usize = 64 << 20;
-/// Tokens get shares of this lower limit, so that one of them can't reach the leader's.
-const SHARED_MAX_BYTES: usize = 32 << 20;
+/// The byte limit that is used to compute each token's share of the pending large writes. It is lower than
+/// `PENDING_MAX_BYTES`, so that a single token can't exhaust the leader's limit.
+const TOKEN_SHARES_MAX_BYTES: usize = 32 << 20;
 const SMALL_WRITE_MAX_BYTES: usize = 16 << 10;
-/// The number of instances and keys that pending writes may remove or compare. The leader batches commands by their
-/// size, so many such writes would otherwise share an entry, and applying it would take longer than an election timeout.
-const REMOVALS_MAX: u32 = 10_000;
-const SMALL_REMOVAL_MAX: u32 = 16;
+/// The limit on the total number of instances and keys removed or compared by pending writes. The leader batches
+/// commands by encoded size, so without this limit, one log entry could contain many expensive writes and take longer
+/// than an election timeout to apply.
+const APPLY_COST_MAX: u32 = 10_000;
+const SMALL_APPLY_COST_MAX: u32 = 16;
 const FIELDS_PER_REMOVAL: usize = 8;
 
 static PENDING_BYTES: Semaphore = Semaphore::const_new(PENDING_MAX_BYTES);
-static REMOVALS: Semaphore = Semaphore::const_new(REMOVALS_MAX as usize);
+static APPLY_COSTS: Semaphore = Semaphore::const_new(APPLY_COST_MAX as usize);
 
-/// Counts a write towards the limits until it is dropped.
+/// A guard that counts a write towards the limits until the guard is dropped.
 #[derive(Default)]
 pub(super) struct Permits {
     bytes: Option<(Share, SemaphorePermit<'static>)>,
-    removals: Option<SemaphorePermit<'static>>,
+    apply_cost: Option<SemaphorePermit<'static>>,
 }
 
 impl Permits {
     pub(super) fn is_empty(&self) -> bool {
-        self.bytes.is_none() && self.removals.is_none()
+        self.bytes.is_none() && self.apply_cost.is_none()
     }
 }
 
-/// Returns the number of instances and keys that a command removes or compares, or more than [`REMOVALS_MAX`].
+/// Returns the number of instances and keys that a command removes or compares. For a lease revocation, the count is
+/// capped at [`APPLY_COST_MAX`]. For a transaction, counting stops as soon as the count exceeds that limit.
 pub(super) fn count_keys(state: &State, command: &Command) -> u32 {
     match command {
-        Command::RevokeLease { lease_id } => state.lease_size(*lease_id).min(REMOVALS_MAX),
-        Command::Txn(txn) => (txn.examined_keys(state.keys(), REMOVALS_MAX as usize).try_into()).unwrap_or(u32::MAX),
+        Command::RevokeLease { lease_id } => state.lease_size(*lease_id).min(APPLY_COST_MAX),
+        Command::Txn(txn) => (txn
+            .estimate_examined_keys(state.keys(), APPLY_COST_MAX as usize)
+            .try_into())
+        .unwrap_or(u32::MAX),
         _ => 0,
     }
 }
 
-/// Rejects a transaction that would occupy Raft for longer than a token with limited grants may.
-pub(super) fn check_limited_caller(keys: u32) -> Result<(), Box<ApiError>> {
-    if keys <= REMOVALS_MAX {
+/// Enforces the limit on keys per transaction for tokens with limited grants. A transaction that covers more keys would
+/// take too long to apply.
+pub(super) fn check_txn_key_limit(keys: u32) -> Result<(), Box<ApiError>> {
+    if keys <= APPLY_COST_MAX {
         return Ok(());
     }
-    let problem = format!("must cover at most {REMOVALS_MAX} keys with this token; use smaller ranges");
+    let problem = format!("must cover at most {APPLY_COST_MAX} keys with this token; use smaller ranges");
     Err(Box::new(
         FieldErrors::single(&Path::Root.field("range_end"), problem).into(),
     ))
 }
 
-/// Waits until a write may be sent to the leader. `keys` is the result of [`count_keys`]. Keep the result until the
-/// write has completed.
+/// Waits until a write may be sent to the leader. `keys` is the result of [`count_keys`]. Hold the returned permits
+/// until the write has completed.
 pub(super) async fn admit(
     write: &Write,
     keys: u32,
@@ -73,15 +81,15 @@ pub(super) async fn admit(
         permits.bytes = Some(reserve_bytes(write.encoded.len(), holder).ok_or(overloaded("large writes"))?);
     }
     let keys = keys.max(holder.map_or(0, |_| batch_cost(&write.request.command)));
-    if keys > SMALL_REMOVAL_MAX {
-        let permit = Box::pin(timeout_at(deadline, reserve_removals(keys, holder))).await;
-        permits.removals = Some(permit.map_err(|_| overloaded("large removals and batches"))?);
+    if keys > SMALL_APPLY_COST_MAX {
+        let permit = Box::pin(timeout_at(deadline, reserve_apply_cost(keys, holder))).await;
+        permits.apply_cost = Some(permit.map_err(|_| overloaded("large removals and batches"))?);
     }
     Ok(permits)
 }
 
-/// Returns the cost of a batch's tags and metadata, in removals. Each node has to decode and store them one by one, which
-/// takes much longer than their size suggests.
+/// Returns the cost of applying a batch's tags and metadata, where one unit is the cost of removing one instance or
+/// key. Each node has to decode and store these fields one by one, which takes much longer than their size suggests.
 fn batch_cost(command: &Command) -> u32 {
     let Command::BatchRegister(batch) = command else {
         return 0;
@@ -96,18 +104,19 @@ fn batch_cost(command: &Command) -> u32 {
 
 fn reserve_bytes(bytes: usize, holder: Option<Holder>) -> Option<(Share, SemaphorePermit<'static>)> {
     static SHARES: Shares = Shares::new();
-    let share = SHARES.try_acquire(holder, bytes, SHARED_MAX_BYTES)?;
+    let share = SHARES.try_acquire(holder, bytes, TOKEN_SHARES_MAX_BYTES)?;
     Some((share, PENDING_BYTES.try_acquire_many(bytes.try_into().ok()?).ok()?))
 }
 
-/// Waits for a permit to remove keys. Tokens take turns: each has at most one write in the semaphore's queue.
-async fn reserve_removals(keys: u32, holder: Option<Holder>) -> SemaphorePermit<'static> {
-    // Holders are hashes, so two tokens rarely have to share a turn.
-    static TURNS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
-    let _turn = TURNS[usize::from(holder.map_or(0, |holder| holder.0.to_le_bytes()[0]))]
+/// Acquires capacity to apply a write. `keys` is the cost of the write, measured in keys. For fairness, each token may
+/// have at most one write waiting in the semaphore's queue.
+async fn reserve_apply_cost(keys: u32, holder: Option<Holder>) -> SemaphorePermit<'static> {
+    // The locks are striped by the token's hash, so two tokens rarely share a lock.
+    static TOKEN_LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
+    let _turn = TOKEN_LOCKS[usize::from(holder.map_or(0, |holder| holder.0.to_le_bytes()[0]))]
         .lock()
         .await;
-    let permit = REMOVALS.acquire_many(keys.min(REMOVALS_MAX)).await;
+    let permit = APPLY_COSTS.acquire_many(keys.min(APPLY_COST_MAX)).await;
     permit.expect("the semaphore is never closed")
 }
 
@@ -152,12 +161,12 @@ mod tests {
                     .command,
             )
         };
-        assert_eq!([REMOVALS_MAX / cost(4), REMOVALS_MAX / cost(64)], [20, 1]);
+        assert_eq!([APPLY_COST_MAX / cost(4), APPLY_COST_MAX / cost(64)], [20, 1]);
     }
 
     #[tokio::test]
     async fn removal_overtakes_the_backlog_of_another_token() {
-        let reserve = |holder| reserve_removals(REMOVALS_MAX, Some(Holder(holder)));
+        let reserve = |holder| reserve_apply_cost(APPLY_COST_MAX, Some(Holder(holder)));
         let running = reserve(1).await;
         let (mut next, mut backlog, mut other) = (pin!(reserve(1)), pin!(reserve(1)), pin!(reserve(2)));
         assert!(poll!(&mut next).is_pending() && poll!(&mut backlog).is_pending() && poll!(&mut other).is_pending());

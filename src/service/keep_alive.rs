@@ -15,7 +15,7 @@ use super::{
     renewal_share,
     status::{invalid_write_error, map_stream_error, write_error},
     stream::{Sender, spawn_stream},
-    stream_body::{Streamed, append, respond_with},
+    stream_body::{PlaceholderStream, append, respond_with},
 };
 use crate::{
     model::{LeaseId, Revision, Role, limits::RENEWAL_IDS_MAX},
@@ -32,15 +32,16 @@ use crate::{
 
 /// The maximum number of in-flight requests on one stream.
 const MAX_IN_FLIGHT_REQUESTS: usize = 64;
-/// A stream stops reading requests while this many lease ids are in flight.
+/// The number of in-flight lease ids at which a stream pauses reading requests.
 const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
-/// The estimated memory of an in-flight request, and of each of its lease ids.
+/// The estimated memory usage of an in-flight request. Each of its lease ids adds `LEASE_ID_BYTES`.
 const REQUEST_BYTES: usize = 1 << 10;
 const LEASE_ID_BYTES: usize = 48;
 
-/// The time for which a renewal waits for its token's share, or for this node to catch up. It is then unconfirmed.
+/// The maximum time that a renewal waits for capacity under its token's renewal limit, or for this node to catch up.
+/// After this timeout, the renewal is reported as unconfirmed.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One outcome for each valid lease id in a request, in request order. `None` if no renewal was confirmed.
@@ -56,8 +57,8 @@ pub(super) async fn renew(caller: &Caller, renew: Renew, deadline: Instant) -> R
     Ok(response(node, &renew, revision, outcomes, &mut None))
 }
 
-/// Renews leases, skipping invalid ids. Also marks an id as invalid if the authorization has shown that its lease
-/// doesn't exist. [`Node::renew`] applies its own timeout.
+/// Renews the leases in `ids`. An element that is `None` represents an invalid id and is skipped. If the authorization
+/// check finds that a lease doesn't exist, its id is also set to `None`. [`Node::renew`] applies its own timeout.
 pub(super) async fn renew_valid_ids(
     caller: &Caller,
     ids: &mut [Option<LeaseId>],
@@ -66,15 +67,16 @@ pub(super) async fn renew_valid_ids(
         caller.authorize_any(Role::Write)?,
         Instant::now() + AUTHORIZATION_TIMEOUT,
     );
-    // A node that lags would otherwise let a revoked token renew its leases forever.
-    if !caller.has_recent_rules() && !caller.is_cluster_open() {
+    // Require this node's copy of the access rules to be up to date. Otherwise, a lagging node would let a revoked
+    // token renew its leases forever.
+    if !caller.has_recent_rules() && !caller.is_cluster_unsecured() {
         let unconfirmed_at = Instant::now() + node.renewal_timeout(ids.iter().flatten());
         Box::pin(node.refresh_age(deadline.min(unconfirmed_at))).await;
         if !caller.has_recent_rules() {
             return Ok((node.revision(), None));
         }
     }
-    let share = match caller.token().filter(|_| !caller.has_everything(Role::Write)) {
+    let share = match caller.token().filter(|_| !caller.has_unrestricted_role(Role::Write)) {
         None => None,
         Some(token) => match tokio::time::timeout_at(deadline, renewal_share::acquire(&token.name, ids.len())).await {
             Ok(share) => Some(share),
@@ -145,7 +147,7 @@ fn response(
 pub(super) fn stream(
     caller: Caller,
     requests: Streaming<v1::RenewRequest>,
-) -> Result<Response<Streamed<raw::RenewResponse>>, Denied> {
+) -> Result<Response<PlaceholderStream<raw::RenewResponse>>, Denied> {
     let node = caller.authorize_any(Role::Write)?.clone();
     let batches = spawn_stream(caller.clone(), MAX_BUFFERED_BATCHES, |responses| {
         let caller = caller.clone();
@@ -159,7 +161,7 @@ pub(super) fn charge_renewal(caller: &Caller, lease_count: usize) -> Charge {
     caller.connection().charge(REQUEST_BYTES + lease_count * LEASE_ID_BYTES)
 }
 
-/// Sends the responses in encoded batches, each of which goes into one frame.
+/// Serves a renewal stream. Responses are encoded in batches, and each batch is sent as one frame.
 async fn serve(
     node: &Node,
     caller: &Caller,

@@ -9,7 +9,7 @@ use super::{
     paging::{dispatch_page_request, serve_page},
     registry::{unexpected_outcome, write},
     status::{invalid_write_error, not_found, read_error},
-    stream_body::Streamed,
+    stream_body::PlaceholderStream,
 };
 use crate::{
     model::Role,
@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-// The method names in forwarded page requests.
+// The method names used when a request for a page of results is forwarded to another node.
 const GET_LEASE_METHOD: &str = "GetLease";
 const LIST_LEASES_METHOD: &str = "ListLeases";
 
@@ -52,7 +52,7 @@ impl LeasesService {
 impl Leases for LeasesService {
     async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> RpcResult<v1::GrantLeaseResponse> {
         let caller = Caller::of(&request);
-        let (header, outcome) = write(request.map(|request| caller.grant_request(request))).await?;
+        let (header, outcome) = write(request.map(|request| caller.lease_grant_request(request))).await?;
         let Outcome::Granted(lease) = outcome else {
             return Err(unexpected_outcome());
         };
@@ -138,7 +138,7 @@ impl Leases for LeasesService {
         keep_alive::renew(&caller, renew, deadline).await.map(Response::new)
     }
 
-    type KeepAliveStream = Streamed<raw::RenewResponse>;
+    type KeepAliveStream = PlaceholderStream<raw::RenewResponse>;
 
     async fn keep_alive(&self, request: Request<Streaming<v1::RenewRequest>>) -> RpcResult<Self::KeepAliveStream> {
         let caller = Caller::of(&request);

@@ -1,6 +1,7 @@
-//! Lists and changes the members. Only the leader can change them, so other nodes forward these calls to it.
+//! Lists the members and handles membership changes. Only the leader can change the membership, so other nodes forward
+//! these calls to it.
 //!
-//! Changes are idempotent, so a node retries them until its deadline, even if an attempt may have succeeded. The
+//! Changes are idempotent, so a node retries them until the call's deadline, even if an attempt may have succeeded. The
 //! exception is a leadership transfer without a target, which a retry could reverse.
 
 use std::time::Duration;
@@ -29,11 +30,12 @@ use crate::{
     },
 };
 
-/// The timeout for asking another node about its status, its members or its watchers.
+/// The timeout for querying another node, for example for its status, member list or watcher counts.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The part of a call's time that is reserved for the leader's response to arrive.
+/// The margin that is subtracted from a forwarded call's timeout, to leave time for the leader's response to arrive.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
-/// A change is only retried if this much time is left. A shorter attempt could fail for lack of time alone.
+/// The minimum time that must remain before the deadline for a membership change to be retried. With less time, an
+/// attempt that would otherwise succeed could time out.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(300);
 
 enum MembershipRequest {
@@ -57,7 +59,10 @@ impl MembershipRequest {
             | ClusterCall::AuthStatus(_)
             | ClusterCall::StateHashAt(_)
             | ClusterCall::CountWatchers(_) => {
-                return Err(FieldErrors::single(&Path::Root.field("request"), "must be a change"));
+                return Err(FieldErrors::single(
+                    &Path::Root.field("request"),
+                    "must be a membership change or a leadership transfer",
+                ));
             }
         })
     }
@@ -69,7 +74,8 @@ impl MembershipRequest {
         match self {
             Self::Promote(ids) => change.promote(ids).await?,
             Self::Remove { id, force } => {
-                // The node would notice its removal within a second anyway, but its clients would wait until then.
+                // Notify the removed node. It would find out within a second anyway, but its clients would be kept
+                // waiting until then.
                 let notice = forward(node, *id, ClusterCall::CheckIn(true), QUERY_TIMEOUT);
                 change.remove(*id, *force).await?;
                 tokio::spawn(notice);
@@ -81,7 +87,7 @@ impl MembershipRequest {
     }
 }
 
-/// Returns the members according to this node's log, without a header.
+/// Returns the member list from this node's log. The response header is left unset.
 pub(super) fn list_locally(node: &Node) -> v1::ListMembersResponse {
     let Configuration {
         members,
@@ -116,7 +122,7 @@ pub(super) async fn list_on_leader(node: &Node) -> v1::ListMembersResponse {
     list_locally(node)
 }
 
-/// Asks another member for its status, its members or its watchers.
+/// Queries another member, for example for its status, member list or watcher counts.
 pub(super) async fn query(node: &Node, member: NodeId, call: ClusterCall) -> Result<ClusterResponse, PeerError> {
     forward(node, member, call, QUERY_TIMEOUT).await
 }
@@ -134,7 +140,8 @@ fn forward(
     node.peers().forward_cluster_call(to, request, timeout)
 }
 
-/// Has the leader make a change, and follows leader changes until `deadline`.
+/// Asks the leader to perform a membership change or leadership transfer. Retries until `deadline` after transient
+/// errors, such as a change of leader.
 pub(super) async fn change(node: &Node, call: ClusterCall, deadline: Instant) -> Result<ClusterResponse, Status> {
     let change = MembershipRequest::validate(&call).map_err(invalid_write_error)?;
     let mut outcome = WriteOutcome::NotApplied;

@@ -8,7 +8,7 @@
 //! - They validate all fields of a request before they act on it: writes with [`crate::wire::command`], and other
 //!   requests with [`crate::wire::request`].
 //! - They reach the node only through the `Caller`, which checks the permissions first.
-//! - Each response has a header and stays below the message size limit.
+//! - Each response has a header. Responses stay below the message size limit, except for etcd watch responses.
 //! - The `status` module maps every error to a gRPC status. For a failed write, the status says whether the write may
 //!   have been applied.
 //! - A stream uses a bounded amount of memory, even if its client doesn't read. It closes when the node stops.
@@ -17,25 +17,25 @@
 //! |---|---|
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
 //! | `caller` | authentication, authorization and the audit log |
-//! | `call_kind`, `admission` | the kinds of methods, and which of them wait when the node is overloaded |
+//! | `call_kind`, `admission` | method classification, and admission control when the node is overloaded |
 //! | `renewal_share`, `heavy_writes` | the limits on the pending renewals of a token, and on large writes |
 //! | `connection`, `stream_limits` | the limits on unread responses, on streams and on their subscriptions |
-//! | `unread_input`, `unsent_headers` | the charges for what HTTP/2 buffers |
-//! | `shares`, `cluster_shares` | the part of a node's or the cluster's limits that one token may hold |
-//! | `time_slice` | the part of the async threads' time that one token may use |
+//! | `unread_input`, `unsent_headers` | memory accounting for the data that HTTP/2 buffers |
+//! | `shares`, `cluster_shares` | each token's share of the node and cluster limits |
+//! | `time_slice` | each token's share of CPU time on the async threads |
 //! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `drains` | the list of drains, and the number of watchers that have seen a change |
 //! | `explain` | the recent changes of an instance |
 //! | `xds` | the xDS control plane for gRPC clients and Envoy |
-//! | `etcd` | etcd's API, on the keys of mounts |
+//! | `etcd` | etcd's API, on stored keys and the keys of mounts |
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers and scans |
 //! | `stream`, `stream_body` | the task and the queue of a response stream, and its encoding |
 //! | `forward_handler` | requests that other nodes forward to this one |
-//! | `request_body` | the timeout for receiving a request message, and the admission of late ones |
+//! | `request_body` | the timeout for receiving a request message, and admission control for late messages |
 
 mod admission;
 mod api;
@@ -75,9 +75,9 @@ mod xds;
 pub(crate) use self::request_body::READ_TIMEOUT;
 pub use self::{
     admission::{PacedQueue, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
-    api::{Api, Readiness, claims_token},
+    api::{Api, Readiness, looks_like_roster_token},
     connection::{
-        Connection, EvictionQueue, Origin, PendingCall, STREAMS_PER_CONNECTION_MAX, evicted_connections, unread_bytes,
+        Connection, EvictionQueue, Origin, PendingCall, STREAMS_PER_CONNECTION_MAX, charged_bytes, evicted_connections,
     },
     shares::Share,
     time_slice::{Sliced, SlicedExecutor},

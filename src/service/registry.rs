@@ -13,7 +13,7 @@ use super::{
     explain::explain_instance,
     paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page},
     status::{invalid_write_error, not_found, read_error, write_error},
-    stream_body::{Streamed, respond},
+    stream_body::{PlaceholderStream, respond},
     watch::serve_watch,
     watch_many::serve_watch_many,
     watch_services::{read_services, serve_watch_services, summary_to_proto},
@@ -23,11 +23,13 @@ use crate::{
     node::{Freshness, Node, NodeError},
     registry::{BatchRegister, Command, Outcome, Rejection},
     wire::{
-        command::{Write, WriteRequest, register_effect_to_proto},
+        command::{Write, WriteRequest},
         instance::{encode_uncached, encoded},
         lease::count_to_proto,
         member::position_to_proto,
-        raw, request,
+        raw,
+        reply::register_effect_to_proto,
+        request,
         server_stubs::registry_server::Registry,
         time::duration_to_proto,
         v1,
@@ -159,7 +161,7 @@ impl Registry for RegistryService {
             &request,
             page,
             |header, page| async move {
-                // The extra service reveals whether there is another page.
+                // Read one extra service to find out whether there is another page.
                 let summaries = read_services(page.state.clone(), namespace, page.after().cloned(), page.size() + 1);
                 let summaries = summaries.await.map_err(read_error)?.into_iter();
                 let (services, next_page_token) = page.fill(summaries.map(|summary| {
@@ -206,7 +208,7 @@ impl Registry for RegistryService {
         .await
     }
 
-    type WatchStream = Streamed<raw::SharedWatchResponse>;
+    type WatchStream = PlaceholderStream<raw::SharedWatchResponse>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let caller = Caller::of(&request);
@@ -214,7 +216,7 @@ impl Registry for RegistryService {
         Ok(respond(caller, responses))
     }
 
-    type WatchManyStream = Streamed<raw::SharedWatchResponse>;
+    type WatchManyStream = PlaceholderStream<raw::SharedWatchResponse>;
 
     async fn watch_many(&self, request: Request<Streaming<v1::WatchManyRequest>>) -> RpcResult<Self::WatchManyStream> {
         let caller = Caller::of(&request);
@@ -222,7 +224,7 @@ impl Registry for RegistryService {
         Ok(respond(caller, responses))
     }
 
-    type WatchServicesStream = Streamed<v1::WatchServicesResponse>;
+    type WatchServicesStream = PlaceholderStream<v1::WatchServicesResponse>;
 
     async fn watch_services(&self, request: Request<v1::WatchServicesRequest>) -> RpcResult<Self::WatchServicesStream> {
         let caller = Caller::of(&request);
@@ -241,7 +243,7 @@ impl Registry for RegistryService {
 
     async fn drain(&self, request: Request<v1::DrainRequest>) -> RpcResult<v1::DrainResponse> {
         let (header, outcome) = write(request.map(WriteRequest::Drain)).await?;
-        let Outcome::DrainSet { changed } = outcome else {
+        let Outcome::DrainChanged { changed } = outcome else {
             return Err(unexpected_outcome());
         };
         let header = Some(header);
@@ -250,7 +252,7 @@ impl Registry for RegistryService {
 
     async fn undrain(&self, request: Request<v1::UndrainRequest>) -> RpcResult<v1::UndrainResponse> {
         let (header, outcome) = write(request.map(WriteRequest::Undrain)).await?;
-        let Outcome::DrainSet { changed } = outcome else {
+        let Outcome::DrainChanged { changed } = outcome else {
             return Err(unexpected_outcome());
         };
         let header = Some(header);

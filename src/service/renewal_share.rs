@@ -1,6 +1,6 @@
-//! Limits the renewals that one token can have queued, so that it can't delay those of other tokens.
+//! Limits the number of queued renewals per token, so that one token can't delay other tokens' renewals.
 //!
-//! All nodes of a process share these limits.
+//! All nodes in a process share these limits.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,13 +13,14 @@ use crate::model::{
 };
 
 /// The number of lease ids that one token may have queued.
-const SHARE_IDS: usize = 2 * RENEWAL_IDS_MAX;
-/// A request counts as at least this many ids.
+const QUEUED_IDS_PER_TOKEN_MAX: usize = 2 * RENEWAL_IDS_MAX;
+/// The minimum number of lease ids that a request is charged for, even if it contains fewer.
 const REQUEST_MIN_IDS: usize = 16;
 
 static SHARES: Mutex<BTreeMap<TokenName, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
-/// Waits until a token may queue a request with this many ids.
+/// Waits until the token's share of the renewal queue has capacity for a request with `ids` lease ids, and reserves
+/// that capacity.
 pub(super) async fn acquire(token: &TokenName, ids: usize) -> OwnedSemaphorePermit {
     let share = {
         let mut shares = SHARES.lock();
@@ -27,12 +28,12 @@ pub(super) async fn acquire(token: &TokenName, ids: usize) -> OwnedSemaphorePerm
             shares.retain(|_, share| Arc::strong_count(share) > 1);
         }
         let share = shares.entry(token.clone());
-        Arc::clone(share.or_insert_with(|| Arc::new(Semaphore::new(SHARE_IDS))))
+        Arc::clone(share.or_insert_with(|| Arc::new(Semaphore::new(QUEUED_IDS_PER_TOKEN_MAX))))
     };
     let count = ids
-        .clamp(REQUEST_MIN_IDS, SHARE_IDS)
+        .clamp(REQUEST_MIN_IDS, QUEUED_IDS_PER_TOKEN_MAX)
         .try_into()
-        .expect("the share is small");
+        .expect("QUEUED_IDS_PER_TOKEN_MAX fits in u32");
     share
         .acquire_many_owned(count)
         .await

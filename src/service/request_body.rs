@@ -4,8 +4,8 @@
 //! the message byte by byte could tie up a stream and its buffer indefinitely. Streaming requests have no timeout,
 //! because their handlers limit the memory of each stream.
 //!
-//! A call whose message arrives after its headers passes admission control again. Otherwise, a client could collect
-//! admitted calls, and then start them all at once.
+//! A call whose message arrives later than its headers goes through admission control again. Otherwise, a client could
+//! get many calls admitted while withholding their messages, and then start them all at once.
 
 use std::{
     pin::Pin,
@@ -32,7 +32,7 @@ use crate::wire::ApiError;
 /// The timeout for receiving a complete request message. It starts the first time that a read has to wait for data.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The methods with streaming requests, which have no timeout.
+/// The client-streaming methods, which are exempt from the request read timeout.
 const STREAMING_METHODS: &[&str] = &[
     "/roster.v1.Registry/WatchMany",
     "/roster.v1.Leases/KeepAlive",
@@ -47,7 +47,8 @@ pub(super) fn has_request_stream(path: &str) -> bool {
     STREAMING_METHODS.contains(&path)
 }
 
-/// The admission that a call has passed when its headers arrived.
+/// The parameters used to admit a call when its headers arrived. They are saved so that the call can go through
+/// admission again if its body arrives late.
 pub(super) struct Admission {
     pub(super) lane: Lane,
     pub(super) connection: Arc<Connection>,
@@ -55,13 +56,14 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    async fn repeat(self) -> Result<(), Status> {
+    async fn readmit(self) -> Result<(), Status> {
         let result = wait_in_lane(self.lane, &self.connection, deadline(&MetadataMap::new())).await;
         result.map_err(|error| (self.to_status)(*error))
     }
 }
 
-/// The body of a request. Reading a unary call's message fails if it isn't complete in time, or isn't admitted.
+/// A request body. For a unary call, reading fails if the whole message doesn't arrive in time, or if admission control
+/// rejects the call.
 pub(super) struct RequestBody<B> {
     body: B,
     is_stream: bool,
@@ -82,7 +84,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
         }
     }
 
-    fn poll_in_time(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_with_timeout(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         // Check the deadline first, because bytes that trickle in must not extend the timeout.
         if !self.timer.as_ref().is_some_and(|timer| timer.is_elapsed()) {
             let frame = Pin::new(&mut self.body).poll_frame(cx);
@@ -90,14 +92,15 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
                 return frame.map_err(Into::into);
             }
             if frame.is_ready() {
-                // tonic would take a canceled request for a complete one, and run its handler without admission.
+                // Replace the error. Otherwise, tonic would treat a canceled request as complete, and the handler would
+                // run without the call going through admission control again.
                 return frame.map_err(|_| Status::aborted("the client has canceled the request").into());
             }
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(READ_TIMEOUT)));
             ready!(timer.as_mut().poll(cx));
         }
         if let Some(admission) = self.admission.as_ref().filter(|it| must_wait(&it.connection)) {
-            // The node itself may have delayed the input, so the client should retry.
+            // The node may have caused the timeout itself by reading the request late, so return a retryable error.
             return Poll::Ready(Some(Err((admission.to_status)(reject(admission.lane)).into())));
         }
         let description = format!("not fully received within {} s", READ_TIMEOUT.as_secs());
@@ -111,14 +114,15 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.second_admission.is_none() {
-            // Trailers also end a message. No handler reads them.
-            let frame = ready!(self.poll_in_time(cx)).filter(|frame| !frame.as_ref().is_ok_and(Frame::is_trailers));
+            // Treat trailers as the end of the body. They can be dropped, because no handler reads them.
+            let frame =
+                ready!(self.poll_with_timeout(cx)).filter(|frame| !frame.as_ref().is_ok_and(Frame::is_trailers));
             let is_late = self.timer.is_some();
             if frame.is_some() || !is_late {
                 return Poll::Ready(frame);
             }
             let admission = self.admission.take().filter(|it| must_wait(&it.connection));
-            self.second_admission = admission.map(|admission| admission.repeat().boxed());
+            self.second_admission = admission.map(|admission| admission.readmit().boxed());
         }
         let Some(admission) = &mut self.second_admission else {
             return Poll::Ready(None);

@@ -1,7 +1,7 @@
-//! The task of a streaming call, and the queue between it and the response.
+//! The task that serves a streaming call, and the queue that carries the task's messages to the response stream.
 //!
-//! All streams start with [`spawn_stream`], which enforces two rules whether or not the client reads: the connection is
-//! charged for each queued message, and the task ends when the caller's token is revoked.
+//! Every stream is created by [`spawn_stream`], which enforces two rules even if the client isn't reading: the
+//! connection is charged for each queued message, and the task ends when the caller's token is revoked.
 
 use std::{future, pin::pin, sync::Arc, time::Duration};
 
@@ -32,8 +32,8 @@ use crate::{
 
 /// A stream is closed if its client reads nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The time that a client has to read the end of a stream whose token is revoked. It then loses its connection, because
-/// the stream still counts towards the node's limits.
+/// The time that a client has to finish reading a stream after its token is revoked. The node then closes the
+/// connection, because the unread stream still counts towards the node's limits.
 const REVOKED_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -59,18 +59,36 @@ impl<T> Sender<T> {
 
     /// Waits for space in the queue. Fails if the client disconnects or reads nothing for [`STALL_TIMEOUT`].
     pub(super) async fn reserve(&self, name: &str) -> Result<Permit<'_, T>, Box<ApiError>> {
-        if let Ok(Ok(slot)) = timeout(STALL_TIMEOUT, self.queue.reserve()).await {
-            let connection = &self.connection;
-            return Ok(Permit { slot, connection });
+        let (slot, connection) = (
+            Self::with_stall_timeout(name, self.queue.reserve()).await?,
+            &self.connection,
+        );
+        Ok(Permit { slot, connection })
+    }
+
+    /// Waits until the queue is empty. Fails under the same conditions as [`Self::reserve`].
+    pub(super) async fn wait_until_empty(&self, name: &str) -> Result<(), Status> {
+        let slots = Self::with_stall_timeout(name, self.queue.reserve_many(self.queue.max_capacity())).await;
+        slots.map(drop).map_err(|error| error.into_status())
+    }
+
+    async fn with_stall_timeout<S, E>(
+        name: &str,
+        space: impl Future<Output = Result<S, E>>,
+    ) -> Result<S, Box<ApiError>> {
+        if let Ok(Ok(space)) = timeout(STALL_TIMEOUT, space).await {
+            return Ok(space);
         }
-        // A disconnected client won't receive the error, so it needs no text of its own.
+        // The client has either stalled or disconnected. The message mentions only the stall, because a disconnected
+        // client won't receive it.
         let seconds = STALL_TIMEOUT.as_secs();
         let message = format!("{name} closed: the client has not read any responses for {seconds} s");
         let error = ApiError::new(Reason::Overloaded, message);
         Err(with_quota(error, name, format!("{seconds} s without reading")).into())
     }
 
-    /// Queues a message that holds `heap_bytes` of memory. The connection is also charged while this waits for space.
+    /// Queues a message that holds `heap_bytes` of memory. The connection is charged for the message even while the
+    /// call is waiting for queue capacity.
     pub(super) async fn send(&self, name: &str, heap_bytes: usize, message: T) -> Result<(), Status> {
         let charge = self.connection.charge(size_of::<T>() + heap_bytes);
         let permit = self.reserve(name).await.map_err(|error| error.into_status())?;
@@ -152,8 +170,12 @@ mod tests {
     use super::*;
     use crate::service::Origin;
 
-    /// Starts a stream that sends numbers until it fails. The receiver completes when its task ends.
-    fn count(connection: Arc<Connection>, revoked_after: Duration) -> (ResponseStream<u32>, oneshot::Receiver<()>) {
+    /// Starts a stream that sends five numbers and then fails. The returned receiver completes when the stream's task
+    /// ends.
+    fn counting_stream(
+        connection: Arc<Connection>,
+        revoked_after: Duration,
+    ) -> (ResponseStream<u32>, oneshot::Receiver<()>) {
         let (running, ended) = oneshot::channel();
         let revoked = sleep(revoked_after).map(|()| Status::unauthenticated("revoked"));
         let stream = spawn_until(connection, revoked, 2, |tx| async move {
@@ -172,14 +194,14 @@ mod tests {
 
     #[tokio::test]
     async fn final_status_is_sent_after_all_messages() {
-        let (stream, _) = count(connect(), Duration::MAX);
+        let (stream, _) = counting_stream(connect(), Duration::MAX);
         let got: Vec<_> = stream.map(|it| it.map_err(|status| status.code())).collect().await;
         assert_eq!(got, [Ok(0), Ok(1), Ok(2), Ok(3), Ok(4), Err(tonic::Code::Aborted)]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_client_gets_overloaded_error() {
-        let (start, (stream, ended)) = (Instant::now(), count(connect(), Duration::MAX));
+        let (start, (stream, ended)) = (Instant::now(), counting_stream(connect(), Duration::MAX));
         ended.await.unwrap_err();
         assert_eq!(start.elapsed(), STALL_TIMEOUT);
         let got: Vec<_> = stream.collect().await;
@@ -192,7 +214,7 @@ mod tests {
     async fn revocation_ends_an_unread_stream_and_its_connection() {
         for revoked_after in [STALL_TIMEOUT / 2, STALL_TIMEOUT * 2] {
             let (start, connection) = (Instant::now(), connect());
-            let (_stream, ended) = count(Arc::clone(&connection), revoked_after);
+            let (_stream, ended) = counting_stream(Arc::clone(&connection), revoked_after);
             ended.await.unwrap_err();
             assert_eq!(start.elapsed(), revoked_after.min(STALL_TIMEOUT));
             connection.evicted().await;
@@ -203,7 +225,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn dropped_stream_stops_its_task() {
         let connection = connect();
-        let (stream, ended) = count(Arc::clone(&connection), Duration::ZERO);
+        let (stream, ended) = counting_stream(Arc::clone(&connection), Duration::ZERO);
         drop(stream);
         ended.await.unwrap_err();
         timeout(2 * REVOKED_READ_TIMEOUT, connection.evicted())

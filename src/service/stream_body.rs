@@ -1,7 +1,8 @@
-//! Encodes the responses of streams, and withholds them once the caller's token is revoked.
+//! Encodes streaming responses, and stops sending them once the caller's token is revoked.
 //!
 //! tonic's encoder keeps its buffer for as long as a stream is open, so an idle watch would hold as much memory as its
-//! largest message. Handlers therefore give tonic an empty stream, and [`Api`](super::Api) replaces the body.
+//! largest message. Handlers therefore return an empty placeholder stream to tonic, and [`Api`](super::Api) replaces
+//! the response body with the actual stream.
 
 use std::{
     pin::Pin,
@@ -22,42 +23,51 @@ use tonic::{Status, body::Body};
 
 use super::{caller::Caller, stream::ResponseStream};
 
-/// The size of gRPC's message header: a flag for compression, and the length.
+/// The size of gRPC's message header, which consists of a compression flag and the message length.
 const HEADER_BYTES: usize = 5;
-/// Messages that are ready at the same time share a frame, until it has this size.
+/// The target size of a frame. Messages that are ready at the same time are added to one frame until it reaches this
+/// size.
 const FRAME_TARGET_BYTES: usize = 32 << 10;
 
-/// The stream that tonic sees.
-pub(super) type Streamed<T> = Empty<Result<T, Status>>;
+/// The empty placeholder stream that handlers return to tonic. `replace_body` later substitutes the actual body.
+pub(super) type PlaceholderStream<T> = Empty<Result<T, Status>>;
 
-/// Returns the response of a streaming call.
+/// Builds a response that streams `messages` to the caller.
 pub(super) fn respond<T: Message + 'static>(
     caller: Caller,
     messages: ResponseStream<T>,
-) -> tonic::Response<Streamed<T>> {
+) -> tonic::Response<PlaceholderStream<T>> {
     respond_with(caller, messages, |message, frame| append(&message, &[], frame))
 }
 
-/// Appends a message with its header to a frame. `more_fields` are already encoded.
+/// Appends a gRPC message header and `message` to `frame`. `more_fields` holds additional, pre-encoded fields of the
+/// message.
 pub(super) fn append(message: &impl Message, more_fields: &[u8], frame: &mut Vec<u8>) {
+    append_start(message, more_fields, 0, frame);
+}
+
+/// Like [`append`], but writes only the start of a message. Subsequent stream items must supply the final
+/// `remaining_bytes` bytes.
+pub(super) fn append_start(message: &impl Message, more_fields: &[u8], remaining_bytes: usize, frame: &mut Vec<u8>) {
     let length = message.encoded_len() + more_fields.len();
     frame.reserve(HEADER_BYTES + length);
     frame.push(0);
     frame.extend(
-        u32::try_from(length)
-            .expect("handlers limit their messages to a few MiB")
+        u32::try_from(length + remaining_bytes)
+            .expect("handlers limit their messages to 2 GiB")
             .to_be_bytes(),
     );
     message.encode_raw(frame);
     frame.extend_from_slice(more_fields);
 }
 
-/// Like [`respond`], for items that `encode` turns into messages of type `T` with [`append`].
+/// Like [`respond`], but with a custom encoder. `encode` must turn the items into messages of type `T`, and begin each
+/// message with [`append`] or [`append_start`].
 pub(super) fn respond_with<T, M: 'static>(
     caller: Caller,
     messages: ResponseStream<M>,
     encode: fn(M, &mut Vec<u8>),
-) -> tonic::Response<Streamed<T>> {
+) -> tonic::Response<PlaceholderStream<T>> {
     let body = Body::new(StreamBody {
         messages: Some(messages),
         encode,
@@ -71,7 +81,7 @@ pub(super) fn respond_with<T, M: 'static>(
     response
 }
 
-/// Gives a response that came from [`respond`] its real body.
+/// If the response was created by [`respond`], replaces its empty placeholder body with the actual streaming body.
 pub(super) fn replace_body(response: &mut http::Response<Body>) {
     if let Some(Replacement(body)) = response.extensions_mut().remove() {
         std::mem::swap(response.body_mut(), &mut body.lock());
@@ -82,11 +92,11 @@ pub(super) fn replace_body(response: &mut http::Response<Body>) {
 struct Replacement(Arc<Mutex<Body>>);
 
 struct StreamBody<T> {
-    /// `None` once the stream has ended.
+    /// The stream of response messages, or `None` once the stream has ended.
     messages: Option<ResponseStream<T>>,
     encode: fn(T, &mut Vec<u8>),
     caller: Caller,
-    /// The final status, until it has been sent.
+    /// The stream's final status, if it is waiting to be sent.
     status: Option<Status>,
 }
 

@@ -1,7 +1,7 @@
-//! Limits the number of open streams, and the memory of their subscriptions.
+//! Limits the number of open streams, and the memory that their subscriptions use.
 //!
-//! HTTP/2 only limits the streams of one connection, which would allow 20 million on a node. All nodes of a process
-//! share these limits.
+//! HTTP/2 only limits the number of streams per connection, which alone would allow 20 million streams on a node. The
+//! limits in this module are shared by all nodes that run in the same process.
 
 use std::sync::Arc;
 
@@ -21,15 +21,16 @@ use crate::{
     wire::{ApiError, Reason},
 };
 
-/// The maximum number of streams on which clients send messages. Other streams have a watch, and count as that.
+/// The maximum number of bidirectional streams. Server-streaming watches count towards the watch limit instead.
 const BIDIRECTIONAL_STREAMS_MAX: usize = 100_000;
-/// Reflection needs no token, and its streams have large buffers.
+/// The maximum number of reflection streams. The limit is low because these streams require no token and use large
+/// buffers.
 const REFLECTION_STREAMS_MAX: usize = 32;
-/// The maximum number of streams without a token on one connection, for health checks and reflection.
-pub(super) const PUBLIC_STREAMS_MAX: usize = 8;
-/// The limit on the memory of all selectors of watches, and of all xDS sessions.
+/// The maximum number of health check and reflection streams per connection. These streams require no token.
+pub(super) const PUBLIC_STREAMS_PER_CONNECTION_MAX: usize = 8;
+/// The limit on the total memory used by watch selectors and xDS sessions.
 const SUBSCRIPTIONS_MAX_BYTES: usize = 1 << 30;
-/// A smaller subscription isn't counted, so that a client with large ones can't deny these to others.
+/// Subscriptions up to this size aren't counted, so that they still succeed when large ones have exhausted the limit.
 const SMALL_SUBSCRIPTION_MAX_BYTES: usize = 4 << 10;
 const HEALTH_WATCH_PATH: &str = "/grpc.health.v1.Health/Watch";
 
@@ -37,18 +38,18 @@ static BIDIRECTIONAL_STREAMS: Semaphore = Semaphore::const_new(BIDIRECTIONAL_STR
 static REFLECTION_STREAMS: Semaphore = Semaphore::const_new(REFLECTION_STREAMS_MAX);
 static SUBSCRIPTION_BYTES: Semaphore = Semaphore::const_new(SUBSCRIPTIONS_MAX_BYTES);
 
-/// Counts towards the limits until it is dropped.
+/// A guard that counts a stream, or the memory of its subscriptions, towards the limits until the guard is dropped.
 #[derive(Default)]
 pub(super) struct Reservation {
-    of_node: Option<SemaphorePermit<'static>>,
-    of_connection: Option<OwnedSemaphorePermit>,
-    _of_token: Option<Share>,
+    node_permit: Option<SemaphorePermit<'static>>,
+    connection_permit: Option<OwnedSemaphorePermit>,
+    _token_share: Option<Share>,
 }
 
 impl Reservation {
-    /// Keeps the reservation until the response has ended.
+    /// Attaches the reservation to `response`, so that the reservation is held until the response body is dropped.
     pub(super) fn attach_to(self, response: Response<Body>) -> Response<Body> {
-        if self.of_node.is_none() && self.of_connection.is_none() {
+        if self.node_permit.is_none() && self.connection_permit.is_none() {
             return response;
         }
         response.map(|body| {
@@ -60,7 +61,8 @@ impl Reservation {
     }
 }
 
-/// Reserves a stream for a call that needs a token, unless the call has only one request.
+/// Reserves a stream slot for a call that requires a token. The slot counts towards both the node's stream limit and
+/// the token's share of that limit. Returns an empty reservation if the method has no request stream.
 pub(super) fn reserve_stream(
     path: &str,
     holder: impl FnOnce() -> Option<Holder>,
@@ -72,20 +74,21 @@ pub(super) fn reserve_stream(
     let limit = || exhausted("node", format!("{BIDIRECTIONAL_STREAMS_MAX} streams"));
     let share = SHARES.try_acquire(holder(), 1, BIDIRECTIONAL_STREAMS_MAX);
     Ok(Reservation {
-        of_node: Some(BIDIRECTIONAL_STREAMS.try_acquire().map_err(|_| limit())?),
-        of_connection: None,
-        _of_token: Some(share.ok_or_else(|| share_exceeded("streams"))?),
+        node_permit: Some(BIDIRECTIONAL_STREAMS.try_acquire().map_err(|_| limit())?),
+        connection_permit: None,
+        _token_share: Some(share.ok_or_else(|| share_exceeded("streams"))?),
     })
 }
 
-/// Counts a watch towards the share of its token. The hub has the limit itself.
+/// Counts a watch towards its token's share of the node-wide watch limit. The watch hub enforces the node-wide limit
+/// itself.
 pub(super) fn reserve_watch(holder: Option<Holder>) -> Result<Share, Box<ApiError>> {
     static SHARES: Shares = Shares::new();
     let share = SHARES.try_acquire(holder, 1, WATCHES_PER_NODE_MAX);
     share.ok_or_else(|| share_exceeded("watches"))
 }
 
-/// Counts an event stream of the HTTP API towards the share of its token.
+/// Counts an HTTP event stream towards its token's share of `limit`.
 pub(super) fn reserve_event_stream(holder: Option<Holder>, limit: usize) -> Result<Share, Box<ApiError>> {
     static SHARES: Shares = Shares::new();
     SHARES
@@ -93,7 +96,8 @@ pub(super) fn reserve_event_stream(holder: Option<Holder>, limit: usize) -> Resu
         .ok_or_else(|| share_exceeded("event streams"))
 }
 
-/// Reserves a stream for a call that needs no token, unless the call is unary.
+/// Counts a streaming call that requires no token (a health watch or reflection) towards the stream limits. Returns an
+/// empty reservation for a unary call.
 pub(super) fn reserve_public_stream(path: &str, connection: &Connection) -> Result<Reservation, Box<ApiError>> {
     let (is_reflection, mut reservation) = (has_request_stream(path), Reservation::default());
     if is_reflection || path == HEALTH_WATCH_PATH {
@@ -101,19 +105,19 @@ pub(super) fn reserve_public_stream(path: &str, connection: &Connection) -> Resu
         let limit = || {
             exhausted(
                 "connection",
-                format!("{PUBLIC_STREAMS_MAX} streams of health checks and reflection"),
+                format!("{PUBLIC_STREAMS_PER_CONNECTION_MAX} health check and reflection streams"),
             )
         };
-        reservation.of_connection = Some(permit.map_err(|_| limit())?);
+        reservation.connection_permit = Some(permit.map_err(|_| limit())?);
     }
     if is_reflection {
         let limit = || exhausted("node", format!("{REFLECTION_STREAMS_MAX} reflection streams"));
-        reservation.of_node = Some(REFLECTION_STREAMS.try_acquire().map_err(|_| limit())?);
+        reservation.node_permit = Some(REFLECTION_STREAMS.try_acquire().map_err(|_| limit())?);
     }
     Ok(reservation)
 }
 
-/// Reserves the memory of a subscription.
+/// Reserves memory for a subscription.
 pub(super) fn reserve_memory(bytes: usize, holder: Option<Holder>) -> Result<Reservation, Box<ApiError>> {
     static SHARES: Shares = Shares::new();
     if bytes <= SMALL_SUBSCRIPTION_MAX_BYTES {
@@ -131,14 +135,14 @@ pub(super) fn reserve_memory(bytes: usize, holder: Option<Holder>) -> Result<Res
         )
     };
     Ok(Reservation {
-        of_node: Some(permit.map_err(|_| limit())?),
-        of_connection: None,
-        _of_token: Some(share.ok_or_else(|| share_exceeded("memory for selectors and xDS subscriptions"))?),
+        node_permit: Some(permit.map_err(|_| limit())?),
+        connection_permit: None,
+        _token_share: Some(share.ok_or_else(|| share_exceeded("memory for selectors and xDS subscriptions"))?),
     })
 }
 
 fn share_exceeded(what: &str) -> Box<ApiError> {
-    let message = format!("a token may not hold more of this node's {what} than remains free; try another node");
+    let message = format!("this token would exceed its share of this node's {what}; try another node");
     with_quota(ApiError::new(Reason::TooManyWatches, message), "token", what).into()
 }
 
@@ -159,7 +163,8 @@ mod tests {
             let response = Response::new(Body::new("data".to_owned()));
             reserve_public_stream(path, &connection).map(|it| it.attach_to(response))
         };
-        let mut streams = Vec::from_iter((0..PUBLIC_STREAMS_MAX).map(|_| open(HEALTH_WATCH_PATH).unwrap()));
+        let mut streams =
+            Vec::from_iter((0..PUBLIC_STREAMS_PER_CONNECTION_MAX).map(|_| open(HEALTH_WATCH_PATH).unwrap()));
         open(HEALTH_WATCH_PATH).unwrap_err();
         open("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo").unwrap_err();
         open("/grpc.health.v1.Health/Check").unwrap();
@@ -175,7 +180,7 @@ mod tests {
         assert!(
             reserve_memory(SMALL_SUBSCRIPTION_MAX_BYTES, None)
                 .unwrap()
-                .of_node
+                .node_permit
                 .is_none()
         );
     }

@@ -1,8 +1,9 @@
-//! Divides the time of the async threads between tokens (ADR 29).
+//! Shares the async worker threads fairly among tokens (ADR 29).
 //!
 //! tokio runs tasks in the order in which they wake up. A client that wakes thousands of tasks at once would therefore
-//! delay everybody, whatever these tasks do. So all tasks of a token share a time slice. Once they have used it, they
-//! wait until the runtime has run other tasks, and polled its timers and sockets.
+//! delay all other clients, regardless of what those tasks do. To prevent this, all tasks that run on behalf of a token
+//! share a time slice. Once the slice is used up, they wait until the runtime has run other tasks and polled its timers
+//! and sockets.
 
 use std::{
     collections::BTreeMap,
@@ -23,9 +24,12 @@ use super::{connection::Connection, shares::Holder};
 use crate::fair_queue::take_priority;
 
 const SLICE_NS: u64 = 2_000_000;
-/// A longer poll is more likely due to a pause of the process than to its work.
-const OVERRUN_MAX_NS: u64 = 100 * SLICE_NS;
-/// The number of waiting tasks that are woken at a time. With one, a token would get a single poll in each round.
+/// The cap on the accumulated run time charged to a token. The token's tasks must yield once for each time slice that
+/// they have consumed. If a poll takes longer than this cap, the likely cause is a process pause rather than the task's
+/// own work.
+const USED_MAX_NS: u64 = 100 * SLICE_NS;
+/// The number of waiting tasks that are woken together. If they were woken one by one, the runtime would poll only one
+/// task per auth token in each scheduling round.
 const WAKE_BATCH: usize = 64;
 
 static LONGEST_WAIT_NS: AtomicU64 = AtomicU64::new(0);
@@ -56,7 +60,7 @@ impl TimeSlice {
         })
     }
 
-    /// Returns the slice that all connections of a token share.
+    /// Returns the time slice shared by all connections that use the same token.
     pub(super) fn of(holder: Holder) -> Arc<Self> {
         static SLICES: Mutex<BTreeMap<Holder, Weak<TimeSlice>>> = Mutex::new(BTreeMap::new());
         let mut slices = SLICES.lock();
@@ -77,8 +81,9 @@ impl TimeSlice {
         let _woken = self.woken.acquire().await.expect("the semaphore is never closed");
         if self.is_used_up() {
             let _restart = self.restart.lock().await;
-            // Yield once for each used slice, so that one long poll gets no more time than many short ones.
-            self.used_ns.fetch_min(OVERRUN_MAX_NS, Relaxed);
+            // Yield once for each time slice consumed, so that a token can't get more CPU time by running one slow
+            // `poll` instead of many fast ones.
+            self.used_ns.fetch_min(USED_MAX_NS, Relaxed);
             let rounds = self.used_ns.load(Relaxed) / SLICE_NS;
             for _ in 0..rounds {
                 yield_now().await;
@@ -90,7 +95,7 @@ impl TimeSlice {
 }
 
 pin_project_lite::pin_project! {
-    /// A task that runs within the time slice of its connection's token, if that has one.
+    /// A task that runs within its connection's time slice, if the connection has one.
     pub struct Sliced<F> {
         #[pin]
         task: F,
@@ -118,7 +123,8 @@ impl<F: Future> Future for Sliced<F> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
         let Some(slice) = this.connection.time_slice() else {
-            // The connection may have been authenticated during a wait, which must not keep its place in the queue.
+            // The connection may have authenticated while this task was waiting, and so become exempt from time
+            // slicing. Drop the `wait` future, so that it doesn't block the old slice's queue.
             *this.wait = None;
             return this.task.poll(cx).map(Some);
         };
@@ -132,7 +138,7 @@ impl<F: Future> Future for Sliced<F> {
                 return Poll::Ready(None);
             }
         }
-        // Clear the thread's priority flag, which a task without a slice may have left set.
+        // Clear the thread's priority flag. A task that isn't time-sliced may have left the flag set.
         take_priority();
         let started_at = Instant::now();
         let poll = this.task.poll(cx);
@@ -142,7 +148,7 @@ impl<F: Future> Future for Sliced<F> {
     }
 }
 
-/// Spawns the tasks of a connection's calls.
+/// An executor that spawns each call on a connection as a time-sliced task.
 #[derive(Clone)]
 pub struct SlicedExecutor(pub Arc<Connection>);
 

@@ -1,7 +1,7 @@
-//! Charges a connection for the input that HTTP/2 buffers while a stream's handler doesn't read.
+//! Charges a connection for the input that HTTP/2 buffers while a stream's handler isn't reading.
 //!
-//! That memory can't be measured, and flow control doesn't bound it well: a frame of one byte keeps the whole buffer
-//! into which it was read. So as long as any stream has unread input, all input of its connection is charged.
+//! That memory can't be measured, and flow control doesn't bound it well: even a one-byte frame keeps its entire read
+//! buffer allocated. A connection is therefore charged for all of its input while any of its streams has unread input.
 
 use std::{
     pin::Pin,
@@ -15,10 +15,11 @@ use parking_lot::Mutex;
 
 use super::connection::Connection;
 
-/// About the most that HTTP/2's own limits let a connection keep: 8,000 small frames, each with a buffer of 16 KiB.
+/// The maximum charge for a connection's unread input. It is roughly the most memory that a connection can retain under
+/// HTTP/2's own limits: 8,000 small frames, each holding a 16 KiB buffer.
 const CHARGE_MAX_BYTES: usize = 128 << 20;
 
-/// The part of a connection's input that may still be buffered.
+/// An estimate of how much of a connection's input is still buffered by HTTP/2.
 #[derive(Debug, Default)]
 pub(super) struct UnreadInput {
     /// The number of streams that may have unread input.
@@ -28,12 +29,13 @@ pub(super) struct UnreadInput {
 
 impl Connection {
     /// Records that input has arrived from the socket.
-    pub fn count_input(&self, bytes: usize) {
+    pub fn record_received(&self, bytes: usize) {
         self.update_input(|input| input.bytes = CHARGE_MAX_BYTES.min(input.bytes + bytes));
     }
 
-    /// Records that a stream has taken input. That only frees memory if no other stream has a part of the same buffer.
-    fn count_consumed(&self, bytes: usize) {
+    /// Records that a stream has consumed input. The connection's memory charge is only reduced if no other stream has
+    /// unread input, because another stream's input could keep the same buffer alive.
+    fn record_consumed(&self, bytes: usize) {
         self.update_input(|input| {
             if input.streams == 1 {
                 input.bytes = input.bytes.saturating_sub(bytes);
@@ -52,7 +54,8 @@ impl Connection {
     }
 }
 
-/// A request body. A streaming body counts as unread from each wakeup until a poll returns `Pending`.
+/// A request body that tracks unread input. A streaming body is assumed to have unread input from the time its reader
+/// is woken until a poll returns `Pending`.
 pub(super) struct TrackedBody<B> {
     body: B,
     reader: Option<(Arc<Reader>, Waker)>,
@@ -66,7 +69,7 @@ struct Reader {
 #[derive(Default)]
 struct ReaderState {
     has_unread: bool,
-    /// The handler's waker, until it is woken.
+    /// The waker of the handler's task. Reset to `None` when the task is woken.
     waker: Option<Waker>,
 }
 
@@ -138,7 +141,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
                 reader.set_unread(&mut state, is_woken);
             }
             Poll::Ready(Some(Ok(frame))) if let Some(data) = frame.data_ref() => {
-                reader.connection.count_consumed(data.len());
+                reader.connection.record_consumed(data.len());
             }
             Poll::Ready(_) => self.stop_tracking(),
         }
@@ -168,7 +171,7 @@ mod tests {
         );
         let mut body = TrackedBody::new(StreamBody::new(ReceiverStream::new(rx)), &connection, true);
         let receive = || {
-            connection.count_input(1_000);
+            connection.record_received(1_000);
             connection.unread_input.lock().bytes
         };
         for _ in 0..2 {

@@ -42,16 +42,18 @@ use crate::{
     },
 };
 
-/// The maximum number of messages that a stream with several watches buffers.
+/// The maximum number of buffered messages on a stream that multiplexes several watches.
 pub(super) const STREAM_BUFFER_LEN: usize = 4;
 /// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
 const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
-/// Larger messages wait while the memory for responses is exhausted, because one write can wake all watches.
+/// Messages up to this size are sent even while the memory budget for responses is exhausted. Larger messages must wait
+/// for memory, because a single write can make every watch build a message at the same time.
 pub(super) const UNTHROTTLED_MESSAGE_MAX_BYTES: usize = 4 << 10;
 /// The maximum number of changes in one message.
 const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
-/// A watch that waits for its client ends once records of this size have been replaced since the state that it keeps.
-/// This limits the old records of all watches together.
+/// The limit on the size of the old records that a blocked watch keeps in memory. While a watch is blocked on a slow
+/// client, it pins an old state. The watch is closed once this many bytes of records have been replaced since the state
+/// was pinned. Watches share the old records, so this limit also bounds the total size retained by all watches.
 const REPLACED_MAX_BYTES: u64 = 512 << 20;
 const REPLACED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between `max_age` checks.
@@ -62,7 +64,8 @@ const BATCH_WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
 const MAX_BATCH_WINDOW: Duration = Duration::from_millis(20);
 /// Batching windows shorter than this are skipped, because they aren't worth the cost of a timer.
 pub(super) const MIN_BATCH_WINDOW: Duration = Duration::from_millis(1);
-/// The minimum number of changes per delivery for a watch to be considered busy. Busy watches get a longer window.
+/// The minimum number of changes per delivery for a watch to be considered busy. Busy watches use a longer batching
+/// window.
 const BUSY_WATCH_MIN_CHANGES: u32 = 4;
 /// A watch is considered busy only if its changes arrive at most this far apart on average.
 const BUSY_WATCH_MAX_INTERVAL: Duration = Duration::from_millis(2);
@@ -121,7 +124,8 @@ impl RunningWatch {
         let memory = stream_limits::reserve_memory(request.selector.estimated_bytes(), holder)?;
         let share = stream_limits::reserve_watch(holder)?;
         ensure_recent(&node, request.max_age, deadline).await?;
-        // Read the age before opening the watch, so that the age is an upper bound for the initial state.
+        // Read the age of the node's state before opening the watch, so that the watch's initial state is no older than
+        // the recorded age.
         let (synced_at, age_at_sync) = (Instant::now(), node.age());
         let watch = node.watch(request.selector, request.start, deadline).await;
         Ok(Self {
@@ -147,7 +151,7 @@ impl RunningWatch {
 
     async fn serve(&mut self, tx: &Sender) -> Result<Infallible> {
         if self.watch.is_lagged() {
-            self.node.hub().wait_for_scan().await;
+            self.node.hub().wait_for_scan_turn().await;
         }
         // The first message is sent immediately, to tell the client that the watch is open.
         match self.watch.try_next() {
@@ -220,7 +224,7 @@ impl RunningWatch {
             let page = tokio::select! {
                 biased;
                 page = page => page.map_err(api_error)?,
-                error = too_far_behind(|| self.watch.replaced_bytes()) => return Err(error),
+                error = wait_until_too_far_behind(|| self.watch.replaced_bytes()) => return Err(error),
             };
             let changes = page.elements.iter().map(|instance| encoded_put(instance)).collect();
             let mut response = new_response(Kind::Snapshot, changes, position, page.has_more);
@@ -233,7 +237,8 @@ impl RunningWatch {
         }
     }
 
-    /// Waits for space in the stream's buffer. Fails if the watch meanwhile keeps too many old records in memory.
+    /// Waits for space in the stream's buffer. Fails if the watch retains too many old records in memory while it
+    /// waits.
     async fn reserve<'a>(&self, tx: &'a Sender, unsent: Option<&Changes>) -> Result<Permit<'a, SharedWatchResponse>> {
         if let Some(permit) = tx.try_reserve() {
             return Ok(permit);
@@ -242,18 +247,19 @@ impl RunningWatch {
             tokio::select! {
                 biased;
                 permit = self.charge_while(tx, unsent, tx.reserve("watch")) => permit,
-                error = too_far_behind(|| self.watch.replaced_bytes()) => Err(error),
+                error = wait_until_too_far_behind(|| self.watch.replaced_bytes()) => Err(error),
             }
         };
         Box::pin(wait).await
     }
 
-    /// Runs `wait`. If it is long, or memory is exhausted, the connection is meanwhile charged for the `unsent` changes.
+    /// Awaits `wait`. If memory is exhausted or the wait is long, charges the connection for the `unsent` changes until
+    /// the wait ends.
     async fn charge_while<T>(&self, tx: &Sender, unsent: Option<&Changes>, wait: impl Future<Output = T>) -> T {
         let (mut wait, mut is_charged) = (pin!(wait), is_memory_exhausted());
         loop {
             let charged = unsent.filter(|_| is_charged);
-            let _charge = charged.map(|changes| tx.connection.charge(changes.bytes_per_holder(self.node.hub())));
+            let _charge = charged.map(|changes| tx.connection.charge(changes.bytes_per_watcher(self.node.hub())));
             if let Ok(result) = tokio::time::timeout(REPLACED_CHECK_INTERVAL, &mut wait).await {
                 return result;
             }
@@ -292,16 +298,18 @@ impl RunningWatch {
     }
 }
 
-/// Returns an error once too many records have been replaced since the state that a watch keeps in memory.
-pub(super) async fn too_far_behind(replaced_bytes: impl Fn() -> u64) -> Box<ApiError> {
+/// Waits until the state that a watch retains has fallen too far behind the current state, then returns the error to
+/// close the watch with. The lag is measured as the total size of the records replaced since the retained state's
+/// revision.
+pub(super) async fn wait_until_too_far_behind(replaced_bytes: impl Fn() -> u64) -> Box<ApiError> {
     while replaced_bytes() <= REPLACED_MAX_BYTES {
         tokio::time::sleep(REPLACED_CHECK_INTERVAL).await;
     }
-    let message = "watch closed: the client reads too slowly for the rate at which instances change";
+    let message = "watch closed: the client is reading too slowly to keep up with changes";
     with_quota(
         ApiError::new(Reason::Overloaded, message),
         "watch",
-        "memory for old records",
+        "memory for the superseded records of a slow watcher",
     )
     .into()
 }
@@ -315,7 +323,8 @@ fn is_large(changes: &[WatchChange]) -> bool {
     })
 }
 
-/// Returns the memory that a queued response may hold. It shares its records, but may outlive their other holders.
+/// Returns the memory that a queued response may hold. Shared records count in full, because the response may end up
+/// holding the last reference to them.
 pub(super) fn heap_bytes(response: &SharedWatchResponse) -> usize {
     response.encoded_len() + size_of_val(response.per_watcher.changes.as_slice())
 }
@@ -342,7 +351,7 @@ fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool)
 
 /// Encodes as many of `changes[*next..]` as fit into one response, and advances `next`.
 ///
-/// If several watchers share the changes and they fit in one response, that response is encoded once and cached.
+/// If the changes are shared by several watchers and fit in one response, that response is encoded once and cached.
 /// Otherwise, the response references each record's cached bytes, so that slow clients don't hold copies.
 fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> SharedWatchResponse {
     let shared = match changes.encoded().get() {

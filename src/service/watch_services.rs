@@ -1,9 +1,9 @@
 //! Implements WatchServices, which streams the instance counts of services.
 //!
-//! The stream compares the counts in the current state with those that it sent last. It uses a watch only to wake up,
-//! so its cost depends on the number of changed services, not on the number of changes.
+//! The stream compares the counts in the current state with those that it sent last. It uses a watch only as a wakeup
+//! signal, so the stream's cost depends on the number of changed services, not on the number of changes.
 //!
-//! A summary may require a scan of its service, so summaries are never built on the async threads.
+//! Building a service's summary may require scanning its instances, so summaries are never built on the async threads.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -18,7 +18,7 @@ use super::{
     status::read_error,
     stream::{Permit, ResponseStream, Sender, spawn_stream},
     stream_limits::reserve_watch,
-    watch::{age_check_delay, api_error, check_age, ensure_recent, too_far_behind},
+    watch::{age_check_delay, api_error, check_age, ensure_recent, wait_until_too_far_behind},
 };
 use crate::{
     blocking::SerialQueue,
@@ -34,9 +34,9 @@ use crate::{
     },
 };
 
-/// The minimum interval between two steps.
+/// The minimum interval between two updates on a stream.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum number of services in one message. With the longest names, they take about 550 KiB.
+/// The maximum number of services in one message. With maximum-length names, a full message is about 550 KiB.
 const SERVICES_PER_MESSAGE_MAX: usize = 1_000;
 const SMALL_PAGE_MAX_SERVICES: usize = 256;
 
@@ -75,7 +75,7 @@ struct ServicesStream {
     tx: Sender<v1::WatchServicesResponse>,
 }
 
-/// The revision of a state, with the time at which it was read and its age at that time.
+/// The metadata of one read of the node's state: the revision, the time of the read, and the state's age at that time.
 struct Sample {
     revision: Revision,
     read_at: Instant,
@@ -84,7 +84,7 @@ struct Sample {
 
 impl Sample {
     fn take(node: &Node) -> (Self, State) {
-        // Read the age first, so that it is an upper bound for the state.
+        // Read the age before the state, so that the value is an upper bound on the state's actual age.
         let (read_at, age, state) = (Instant::now(), node.age(), node.state());
         let revision = state.revision();
         (Self { revision, read_at, age }, state.trim_for_listing())
@@ -97,7 +97,7 @@ impl ServicesStream {
         tokio::select! {
             biased;
             result = self.send_snapshot(&sample, &state) => result?,
-            error = too_far_behind(|| self.node.hub().view().state.replaced_bytes_since(&state)) => return Err(error),
+            error = wait_until_too_far_behind(|| self.node.hub().view().state.replaced_bytes_since(&state)) => return Err(error),
         }
         let mut counts = state.counts_view();
         drop(state);
@@ -132,7 +132,8 @@ impl ServicesStream {
         }
     }
 
-    /// Sends the services whose counts differ from those that were `sent`, or else a progress message.
+    /// Sends the services whose counts differ from the previous counts in `sent`. If nothing has changed, sends a
+    /// progress message instead.
     async fn send_changes(&self, sent: ServiceCountsView) -> Result<(Sample, ServiceCountsView)> {
         let (node, namespace) = (self.node.clone(), self.request.selector.namespace.clone());
         let step = SUMMARIES.run(move || {
@@ -202,7 +203,7 @@ pub(super) async fn read_services(
     SUMMARIES.run(read).await.map_err(|_| NodeError::ShuttingDown)
 }
 
-/// Makes a page wait for its turn if it has many services, because it is encoded on the async threads.
+/// Waits for admission if the page contains many services, because pages are encoded on the async worker threads.
 async fn admit_page(service_count: usize) {
     if service_count > SMALL_PAGE_MAX_SERVICES {
         drop(admit_large_page().await);
@@ -217,6 +218,7 @@ pub(super) fn summary_to_proto(summary: &ServiceSummary) -> v1::ServiceSummary {
         up: count_to_proto(summary.up),
         draining: count_to_proto(summary.draining),
         down: count_to_proto(summary.down),
+        kept: count_to_proto(summary.kept),
         mod_revision: summary.mod_revision.as_i64(),
     }
 }

@@ -35,7 +35,7 @@ pub enum OpenError {
     #[error("{} is not the data directory of a node that has joined a cluster", .0.display())]
     NoIdentity(PathBuf),
     #[error("cannot read {} through a temporary copy in TMPDIR: {}", .0.display(), .1)]
-    InCopy(PathBuf, #[source] Box<OpenError>),
+    TempCopyFailed(PathBuf, #[source] Box<OpenError>),
     #[error("no space left on the disk for {}", .0.display())]
     DiskFull(PathBuf, #[source] Box<dyn Error + Send + Sync>),
     #[error("{} is in use by {}: stop that process, or choose another data directory",

@@ -91,7 +91,7 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens a file and checks its footer. The inner error describes an invalid footer.
+    /// Opens a snapshot file and validates its footer. Returns `Ok(Err(reason))` if the footer is invalid.
     pub(super) fn open(index: u64, path: &Path) -> io::Result<Result<Self, String>> {
         let file = File::open(path)?;
         let size_bytes = file.metadata()?.len();
@@ -108,11 +108,11 @@ impl SnapshotFile {
         }))
     }
 
-    /// Opens a file outside of a data directory, and verifies its checksum. Its `index` is 0.
+    /// Opens a backup file outside a data directory, and verifies its checksum. The returned snapshot's `index` is 0.
     pub fn open_backup(path: &Path) -> io::Result<Self> {
         let invalid = |reason| io::Error::other(format!("the file is incomplete, or not a backup: {reason}"));
         let file = Self::open(0, path)?.map_err(invalid)?;
-        match io::copy(&mut file.read(), &mut io::sink()) {
+        match io::copy(&mut file.body_reader(), &mut io::sink()) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 Err(io::Error::other("the file is damaged: checksum mismatch"))
             }
@@ -126,7 +126,7 @@ impl SnapshotFile {
 
     /// Returns a blocking reader for the body. The checksum is verified only at the end, so after an error, the caller
     /// must discard everything that it has read.
-    pub fn read(&self) -> impl Read + Send + use<> {
+    pub fn body_reader(&self) -> impl Read + Send + use<> {
         let reader = BodyReader {
             snapshot: self.clone(),
             position: 0,
@@ -137,7 +137,7 @@ impl SnapshotFile {
 
     /// Returns a blocking reader for the whole file, including the footer, for sending the snapshot to another node.
     /// The receiver verifies the checksum.
-    pub fn bytes(&self) -> impl Read + Send + use<> {
+    pub fn file_reader(&self) -> impl Read + Send + use<> {
         FileReader {
             file: Arc::clone(&self.file),
             position: 0,

@@ -1,7 +1,8 @@
-//! Reads the data directory of a stopped node without changing it.
+//! Reads the data directory of a stopped node without modifying the directory.
 //!
-//! Opening RocksDB rewrites files. That would alter the evidence after a disaster, fail on a read-only mount, and leave
-//! files that belong to the wrong user. So this module opens a temporary copy of the log instead.
+//! RocksDB rewrites files when it opens a database. Opening the log in place would therefore alter files needed for a
+//! post-mortem, fail on a read-only mount, and leave behind files owned by the wrong user. This module opens a
+//! temporary copy of the log instead.
 
 use std::{
     fs::{self, File, Permissions},
@@ -41,7 +42,7 @@ impl StoppedNode {
         };
         lock.as_ref().map(|lock| try_lock(lock, path)).transpose()?;
 
-        let to_error = |error| OpenError::InCopy(path.clone(), Box::new(error));
+        let to_error = |error| OpenError::TempCopyFailed(path.clone(), Box::new(error));
         Self::open_copy(path, lock).map_err(to_error)
     }
 
@@ -72,7 +73,7 @@ impl StoppedNode {
     }
 }
 
-/// Creates the subdirectory `name` of `source` in `target`, and calls `add` for each of its files.
+/// Creates `target/name`, and calls `add` with the source and target path of each file in `source/name`.
 fn mirror(source: &Path, target: &Path, name: &str, add: fn(&Path, &Path) -> io::Result<()>) -> Result<(), OpenError> {
     let (source, target) = (source.join(name), target.join(name));
     fs::create_dir(&target).context("create", &target)?;

@@ -1,7 +1,7 @@
 //! Reads certificates and keys, and builds TLS configurations from them.
 //!
-//! Nodes use mutual TLS 1.3. Each side verifies that the other's certificate is signed by a CA in `ca.crt`, but ignores
-//! its names, because addresses change. Clients use TLS 1.2 or 1.3, and have no certificates.
+//! Nodes use mutual TLS 1.3. Each side verifies that the other's certificate is signed by a CA in `ca.crt`, but skips
+//! hostname verification, because addresses change. Clients use TLS 1.2 or 1.3, and don't present certificates.
 
 use std::{
     fs,
@@ -35,10 +35,11 @@ pub(crate) const CA_FILE: &str = "ca.crt";
 pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
 pub(super) const KEY_FILE: &str = "tls.key";
 
-/// The search for a path to the CA takes exponential time: half a minute for a crafted chain of 89 certificates.
+/// The maximum number of intermediate certificates in a chain. Building a path to the CA takes exponential time: half a
+/// minute for a crafted chain of 89 certificates.
 const INTERMEDIATES_MAX: usize = 4;
 
-const VERSIONS_SUPPORTED: &str = "the provider supports TLS 1.2 and 1.3";
+const EXPECT_TLS_VERSIONS: &str = "the provider supports TLS 1.2 and 1.3";
 
 /// A file and its contents. It doesn't implement `Debug`, because it may hold a private key.
 #[derive(PartialEq)]
@@ -69,23 +70,24 @@ impl KeyPairFiles {
         })
     }
 
-    /// Parses the files, and checks that the key belongs to the certificate. Also returns when the certificate expires.
+    /// Parses the files, and checks that the key matches the certificate. Returns the key pair and the certificate's
+    /// expiry time.
     fn parse(&self) -> Result<(Arc<CertifiedKey>, SystemTime), TlsError> {
         let Self { certificate, key } = self;
         let chain = parse_certificates(&certificate.pem).map_err(TlsError::at(&certificate.path))?;
         let expires_at = check_validity(&chain).map_err(TlsError::at(&certificate.path))?;
-        // The parser's own error could quote the key.
+        // Discard the parser's error, because it could contain parts of the private key.
         let der = PrivateKeyDer::from_pem_slice(&key.pem).map_err(|_| "no private key in PEM format found");
         let der = der.map_err(TlsError::at(&key.path))?;
         let pair = CertifiedKey::from_der(chain, der, &provider()).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => format!("the key doesn't belong to {CERTIFICATE_FILE}"),
+            rustls::Error::InconsistentKeys(_) => format!("the key doesn't match {CERTIFICATE_FILE}"),
             error => error.to_string(),
         });
         Ok((Arc::new(pair.map_err(TlsError::at(&key.path))?), expires_at))
     }
 }
 
-/// Checks that the first certificate of a chain is valid now, and returns when it expires.
+/// Checks that the first certificate of a chain is currently valid, and returns its expiry time.
 fn check_validity(chain: &[CertificateDer<'_>]) -> Result<SystemTime, String> {
     let leaf = chain
         .first()
@@ -127,7 +129,7 @@ impl ClientPortCredentials {
     pub(super) fn new(files: KeyPairFiles) -> Result<Self, TlsError> {
         let (pair, expires_at) = files.parse()?;
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let builder = builder.expect(VERSIONS_SUPPORTED).with_no_client_auth();
+        let builder = builder.expect(EXPECT_TLS_VERSIONS).with_no_client_auth();
         let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
         server.alpn_protocols = vec![ALPN_HTTP2.into(), b"http/1.1".into()];
         Ok(Self {
@@ -138,7 +140,7 @@ impl ClientPortCredentials {
     }
 }
 
-/// The configurations for connections from and to other nodes.
+/// The TLS configurations for inbound and outbound peer connections.
 pub(super) struct PeerCredentials {
     pub(super) files: PeerFiles,
     pub(super) verifier: Arc<NodeVerifier>,
@@ -161,15 +163,15 @@ impl PeerCredentials {
         let pair = Arc::new(SingleCertAndKey::from(pair));
 
         let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-        let builder = builder.expect(VERSIONS_SUPPORTED);
+        let builder = builder.expect(EXPECT_TLS_VERSIONS);
         let builder = builder.with_client_cert_verifier(verifier.clone());
         let mut server = builder.with_cert_resolver(pair.clone());
         server.alpn_protocols = vec![ALPN_HTTP2.into()];
-        // A resumed session would skip the verification.
+        // Disable session tickets, because a resumed session would skip certificate verification.
         server.send_tls13_tickets = 0;
 
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-        let builder = builder.expect(VERSIONS_SUPPORTED).dangerous();
+        let builder = builder.expect(EXPECT_TLS_VERSIONS).dangerous();
         let builder = builder.with_custom_certificate_verifier(verifier.clone());
         let mut dialer = builder.with_client_cert_resolver(pair);
         dialer.alpn_protocols = vec![ALPN_HTTP2.into()];
@@ -185,7 +187,7 @@ impl PeerCredentials {
     }
 }
 
-/// Verifies the certificates of nodes against the trusted CAs, without looking at their names.
+/// Verifies node certificates against the trusted CAs, without hostname verification.
 #[derive(Debug)]
 pub(super) struct NodeVerifier {
     roots: Arc<RootCertStore>,

@@ -19,27 +19,28 @@ pub(crate) trait ReadFilter: Sized + Unpin {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>>;
 
-    /// Observes whether a write has to wait.
+    /// Called after each write to the stream. `_is_pending` is true if the write returned `Poll::Pending`.
     fn after_write(&self, _is_pending: bool) {}
 
-    fn wrap<S: ByteStream>(self, stream: S) -> Filtered<S, Self> {
-        Filtered { stream, filter: self }
+    fn wrap<S: ByteStream>(self, stream: S) -> FilteredStream<S, Self> {
+        FilteredStream { stream, filter: self }
     }
 }
 
-pub(crate) struct Filtered<S, F> {
+/// A stream that passes the bytes it reads through `filter`.
+pub(crate) struct FilteredStream<S, F> {
     stream: S,
     filter: F,
 }
 
-impl<S: ByteStream, F: ReadFilter> AsyncRead for Filtered<S, F> {
+impl<S: ByteStream, F: ReadFilter> AsyncRead for FilteredStream<S, F> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, filter } = self.get_mut();
         filter.poll_read(Pin::new(stream), cx, buffer)
     }
 }
 
-impl<S: ByteStream, F: ReadFilter> AsyncWrite for Filtered<S, F> {
+impl<S: ByteStream, F: ReadFilter> AsyncWrite for FilteredStream<S, F> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.filter.after_write(poll.is_pending());

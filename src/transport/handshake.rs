@@ -1,4 +1,4 @@
-//! Starts connections with or without TLS, and explains the mismatch if the other side expects the opposite.
+//! Establishes connections with or without TLS. If only one side uses TLS, reports the mismatch with a clear error.
 
 use std::{
     io,
@@ -23,7 +23,7 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Port, ReadFilter, Tls, reverified::Reverified};
+use super::{Port, ReadFilter, Tls, cert_validity::CertValidityFilter};
 use crate::throttle::Throttle;
 
 pub(crate) const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
@@ -31,7 +31,7 @@ pub(crate) const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https:/
 const TLS_FIRST_BYTE: u8 = 0x16;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const CPUS_PER_HANDSHAKE_THREAD: usize = 4;
-/// The time that a refused client gets to read the reason.
+/// The maximum time that a refused connection stays open, so that the client can read the error response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const TLS_REFUSED: &[u8] =
@@ -48,13 +48,13 @@ pub(super) struct Accepted {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Handshake {
     Complete,
-    /// A client uses plain text, although the port requires TLS. Its requests must be answered with an error. The peer
-    /// port closes such connections instead.
-    Missing,
+    /// The client connected in plaintext to a port that requires TLS. The client's requests must be answered with an
+    /// error. The peer port closes such connections instead.
+    TlsRequired,
 }
 
 enum Stream {
-    /// A plain socket, or any stream of the peer port.
+    /// A plaintext socket, or a connection on the peer port with or without TLS.
     Opaque(Box<dyn ByteStream>),
     ClientTls(Box<TlsStream<Box<dyn ByteStream>>>),
 }
@@ -67,7 +67,7 @@ impl Accepted {
         }
     }
 
-    /// Passes a client's further input through `filter` before it is decrypted.
+    /// Passes all subsequent input from the client through `filter`, before decryption.
     pub(super) fn filter_socket(&mut self, filter: impl ReadFilter + Send + 'static) {
         let socket = match &mut self.stream {
             Stream::Opaque(socket) => socket,
@@ -78,7 +78,7 @@ impl Accepted {
     }
 }
 
-/// Waits for the first byte of a connection, and performs the TLS handshake if that byte starts one.
+/// Peeks at the first byte of a connection to detect TLS, and performs the handshake if the client uses TLS.
 pub(super) async fn accept(
     stream: TcpStream,
     permit: Arc<OwnedSemaphorePermit>,
@@ -97,7 +97,7 @@ pub(super) async fn accept(
             .await
             .map(|stream| accepted(stream, Handshake::Complete)),
         (Some(tls), false) if !tls.is_optional() => match port {
-            Port::Client => Ok(accepted(Stream::Opaque(Box::new(stream)), Handshake::Missing)),
+            Port::Client => Ok(accepted(Stream::Opaque(Box::new(stream)), Handshake::TlsRequired)),
             Port::Peer => Err(refuse(stream, PLAIN_TEXT_GOAWAY, "the other side doesn't use TLS").await),
         },
         (_, false) => Ok(accepted(Stream::Opaque(Box::new(stream)), Handshake::Complete)),
@@ -106,7 +106,7 @@ pub(super) async fn accept(
     };
     if let Err(error) = &result
         && port == Port::Peer
-        // A node may stop in the middle of its handshake.
+        // Don't log disconnects, because a peer may simply have shut down during the handshake.
         && !is_disconnect(error)
         && FAILURE_LOG.allow()
     {
@@ -118,7 +118,8 @@ pub(super) async fn accept(
 async fn accept_tls(stream: TcpStream, permit: Arc<OwnedSemaphorePermit>, port: Port, tls: Tls) -> io::Result<Stream> {
     let socket: Box<dyn ByteStream> = Box::new(stream);
     let accept = TlsAcceptor::from(tls.server_config(port)).accept(socket);
-    // An aborted task keeps its socket open until the runtime gets to it, so it must count towards the limit.
+    // An aborted task keeps its socket open until the runtime drops the task. Move the permit into the task, so that
+    // the socket counts towards the connection limit until then.
     let accept = async move {
         let _permit = permit;
         accept.await
@@ -130,13 +131,13 @@ async fn accept_tls(stream: TcpStream, permit: Arc<OwnedSemaphorePermit>, port: 
         Port::Client => Stream::ClientTls(Box::new(stream)),
         Port::Peer => {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            Stream::Opaque(Box::new(Reverified::new(tls, chain).wrap(stream)))
+            Stream::Opaque(Box::new(CertValidityFilter::new(tls, chain).wrap(stream)))
         }
     })
 }
 
-/// Returns the runtime for the handshakes of a port. Anybody can ask for one, and each takes as much CPU time as many
-/// calls, so they must not share a thread with Raft or with renewals.
+/// Returns the runtime for a port's TLS handshakes. A handshake uses far more CPU time than a call, and unauthenticated
+/// clients can start handshakes, so handshakes must not share a thread with Raft or with renewals.
 fn handshake_runtime(port: Port) -> io::Result<&'static Runtime> {
     fn start() -> io::Result<Runtime> {
         let cpus = thread::available_parallelism().map_or(1, NonZero::get);
@@ -163,12 +164,12 @@ async fn refuse(mut stream: TcpStream, response: &[u8], reason: &str) -> io::Err
         stream.shutdown().await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
-    // The connection is refused whether or not the response arrives.
+    // Best effort: the connection is refused whether or not the client receives the response.
     let _ = timeout(LINGER_TIMEOUT, respond).await;
     io::Error::other(reason.to_owned())
 }
 
-/// Returns the connector for calls to other nodes. `tcp_timeout` limits the time until the handshake can start.
+/// Returns the connector for calls to other nodes. `tcp_timeout` covers the TCP connect, but not the TLS handshake.
 pub(crate) fn peer_connector(tls: Tls, tcp_timeout: Duration) -> Connector {
     static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
     Connector::new(move |uri| {
@@ -201,11 +202,12 @@ fn is_tls_error(error: &io::Error) -> bool {
 
 async fn start_tls(stream: TcpStream, uri: &Uri, tls: Tls) -> io::Result<Box<dyn ByteStream>> {
     let mut stream = handshake(tls.dialer_config(), uri, stream).await?;
-    // With TLS 1.3, the server rejects a certificate only after the client's handshake is complete. Wait for its HTTP/2
-    // settings, so that a rejection counts as a failure to connect, which has no effect and is retried with a backoff.
+    // With TLS 1.3, the server rejects a certificate only after the client's handshake is complete. Wait for the
+    // server's HTTP/2 SETTINGS frame, so that a rejection surfaces as a connect error. Callers then know that no
+    // request was sent, and retry with a backoff.
     stream.fill_buf().await.map_err(explain_handshake_error)?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    Ok(Box::new(Reverified::new(tls, chain).wrap(stream)))
+    Ok(Box::new(CertValidityFilter::new(tls, chain).wrap(stream)))
 }
 
 #[cfg(test)]
@@ -278,7 +280,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
 
-        // Occupy all threads of the runtime between two waits at the barrier.
+        // Block all of the runtime's worker threads until this test calls `barrier.wait()` for the second time.
         let runtime = handshake_runtime(Port::Peer).unwrap();
         let threads = runtime.metrics().num_workers();
         let barrier = Arc::new(std::sync::Barrier::new(threads + 1));

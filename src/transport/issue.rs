@@ -35,17 +35,17 @@ const CA_VALIDITY: Duration = DAY.saturating_mul(3_650);
 pub(crate) const NODE_VALIDITY: Duration = DAY.saturating_mul(365);
 /// Certificates are backdated by this much, for hosts whose clocks are behind.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3_600);
-/// The names in every certificate, for clients on the node's own host and behind forwarded ports.
+/// The host names included in every node certificate, so that clients can connect locally or through port forwarding.
 const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const PUBLIC_MODE: u32 = 0o644;
 const PRIVATE_MODE: u32 = 0o600;
 
-/// A CA in a directory. All methods block on disk I/O.
+/// A certificate authority whose certificate and key are stored in a directory. All methods block on disk I/O.
 pub(crate) struct Authority {
     directory: PathBuf,
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
-    /// True if the directory had no CA before.
+    /// True if the CA was just created, rather than loaded from existing files.
     pub(crate) is_new: bool,
 }
 
@@ -69,7 +69,7 @@ impl Authority {
                 .is_ok_and(|(_, certificate)| certificate.public_key().raw == key.subject_public_key_info())
         };
         let certificate = certificates.iter().find(|certificate| has_key(certificate));
-        let certificate = certificate.ok_or(format!("the key doesn't belong to {CA_FILE}"));
+        let certificate = certificate.ok_or(format!("the key doesn't match {CA_FILE}"));
         let issuer = Issuer::from_ca_cert_der(certificate.map_err(TlsError::at(&key_path))?, key);
         Ok(Self {
             directory: directory.to_owned(),
@@ -79,8 +79,9 @@ impl Authority {
         })
     }
 
-    /// Writes a node's directory, and returns its path. Replaces an existing certificate and key. If `hosts` is
-    /// empty, the new certificate has the hosts of the one that it replaces.
+    /// Issues a certificate and key for a node, writes them to the node's directory along with the CA certificate, and
+    /// returns the directory's path. Replaces any existing certificate and key. If `hosts` is empty, reuses the hosts
+    /// from the existing certificate.
     pub(crate) fn issue(&self, name: &NodeName, hosts: &[String], validity: Duration) -> Result<PathBuf, TlsError> {
         let directory = self.directory.join(name.as_str());
         let hosts = match hosts {

@@ -1,26 +1,26 @@
-//! The connections on a node's two ports, below HTTP: limits, timeouts and TLS.
+//! The transport layer below HTTP on a node's client and peer ports: connection limits, timeouts and TLS.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `accept` | accepts connections, and limits their number and the time until their first request |
-//! | `handshake` | tells TLS from plain text, and performs the handshake in both directions |
-//! | `config`, `tls` | a node's certificates, which are reloaded while it runs |
+//! | `accept` | accepts connections, and enforces the connection limit and the timeout for the first request |
+//! | `handshake` | distinguishes TLS from plaintext, and performs inbound and outbound handshakes |
+//! | `config`, `tls` | a node's certificates, which are reloaded at runtime |
 //! | `credentials` | reads certificates and keys, and builds TLS configurations |
-//! | `filtered` | streams whose reads pass through a filter, such as the next two |
-//! | `reverified` | closes connections between nodes whose certificates are no longer valid |
+//! | `filtered` | streams whose reads pass through a filter, such as `cert_validity` or `frame_limits` |
+//! | `cert_validity` | closes connections between nodes whose certificates are no longer valid |
 //! | `frame_limits` | closes client connections that flood a node with SETTINGS frames or trailers |
 //! | `issue` | creates a CA and certificates for nodes |
 //!
 //! ADR 22 gives the rationale.
 
 mod accept;
+mod cert_validity;
 mod config;
 mod credentials;
 mod filtered;
 mod frame_limits;
 mod handshake;
 mod issue;
-mod reverified;
 mod tls;
 
 pub(crate) use accept::{Acceptor, Connection, Port};

@@ -32,8 +32,8 @@ pub enum Delivery {
     /// A snapshot. The matching instances in `state` replace the watcher's view.
     Snapshot {
         /// The state to send. The watch continues after this state's revision. The caller must send all matching
-        /// instances before calling [`Watch::next`](super::Watch::next) again. It is boxed, so that deliveries of
-        /// changes are cheap to move.
+        /// instances before calling [`Watch::next`](super::Watch::next) again. The state is boxed, so that `Changes`
+        /// deliveries are cheap to move.
         state: Box<State>,
         /// The reason for resetting the watcher's view, or `None` for the initial snapshot.
         reset: Option<ResetReason>,
@@ -60,7 +60,8 @@ struct Inner {
 }
 
 impl Changes {
-    /// Creates a batch that may be the last holder of records with this encoded size.
+    /// Creates a batch. `record_bytes` is the encoded size of the records that the batch references. The batch keeps
+    /// these records in memory even after they are compacted from the history.
     pub(super) fn new(list: Vec<WatchChange>, record_bytes: usize) -> Self {
         let encoded = OnceLock::new();
         Self(Arc::new(Inner {
@@ -70,9 +71,10 @@ impl Changes {
         }))
     }
 
-    /// Estimates the memory that these changes keep alive, divided among the watchers that hold them. The records
-    /// only count once the hub's history no longer has them.
-    pub fn bytes_per_holder(&self, hub: &super::Hub) -> usize {
+    /// Estimates each watcher's share of the memory that these changes retain, dividing the total evenly among the
+    /// watchers that hold the changes. Instance records are counted only if the oldest change has been compacted from
+    /// the hub's history.
+    pub fn bytes_per_watcher(&self, hub: &super::Hub) -> usize {
         let is_compacted = self.first().is_some_and(|oldest| hub.is_compacted(oldest.revision));
         let record_bytes = if is_compacted { self.0.record_bytes } else { 0 };
         let own_bytes = size_of_val(self.0.list.as_slice()) + self.encoded().get().map_or(0, Bytes::len);
@@ -91,7 +93,8 @@ impl Changes {
 }
 
 impl From<Vec<WatchChange>> for Changes {
-    /// Creates a batch whose records also belong to a state that the watch keeps.
+    /// Creates a batch whose memory estimate excludes the instance records, because the watch's pinned state also holds
+    /// those records.
     fn from(list: Vec<WatchChange>) -> Self {
         Self::new(list, 0)
     }
@@ -148,7 +151,8 @@ impl From<RemoveReason> for RemovalReason {
 pub enum ResetReason {
     /// The start revision of the watch has been compacted.
     Compacted,
-    /// The watcher was too slow: its unread changes have been compacted.
+    /// The watcher fell behind and couldn't catch up with coalesced changes, for example because its unread changes
+    /// have been compacted.
     Lagged,
     OtherCluster,
 }

@@ -27,7 +27,8 @@ pub(super) fn effect(selector: &Selector, before: Option<&Instance>, after: Opti
     }
 }
 
-/// Returns the number of tags that determines the cost of matching a change.
+/// Returns the record's tag count before or after a change, whichever is greater. The cost of matching depends on this
+/// count.
 pub(super) fn tag_count(change: &Change) -> usize {
     let records = change.before.iter().chain(&change.after);
     records.map(|record| record.spec.tags.len()).max().unwrap_or(0)
@@ -53,7 +54,7 @@ pub(super) fn coalesce<'a>(
     max_cost: usize,
 ) -> Option<Vec<WatchChange>> {
     let cost = selector.match_cost();
-    let max_instances = max_cost / cost.with_tags(0);
+    let max_instances = max_cost / cost.for_tag_count(0);
     let mut index_by_key = HashMap::new();
     let mut first_and_last = Vec::new();
     for change in changes.into_iter().filter(|change| selector.covers(change.key())) {
@@ -66,7 +67,7 @@ pub(super) fn coalesce<'a>(
             return None;
         }
     }
-    let cost_of = |(first, last): &(&Change, &Change)| cost.with_tags(tag_count(first).max(tag_count(last)));
+    let cost_of = |(first, last): &(&Change, &Change)| cost.for_tag_count(tag_count(first).max(tag_count(last)));
     if first_and_last.iter().map(cost_of).sum::<usize>() > max_cost {
         return None;
     }

@@ -25,7 +25,7 @@ use crate::{
     registry::Change,
 };
 
-/// The capacity that the `unread` queue shrinks to when it is empty, to release memory after a burst.
+/// The minimum capacity that the `unread` queue shrinks to when it releases memory after a burst.
 const IDLE_QUEUE_CAPACITY: usize = 64;
 
 /// The id of a watcher within its group.
@@ -36,7 +36,7 @@ pub(super) struct WatcherGroup {
     pub(super) selector: Arc<Selector>,
     /// Wakes the group's watchers when there are new changes.
     pub(super) notify: Arc<Notify>,
-    /// Set once any watcher has lagged. Until then, the watchers needn't take the hub's lock to find out if they have.
+    /// Set once any watcher in the group has lagged. While it is false, `Watch::is_lagged` can skip the hub's lock.
     pub(super) has_lagged: Arc<AtomicBool>,
     pub(super) cost: MatchCost,
     watchers: Slab<Watcher>,
@@ -45,16 +45,18 @@ pub(super) struct WatcherGroup {
     /// survive compaction.
     unread: VecDeque<ChangeRef>,
     pub(super) unread_bytes: usize,
-    /// The size of the records before and after the unread changes.
+    /// The total size of the records, both old and new, that the unread changes reference.
     pinned_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Watcher {
     state: WatcherState,
-    /// The position before the deliveries that the watcher has taken but not sent yet, if there are any.
+    /// The watcher's position before its oldest unsent batch of changes or snapshot, or `None` if everything delivered
+    /// to the watcher has been sent to the client.
     unsent_after: Option<Revision>,
-    /// False if the client isn't sent instances.
+    /// True if `Hub::count_watchers` includes this watcher. Watchers that don't send instances to their clients are
+    /// excluded.
     is_counted: bool,
 }
 
@@ -76,7 +78,8 @@ pub(super) struct ResumePoint {
 }
 
 impl ResumePoint {
-    /// Returns the point before a change. `diff_base` is the previous state if a Raft snapshot has caused the change.
+    /// Returns the resume point just before `change`. If the change was caused by installing a Raft snapshot,
+    /// `diff_base` is the state before the installation.
     pub(super) fn before(change: &Change, diff_base: Option<Arc<View>>) -> Self {
         let revision = match &diff_base {
             Some(view) => view.state.revision(),
@@ -105,8 +108,8 @@ pub(super) struct ChangeRef {
 }
 
 impl ChangeRef {
-    /// Returns `None` if the instance matches the selector neither before nor after the change. The instance must be
-    /// within the selector's namespace and scope.
+    /// Creates a reference to `change`, or returns `None` if neither the old nor the new record matches the selector.
+    /// The instance must be within the selector's namespace and scope.
     pub(super) fn new(selector: &Selector, offset: Offset, change: &Change, key_hash: u64) -> Option<Self> {
         let effect = filter::effect(selector, change.before.as_deref(), change.after.as_deref())?;
         let bytes = match (&change.after, effect) {
@@ -251,7 +254,8 @@ impl WatcherGroup {
         Some(ResumePoint::before(history.get(next.offset), next.diff_base.clone()))
     }
 
-    /// Adds a watcher. `backlog` lists all matching changes between the watcher's start and the end of the history.
+    /// Adds a watcher. `backlog` lists all matching changes from the watcher's start revision to the end of the
+    /// history.
     pub(super) fn join(&mut self, backlog: Vec<ChangeRef>, history: &mut History) -> WatcherId {
         let offset = backlog.first().map_or(history.end, |first| first.offset);
         for change in backlog.into_iter().rev() {
@@ -309,8 +313,9 @@ impl WatcherGroup {
         self.watchers[id].is_counted = false;
     }
 
-    /// Returns for each counted watcher whether it has sent all of its changes up to a published revision.
-    pub(super) fn has_sent(&self, revision: Revision, history: &History) -> impl Iterator<Item = bool> {
+    /// Yields one value for each watcher that has `is_counted` set. The value is true if all of the watcher's changes
+    /// up to `revision` have been sent to its client. The revision must already be published.
+    pub(super) fn sent_per_watcher(&self, revision: Revision, history: &History) -> impl Iterator<Item = bool> {
         let counted = self.watchers.iter().filter(|(_, watcher)| watcher.is_counted);
         counted.map(move |(id, watcher)| {
             let unread_after = self.resume_point(id, history).map(|point| point.revision);
@@ -331,7 +336,7 @@ impl WatcherGroup {
         count
     }
 
-    /// Marks the watchers that have an unread change at or before `last` as lagged. Returns their number.
+    /// Marks a watcher as lagged if it has an unread change at or before `last`. Returns the number of watchers marked.
     pub(super) fn mark_lagged_until(&mut self, last: Offset, history: &mut History) -> u64 {
         let slowest: Vec<_> = self
             .watchers
@@ -348,6 +353,27 @@ impl WatcherGroup {
             self.set_state(id, WatcherState::Lagged(point), history);
         }
         count
+    }
+
+    /// Releases the states from before installed snapshots. The watchers that needed them for a diff will be reset.
+    /// Returns those states, so that the caller can drop them outside the hub's lock.
+    pub(super) fn take_diff_bases(&mut self, history: &mut History) -> Vec<Arc<View>> {
+        let mut bases = Vec::new();
+        let last = self
+            .unread
+            .iter()
+            .rev()
+            .find_map(|change| Some((change.offset, change.diff_base.clone()?)));
+        if let Some((offset, base)) = last {
+            bases.push(base);
+            self.mark_lagged_until(offset, history);
+        }
+        for (_, watcher) in &mut self.watchers {
+            if let WatcherState::Lagged(point) = &mut watcher.state {
+                bases.extend(point.diff_base.take());
+            }
+        }
+        bases
     }
 
     pub(super) fn unread_count(&self) -> usize {

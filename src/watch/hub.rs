@@ -16,94 +16,21 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 use super::{
-    Delivery, KeyHistory, ResetReason, Start, WatchError, filter,
+    Delivery, HubLimits, HubStats, KeyHistory, ResetReason, Resets, Start, WatchError, WatcherCount, filter,
     group::{ChangeRef, ResumePoint, WatcherGroup, WatcherId, WatcherState, key_hash},
     history::{Entry, History, HistoryRange, Offset},
     index::{GroupId, GroupIndex},
 };
 use crate::{
     fair_queue::{FairQueue, with_priority},
-    model::{InstanceKey, LogIndex, Revision, Selector, limits},
+    model::{InstanceKey, LogIndex, Revision, Selector},
     registry::{AccessRules, Change, KeyChange, State},
 };
 
-/// A watcher that has fallen behind during a snapshot or a catch-up may exceed [`HubLimits::catch_up_cost`] by this
-/// factor, so that it isn't reset in a loop. For typical selectors, that covers a full history.
+/// The factor by which [`HubLimits::catch_up_cost`] is raised for a watcher that fell behind while receiving a snapshot
+/// or catching up. The higher limit prevents the watcher from being reset repeatedly, and is enough to evaluate a
+/// typical selector against every change in a full history.
 const REPEATED_CATCH_UP_FACTOR: usize = 10;
-
-/// The limits on a node's history and watches. Sizes refer to encoded records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HubLimits {
-    pub history_changes: usize,
-    /// The maximum size of the history. Each change counts the record both before and after the change.
-    pub history_bytes: usize,
-    /// The maximum number of unread changes per watcher.
-    pub queue_changes: usize,
-    /// The maximum size of the unread changes per watcher.
-    pub queue_bytes: usize,
-    /// The maximum number of unread changes of all watcher groups together.
-    pub total_queue_changes: usize,
-    /// The maximum size of the compacted changes that stay in memory because watchers haven't read them.
-    pub retained_bytes: usize,
-    /// The maximum number of changes per delivery. This is a soft limit, because a revision is never split.
-    pub step_changes: usize,
-    pub watches: usize,
-    /// The maximum [cost](Selector::cost) of matching the changes of one publication. Further watchers that it concerns
-    /// are marked as lagged, because publishing delays Raft.
-    pub publish_cost: usize,
-    /// The maximum cost of matching the changes that one watcher has missed. Beyond it, the watcher gets a snapshot.
-    pub catch_up_cost: usize,
-}
-
-impl Default for HubLimits {
-    fn default() -> Self {
-        Self {
-            history_changes: limits::HISTORY_MAX_CHANGES,
-            history_bytes: limits::HISTORY_MAX_BYTES,
-            queue_changes: 16_384,
-            queue_bytes: limits::WATCH_QUEUE_MAX_BYTES,
-            total_queue_changes: 2_000_000,
-            retained_bytes: 64 << 20,
-            step_changes: 1_000,
-            watches: limits::WATCHES_PER_NODE_MAX,
-            publish_cost: 500_000,
-            catch_up_cost: 200_000,
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HubStats {
-    pub watches: usize,
-    /// The number of times that a watcher exceeded its limit of unread changes.
-    pub overflows: u64,
-    pub resets: Resets,
-    /// The number of changes that were delivered, counted once per watcher.
-    pub delivered_changes: u64,
-    /// The encoded size of the unread changes, counted once per watcher group.
-    pub queued_bytes: u64,
-    pub history_changes: usize,
-    /// The encoded size of the history.
-    pub history_bytes: usize,
-    /// The compaction revision. A watch can only resume from this revision or a later one.
-    pub compacted_revision: Revision,
-}
-
-/// The result of [`Hub::count_watchers`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WatcherCount {
-    pub watchers: u32,
-    /// The number of watchers that have sent all of their changes up to the revision.
-    pub seen: u32,
-}
-
-/// The number of times that a watcher was reset with a snapshot, for each [`ResetReason`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Resets {
-    pub compacted: u64,
-    pub lagged: u64,
-    pub other_cluster: u64,
-}
 
 /// The registry's state as published to readers, with the log index that it reflects.
 #[derive(Clone, Debug, Default)]
@@ -127,11 +54,11 @@ pub struct Hub {
     /// without the lock.
     inner: Mutex<Inner>,
     applied_tx: tokio::sync::watch::Sender<LogIndex>,
-    /// Written before `view`, so that it has all changes up to the published revision.
+    /// Updated before `view`, so that the key history always includes all changes up to the published revision.
     key_history: ArcSwap<KeyHistory>,
-    /// Signals changes of `key_history`, once `view` has them too.
+    /// Signals changes to `key_history`. The signal is sent only after `view` has also been updated.
     keys_changed_tx: tokio::sync::watch::Sender<()>,
-    /// Signals changes of the access rules, before any watch is woken.
+    /// Signals changes to the access rules. The signal is sent before any watch is woken.
     access_changed_tx: tokio::sync::watch::Sender<()>,
     scans: FairQueue,
 }
@@ -175,7 +102,8 @@ impl Hub {
         }
     }
 
-    /// Starts the histories at a restored snapshot. Must be called before anything is published.
+    /// Initializes the instance and key histories to start at the revision of a restored snapshot. Must be called
+    /// before anything is published.
     pub fn start_history_at(&self, state: &State) {
         self.inner.lock().history.compact_all(state.revision());
         self.key_history.store(Arc::new(KeyHistory::starting_at(state)));
@@ -193,11 +121,15 @@ impl Hub {
             diff.extend(state.changes_since(&previous.state).into_iter().map(Entry::from));
             inner = self.inner.lock();
         }
+        // Keep only the state from before this snapshot. Otherwise, blocked watchers could retain one per snapshot.
+        let Inner { groups, history, .. } = &mut *inner;
+        let _older_bases = Vec::from_iter(groups.iter_mut().flat_map(|(_, group)| group.take_diff_bases(history)));
         let start = inner.history.end;
         inner.history.append(diff.into_iter());
         inner.index_changes(start, Some(&previous), &self.limits);
         inner.history.compact_all(state.revision());
-        // Even if the diff has nothing for a watch without coalescing, it must learn that it may have missed changes.
+        // Wake all groups, even those that the diff doesn't affect. The diff omits intermediate changes, so a watch
+        // without coalescing must be reset.
         inner.replacements += 1;
         let groups = inner.groups.iter();
         let to_wake = groups.map(|(_, group)| Arc::clone(&group.notify)).collect();
@@ -249,7 +181,8 @@ impl Hub {
         drop(result.expect("the channel should stay open while `self` holds its sender"));
     }
 
-    /// Returns the history of the stored keys. It has all changes up to any revision that was read before this call.
+    /// Returns the change history of the stored keys. The history is at least as up to date as any revision that the
+    /// caller observed before this call.
     pub fn key_history(&self) -> Arc<KeyHistory> {
         self.key_history.load_full()
     }
@@ -259,8 +192,8 @@ impl Hub {
         self.keys_changed_tx.subscribe()
     }
 
-    /// Waits until a watch may scan the history. Clients take turns, and let the runtime do its other work in between.
-    pub async fn wait_for_scan(&self) {
+    /// Waits in a fair queue until a watch may scan the history. Yields to the runtime's other tasks between scans.
+    pub async fn wait_for_scan_turn(&self) {
         let _turn = self.scans.turn().await;
         with_priority(tokio::task::yield_now()).await;
     }
@@ -314,11 +247,11 @@ impl Hub {
     }
 
     /// Appends the matching changes in `range` to `backlog`. Returns `None` if the backlog exceeds the per-watcher
-    /// limit, or if matching costs too much.
+    /// limit, or if the cost of evaluating the selector exceeds `catch_up_cost`.
     fn scan(&self, selector: &Selector, range: &HistoryRange, mut backlog: Vec<ChangeRef>) -> Option<Vec<ChangeRef>> {
         let (cost, mut total_cost) = (selector.match_cost(), 0);
         for (offset, change) in range.iter().filter(|(_, change)| selector.covers(change.key())) {
-            total_cost += cost.with_tags(filter::tag_count(change));
+            total_cost += cost.for_tag_count(filter::tag_count(change));
             backlog.extend(ChangeRef::new(selector, offset, change, key_hash(change)));
             if backlog.len() > self.limits.queue_changes || total_cost > self.limits.catch_up_cost {
                 return None;
@@ -376,8 +309,8 @@ impl Hub {
         }
     }
 
-    /// Returns the changes in the history whose keys satisfy `is_selected`, newest first and at most `limit`. Also
-    /// returns the revision after which the history starts.
+    /// Returns up to `limit` changes whose keys satisfy `is_selected`, newest first. Also returns the compaction
+    /// revision: the history contains only changes after that revision.
     pub fn recent_changes(&self, is_selected: impl Fn(&InstanceKey) -> bool, limit: usize) -> (Vec<Change>, Revision) {
         let (range, since) = {
             let history = &self.inner.lock().history;
@@ -388,8 +321,8 @@ impl Hub {
         (changes.cloned().collect(), since)
     }
 
-    /// Returns the changes after a revision whose keys `selector` covers, and the state that they lead to. If some have
-    /// been compacted, fails with the revision after which the history starts.
+    /// Returns the changes made after revision `after` to the keys that `selector` covers, along with the resulting
+    /// state. If any change after that revision has been compacted, returns the compaction revision as the error.
     pub fn changes_after(&self, after: Revision, selector: &Selector) -> Result<(Vec<Change>, State), Revision> {
         let (range, view) = {
             let history = &self.inner.lock().history;
@@ -402,14 +335,14 @@ impl Hub {
         Ok((changes.cloned().collect(), view.state.clone()))
     }
 
-    /// Returns roughly the number of changes after a revision, or 0 if some have been compacted.
+    /// Returns the approximate number of changes after a revision, or 0 if any of them have been compacted.
     pub fn history_len_after(&self, after: Revision) -> usize {
         let range = self.inner.lock().history.since(after);
         range.map_or(0, |range| range.approximate_len())
     }
 
-    /// Counts the watchers that select an instance in any status. If it doesn't exist, counts those of its service.
-    /// Returns `None` if `revision` hasn't been published yet.
+    /// Counts the watchers whose selectors match an instance, ignoring its status. If the instance doesn't exist,
+    /// counts the watchers of its service. Returns `None` if `revision` hasn't been published yet.
     pub fn count_watchers(&self, key: &InstanceKey, revision: Revision) -> Option<WatcherCount> {
         let view = Some(self.view()).filter(|view| view.state.revision() >= revision)?;
         let record = view.state.instance(key);
@@ -421,12 +354,12 @@ impl Hub {
                 .map(|group| {
                     (
                         Arc::clone(&group.selector),
-                        Vec::from_iter(group.has_sent(revision, &inner.history)),
+                        Vec::from_iter(group.sent_per_watcher(revision, &inner.history)),
                     )
                 })
                 .collect()
         };
-        // Matching can take a second, so it must not hold the lock.
+        // Matching the selectors can take as long as a second, so do it without holding the lock.
         let selected = groups
             .into_iter()
             .filter(|(selector, _)| record.is_none_or(|record| selector.selects_with_any_status(record)));
@@ -475,7 +408,8 @@ impl Hub {
 }
 
 impl Inner {
-    /// Limits the memory of all unread changes, because the limit of each group alone would allow many gigabytes.
+    /// Limits the memory used by unread changes across all groups. The per-group limits alone would allow many
+    /// gigabytes.
     fn enforce_total_limits(&mut self, limits: &HubLimits) {
         self.drop_largest_queues(
             limits.total_queue_changes,
@@ -489,8 +423,8 @@ impl Inner {
         );
     }
 
-    /// If `total` exceeds `limit`, marks the watchers of the largest groups as lagged until an eighth of it is free.
-    /// They have unread changes, so they have already been woken.
+    /// If `total` exceeds `limit`, marks the watchers of the largest groups as lagged until `total` is at most 7/8 of
+    /// `limit`. These watchers need no wakeup, because their unread changes have already woken them.
     fn drop_largest_queues(
         &mut self,
         limit: usize,
@@ -532,10 +466,12 @@ impl Inner {
                 group_ids.extend(candidates.filter(|&id| self.groups[id].has_active_watchers()));
                 cost += search_cost.get();
             }
-            // If even the lookups cost too much, give up on all groups.
+            // If the index lookups push the cost of publishing far beyond its limit, give up and mark all groups as
+            // lagged.
             let gives_up = cost > 4 * limits.publish_cost;
             if gives_up {
-                // A watch that only follows stored keys never catches up, and would keep its resume point forever.
+                // Skip watches that cover only stored keys. They never run a catch-up, so if they were marked as
+                // lagged, they would retain their resume points forever.
                 let groups = self.groups.iter().filter(|(_, group)| !group.selector.covers_nothing());
                 group_ids = groups.map(|(id, _)| id).collect();
             }
@@ -555,7 +491,7 @@ impl Inner {
                     to_wake.push(Arc::clone(&group.notify));
                     continue;
                 }
-                cost += group.cost.with_tags(tag_count);
+                cost += group.cost.for_tag_count(tag_count);
                 if let Some(mut change) = ChangeRef::new(&group.selector, offset, history.get(offset), key_hash) {
                     if !group.has_changes_from(start) {
                         to_wake.push(Arc::clone(&group.notify));
@@ -584,7 +520,7 @@ pub struct Watch {
     selector: Arc<Selector>,
     notify: Arc<Notify>,
     group_has_lagged: Arc<AtomicBool>,
-    /// The revision of the last delivery, or the start revision.
+    /// The revision of the last delivery, or the start revision if nothing has been delivered yet.
     position: Revision,
     lagged_after: Revision,
     initial_snapshot: Option<(Arc<View>, Option<ResetReason>)>,
@@ -593,30 +529,33 @@ pub struct Watch {
     diff_base: Option<Arc<View>>,
     is_drained: bool,
     coalesces: bool,
-    /// The hub's number of replacements at the last delivery.
+    /// The value of `Inner::replacements` when this watch last read from the hub. Used to detect installed snapshots.
     replacements: u64,
-    /// The position before the deliveries that haven't been sent yet, if there are any. The group has a copy, which is
-    /// only updated when the watch holds the hub's lock anyway.
+    /// The watch's position just before its oldest unsent delivery, or `None` if all deliveries have been sent. The
+    /// watcher group stores a copy of this value. The watch updates that copy only when it already holds the hub's lock
+    /// for another reason.
     unsent_after: Option<Revision>,
 }
 
 impl Watch {
-    /// Makes the watch deliver a snapshot whenever it has lagged, or the node has installed a snapshot. This is for
-    /// watchers that may have seen a record whose creation and removal would be coalesced into nothing.
+    /// Makes the watch deliver a snapshot instead of coalesced changes after it has lagged, or after the node has
+    /// installed a Raft snapshot. Use this if the watcher also reads the state directly. Coalescing omits a record that
+    /// was created and then removed, so a watcher that had read the record would miss its removal.
     #[must_use]
     pub fn without_coalescing(mut self) -> Self {
         self.coalesces = false;
         self
     }
 
-    /// Hides the watch from [`Hub::count_watchers`]. This is for watches that only serve as a signal.
+    /// Excludes the watch from [`Hub::count_watchers`]. Use this for watches that only serve to detect that something
+    /// has changed.
     #[must_use]
     pub fn uncounted(self) -> Self {
         self.hub.inner.lock().groups[self.group_id].exclude_from_count(self.id);
         self
     }
 
-    /// Records that all deliveries so far have been sent to the client. [`Self::next`] implies this.
+    /// Records that all deliveries so far have been sent to the client. [`Self::next`] calls this automatically.
     pub fn mark_sent(&mut self) {
         self.unsent_after = None;
     }
@@ -631,12 +570,13 @@ impl Watch {
             let notification = notify.notified();
             self.mark_sent();
             if self.is_lagged() {
-                Box::pin(self.hub.wait_for_scan()).await;
+                Box::pin(self.hub.wait_for_scan_turn()).await;
             }
             if let Some(delivery) = self.try_next() {
                 return delivery;
             }
-            // After a catch-up without changes, the group has yet to learn that there is nothing to send.
+            // A catch-up that finds no changes leaves `unsent_after` set. In that case, loop again instead of waiting,
+            // so that the watcher group's copy of `unsent_after` is cleared.
             if self.unsent_after.is_none() {
                 notification.await;
             }
@@ -654,7 +594,8 @@ impl Watch {
         }
     }
 
-    /// Returns true if the next delivery has to catch up, which may take a while.
+    /// Returns true if the watcher has fallen behind. Building its next delivery then requires a catch-up, which may be
+    /// slow.
     pub fn is_lagged(&self) -> bool {
         self.group_has_lagged.load(Ordering::Relaxed) && self.hub.inner.lock().groups[self.group_id].is_lagged(self.id)
     }
@@ -708,7 +649,8 @@ impl Watch {
             groups[self.group_id].set_state(self.id, WatcherState::Active(history.end), history);
             (self.hub.view(), history.since(after))
         };
-        // Without conditions, a snapshot would cost more than any number of changes.
+        // Limit the cost of coalescing only if the selector has conditions. Without conditions, coalescing is cheaper
+        // than sending a snapshot.
         let (selector, has_conditions) = (&self.selector, !self.selector.matches.is_empty());
         let limit = if has_conditions {
             let factor = diff_base.as_ref().map_or(1, |_| REPEATED_CATCH_UP_FACTOR);
@@ -747,18 +689,23 @@ impl Watch {
                 ResetReason::OtherCluster => resets.other_cluster += 1,
             }
         }
-        let state = Box::new(self.pin(view).clone());
+        let state = Box::new(view.state.clone().trim_for_listing());
+        self.pin(view);
         self.position = state.revision();
         Delivery::Snapshot { state, reset }
     }
 
-    /// Keeps the instances of a view until the next delivery.
-    fn pin(&mut self, view: &View) -> &State {
-        let (state, applied) = (view.state.clone().trim_for_listing(), view.applied);
-        &self.diff_base.insert(Arc::new(View { state, applied })).state
+    /// Retains the instances of `view` until the next delivery, as the base for a diff. A watch without coalescing
+    /// never builds a diff, and its owner doesn't check [`Self::replaced_bytes`], so it must not retain the state.
+    fn pin(&mut self, view: &View) {
+        if self.coalesces {
+            let (state, applied) = (view.state.clone().trim_for_listing(), view.applied);
+            self.diff_base = Some(Arc::new(View { state, applied }));
+        }
     }
 
-    /// Returns the size of the records that have been replaced since the state that this watch keeps in memory.
+    /// Returns the size of the records that have been replaced since this watch pinned its state, or 0 if no state is
+    /// pinned.
     pub fn replaced_bytes(&self) -> u64 {
         let pinned = self.diff_base.as_ref();
         pinned.map_or(0, |pinned| self.hub.view().state.replaced_bytes_since(&pinned.state))
@@ -783,7 +730,8 @@ impl Watch {
         self.position >= current || self.position() >= current
     }
 
-    /// Returns the revision up to which the watcher had received all matching changes when it last lagged, or 0.
+    /// Returns the position from which the watcher last had to catch up, or 0 if there has been no catch-up. The
+    /// watcher had received all matching changes up to that revision.
     pub fn lagged_after(&self) -> Revision {
         self.lagged_after
     }
@@ -837,7 +785,7 @@ mod tests {
     };
 
     #[test]
-    fn cost_of_matching_follows_the_tags_that_records_have() {
+    fn match_cost_depends_on_actual_tag_count() {
         let op = MatchOp::In((0..24).map(|tag| tag.to_string()).collect());
         let selector = Selector {
             matches: vec![Match {
@@ -846,7 +794,7 @@ mod tests {
             }],
             ..select_all()
         };
-        for (tags, is_reset) in [(1, false), (limits::TAGS_MAX, true)] {
+        for (tags, is_reset) in [(1, false), (crate::model::limits::TAGS_MAX, true)] {
             let tagged = |revision: u64| {
                 let mut change = put(revision, "web", &revision.to_string(), "z1");
                 let record = change.after.as_mut().and_then(Arc::get_mut).unwrap();
@@ -887,7 +835,8 @@ mod tests {
 
     #[test]
     fn expensive_matching_is_left_to_the_watchers() {
-        // The cost of each selector is 2, so publishing gives up in the middle of the second revision.
+        // Matching a change costs 2 per selector, so a `publish_cost` limit of 9 is exceeded partway through the second
+        // revision.
         for (publish_cost, catch_up_cost, overflows, is_reset) in
             [(99, 99, 0, false), (9, 99, 2, false), (9, 7, 2, true)]
         {
@@ -924,7 +873,7 @@ mod tests {
     }
 
     #[test]
-    fn expensive_catch_up_after_a_reset_is_no_reset() {
+    fn expensive_catch_up_does_not_reset_twice_in_a_row() {
         let hub = Hub::new(HubLimits {
             publish_cost: 0,
             catch_up_cost: 5,
@@ -1010,7 +959,7 @@ mod tests {
         publish_weight(&hub, &mut registry, 1);
         publish_weight(&hub, &mut registry, 0);
         assert_eq!((count(&hub, 2), hub.stats().overflows), (Some((0, 1)), 1));
-        // The first poll only waits for the turn to catch up.
+        // The first poll only waits in the history scan queue. The second poll catches up.
         let mut next = std::pin::pin!(watch.next());
         assert!(next.as_mut().now_or_never().is_none() && next.now_or_never().is_none());
         assert_eq!(count(&hub, 2), Some((1, 1)));
@@ -1027,6 +976,10 @@ mod tests {
 
         assert!(wakeup.now_or_never().is_some());
         assert!(matches!(exact.try_next(), Some(Delivery::Snapshot { .. })));
+        assert!(
+            exact.diff_base.is_none(),
+            "a slow client would keep old records in memory"
+        );
         assert!(exact.try_next().is_none());
         assert!(coalescing.try_next().is_none());
     }
@@ -1085,7 +1038,8 @@ mod tests {
                     .take_while(|_| !is_done.load(Ordering::Relaxed))
                     .for_each(|_| assert_eq!(count(&hub, 1), Some((0, 1))));
             });
-            // The counter holds the selector while it matches.
+            // While the `counter` thread is matching, it holds a clone of the selector's `Arc`, so the reference count
+            // is higher.
             while hub
                 .inner
                 .try_lock()

@@ -11,14 +11,14 @@ use std::{
 use crate::model::{InstanceKey, Namespace, Scope, Selector, ServiceName};
 
 pub(super) type GroupId = usize;
-/// A service in one namespace, or in all.
-type Topic = (Option<Namespace>, ServiceName);
+/// A service name and its namespace. `None` stands for all namespaces.
+type ServiceScope = (Option<Namespace>, ServiceName);
 type GroupsByPrefix = BTreeMap<String, BTreeSet<GroupId>>;
 
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
     by_selector: HashMap<Arc<Selector>, GroupId>,
-    by_topic: HashMap<Topic, BTreeSet<GroupId>>,
+    by_service: HashMap<ServiceScope, BTreeSet<GroupId>>,
     by_prefix: BTreeMap<Option<Namespace>, GroupsByPrefix>,
 }
 
@@ -28,8 +28,8 @@ impl GroupIndex {
     }
 
     pub(super) fn insert(&mut self, selector: Arc<Selector>, id: GroupId) {
-        for topic in topics(&selector) {
-            self.by_topic.entry(topic).or_default().insert(id);
+        for scope in service_scopes(&selector) {
+            self.by_service.entry(scope).or_default().insert(id);
         }
         if let Some(prefix) = prefix(&selector) {
             let prefixes = self.by_prefix.entry(selector.namespace.clone()).or_default();
@@ -39,8 +39,8 @@ impl GroupIndex {
     }
 
     pub(super) fn remove(&mut self, selector: &Selector, id: GroupId) {
-        for topic in topics(selector) {
-            if let Entry::Occupied(mut groups) = self.by_topic.entry(topic) {
+        for scope in service_scopes(selector) {
+            if let Entry::Occupied(mut groups) = self.by_service.entry(scope) {
                 groups.get_mut().remove(&id);
                 if groups.get().is_empty() {
                     groups.remove();
@@ -68,7 +68,7 @@ impl GroupIndex {
         let groups = [Some(key.namespace.clone()), None].into_iter().flat_map(|namespace| {
             let prefixes = self.by_prefix.get(&namespace).into_iter();
             let by_prefix = prefixes.flat_map(|prefixes| with_prefix_of(prefixes, key.service.as_str(), cost));
-            self.by_topic
+            self.by_service
                 .get(&(namespace, key.service.clone()))
                 .into_iter()
                 .chain(by_prefix)
@@ -77,7 +77,8 @@ impl GroupIndex {
     }
 }
 
-/// Returns the groups for each prefix of `name`, which must be ASCII, without visiting the other prefixes one by one.
+/// Finds the keys in `prefixes` that are a prefix of `name`, and returns their groups. Uses range lookups to skip the
+/// other keys. `name` must be ASCII.
 fn with_prefix_of<'a>(
     prefixes: &'a GroupsByPrefix,
     name: &str,
@@ -90,7 +91,8 @@ fn with_prefix_of<'a>(
                 .range::<str, _>((Unbounded, Included(&name[..max_len?])))
                 .next_back()?;
             let common = nearest.bytes().zip(name.bytes()).take_while(|(a, b)| a == b).count();
-            // Each step compares the common part with several other prefixes.
+            // Add the length of the common prefix to the cost, because each B-tree lookup compares those bytes against
+            // several keys.
             cost.update(|cost| cost + common);
             if common == nearest.len() {
                 max_len = common.checked_sub(1);
@@ -101,7 +103,7 @@ fn with_prefix_of<'a>(
     })
 }
 
-fn topics(selector: &Selector) -> Vec<Topic> {
+fn service_scopes(selector: &Selector) -> Vec<ServiceScope> {
     match &selector.scope {
         Scope::Services(services) => services
             .iter()
@@ -167,7 +169,7 @@ mod tests {
             assert_eq!(index.get(selector), Some(id));
             index.remove(selector, id);
         }
-        assert!(index.by_selector.is_empty() && index.by_topic.is_empty() && index.by_prefix.is_empty());
+        assert!(index.by_selector.is_empty() && index.by_service.is_empty() && index.by_prefix.is_empty());
     }
 
     proptest::proptest! {

@@ -1,5 +1,5 @@
-//! The recent changes to stored keys. They are kept apart from those of instances, so that a busy lock can't evict
-//! them.
+//! The recent changes to stored keys. This history is separate from the instance history, so that frequent key writes,
+//! such as those of a contended lock, can't evict instance changes.
 
 use std::{collections::BTreeMap, iter, ptr, sync::Arc, time::Duration};
 
@@ -11,13 +11,14 @@ use crate::{
     registry::{KeyChange, Keys, State},
 };
 
-/// The lease time for which a change may stay beyond the history's limits. Otherwise, one large delete would be gone
-/// before any watcher has passed it, and cancel all watches.
+/// The period, in lease time, for which new changes may be retained even if the history exceeds its normal limits.
+/// Otherwise, a large delete could be compacted before any watcher has read it, which would cancel all watches.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The factor by which such changes may exceed the limit on the number of changes.
+/// The multiplier for the maximum number of changes in the history. It applies while the oldest change is less than
+/// `GRACE_PERIOD` old.
 const GRACE_FACTOR: usize = 3;
 
-/// A position between two changes: before the one that has this index within its revision.
+/// A position in the history, just before the change at `index` within `revision`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyCursor {
     pub revision: Revision,
@@ -36,17 +37,18 @@ impl KeyCursor {
 struct Entry {
     change: KeyChange,
     published_at: LeaseTime,
-    /// On the first of several changes in a revision, the lowest and the highest of their keys.
+    /// The lowest and the highest key that the revision changed. Set only on the first change of a revision that has
+    /// several changes.
     bounds: Option<Arc<[Arc<[u8]>; 2]>>,
 }
 
-/// The stored keys, and the latest changes that led to them. Clones are cheap.
+/// The current stored keys, and the history of recent changes to them. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 pub struct KeyHistory {
     keys: Keys,
     changes: OrdMap<KeyCursor, Entry>,
     size_bytes: u64,
-    /// The history has all changes after this revision.
+    /// The compaction revision. The history retains all changes after this revision.
     compacted_revision: Revision,
 }
 
@@ -59,7 +61,8 @@ impl KeyHistory {
         }
     }
 
-    /// Appends the changes of whole revisions, which led to `state`, and drops the oldest ones beyond the limits.
+    /// Appends `changes`, and then drops the oldest changes until the history is within its limits. `changes` must
+    /// consist of whole revisions, and `state` must be the state after applying them.
     pub(super) fn append(&mut self, state: &State, changes: &[KeyChange], limits: &HubLimits) {
         self.keys = state.keys().clone();
         for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
@@ -97,13 +100,13 @@ impl KeyHistory {
         self.changes.len()
     }
 
-    /// Returns the size of the versions that only the history keeps in memory.
+    /// Returns the total size of the old key versions that remain in memory only because the history references them.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// Returns the changes from a position on. If some have been compacted, fails with the revision after which the
-    /// history starts.
+    /// Returns the changes starting at `cursor`. If any of them have been compacted, returns the compaction revision as
+    /// the error.
     pub fn changes_from(&self, cursor: KeyCursor) -> Result<impl Iterator<Item = &KeyChange>, Revision> {
         if cursor.revision <= self.compacted_revision {
             return Err(self.compacted_revision);
@@ -111,10 +114,12 @@ impl KeyHistory {
         Ok(self.changes.range(cursor..).map(|(_, entry)| &entry.change))
     }
 
-    /// Returns a superset of the changes in `range`, which the caller must filter. Fails like [`Self::changes_from`].
+    /// Returns a superset of the changes in `range`. The caller must filter the result. Fails under the same conditions
+    /// as [`Self::changes_from`].
     ///
-    /// A revision whose keys all lie before or after the range yields only its first change. One large delete would
-    /// otherwise occupy every watcher.
+    /// If the keys changed in a revision all sort before the range, or all sort after it, only that revision's first
+    /// change is returned. Without this shortcut, every watcher would have to scan all changes of a large, unrelated
+    /// delete.
     pub fn candidate_changes<'a>(
         &'a self,
         cursor: KeyCursor,
@@ -134,12 +139,12 @@ impl KeyHistory {
         }))
     }
 
-    /// Returns the keys of a range as they were at a position, in ascending order.
+    /// Returns the keys in `range` as of the history position `cursor`, in ascending order.
     pub fn range_at(&self, cursor: KeyCursor, range: &KeyRange) -> Result<Vec<Arc<StoredKey>>, Revision> {
         self.leading_keys_at(cursor, range, usize::MAX)
     }
 
-    /// Returns the first `limit` keys of [`Self::range_at`], without visiting the others.
+    /// Like [`Self::range_at`], but returns only the first `limit` keys and doesn't iterate over the remaining keys.
     pub fn leading_keys_at(
         &self,
         cursor: KeyCursor,
@@ -168,20 +173,20 @@ impl KeyHistory {
         Ok(found)
     }
 
-    /// Returns true if the history reaches back to a revision, and has no changes after it.
+    /// Returns true if no key has changed after `revision`. Returns false if the history doesn't reach back that far.
     pub fn is_unchanged_after(&self, revision: Revision) -> bool {
         let changes = self.changes_from(KeyCursor::after(revision));
         changes.is_ok_and(|mut changes| changes.next().is_none())
     }
 
     /// Returns true if [`Self::range_at`] would visit at most `limit` changes and `limit` keys.
-    pub fn is_short(&self, cursor: KeyCursor, range: &KeyRange, limit: usize) -> bool {
+    pub fn is_cheap_to_scan(&self, cursor: KeyCursor, range: &KeyRange, limit: usize) -> bool {
         self.changes.range(cursor..).nth(limit).is_none() && self.keys.range(range).nth(limit).is_none()
     }
 }
 
-/// Returns the size of the version that only this change keeps in memory. The version after the change belongs to the
-/// state, or to a later change.
+/// Returns the size of the key's previous version, which stays in memory only because `change` references it. The new
+/// version is counted as part of the current state or of a later change.
 fn retained_bytes(change: &KeyChange) -> u64 {
     match (&change.before, &change.after) {
         (None, _) => 0,
@@ -206,7 +211,8 @@ mod tests {
         })
     }
 
-    /// Runs each list of writes as one transaction, a grace period after the previous one.
+    /// Builds a history by applying each list of writes as one transaction. The clock advances by `GRACE_PERIOD` before
+    /// each transaction.
     fn history(limits: &HubLimits, transactions: Vec<Vec<KeyWrite>>) -> KeyHistory {
         let (mut registry, mut history) = (Registry::new(), KeyHistory::default());
         for success in transactions {

@@ -16,7 +16,8 @@
 //! * Resets don't loop. If the history is compacted again while a snapshot is being sent, the watcher receives a diff
 //!   between the snapshot and the current state.
 //!
-//! Stored keys have a [`KeyHistory`] of their own. Their watchers keep nothing but a position in it.
+//! Changes to stored keys are recorded in a separate [`KeyHistory`]. A key watcher only tracks its position in that
+//! history.
 //!
 //! This module has no tasks and no timers, and depends on neither gRPC nor Raft.
 
@@ -29,7 +30,11 @@ mod history;
 mod hub;
 mod index;
 mod key_history;
+mod limits;
+mod stats;
 
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, WatchChange, WatchError};
-pub use hub::{Hub, HubLimits, HubStats, Resets, View, Watch, WatcherCount};
+pub use hub::{Hub, View, Watch};
 pub use key_history::{KeyCursor, KeyHistory};
+pub use limits::HubLimits;
+pub use stats::{HubStats, Resets, WatcherCount};

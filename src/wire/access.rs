@@ -1,4 +1,4 @@
-//! Validates changes of the access rules, and converts tokens and grants to and from protobuf.
+//! Validates changes to the access rules, and converts tokens and grants to and from protobuf.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ pub fn token_to_proto(token: &Token) -> v1::Token {
     }
 }
 
-/// Returns the secret of a new token, and the request that creates it.
+/// Generates a token. Returns its secret and the CreateToken request to send.
 pub fn new_token(name: TokenName, grants: Vec<Grant>, random: [u8; 32]) -> (String, v1::CreateTokenRequest) {
     let secret = Token::format_secret(&name, random);
     let token = Token {
@@ -94,7 +94,7 @@ pub(super) fn token_item_from_proto(TokenItem { token, created_at_ms }: TokenIte
 }
 
 impl Validator {
-    /// Validates a CreateToken request. The token's time is 0.
+    /// Validates a CreateToken request. `created_at_ms` is left at 0 for the state machine to set.
     pub(super) fn token(&mut self, request: v1::CreateTokenRequest) -> Option<Token> {
         let v1::CreateTokenRequest {
             name,
@@ -104,7 +104,7 @@ impl Validator {
         } = request;
         let name = self.token_name(&name);
         let grants = self.list(&Path::Root.field("grants"), grants, GRANTS_MAX, Self::grant);
-        let secret_hash = secret_hash.try_into().map_err(|_| "must have 32 bytes");
+        let secret_hash = secret_hash.try_into().map_err(|_| "must be 32 bytes long");
         let secret_hash = self.ok_or_reject(&Path::Root.field("secret_hash"), secret_hash);
         Some(Token {
             name: name?,

@@ -30,8 +30,9 @@ const INITIAL_BUFFER_BYTES: usize = 1024;
 const MIN_BUFFER_GROWTH_BYTES: usize = 4 * 1024;
 /// The flush threshold for a stream's buffered responses. tonic's own codec uses the same value.
 const FLUSH_THRESHOLD_BYTES: usize = 32 * 1024;
-/// A decoded request may keep this much memory for values that later ones have replaced.
-const REPLACED_MAX_BYTES: usize = 256;
+/// The maximum number of bytes that a decoded request may keep allocated for values that were overwritten by a later
+/// occurrence of the same field. See `free_overwritten_fields`.
+const OVERWRITTEN_FIELDS_MAX_BYTES: usize = 256;
 
 /// A codec that encodes `T` and decodes `U`.
 #[derive(Clone, Debug, Default)]
@@ -70,7 +71,7 @@ impl<T, U: Name + Default> Decoder for ServerCodec<T, U> {
 }
 
 fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
-    if bytes.len() > element_count::UNCOUNTED_MAX_BYTES {
+    if bytes.len() > element_count::UNCHECKED_MAX_BYTES {
         element_count::check(&message_descriptor::<U>(), bytes).map_err(|errors| {
             let outcome = Some(WriteOutcome::NotApplied);
             ApiError {
@@ -91,7 +92,7 @@ fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
     // Only write requests have a `request_id` field.
     let is_write = descriptor.get_field_by_name("request_id").is_some();
     let Some((message, number)) = is_write.then(|| find_unknown_field(&descriptor, bytes)).flatten() else {
-        return Ok(compact(request, bytes.len()));
+        return Ok(free_overwritten_fields(request, bytes.len()));
     };
     let (name, version) = (message.full_name(), env!("CARGO_PKG_VERSION"));
     let description =
@@ -101,10 +102,12 @@ fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
     Err(error.into_status())
 }
 
-/// Frees the memory of replaced values. If a field occurs twice, prost decodes the second value into the buffer of the
-/// first. A short name could therefore keep megabytes allocated, which no limit counts.
-fn compact<U: Message + Default>(request: U, input_bytes: usize) -> U {
-    if input_bytes <= REPLACED_MAX_BYTES || input_bytes <= request.encoded_len() + REPLACED_MAX_BYTES {
+/// Frees the memory of overwritten field values. If a field occurs twice, prost decodes the second value into the
+/// buffer of the first. A short name could therefore keep megabytes allocated without counting towards any limit.
+fn free_overwritten_fields<U: Message + Default>(request: U, input_bytes: usize) -> U {
+    if input_bytes <= OVERWRITTEN_FIELDS_MAX_BYTES
+        || input_bytes <= request.encoded_len() + OVERWRITTEN_FIELDS_MAX_BYTES
+    {
         return request;
     }
     U::decode(request.encode_to_vec().as_slice()).expect("an encoded message can be decoded")
@@ -127,11 +130,11 @@ fn find_unknown_field(message: &MessageDescriptor, mut bytes: &[u8]) -> Option<(
     None
 }
 
-/// The codec of etcd's API and of xDS, which ignore unknown fields.
+/// The codec for the etcd and xDS APIs. It ignores unknown fields.
 #[derive(Clone, Debug, Default)]
-pub struct ForeignCodec<T, U>(PhantomData<(T, U)>);
+pub struct LenientCodec<T, U>(PhantomData<(T, U)>);
 
-impl<T, U> Codec for ForeignCodec<T, U>
+impl<T, U> Codec for LenientCodec<T, U>
 where
     T: Message + Send + 'static,
     U: Message + Default + Send + 'static,
@@ -150,12 +153,12 @@ where
     }
 }
 
-impl<T, U: Message + Default + 'static> Decoder for ForeignCodec<T, U> {
+impl<T, U: Message + Default + 'static> Decoder for LenientCodec<T, U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        decode_foreign_request(buf.copy_to_bytes(buf.remaining())).map(Some)
+        decode_lenient(buf.copy_to_bytes(buf.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -163,10 +166,10 @@ impl<T, U: Message + Default + 'static> Decoder for ForeignCodec<T, U> {
     }
 }
 
-fn decode_foreign_request<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
+fn decode_lenient<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
     let is_large_txn =
-        bytes.len() > element_count::UNCOUNTED_MAX_BYTES && TypeId::of::<U>() == TypeId::of::<TxnRequest>();
-    if is_large_txn && element_count::is_excessive_txn(&bytes) {
+        bytes.len() > element_count::UNCHECKED_MAX_BYTES && TypeId::of::<U>() == TypeId::of::<TxnRequest>();
+    if is_large_txn && element_count::exceeds_txn_limits(&bytes) {
         return Err(Status::invalid_argument(etcd_errors::TOO_MANY_OPERATIONS));
     }
     if TypeId::of::<U>() == TypeId::of::<DiscoveryRequest>() && element_count::has_excessive_xds_metadata(&bytes) {
@@ -176,7 +179,7 @@ fn decode_foreign_request<U: Message + Default + 'static>(bytes: Bytes) -> Resul
     }
     let input_bytes = bytes.len();
     let request = U::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(compact(request, input_bytes))
+    Ok(free_overwritten_fields(request, input_bytes))
 }
 
 impl<T: Message, U> Encoder for ServerCodec<T, U> {
@@ -305,10 +308,10 @@ mod tests {
             request.encode_to_vec()
         };
         let bytes = [encode("a".repeat(1 << 20)), encode("b".into())].concat();
-        for request in [decode_request(&bytes), decode_foreign_request(bytes.into())] {
+        for request in [decode_request(&bytes), decode_lenient(bytes.into())] {
             let v1::DeregisterRequest { request_id, .. } = request.unwrap();
             assert_eq!(request_id, "b");
-            assert!(request_id.capacity() < REPLACED_MAX_BYTES);
+            assert!(request_id.capacity() < OVERWRITTEN_FIELDS_MAX_BYTES);
         }
     }
 

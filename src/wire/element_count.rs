@@ -1,7 +1,7 @@
-//! Limits the number of nested messages in a request before it is decoded.
+//! Limits the number of nested messages in a request before the request is decoded.
 //!
-//! An empty message takes 2 bytes on the wire, but hundreds in memory. Validation would reject a million of them, but
-//! only after they have been decoded.
+//! An empty message occupies 2 bytes on the wire, but hundreds of bytes in memory. Validation would reject a request
+//! with a million such messages, but only after they had all been decoded.
 
 use std::iter;
 
@@ -10,16 +10,17 @@ use prost_reflect::{Kind, MessageDescriptor};
 
 use super::{FieldErrors, Path};
 
-/// Smaller requests can't take much memory, and aren't examined.
-pub(super) const UNCOUNTED_MAX_BYTES: usize = 32 << 10;
-/// These limits are far above those of validation, which has better errors.
+/// Requests up to this size aren't checked, because they can't take much memory when decoded.
+pub(super) const UNCHECKED_MAX_BYTES: usize = 32 << 10;
+/// These limits are far above the API limits, so that most oversized requests reach validation, which reports more
+/// precise errors.
 const MESSAGES_PER_PARENT_MAX: usize = 16_000;
 const MESSAGES_MAX: usize = 200_000;
 pub(super) const XDS_METADATA_MAX_BYTES: usize = 128 << 10;
-/// prost rejects deeper messages.
+/// prost's recursion limit for nested messages.
 const DEPTH_MAX: usize = 100;
 
-/// Returns the number and the contents of each length-delimited field, up to the first malformed one.
+/// Returns the field number and contents of each length-delimited field. Stops at the first malformed field.
 fn delimited_fields(mut bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     iter::from_fn(move || {
         loop {
@@ -33,7 +34,7 @@ fn delimited_fields(mut bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Checks a request of Roster's API.
+/// Rejects a request to Roster's own API if it has too many nested messages.
 pub(super) fn check(message: &MessageDescriptor, bytes: &[u8]) -> Result<(), FieldErrors> {
     count_messages(message, bytes, &Path::Root, &mut 0)
 }
@@ -53,14 +54,15 @@ fn count_messages(
         let path = path.field(field.name());
         (count, *total) = (count + 1, *total + 1);
         if count > MESSAGES_PER_PARENT_MAX || *total > MESSAGES_MAX {
-            return Err(FieldErrors::single(&path, "has far too many elements"));
+            return Err(FieldErrors::single(&path, "has too many elements to decode"));
         }
         count_messages(&nested, contents, &path, total)?;
     }
     Ok(())
 }
 
-/// Returns true if the client's metadata in an xDS request is too large. Each of its values is a message.
+/// Returns true if the client's metadata in an xDS request is too large. The size is limited because each metadata
+/// value is decoded into a separate protobuf message.
 pub(super) fn has_excessive_xds_metadata(request: &[u8]) -> bool {
     const NODE: u32 = 2;
     const METADATA: u32 = 3;
@@ -71,8 +73,9 @@ pub(super) fn has_excessive_xds_metadata(request: &[u8]) -> bool {
     metadata.map(|(_, bytes)| bytes.len()).sum::<usize>() > XDS_METADATA_MAX_BYTES
 }
 
-/// Returns true if one of etcd's transactions has far too many comparisons and operations, including nested ones.
-pub(super) fn is_excessive_txn(bytes: &[u8]) -> bool {
+/// Returns true if an encoded etcd transaction is nested too deeply, or has far too many comparisons and operations,
+/// including nested ones.
+pub(super) fn exceeds_txn_limits(bytes: &[u8]) -> bool {
     const BRANCHES: [u32; 2] = [2, 3];
     const NESTED_TXN: u32 = 4;
     let (mut pending, mut count) = (vec![(bytes, 0)], 0);
@@ -104,7 +107,7 @@ mod tests {
     };
 
     #[test]
-    fn largest_valid_batch_passes_and_floods_do_not() {
+    fn largest_valid_batch_passes_and_oversized_requests_fail() {
         let batch = |instances, ports| {
             let instance = v1::Instance {
                 ports: vec![v1::Port::default(); ports],
@@ -150,6 +153,6 @@ mod tests {
             ..Default::default()
         };
         let nested = |count| txn(count, Some(Request::RequestTxn(txn(count, None)))).encode_to_vec();
-        assert!(!is_excessive_txn(&nested(100)) && is_excessive_txn(&nested(200)));
+        assert!(!exceeds_txn_limits(&nested(100)) && exceeds_txn_limits(&nested(200)));
     }
 }

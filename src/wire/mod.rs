@@ -12,7 +12,7 @@
 //! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | conversions of the model types |
 //! | [`codec`], `element_count` | the server's gRPC codecs, and their limit on nested messages |
 //! | [`page_token`] | opaque page tokens |
-//! | [`command`], `rejection` | validation and encoding of writes; encoding of their outcomes |
+//! | [`command`], [`reply`], `rejection` | validation and encoding of writes; encoding of their outcomes |
 //! | [`txn`] | validation of transactions; stored keys |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`], [`access`] | replicated settings; tokens |
@@ -37,6 +37,7 @@ pub mod log;
 pub mod member;
 pub mod page_token;
 mod rejection;
+pub mod reply;
 pub mod request;
 pub mod selector;
 pub mod settings;
@@ -76,7 +77,7 @@ mod generated {
     pub mod etcd {
         include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
     }
-    /// The messages and the stubs of xDS.
+    /// The generated xDS messages and gRPC stubs.
     pub mod xds {
         include!(concat!(env!("OUT_DIR"), "/envoy.service.discovery.v3.rs"));
     }

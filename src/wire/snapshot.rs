@@ -18,11 +18,11 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     DecodeError, access,
-    command::{dedup_entry_from_proto, dedup_entry_to_proto},
     decode::{decode_key, decode_strict, decode_ttl, missing_field},
     field::{Path, Validator},
     instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
+    reply::{dedup_entry_from_proto, dedup_entry_to_proto},
     settings::{format_from_proto, format_to_proto, guard_to_proto, quota_to_proto},
     txn::{stored_key_from_proto, stored_key_to_proto},
     v1,
@@ -197,7 +197,7 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
     Ok(item)
 }
 
-/// Returns the default settings with these quotas and guards.
+/// Returns settings with the given namespace quotas and expiry guards, and defaults for all other fields.
 fn scoped_settings(
     namespace_quotas: Vec<v1::NamespaceQuota>,
     expiry_guards: Vec<v1::ExpiryGuard>,

@@ -1,24 +1,14 @@
-//! Parses the values that command-line options and URL parameters have in common.
+//! Parsers shared by command-line options and URL parameters.
 
-use std::{str::FromStr, time::Duration};
+use std::str::FromStr;
+
+pub use roster_api::time::parse_duration;
 
 use super::v1::{self, r#match::Op};
 
 const QUOTED_MAX_BYTES: usize = 500;
-const DURATION_MAX_BYTES: usize = 64;
-const DURATION_DIGITS_MAX: usize = 10;
 
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    // humantime panics if the parts add up to exactly 2^64 s. Within these limits, the sum stays far below that. Spaces
-    // don't end a number.
-    let mut numbers = text.split(char::is_alphabetic).flat_map(|part| part.split('.'));
-    let is_short = |number: &str| number.bytes().filter(u8::is_ascii_digit).count() <= DURATION_DIGITS_MAX;
-    let is_safe = text.len() <= DURATION_MAX_BYTES && numbers.all(is_short);
-    let duration = is_safe.then(|| humantime::parse_duration(text).ok()).flatten();
-    duration.ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
-}
-
-/// Shortens text from a client, so that an error or a log message doesn't repeat megabytes.
+/// Truncates client-supplied text, so that an error or a log message doesn't echo megabytes of input.
 pub fn truncate(text: &str) -> &str {
     &text[..text.floor_char_boundary(QUOTED_MAX_BYTES)]
 }
@@ -95,9 +85,9 @@ pub fn format_position(position: &v1::Position) -> String {
     format!("{}:{}", position.cluster_id, position.revision)
 }
 
-/// Returns the conditions for the filter options. An instance needs one of the statuses, zones and regions, and all
-/// tags.
-pub fn filter_matches(
+/// Returns the conditions for the filter options. An instance must match one value from each non-empty list of
+/// statuses, zones and regions, and must have all of the tags.
+pub fn matches_from_filters(
     statuses: &[v1::instance::Status],
     zones: &[String],
     regions: &[String],
@@ -126,6 +116,8 @@ pub fn format_bytes(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

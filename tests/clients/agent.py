@@ -13,7 +13,7 @@ PROTOCOLS = ("consul", "dns", "redis", "zookeeper")
 AGENT_OUTAGE_LOGS = {
     "cannot renew leases": "the check makes the cluster unavailable",
     "cannot update an instance": "the check makes the cluster unavailable",
-    "the view is outdated": "the check makes the cluster unavailable",
+    "local data is stale": "the check makes the cluster unavailable",
 }
 
 

@@ -13,11 +13,12 @@ from __future__ import annotations
 import re
 import sys
 import time
+from contextlib import closing
 
 from playwright.sync_api import expect
 
 from prove.checks import assert_equal, check, poll, require
-from prove.client import batch_register, new_instance
+from prove.client import batch_register, grant_lease, new_instance
 from prove.cluster import Server
 from prove.logs import OPEN_CLUSTER_LOGS
 
@@ -295,7 +296,7 @@ def alarms(harness):
         visit(page, observer, "/leases", "Leases")
         expect(notice).to_have_count(0)
         victim.kill()
-        expect(notice).to_contain_text(f"1 alarm. {victim.name} doesn't respond to the leader")
+        expect(notice).to_contain_text(f"1 alarm. {victim.name} is not responding to the leader")
         notice.get_by_role("link", name="What to do").click()
         expect(page.locator(".alarms li")).to_contain_text([re.compile("MEMBER_UNREACHABLE.*What to do: Start the")])
         require_accessible(page, "the cluster with an alarm")
@@ -304,6 +305,18 @@ def alarms(harness):
         cluster.heal()
         expect(notice).to_have_count(0)
         expect(page.locator("main")).to_contain_text("Healthy")
+
+
+@check("kept-instances")
+def service_with_kept_instances_is_degraded(harness):
+    with closing(harness.new_cluster("kept", size=1).start()) as cluster, new_page(harness) as page:
+        server, instances = cluster["n1"], [new_instance("web", name) for name in "abc"]
+        cluster.cli("cluster", "settings", "default:expiry-guard=30%")
+        batch_register(server.node, instances, lease=grant_lease(server.node, 2).lease.lease_id)
+        visit(page, server, "/services", "web")
+        expect(page.locator("main tbody tr")).to_contain_text([re.compile("3 kept.*Degraded")], timeout=20_000)
+        require_accessible(page, "the services with kept instances")
+        visit(page, server, "/services/default/web", "Degraded")
 
 
 @check("unreachable-node")
@@ -377,7 +390,7 @@ def many_services(harness):
 def many_instances(harness):
     server = scratch_cluster(harness).leader()
     register_all(server, [new_instance("large", f"i-{number:05}") for number in range(10_000)])
-    # Each of these is beyond the rows that are drawn, and moves to the top when it goes down.
+    # These instances sort after the last rendered row. Each moves to the top when its status becomes DOWN.
     ids = (f"i-{number:05}" for number in range(9_999, 0, -1))
     with new_page(harness) as page:
         visit(page, server, "/services/default/large", "Showing the first 1,000 of 10,000 instances")

@@ -16,7 +16,7 @@ from .ui_browser import PHONE, new_page, require_accessible, rows, visit
 GRANTS = ("--write", "prod/web", "--read", "prod/pay-*", "--read", "staging/*", "--read-keys", "config/*")
 
 
-def closed_cluster(harness):
+def cluster_requiring_tokens(harness):
     """Returns a node that requires tokens. web/a and db/a share a lease."""
 
     def start():
@@ -52,7 +52,7 @@ def require_fits_phone(page, description: str) -> None:
 
 @check("tokens-sign-in", expected_logs=REJECTED_CALL_LOGS)
 def signing_in_and_out(harness):
-    cluster = closed_cluster(harness)
+    cluster = cluster_requiring_tokens(harness)
     server, token = cluster["n1"], cluster.create_token("alice", "--read", "*")
     with new_page(harness, requests_may_fail=True, bypass_csp=True) as page:
         urls: list = []
@@ -60,7 +60,7 @@ def signing_in_and_out(harness):
         page.goto(url(server, "/ui/#/services/prod/web"))
         expect(page.locator("main")).to_contain_text("This cluster requires a token")
         expect(page.locator(".warning")).to_have_count(0)
-        for wrong, error in (("two wörds", "is one word"), ("roster_wrong", "is unknown")):
+        for wrong, error in (("two wörds", "without spaces"), ("roster_wrong", "is unknown")):
             sign_in(page, wrong)
             expect(page.get_by_role("alert")).to_contain_text(error)
         require_accessible(page, "the sign-in screen")
@@ -84,7 +84,7 @@ def signing_in_and_out(harness):
 
 @check("tokens-revoked", expected_logs=REJECTED_CALL_LOGS)
 def revocation_hides_the_page(harness):
-    cluster = closed_cluster(harness)
+    cluster = cluster_requiring_tokens(harness)
     with new_page(harness, requests_may_fail=True) as page:
         open_with_token(page, cluster["n1"], "/services/prod/web", cluster.create_token("bob", "--read", "*"))
         expect(rows(page)).to_have_text(["a"])
@@ -97,7 +97,7 @@ def revocation_hides_the_page(harness):
 
 @check("tokens-not-allowed", expected_logs=REJECTED_CALL_LOGS)
 def refusal_links_to_what_is_allowed(harness):
-    cluster = closed_cluster(harness)
+    cluster = cluster_requiring_tokens(harness)
     server, refusal = cluster["n1"], "The token team may not read this page"
     with new_page(harness, requests_may_fail=True, bypass_csp=True) as page:
         open_with_token(page, server, "/services", cluster.create_token("team", *GRANTS))
@@ -115,7 +115,7 @@ def refusal_links_to_what_is_allowed(harness):
         page.get_by_label("Complete the name prod/pay-*").fill("api")
         page.keyboard.press("Enter")
         expect(page.locator("h1")).to_have_text("pay-api")
-        visit(page, server, "/services/prod/web/a", "shared with something that your token may not read")
+        visit(page, server, "/services/prod/web/a", "read everything attached to this lease")
         visit(page, server, "/cluster", "Reachable voters")
         expect(page.locator(".warning")).to_have_count(0)
         visit(page, server, "/locks", refusal)
@@ -125,7 +125,7 @@ def refusal_links_to_what_is_allowed(harness):
 
 @check("tokens-deregister", expected_logs=REJECTED_CALL_LOGS)
 def deregistering_needs_a_grant_and_a_confirmation(harness):
-    cluster = closed_cluster(harness)
+    cluster = cluster_requiring_tokens(harness)
     server, route = cluster["n1"], "/services/prod/web/b"
     register(server.node, new_instance("web", "b", "prod"), permanent=True)
 
@@ -163,7 +163,7 @@ def deregistering_needs_a_grant_and_a_confirmation(harness):
 
 @check("tokens-drain", expected_logs=REJECTED_CALL_LOGS)
 def buttons_drain_and_undrain(harness):
-    cluster = closed_cluster(harness)
+    cluster = cluster_requiring_tokens(harness)
     server = cluster["n1"]
     register(server.node, new_instance("web", "c", "prod"), permanent=True)
 
@@ -173,7 +173,7 @@ def buttons_drain_and_undrain(harness):
     with new_page(harness, requests_may_fail=True, bypass_csp=True) as page:
         open_with_token(page, server, "/services/prod/web/c", cluster.create_token("operator", *GRANTS))
         page.get_by_role("button", name="Drain", exact=True).click()
-        expect(page.locator("main")).to_contain_text("An operator has drained this instance. Its owner reports UP.")
+        expect(page.locator("main")).to_contain_text("This instance is drained. Its owner reports UP.")
         require(is_drained(), "the page shows a drain that the node doesn't have")
         page.get_by_role("button", name="Undrain", exact=True).click()
         expect(page.locator("main")).to_contain_text("This instance can receive traffic")

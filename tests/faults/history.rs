@@ -7,7 +7,7 @@
 //! A call is matched to its command in the log by `request_id`, if the client sent one. Otherwise it is matched by the
 //! contents of the request, which the test clients keep unique:
 //!
-//! - Register, BatchRegister and Update store a [`Mark`] in the instance's metadata, under the key [`MARK`]. Retries
+//! - Register, BatchRegister and Update store a [`Mark`] in the instance's metadata, under [`MARK_KEY`]. Retries
 //!   reuse the mark.
 //! - Deregister is identified by key and incarnation. Clients issue at most one such call per incarnation.
 //! - Grant and Revoke are identified by the lease id, which the client chooses.
@@ -33,7 +33,7 @@ pub use request_digest::{RequestField, command_digest, request_digest};
 pub const HISTORY_FILE: &str = "history.jsonl";
 
 /// The instance metadata key under which test clients store the [`Mark`] (unique tag) of each write.
-pub const MARK: &str = "mark";
+pub const MARK_KEY: &str = "mark";
 
 /// A unique tag, of the form `CLIENT-NUMBER`, that a test client attaches to a write so that the write can be found in
 /// the log. A Register that is resent to renew a lease reuses the original tag.
@@ -62,9 +62,9 @@ pub enum Event {
     /// A period during which the client library considered an instance's lease valid.
     #[serde(rename = "held")]
     LeaseHeld(LeaseHeldPeriod),
-    /// A call on keys, which either completed or was abandoned by the client.
+    /// A key-value call that either completed or was abandoned by the client.
     KeyCall(keys::KeyCall),
-    /// A watch of keys that has ended.
+    /// A watch on a key range, recorded when the watch ends.
     KeyWatch(keys::KeyWatch),
     /// A period during which a client held a lock.
     LockHeld(keys::LockHeldPeriod),
@@ -78,7 +78,8 @@ pub enum Event {
     StateHash(NodeHash),
     /// A change in how much of a node's log is durable. Only recorded with simulated disks.
     Durable(DurabilityUpdate),
-    /// The members from now on. A run with fixed members may omit it.
+    /// A new view of the membership, valid until the next view. A run with static membership might not record any
+    /// views.
     View(MembershipView),
 }
 
@@ -246,7 +247,7 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// Returns a fault that isn't known to have hit the leader, or to have cost the majority.
+    /// Returns a fault that is recorded as neither hitting the leader nor causing a loss of quorum.
     #[must_use]
     pub fn minor(kind: &str, nodes: Vec<String>, from: RunNanos, until: RunNanos) -> Self {
         Self {
@@ -342,7 +343,7 @@ impl From<log_record::Payload> for Payload {
 /// histories list the renewals and [`Request`]s as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The entry's timestamp on the replicated clock that expires leases, in nanoseconds.
+    /// The entry's timestamp in nanoseconds, on the replicated clock used for lease expiry.
     pub stamp_ns: u64,
     /// The ids of the leases to renew.
     #[serde(default)]
@@ -353,7 +354,7 @@ pub struct Entry {
     /// The request id of each command. An empty or missing element means that the command has no id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub request_ids: Vec<String>,
-    /// The transactions on keys, which are applied after the commands.
+    /// The key-value transactions. They are applied after the commands.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub txns: Vec<keys::Txn>,
     /// The hex-encoded protobuf. If set, `renewals`, `commands` and `txns` are empty.

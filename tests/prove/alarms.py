@@ -15,8 +15,8 @@ import grpc
 
 from .blocked_nodes import PipeReader, create_full_pipe
 from .checks import CheckFailed, assert_equal, check, http_get, poll, require
-from .client import batch_register, grant_lease, instance_key, new_instance, parse_error, register
-from .cluster import run_cli
+from .client import CHANNEL_OPTIONS, batch_register, grant_lease, instance_key, new_instance, parse_error, register
+from .cluster import child_env, run_cli
 from .disk import SYNC_SYSCALLS, delay_syscalls
 from .full_disk import EXPECTED_LOGS as FULL_DISK_LOGS
 from .full_disk import mount_small_disk
@@ -94,12 +94,12 @@ def expect_summary(cluster, state: str, summary: str) -> None:
 
 
 def expect_healthy(cluster) -> None:
-    expect_summary(cluster, "healthy", "The cluster is healthy. 3 of 3 voters answer: 1 may fail.")
+    expect_summary(cluster, "healthy", "The cluster is healthy. 3 of 3 voters are available: failure tolerance is 1.")
 
 
 def stuck_cluster(harness):
-    """Returns a cluster whose leader is removing a voter, and needs a dead one for that. The alarm takes a minute, so
-    the first check creates this cluster and the last one inspects it."""
+    """Returns a cluster that is stuck removing a voter, because the change can't commit while another voter is dead.
+    The alarm is only raised after a minute, so the first check creates this cluster and the last one inspects it."""
 
     def create():
         cluster = harness.new_cluster("stuck").start()
@@ -122,13 +122,13 @@ def lost_voters(harness):
         leader = cluster.leader()
         first, second = cluster.others(leader.name)
         first.kill()
-        expect_raised(leader, "MEMBER_UNREACHABLE", f"{first.name} doesn't respond")
-        voters = "2 of 3 voters answer: the next failure stops writes."
+        expect_raised(leader, "MEMBER_UNREACHABLE", f"{first.name} is not responding")
+        voters = "2 of 3 voters are available: the next failure stops writes."
         expect_summary(cluster, "degraded", f"The cluster is serving. {voters} Unreachable: {first.name}.")
         second.kill()
         expect_raised(leader, "NO_QUORUM", f"{leader.name} cannot reach a quorum")
-        verdict = "The nodes that answer have no quorum: writes through them fail."
-        voters = "1 of 3 voters answers, and a quorum needs 2."
+        verdict = "The reachable nodes have no quorum: writes through them fail."
+        voters = "1 of 3 voters is available, and a quorum needs 2."
         expect_summary(cluster, "unavailable", f"{verdict} {voters} Unreachable: {first.name}, {second.name}.")
         cluster.heal()
         expect_cleared(leader, "NO_QUORUM")
@@ -163,7 +163,7 @@ def delayed_entries(harness):
         expect_cleared(leader, "MEMBER_LAGGING")
 
 
-@alarm_check("for-a-filling-disk", "DISK_SPACE_LOW", expected_logs=FULL_DISK_LOGS)
+@alarm_check("for-a-filling-disk", "DISK_SPACE_LOW", "DISK_FULL", expected_logs=FULL_DISK_LOGS)
 def filling_disk(harness):
     with ExitStack() as cleanup:
         cluster = harness.new_cluster("filling", size=1)
@@ -175,10 +175,30 @@ def filling_disk(harness):
             os.posix_fallocate(filler.fileno(), 0, 100 << 20)
             expect_raised(server, "DISK_SPACE_LOW", "of disk space left")
             register(server.node, new_instance("web", "early"), permanent=True)
+            require(not find_alarm(server, "DISK_FULL"), "DISK_FULL is raised although registrations succeed")
             os.posix_fallocate(filler.fileno(), 0, 180 << 20)
             expect_raised(server, "DISK_SPACE_LOW", "treats its disk as full:")
+            expect_raised(server, "DISK_FULL", "writes that add data fail")
+            require(status(cluster).startswith("Too few voters have free disk space"), status(cluster))
         (disk / "filler").unlink()
         expect_cleared(server, "DISK_SPACE_LOW")
+        expect_cleared(server, "DISK_FULL")
+
+
+@alarm_check("for-connections", "TOO_MANY_CONNECTIONS", expected_logs={"file descriptor limit is low": "it is 512"})
+def connections(harness):
+    with closing(harness.new_cluster("connections", size=1)) as cluster:
+        server = cluster["n1"]
+        server.flags.update(connections_per_address=1_000)
+        server.spawn(["prlimit", "--nofile=512", *server.command()], child_env(ROSTER_LOG=cluster.log_level))
+        server.connect()
+        cluster.wait_ready()
+        with ExitStack() as stack:
+            for _ in range(118):
+                channel = stack.enter_context(grpc.insecure_channel(server.client_address, CHANNEL_OPTIONS))
+                channel.unary_unary("/roster.v1.Cluster/GetNodeStatus")(b"", timeout=TIMEOUT_S)
+            expect_raised(server, "TOO_MANY_CONNECTIONS", "90 % of its 128 client connections")
+        expect_cleared(server, "TOO_MANY_CONNECTIONS")
 
 
 @alarm_check("for-blocked-log-output", "LOG_OUTPUT_BLOCKED")
@@ -190,7 +210,8 @@ def blocked_log_output(harness):
         for descriptor in (pipe, server.stderr):
             cleanup.callback(os.close, descriptor)
         cleanup.enter_context(closing(cluster)).start()
-        # Reading the log ends the problem, so start only after the alarm has been seen everywhere else.
+        # Reading the pipe unblocks the log and clears the alarm, so start the reader only after the alarm has been seen
+        # everywhere else.
         reader = functools.cache(lambda: PipeReader(pipe))
         expect_raised(server, "LOG_OUTPUT_BLOCKED", "cannot write its log", log=lambda: reader().text())
         expect_cleared(server, "LOG_OUTPUT_BLOCKED", log=reader().text)
@@ -203,9 +224,9 @@ def limits(harness):
         cluster.cli("cluster", "settings", "instances=1", f"total-key-bytes={1 << 20}")
         for key in range(10):
             cluster.cli("kv", "put", str(key), "x" * 100_000)
-        expect_raised(server, kind, "90 % of total-key-bytes=1048576")
+        expect_raised(server, kind, "90 % of the limit set by total-key-bytes=1048576")
         register(server.node, new_instance("web", "a"), permanent=True)
-        expect_raised(server, kind, "90 % of instances=1 and total-key-bytes=1048576")
+        expect_raised(server, kind, "90 % of the limit set by instances=1 and total-key-bytes=1048576")
         cluster.cli("cluster", "settings", "instances=2")
         cluster.cli("kv", "delete", "0")
         expect_cleared(server, kind)
@@ -217,9 +238,9 @@ def kept_instances(harness):
         cluster.cli("cluster", "settings", "default:expiry-guard=30%")
         node, instances = cluster["n1"].node, [new_instance("web", name) for name in "abc"]
         batch_register(node, instances, lease=grant_lease(node, 2).lease.lease_id)
-        expect_raised(cluster["n1"], "INSTANCES_KEPT", "an expiry guard keeps instances")
+        expect_raised(cluster["n1"], "INSTANCES_KEPT", "an expiry guard is keeping instances")
         output = cluster.cli("explain", "web/a")
-        require(output.count("the expiry guard keeps it") == 2, f"`roster explain` prints {output}")
+        require(output.count("the instance registered") == 2, f"`roster explain` prints {output}")
         cluster.cli("cluster", "settings", "default:expiry-guard=off")
         expect_cleared(cluster["n1"], "INSTANCES_KEPT")
 
@@ -311,7 +332,7 @@ def different_states(harness):
         stop(follower)
         alter_snapshots(follower, b"intact", b"broken")
         cluster.heal()
-        expect_raised(leader, "STATE_MISMATCH", f"another on {follower.name}")
+        expect_raised(leader, "STATE_MISMATCH", f"vs. [{follower.name}]")
         leader.node.registry.Deregister(pb.DeregisterRequest(key=instance_key("web", "a")), timeout=5)
         expect_cleared(leader, "STATE_MISMATCH")
 

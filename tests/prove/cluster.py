@@ -73,7 +73,7 @@ class Process:
         self.stderr: int = subprocess.STDOUT  # a check may replace this with a file descriptor
         self.popen: subprocess.Popen | None = None
 
-    def spawn(self, command: list, env: dict | None = None, preexec=None, cwd=None) -> None:
+    def spawn(self, command: list, env: dict | None = None, cwd=None) -> None:
         """Starts the process. Its output is appended to the log."""
         self.log.parent.mkdir(parents=True, exist_ok=True)
         with open(self.log, "ab") as out:
@@ -84,7 +84,6 @@ class Process:
                 stderr=self.stderr,
                 env=child_env() if env is None else env,
                 start_new_session=True,
-                preexec_fn=preexec,
                 cwd=cwd,
             )
 
@@ -233,8 +232,17 @@ class Server(Process):
         self.peer_port = self.advertised_port = free_port()
 
     def pause(self) -> None:
-        """Pauses the node with SIGSTOP."""
+        """Pauses the node with SIGSTOP. That takes effect asynchronously, so wait until no thread can answer a call."""
         self.signal(signal.SIGSTOP)
+
+        def is_stopped() -> bool:
+            try:
+                stats = [path.read_text() for path in Path(f"/proc/{self.pid}/task").glob("*/stat")]
+            except (FileNotFoundError, ProcessLookupError):
+                return False  # a thread has just exited
+            return all(stat.rpartition(") ")[2][0] not in "RS" for stat in stats)
+
+        poll(f"{self.name} stops", is_stopped, START_TIMEOUT_S, 0.001)
 
     def resume(self) -> None:
         """Resumes a paused node with SIGCONT."""

@@ -14,6 +14,8 @@ ALWAYS_EXPECTED_LOGS = {
     "the disk is slow: a log write is still pending": "fsync can take seconds on a busy machine",
     "alarm raised kind=DISK_SLOW": "fsync can take seconds on a busy machine",
     "alarm raised kind=DISK_SPACE_LOW": "several checks use small disks",
+    "alarm raised kind=DISK_FULL": "several checks fill disks",
+    "alarm raised kind=TOO_MANY_CONNECTIONS": "several checks flood a node with connections",
     "alarm raised kind=LIMIT_ALMOST_REACHED": "several checks use small limits",
     "alarm raised kind=INSTANCES_KEPT": "several checks use an expiry guard",
     "alarm raised kind=OVERLOADED": "several checks flood a node",
@@ -27,7 +29,7 @@ NO_QUORUM_LOGS = {"no contact with a quorum": "the check leaves a node without a
 # For the checks that make calls without the necessary token.
 REJECTED_CALL_LOGS = {"audit: call rejected": "the check makes calls that aren't allowed"}
 # For the checks that add TLS to a cluster without tokens.
-OPEN_CLUSTER_LOGS = {"callers without a token control the cluster": "the check uses TLS without tokens"}
+OPEN_CLUSTER_LOGS = {"callers without a token have admin access": "the check uses TLS without tokens"}
 # For the checks that leave more than 256 MiB of responses unread.
 EVICTION_MESSAGE = "closing connections with unread responses or incomplete requests"
 EVICTION_LOGS = {EVICTION_MESSAGE: "the check doesn't read its responses"}

@@ -156,7 +156,7 @@ MANY_HEADERS = b"\x90" * 250
 
 
 def calls(count: int, path: str, body: bytes = EMPTY_MESSAGE, **options) -> bytes:
-    """Returns the frames of calls, whose streams start at 3."""
+    """Returns the frames of `count` calls, with the stream ids 3, 5, 7 and so on."""
     return b"".join(http2.grpc_call(2 * number + 3, path, body, **options) for number in range(count))
 
 
@@ -179,14 +179,14 @@ def send_unless_evicted(connection: socket.socket, frames: bytes) -> bool:
     return True
 
 
-def hold_back_messages(server) -> None:
-    """Starts 100,000 lists of 250 instances, and then completes all their requests at once."""
+def hold_back_messages(server, connection_count: int, headers: bytes = b"") -> None:
+    """Starts 1,000 lists of 250 instances on each connection, and then completes all their requests at once."""
     batch_register(server.node, [new_instance("held", str(number)) for number in range(250)])
     streams, request = 1_000, http2.grpc_message(pb.ListRequest(selector=select_services("held")))
-    starts = calls(streams, "/roster.v1.Registry/List", request, ends=False)
+    starts = calls(streams, "/roster.v1.Registry/List", request, ends=False, headers=headers)
     ends = b"".join(http2.frame(http2.DATA, http2.END_STREAM, 2 * number + 3, b"") for number in range(streams))
     with ExitStack() as stack:
-        connections = [stack.enter_context(http2.connect(server.client_port)) for _ in range(ATTACK_CONNECTIONS)]
+        connections = [stack.enter_context(http2.connect(server.client_port)) for _ in range(connection_count)]
         for connection in connections:
             send_unless_evicted(connection, starts)
         for connection in connections:
@@ -198,13 +198,20 @@ def hold_back_messages(server) -> None:
             http2.wait_for_response(connection)
 
 
+def hold_back_with_token(cluster) -> None:
+    token = cluster.create_token("team", "--read", "held")
+    hold_back_messages(cluster["n1"], ATTACK_CONNECTIONS, http2.header("authorization", f"Bearer {token}"))
+
+
 ATTACKS = {
-    "headers without a token": flood_without_a_token,
-    "headers": lambda server: flood_with_access(server, GET_CALLER, MANY_HEADERS),
-    "short timeouts": lambda server: flood_with_access(
-        server, "/roster.v1.Cluster/GetNodeStatus", http2.header("grpc-timeout", "1u")
+    "headers without a token": lambda cluster: flood_without_a_token(cluster["n1"]),
+    "headers": lambda cluster: flood_with_access(cluster["n1"], GET_CALLER, MANY_HEADERS),
+    "short timeouts": lambda cluster: flood_with_access(
+        cluster["n1"], "/roster.v1.Cluster/GetNodeStatus", http2.header("grpc-timeout", "1u")
     ),
-    "held-back messages": hold_back_messages,
+    "held-back messages": hold_back_with_token,
+    # A caller that may write all services has no time slice, so the delay grows with its burst (docs/security.md).
+    "an administrator's held-back messages": lambda cluster: hold_back_messages(cluster["n1"], 30),
 }
 
 
@@ -217,7 +224,7 @@ def overload_cannot_bypass_admission(harness):
         with closing(cluster.start()), closing(Renewer(cluster.nodes)) as renewer:
             renewer.start()
             renewer.grant_leases(GROUPS)
-            attack(cluster["n1"])
+            attack(cluster)
             renewer.wait_for_calls(4 * GROUPS)
             results[name] = max(latency for _, latency in list(renewer.calls))
             # A busy machine may leave a renewal unconfirmed. Only a lost lease or a long delay counts.
@@ -236,7 +243,8 @@ def client_hello() -> bytes:
 
 
 def start_handshakes(port: int, count: int, hello: bytes) -> None:
-    """Completes the first messages of many TLS handshakes at once, and waits for the responses."""
+    """Sends a ClientHello on `count` connections, and waits for the responses. Holds back the last byte of each message
+    at first, so that all handshakes start at once."""
     with ExitStack() as stack:
         connections = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 10)) for _ in range(count)]
         for part in (hello[:-1], hello[-1:]):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 import struct
 import subprocess
@@ -17,6 +18,7 @@ import grpc
 from . import http2
 from .checks import CHECKS, CheckFailed, CheckSkipped, assert_equal, check, poll, require
 from .client import (
+    CHANNEL_OPTIONS,
     NodeClient,
     WatchStream,
     batch_register,
@@ -69,12 +71,25 @@ def random_peer_frames(harness):
     return f"{count} connections with 20 random frames each"
 
 
+@check("security-peer-audit")
+def peer_audit(harness):
+    """S4. A call for another cluster is audited. An identity probe isn't, so it can't use up the log's rate limit."""
+    with closing(harness.new_cluster("peer-audit", size=1).start()) as cluster:
+        server = cluster["n1"]
+        with grpc.insecure_channel(f"127.0.0.1:{server.peer_port}", CHANNEL_OPTIONS) as channel:
+            hello = channel.unary_unary("/roster.internal.v1.Peer/Hello")
+            hello(b"", timeout=10)
+            hello(b"", timeout=10, metadata=[("roster-cluster-id", "1" * 16)])
+        poll("the call is audited", lambda: "wrong cluster" in server.output(), 10)
+        assert_equal(server.output().count("peer call rejected"), 1, "audited calls")
+
+
 @check("security-message-size")
 def message_size(harness):
     """S15. The limit is exact, and neither a large declared length nor a compressed message takes memory."""
 
     def padded_request(size: int) -> bytes:
-        # A repeated field replaces its earlier value, so the padding is a page token that the empty one overrides.
+        # If a scalar field occurs twice, the last value wins. Pad with a long page token, followed by an empty one.
         selector = pb.ListRequest(selector=select_services("none")).SerializeToString()
         empty_token = pb.ListRequest(page_token="x").SerializeToString()[:1] + b"\0"
         padding = pb.ListRequest(page_token="x" * (size - len(selector) - len(empty_token) - 4))
@@ -139,7 +154,8 @@ def unfinished_handshakes(harness):
 
 @check("security-settings-flood")
 def settings_flood(harness):
-    """S21. The node closes 20 connections that have 1,000 streams each, and keep changing the windows of all."""
+    """S21. 20 connections open 1,000 streams each, and keep resizing the streams' flow-control windows with SETTINGS
+    frames. The node closes these connections."""
     with closing(harness.new_cluster("settings-flood", size=1).start()) as cluster, ExitStack() as stack:
         server = cluster["n1"]
         path, initial_window = "/roster.v1.Leases/KeepAlive", 4
@@ -165,7 +181,7 @@ def settings_flood(harness):
 
 @check("security-unread-lists", expected_logs=EVICTION_LOGS)
 def unread_lists(harness):
-    """S22. 500 clients ask for a page of 1.5 MiB, and never read it. Together, they get much less than 750 MiB."""
+    """S22. 500 clients each request a page of 1.5 MiB, and never read it. The node must not buffer all 750 MiB."""
     with closing(harness.new_cluster("unread-lists", size=1).start()) as cluster, ExitStack() as stack:
         server, selector = cluster["n1"], select_services("large")
         metadata = {f"k{number}": "x" * 4_000 for number in range(10)}
@@ -262,6 +278,30 @@ def dependencies(harness):
     for manifest in ["Cargo.toml", *harness.repo_root.glob("crates/*/Cargo.toml")]:
         assert_equal(load(manifest)["lints"], {"workspace": True}, f"lints of {manifest}")
     return f"{len(packages)} packages"
+
+
+# MPL-2.0 only covers changes to the dependency's own files.
+ALLOWED_LICENCES = {"Apache-2.0", "BSD-3-Clause", "ISC", "MIT", "MPL-2.0+", "Unicode-3.0", "Zlib"}
+
+
+def is_allowed_licence(expression: str) -> bool:
+    """Evaluates an SPDX expression. Old crates write a slash for OR."""
+    if group := re.search(r"\(([^()]*)\)", expression):
+        return is_allowed_licence(expression.replace(group[0], "MIT" if is_allowed_licence(group[1]) else "other"))
+    return any(set(choice.split(" AND ")) <= ALLOWED_LICENCES for choice in re.split(r" OR | ?/ ?", expression))
+
+
+@check("security-licences")
+def licences(harness):
+    """S28. Every crate in the binary has a licence that allows its use under Apache-2.0."""
+    if not shutil.which("cargo"):
+        raise CheckSkipped("needs cargo")
+    require(not is_allowed_licence("MIT AND (GPL-3.0 OR AGPL-3.0)"), "a copyleft licence is accepted")
+    command = ["cargo", "tree", "--locked", "--package=roster", "--edges=normal", "--prefix=none", "--format={l}|{p}"]
+    tree = subprocess.run(command, cwd=harness.repo_root, capture_output=True, text=True, timeout=300, check=True)
+    crates = {line.removesuffix(" (*)") for line in tree.stdout.splitlines()}
+    assert_equal([it for it in crates if not is_allowed_licence(it.split("|")[0])], [], "crates with other licences")
+    return f"{len(crates)} crates"
 
 
 @check("security-no-fault-injection")

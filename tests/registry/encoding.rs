@@ -20,10 +20,10 @@ use roster::{
     },
     wire::{
         ApiError, DecodeError, Reason, WriteOutcome,
-        command::{self, Write, WriteRequest},
+        command::{Write, WriteRequest},
         instance, lease, log, member,
         page_token::PageToken,
-        raw, request, selector, snapshot, v1,
+        raw, reply, request, selector, snapshot, v1,
     },
 };
 
@@ -161,7 +161,7 @@ fn settings_change() -> impl Strategy<Value = SettingsChange> {
 }
 
 fn settings() -> impl Strategy<Value = Settings> {
-    // Boxed, or the strategies that contain this one overflow the stack in unoptimised builds.
+    // Box this strategy. Otherwise, strategies built from it overflow the stack in unoptimised builds.
     settings_change()
         .prop_map(|change| change.applied_to(&Settings::default()))
         .boxed()
@@ -325,7 +325,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         any::<u32>().prop_map(|format| Outcome::FormatSet { format }),
         settings().prop_map(|settings| Outcome::SettingsChanged(settings.into())),
         any::<bool>().prop_map(|changed| Outcome::AccessChanged { changed }),
-        any::<bool>().prop_map(|changed| Outcome::DrainSet { changed }),
+        any::<bool>().prop_map(|changed| Outcome::DrainChanged { changed }),
         any::<(bool, Vec<u32>)>().prop_map(|(succeeded, deleted)| Outcome::Txn { succeeded, deleted }),
     ]
 }
@@ -492,8 +492,8 @@ proptest! {
 
     #[test]
     fn replies_round_trip(reply in any_reply(), index: u64) {
-        let sent = command::reply_to_proto(LogIndex(index), &reply);
-        prop_assert_eq!(command::reply_from_proto(sent).unwrap(), (LogIndex(index), reply));
+        let sent = reply::reply_to_proto(LogIndex(index), &reply);
+        prop_assert_eq!(reply::reply_from_proto(sent).unwrap(), (LogIndex(index), reply));
     }
 
     #[test]

@@ -55,7 +55,7 @@ trait Clock {
     fn begin(base: LeaseTime, now: Duration) -> Self;
     fn step(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime;
     /// Returns the lease timestamp for an entry proposed at `now`.
-    fn stamp(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime {
+    fn lease_timestamp(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime {
         self.step(now, last_quorum_ack)
     }
 }
@@ -102,7 +102,7 @@ impl Clock for TimerOnlyClock {
         self.0.step(now, last_quorum_ack)
     }
 
-    fn stamp(&mut self, _now: Duration, _last_quorum_ack: Duration) -> LeaseTime {
+    fn lease_timestamp(&mut self, _now: Duration, _last_quorum_ack: Duration) -> LeaseTime {
         self.0.reading()
     }
 }
@@ -168,7 +168,7 @@ impl<C: Clock> Model<C> {
                 } else {
                     std::mem::take(&mut self.queue)
                 };
-                let stamp = self.clock.stamp(self.now, self.last_quorum_ack);
+                let stamp = self.clock.lease_timestamp(self.now, self.last_quorum_ack);
                 let entry = Entry {
                     stamp,
                     renewals: sent.keys().copied().collect(),

@@ -9,7 +9,9 @@ use std::{error::Error, fmt::Write as _, time::Duration};
 use goldenscript::ArgumentConsumer;
 use roster::{
     model::{Incarnation, LeaseId, LeaseMode, LeaseTime, Namespace, Scope, Selector, Ttl},
-    registry::{Command, Deregister, Entry, ExpiryGuard, Outcome, Register, RegisterEffect, SettingsChange},
+    registry::{
+        Command, Deregister, DrainScope, Entry, ExpiryGuard, Outcome, Register, RegisterEffect, SettingsChange,
+    },
 };
 
 use crate::support::invariants::assert_invariants;
@@ -126,7 +128,7 @@ impl ScriptRunner {
             let kept = if instance.marks.kept { ", kept" } else { "" };
             let _ = write!(text, "\n  {}: {hold}{drained}{kept}", instance.key());
         }
-        for drain in state.drains(None, None) {
+        for drain in state.drains(&DrainScope::All, None) {
             if let Some(remaining) = drain.remaining {
                 let _ = write!(
                     text,

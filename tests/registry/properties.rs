@@ -126,7 +126,7 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
                     | Outcome::Txn { .. }
                     | Outcome::SettingsChanged(_))
             );
-            // Undraining a removed instance changes no record.
+            // Undrain is exempt from this check, because it changes no record if the instance has already been removed.
             let may_change = matches!(request.command, Command::Undrain(_));
             assert!(may_change || changed.contains(&reply.revision) != makes_no_change);
             assert!(keys_changed.contains(&reply.revision) || !matches!(reply.result, Ok(Outcome::Txn { .. })));
@@ -263,9 +263,9 @@ proptest! {
         }
     }
 
-    /// Checks the guard's promises without the naive model, which could share a mistake.
+    /// Checks the expiry guard's guarantees directly, because the naive model could have the same bug as the registry.
     #[test]
-    fn guard_prolongs_no_key_and_no_lease_beyond_its_limit(entries in any_entries(40)) {
+    fn expiry_guard_respects_its_limits(entries in any_entries(40)) {
         let mut registry = empty_registry(with_guards(Settings::default()));
         for entry in &entries {
             registry.apply(entry);

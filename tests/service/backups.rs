@@ -1,4 +1,4 @@
-//! Tests of backups: the stream, the file and the offline copy. `tests/prove` restores them under load.
+//! Tests backup streaming, backup files and offline backups. `tests/prove` tests restoring backups under load.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use crate::{
     support::{error_detail, new_instance, proto_duration, put},
 };
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("temporary paths are UTF-8")
 }
 
@@ -42,7 +42,7 @@ fn read_tree(directory: &Path) -> BTreeMap<String, Vec<u8>> {
         if path.is_dir() {
             files.extend(read_tree(&path));
         } else if path.is_file() {
-            files.insert(text(&path).into(), fs::read(&path).expect("the file is readable"));
+            files.insert(path_str(&path).into(), fs::read(&path).expect("the file is readable"));
         }
     }
     files
@@ -70,7 +70,7 @@ async fn unread_backup_blocks_others_until_it_is_cancelled() {
 async fn damaged_backup_is_never_restored() {
     let source = start_with_instances(20, 100).await;
     let file = source.directory.path().join("backup");
-    run_roster(&source.endpoints(), &["snapshot", "save", text(&file)]).assert_success();
+    run_roster(&source.endpoints(), &["snapshot", "save", path_str(&file)]).assert_success();
     assert_eq!(
         fs::metadata(&file).expect("the file exists").permissions().mode() & 0o777,
         0o600
@@ -88,7 +88,7 @@ async fn damaged_backup_is_never_restored() {
     ] {
         fs::write(&file, bytes).expect("the file is writable");
         node.start();
-        assert_eq!(node.exit_code().await, Some(1));
+        assert_eq!(node.wait_for_exit_code().await, Some(1));
         assert!(node.log().contains(message), "{}", node.log());
         fs::remove_file(&node.log_path).expect("the log exists");
     }
@@ -103,7 +103,7 @@ async fn damaged_backup_is_never_restored() {
         "another restore may have used revision {revision}"
     );
 
-    // The option is ignored from now on, even without the file.
+    // Later starts ignore `--restore`, even if the backup file no longer exists.
     fs::remove_file(&file).expect("the file exists");
     node.kill();
     node.start();
@@ -119,11 +119,11 @@ async fn offline_backup_leaves_the_directory_unchanged() {
         cluster.directory.path().join("backup"),
     );
     let roster = |args: &[&str]| run_roster("127.0.0.1:1", args);
-    let save = || roster(&["snapshot", "save", text(&file), "--data-dir", text(&data_dir)]).assert_success();
+    let save = || roster(&["snapshot", "save", path_str(&file), "--data-dir", path_str(&data_dir)]).assert_success();
     // While the node runs, the command uses its admin socket.
     assert!(save().out.starts_with("saved 20 instances at revision 20"));
     assert!(
-        roster(&["snapshot", "inspect", text(&data_dir)])
+        roster(&["snapshot", "inspect", path_str(&data_dir)])
             .err
             .contains("stop its node first")
     );
@@ -134,7 +134,7 @@ async fn offline_backup_leaves_the_directory_unchanged() {
     assert!(save().out.starts_with("saved 21 instances at revision 21"));
     assert!(before == read_tree(&data_dir));
     let list = |path| {
-        roster(&["snapshot", "inspect", text(path), "--list", "-o", "json"])
+        roster(&["snapshot", "inspect", path_str(path), "--list", "-o", "json"])
             .assert_success()
             .out
     };
@@ -144,7 +144,7 @@ async fn offline_backup_leaves_the_directory_unchanged() {
     // A failed backup leaves the previous one in place.
     let saved = fs::read(&file).expect("the file exists");
     assert_eq!(
-        roster(&["snapshot", "save", text(&file), "--timeout", "200ms"]).code,
+        roster(&["snapshot", "save", path_str(&file), "--timeout", "200ms"]).code,
         Some(3)
     );
     assert_eq!(fs::read(&file).expect("the file exists"), saved);
@@ -166,7 +166,7 @@ async fn leases_stay_valid_across_restores_and_are_not_reused() {
     let kept = grant().await.to_string();
     let keep_alive = RunningCommand::start(&endpoint, &["lease", "keep-alive", &kept, "-o", "json"]);
     keep_alive.wait_for_output("RENEWED");
-    run_roster(&endpoint, &["snapshot", "save", text(&file)]).assert_success();
+    run_roster(&endpoint, &["snapshot", "save", path_str(&file)]).assert_success();
     let mut lease_ids = vec![grant().await];
     let node = &mut cluster.nodes[0];
     node.flags.push(format!("--restore={}", file.display()));

@@ -9,7 +9,7 @@ use crate::{
     support::{View, key, new_instance, next_message, put, watch_service_request},
 };
 
-async fn record(node: &Node) -> Instance {
+async fn get_instance(node: &Node) -> Instance {
     let request = GetRequest {
         key: Some(key("web", "a")),
         read: None,
@@ -35,13 +35,15 @@ async fn drain_survives_a_restart_of_the_owner() {
     stop(run);
     let drains = roster(&["drains"]).assert_success();
     assert!(drains.lines()[1].starts_with("web      a   no "), "{}", drains.out);
+    assert_eq!(roster(&["drains", "web"]).assert_success().lines().len(), 2);
+    assert_eq!(roster(&["drains", "we"]).assert_success().lines().len(), 1);
 
     let run = start();
     run.wait_for_output("registered, DRAINING");
     let list = roster(&["list", "web"]).assert_success();
     assert!(list.lines()[1].ends_with("drained (owner: UP)"), "{}", list.out);
     roster(&["undrain", "web/a"]).assert_success();
-    assert_eq!(record(&cluster.nodes[0]).await.status(), Status::Up);
+    assert_eq!(get_instance(&cluster.nodes[0]).await.status(), Status::Up);
     assert_eq!(roster(&["drains"]).assert_success().lines().len(), 1);
     stop(run);
 }
@@ -52,14 +54,14 @@ async fn record_that_is_written_back_keeps_the_owners_status() {
     let (node, endpoint) = (&cluster.nodes[0], cluster.endpoints());
     put(&mut node.registry().await, new_instance("web", "a", 0)).await;
     run_roster(&endpoint, &["drain", "web/a"]).assert_success();
-    let drained = record(node).await;
+    let drained = get_instance(node).await;
     assert_eq!(drained.status(), Status::Draining);
     put(&mut node.registry().await, drained.clone()).await;
-    assert_eq!(record(node).await, drained);
+    assert_eq!(get_instance(node).await, drained);
 
     run_roster(&endpoint, &["undrain", "web/a"]).assert_success();
     put(&mut node.registry().await, drained).await;
-    let undrained = record(node).await;
+    let undrained = get_instance(node).await;
     assert_eq!((undrained.status(), undrained.drain), (Status::Up, None));
 }
 
@@ -91,7 +93,7 @@ async fn wait_counts_the_watchers_on_all_nodes() {
     let endpoint = cluster.nodes[leader].addresses.client.to_string();
     let output = run_roster(&endpoint, &["drain", "web/a", "--wait"]).assert_success();
     assert_eq!(output.lines()[1], "4 of 4 watchers have seen it");
-    let drained = record(&cluster.nodes[leader]).await;
+    let drained = get_instance(&cluster.nodes[leader]).await;
     for watch in watches.iter_mut().step_by(2) {
         let mut view = View::default();
         view.read_until_revision(watch, drained.mod_revision).await;
@@ -103,9 +105,9 @@ async fn wait_counts_the_watchers_on_all_nodes() {
     cluster.nodes[follower].pause();
     let output = run_roster(&endpoint, &["undrain", "web/a", "--wait", "--timeout=3s"]);
     cluster.nodes[follower].resume();
-    let expected = format!("the watchers on n{} are unknown: it cannot be reached", follower + 1);
+    let expected = format!("cannot count the watchers on n{}: it cannot be reached", follower + 1);
     assert!(output.code == Some(3) && output.err.contains(&expected), "{output:?}");
-    assert_eq!(record(&cluster.nodes[leader]).await.status(), Status::Up);
+    assert_eq!(get_instance(&cluster.nodes[leader]).await.status(), Status::Up);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -122,8 +124,9 @@ async fn wait_times_out_if_a_watcher_does_not_read() {
         put(&mut client, new_instance("web", "a", 60_000 + number)).await;
     }
     let output = run_roster(&cluster.endpoints(), &["drain", "web/a", "--wait", "--timeout=2s"]);
-    let expected = "roster: 0 of 1 watchers have seen it; 1 missing on n1\n\
-                    error: the change is in effect, but after 2s, 0 of 1 watchers have seen it; 1 missing on n1\n";
+    let expected = "roster: 0 of 1 watchers have seen it; 1 still pending on n1\n\
+                    error: the change is in effect, but after 2s, 0 of 1 watchers have seen it; \
+                    1 still pending on n1\n";
     assert_eq!((output.code, output.err.as_str()), (Some(1), expected));
 
     let mut watch = watch.into_inner();

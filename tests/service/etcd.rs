@@ -1,10 +1,11 @@
-//! Tests of etcd's API with the crate `etcd-client`. `tests/clients/etcd` has many more, with other clients.
+//! Tests the etcd API using the `etcd-client` crate. See `tests/clients/etcd` for many more tests that use other
+//! clients.
 
 use std::time::Duration;
 
 use etcd_client::{
     Client, Compare, CompareOp, DeleteOptions, Error, EventType, GetOptions, PutOptions, SortOrder, SortTarget, Txn,
-    TxnOp, WatchOptions,
+    TxnOp, WatchOptions, WatchResponse, WatchStream,
 };
 use futures_util::{
     FutureExt as _,
@@ -32,7 +33,8 @@ async fn connect(cluster: &Cluster, node: usize) -> Client {
     client.expect("the node is reachable")
 }
 
-/// Registers instances of the service `web` through Roster's own API, under a lease of etcd's.
+/// Registers instances of the service `web` through Roster's native API, and attaches them to a lease that was granted
+/// through the etcd API.
 async fn register_many(cluster: &Cluster, count: usize, bytes: usize, etcd_lease: i64) {
     let ids: Vec<usize> = (0..count).collect();
     for ids in ids.chunks(1_000.min(1_000_000 / bytes)) {
@@ -157,13 +159,119 @@ async fn oversized_responses_are_refused() {
     );
     let count = GetOptions::new().with_prefix().with_count_only();
     assert_eq!(client.get(PREFIX, Some(count)).await.unwrap().count(), 900);
+}
 
-    let options = WatchOptions::new().with_prefix().with_prev_key();
-    let mut watch = client.watch(PREFIX, Some(options)).await.unwrap();
-    assert!(watch.message().await.unwrap().unwrap().created());
-    let revoked = client.lease_revoke(lease).await.unwrap().header().unwrap().revision();
-    let response = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
-    assert_eq!((response.canceled(), response.compact_revision()), (true, revoked + 1));
+const LARGE_VALUE_BYTES: usize = 500_000;
+
+async fn put_large_values(client: &mut Client, prefix: &str, count: u8, lease: i64) {
+    for number in 0..count {
+        let (key, value) = (format!("{prefix}{number:03}"), vec![number; LARGE_VALUE_BYTES]);
+        let response = client.put(key, value, Some(PutOptions::new().with_lease(lease))).await;
+        response.expect("the key fits");
+    }
+}
+
+/// Opens a watch on all keys over a new connection. Its events include the previous values.
+async fn watch_everything(cluster: &Cluster, start_revision: i64) -> WatchStream {
+    let options = WatchOptions::new()
+        .with_all_keys()
+        .with_prev_key()
+        .with_start_revision(start_revision);
+    let mut client = connect(cluster, 0)
+        .await
+        .watch_client()
+        .max_decoding_message_size(usize::MAX);
+    let mut watch = client.watch("", Some(options)).await.expect("the watch is valid");
+    assert!(next_response(&mut watch).await.created());
+    watch
+}
+
+async fn next_response(watch: &mut WatchStream) -> WatchResponse {
+    let result = timeout(3 * TIMEOUT, watch.message()).await.expect("a response arrives");
+    result.expect("the watch succeeds").expect("the stream stays open")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_revision_arrives_in_one_response() {
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    for (instances, keys) in [(450, 20), (0, 40), (300, 0), (60, 2)] {
+        let lease = client.lease_grant(600, None).await.unwrap().id();
+        register_many(&cluster, instances, 20_000, lease).await;
+        put_large_values(&mut client, "large/", keys, lease).await;
+        let live = watch_everything(&cluster, 0).await;
+        client.put("before", "", None).await.unwrap();
+        let revoked = client.lease_revoke(lease).await.unwrap().header().unwrap().revision();
+        client.put("after", "", None).await.unwrap();
+
+        for mut watch in [live, watch_everything(&cluster, revoked - 1).await] {
+            let keys_of = |response: &WatchResponse| {
+                Vec::from_iter(
+                    response
+                        .events()
+                        .iter()
+                        .map(|it| it.kv().unwrap().key_str().unwrap().to_owned()),
+                )
+            };
+            assert_eq!(keys_of(&next_response(&mut watch).await), ["before"]);
+            let response = next_response(&mut watch).await;
+            let mut expected = Vec::from_iter((0..instances).map(key));
+            expected.sort();
+            expected.extend((0..keys).map(|number| format!("large/{number:03}")));
+            assert_eq!(keys_of(&response), expected);
+            assert_eq!(response.header().unwrap().revision(), revoked);
+            for (number, event) in (0..).zip(&response.events()[instances..]) {
+                assert!(event.prev_kv().unwrap().value() == vec![number; LARGE_VALUE_BYTES]);
+            }
+            assert_eq!(keys_of(&next_response(&mut watch).await), ["after"]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_watches_get_a_turn_between_large_revisions() {
+    const REVISIONS: usize = 20;
+    let cluster = Cluster::start(1).await;
+    let mut client = connect(&cluster, 0).await;
+    put_large_values(&mut client, "large/", 4, 0).await;
+    let start = client
+        .put("small", "", None)
+        .await
+        .unwrap()
+        .header()
+        .unwrap()
+        .revision();
+    let touch = |number| {
+        TxnOp::put(
+            format!("large/{number:03}"),
+            "",
+            Some(PutOptions::new().with_ignore_value()),
+        )
+    };
+    for _ in 0..REVISIONS {
+        client.txn(Txn::new().and_then([0, 1, 2, 3].map(touch))).await.unwrap();
+    }
+    let mut stream = watch_everything(&cluster, start + 1).await;
+    stream
+        .watch("small", Some(WatchOptions::new().with_start_revision(start)))
+        .await
+        .unwrap();
+    stream.request_progress().await.unwrap();
+    stream.request_progress().await.unwrap();
+
+    // The second watch is created and gets one event. The progress responses must not overtake the first watch's events.
+    let mut counts = Vec::new();
+    for _ in 0..REVISIONS + 2 {
+        counts.push(next_response(&mut stream).await.events().len());
+    }
+    assert_eq!(
+        (counts.iter().sum(), counts.last()),
+        (4 * REVISIONS + 1, Some(&4)),
+        "{counts:?}"
+    );
+    for _ in 0..2 {
+        assert_eq!(next_response(&mut stream).await.watch_id(), -1);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,7 +287,7 @@ async fn unread_responses_are_limited() {
         range_end: vec![0],
         ..Default::default()
     };
-    // A streaming call returns before it has read the response.
+    // Send Range as a streaming call, which returns without reading the response message.
     let mut unread = Vec::new();
     while !cluster.logs().contains("closing connections with unread responses") {
         assert!(unread.len() < 60, "the node holds 600 MB of responses");
@@ -251,7 +359,7 @@ async fn large_revocations_get_an_entry_each() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn live_watch_overtakes_replays() {
+async fn live_watch_is_not_blocked_by_history_replays() {
     let cluster = Cluster::start(1).await;
     let mut client = connect(&cluster, 0).await;
     let lease = client.lease_grant(600, None).await.unwrap().id();
@@ -275,7 +383,8 @@ async fn live_watch_overtakes_replays() {
     assert!(finished.count() < 150, "the live watch waited for the replays");
 }
 
-/// A node that does this work on its async threads stalls, and can't confirm a renewal within a quarter of the TTL.
+/// If the node processed large requests on its async worker threads, it would stall and fail to confirm renewals within
+/// a quarter of the TTL.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_requests_do_not_stop_renewals() {
     let cluster = Cluster::start(1).await;
@@ -331,7 +440,7 @@ async fn large_requests_do_not_stop_renewals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sorting_by_value_renders_a_limited_amount() {
+async fn sorting_by_value_has_a_size_limit() {
     let cluster = Cluster::start(1).await;
     let mut client = connect(&cluster, 0).await;
     let lease = client.lease_grant(600, None).await.unwrap().id();

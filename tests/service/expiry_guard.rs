@@ -15,7 +15,7 @@ async fn guard_keeps_instances_until_it_is_turned_off() {
     let wait_for_list = async |total: usize, kept: usize| {
         let matches = async || {
             let list = roster(&["list"]);
-            let counts = (list.lines().len() - 1, list.out.matches("kept (lease ran out)").count());
+            let counts = (list.lines().len() - 1, list.out.matches("kept by expiry guard").count());
             (counts == (total, kept)).then_some(())
         };
         let result = poll(TIMEOUT, Duration::from_millis(50), matches).await;
@@ -44,6 +44,12 @@ async fn guard_keeps_instances_until_it_is_turned_off() {
         .expect("the instance has a lease");
     roster(&["lease", "renew", lease_id]);
     wait_for_list(2, 1).await;
+    let services = roster(&["services"]).assert_success();
+    assert!(
+        services.lines()[0].ends_with("KEPT") && services.lines()[1].ends_with(" 1"),
+        "{}",
+        services.out
+    );
     roster(&["cluster", "settings", "default/web:expiry-guard=off"]);
     wait_for_list(0, 0).await;
 }

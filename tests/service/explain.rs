@@ -67,7 +67,7 @@ async fn explain_finds_history_that_its_endpoint_has_lost() {
     let endpoint = cluster.nodes[0].addresses.client.to_string();
     put(&mut cluster.nodes[0].registry().await, new_instance("web", "a", 0)).await;
     run_roster(&endpoint, &["deregister", "web/a"]).assert_success();
-    // A node's history starts at its latest snapshot when it restarts.
+    // After a restart, a node's history only goes back to its latest snapshot.
     let index = cluster.nodes[0].status().await.unwrap().applied_index;
     put(
         &mut cluster.nodes[0].registry().await,
@@ -86,6 +86,9 @@ async fn explain_finds_history_that_its_endpoint_has_lost() {
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     let output = explain(&endpoint, "web/a");
-    assert!(output.lines()[0].ends_with("no node remembers why."), "{output:?}");
+    assert!(
+        output.lines()[0].ends_with("the available history doesn't show why."),
+        "{output:?}"
+    );
     assert!(output.err.contains("the history of n3 is not included"), "{output:?}");
 }

@@ -15,7 +15,7 @@ use crate::{
     support::key,
 };
 
-/// A node, and an instance that is healthy while a file exists.
+/// A single-node cluster, and an instance whose health check passes as long as a marker file exists.
 struct Fixture {
     cluster: Cluster,
     endpoint: String,
@@ -142,7 +142,7 @@ async fn check_keeps_a_drain_and_other_changes() {
     fixture.set_healthy(true);
     assert_eq!(fixture.wait_for_record(Status::Draining, None).await.weight, Some(7));
 
-    // Ending the drain doesn't send traffic to a failing instance for long.
+    // If an operator sets a failing instance to UP, the health check sets it to DOWN.
     fixture.set_healthy(false);
     fixture.wait_for_record(Status::Draining, Some("exit 1")).await;
     fixture.roster(&["update", "web/a", "--status=up"]);
@@ -150,7 +150,7 @@ async fn check_keeps_a_drain_and_other_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_maintains_the_status_behind_a_drain() {
+async fn check_updates_the_owners_status_while_drained() {
     let fixture = Fixture::start().await;
     fixture.set_healthy(true);
     fixture.wait_for_record(Status::Up, None).await;

@@ -62,7 +62,7 @@ async fn start_learner(cluster: &mut Cluster, name: &str) {
 }
 
 /// Returns the indexes of the leader and of the two followers.
-async fn roles(cluster: &Cluster) -> [usize; 3] {
+async fn leader_and_followers(cluster: &Cluster) -> [usize; 3] {
     let leader = cluster.leader().await;
     [leader, (leader + 1) % 3, (leader + 2) % 3]
 }
@@ -82,15 +82,18 @@ async fn cluster_grows_and_shrinks_under_writes() {
     cluster.add_node("n4").start();
     cluster.add_node("n5").start();
     let output = roster(&cluster, "promote n4 n5").assert_success();
-    assert_eq!(output.out, "promoted n4, n5: 5 voters, 2 may fail\n");
+    assert_eq!(output.out, "promoted n4, n5: 5 voters, failure tolerance 2\n");
     cluster.nodes[3].wait_for_log("snapshot installed").await;
 
-    for expected in ["4 voters left, 1 may fail", "3 voters left, 1 may fail"] {
+    for expected in [
+        "4 voters left, failure tolerance 1",
+        "3 voters left, failure tolerance 1",
+    ] {
         let leader = cluster.leader().await;
         let name = cluster.nodes[leader].name.clone();
         let output = roster(&cluster, &format!("remove {name}")).assert_success();
         assert_eq!(output.out, format!("removed {name}: {expected}\n"));
-        assert_eq!(cluster.nodes[leader].exit_code().await, Some(0));
+        assert_eq!(cluster.nodes[leader].wait_for_exit_code().await, Some(0));
         cluster.nodes.remove(leader);
     }
     writer.finish().await;
@@ -98,7 +101,7 @@ async fn cluster_grows_and_shrinks_under_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_that_never_ran_gets_no_vote() {
+async fn node_that_never_ran_is_not_promoted() {
     let mut cluster = Cluster::start(1).await;
     // This node responds to Hello, but never starts Raft.
     let peers = Peers::new(
@@ -132,7 +135,7 @@ async fn node_that_never_ran_gets_no_vote() {
     let result = client(&cluster.endpoints()).promote_members(vec![id.as_i64()]).await;
     assert_eq!(result.expect_err("no vote").reason(), Some(Reason::NotCaughtUp));
 
-    // The next node with that name replaces the silent learner.
+    // A new node that joins under the same name replaces the unresponsive learner.
     start_learner(&mut cluster, "n2").await;
     let members = members(&cluster).await;
     assert_eq!(names(&members), ["n1", "n2"]);
@@ -140,7 +143,7 @@ async fn node_that_never_ran_gets_no_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn learner_that_died_after_catching_up_gets_no_vote() {
+async fn learner_that_died_after_catching_up_is_not_promoted() {
     let mut cluster = Cluster::start(1).await;
     start_learner(&mut cluster, "n2").await;
     wait_for_members(&cluster, |response| {
@@ -148,7 +151,7 @@ async fn learner_that_died_after_catching_up_gets_no_vote() {
     })
     .await;
     cluster.nodes[1].kill();
-    assert_fails(&roster(&cluster, "promote n2 --timeout 2s"), "n2 doesn't respond");
+    assert_fails(&roster(&cluster, "promote n2 --timeout 2s"), "n2 is unresponsive");
     assert_fails(&roster(&cluster, "transfer n2"), "n2 is a learner");
     assert_fails(&roster(&cluster, "remove n1"), "LAST_VOTER");
     roster(&cluster, "remove n2").assert_success();
@@ -160,24 +163,25 @@ async fn lost_node_is_replaced_under_a_new_id() {
     let writer = Writer::start(client(&cluster.endpoints()));
     cluster.nodes[0].kill();
     std::fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("the directory exists");
-    // As in a StatefulSet, the node has both options. It is listed first, but must not start a new cluster.
+    // As in a StatefulSet, the node has both `--initial-cluster` and `--join`. It is listed first in
+    // `--initial-cluster`, but must not bootstrap a new cluster.
     let seed = cluster.nodes[1].addresses.peer;
     let node = &mut cluster.nodes[0];
     node.flags.push(format!("--join={seed}"));
     node.start();
-    assert_eq!(node.exit_code().await, Some(1));
+    assert_eq!(node.wait_for_exit_code().await, Some(1));
     assert!(node.log().contains("roster cluster remove n1"), "{}", node.log());
     std::fs::remove_file(&node.log_path).expect("the log exists");
 
     let output = roster(&cluster, "remove n1").assert_success();
-    assert_eq!(output.out, "removed n1: 2 voters left, none may fail\n");
+    assert_eq!(output.out, "removed n1: 2 voters left, failure tolerance 0\n");
     cluster.nodes[0].start();
     roster(&cluster, "promote n1").assert_success();
     let members = members(&cluster).await;
     assert_eq!(names(&members), ["n2", "n3", "n1"]);
     assert!(members[2].member_id > 9);
 
-    // A late retry of the removal doesn't affect the successor.
+    // A late retry of the removal doesn't affect the new member with the same name.
     let response = client(&cluster.endpoints()).remove_member(1, false).await;
     assert_eq!(response.expect("the removal is idempotent").members.len(), 3);
     assert_eq!(roster(&cluster, "transfer n1").out, "n1 is the leader\n");
@@ -198,17 +202,17 @@ async fn node_removed_while_down_exits_at_every_start() {
     cluster.nodes[2].kill();
     roster(&cluster, "remove n3").assert_success();
     cluster.nodes[2].start();
-    assert_eq!(cluster.nodes[2].exit_code().await, Some(0));
+    assert_eq!(cluster.nodes[2].wait_for_exit_code().await, Some(0));
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     cluster.nodes[2].start();
-    assert_eq!(cluster.nodes[2].exit_code().await, Some(0));
+    assert_eq!(cluster.nodes[2].wait_for_exit_code().await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_leader_completes_an_interrupted_change() {
     let mut cluster = Cluster::start(3).await;
-    let [leader, removed, dead] = roles(&cluster).await;
+    let [leader, removed, dead] = leader_and_followers(&cluster).await;
     cluster.nodes[dead].kill();
     let name = cluster.nodes[removed].name.clone();
     assert_fails(&roster(&cluster, &format!("remove {name}")), "QUORUM_AT_RISK");
@@ -220,7 +224,7 @@ async fn next_leader_completes_an_interrupted_change() {
     cluster.nodes[leader].kill();
     cluster.nodes[leader].start();
     cluster.nodes[dead].start();
-    assert_eq!(cluster.nodes[removed].exit_code().await, Some(0));
+    assert_eq!(cluster.nodes[removed].wait_for_exit_code().await, Some(0));
     assert_eq!(members(&cluster).await.len(), 2);
     assert!(
         cluster.logs().contains("completed an interrupted"),
@@ -243,9 +247,10 @@ async fn wait_until_addresses_are_stored(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_node_restores_the_quorum() {
     let mut cluster = Cluster::start(3).await;
-    let [_, moved, dead] = roles(&cluster).await;
+    let [_, moved, dead] = leader_and_followers(&cluster).await;
     cluster.nodes[moved].kill();
-    // The moved node falls behind, so it can't become the leader: the other node has to reach it.
+    // Make the moved node fall behind, so that it can't win an election. The other surviving node must then become the
+    // leader, and reach the moved node at its new address.
     let result = client(&cluster.endpoints())
         .register(register_request("web", "a"))
         .await;
@@ -285,8 +290,8 @@ async fn wrong_advertised_address_changes_nothing() {
     let node = cluster.add_node("n4");
     node.addresses.advertised = other;
     node.start();
-    assert_eq!(node.exit_code().await, Some(1));
-    assert!(node.log().contains("reaches another node (n2)"), "{}", node.log());
+    assert_eq!(node.wait_for_exit_code().await, Some(1));
+    assert!(node.log().contains("found a different node (n2)"), "{}", node.log());
     assert_eq!(members(&cluster).await.len(), 3);
 }
 
@@ -302,7 +307,7 @@ async fn copy_of_a_running_node_exits() {
     cluster.nodes[2].wait_ready().await;
     let copy = &mut cluster.nodes[3];
     copy.start();
-    assert_eq!(copy.exit_code().await, Some(1));
+    assert_eq!(copy.wait_for_exit_code().await, Some(1));
     assert!(copy.log().contains("directories is a copy"), "{}", copy.log());
     assert_eq!(
         members(&cluster).await[2].peer_address,
@@ -320,12 +325,12 @@ async fn client_follows_the_cluster_to_new_nodes() {
     let writer = Writer::start(client.clone());
     wait_for_discovery(&client, &cluster.nodes[1]).await;
     roster(&cluster, "remove n1").assert_success();
-    assert_eq!(cluster.nodes[0].exit_code().await, Some(0));
+    assert_eq!(cluster.nodes[0].wait_for_exit_code().await, Some(0));
     writer.finish().await;
 }
 
 async fn wait_for_discovery(client: &Client, node: &Node) {
-    // The client's debug output is the only place that shows the nodes that it knows.
+    // The client exposes its list of known nodes only through its `Debug` output.
     let port = format!("port: {}", node.addresses.client.port());
     let knows_node = async || {
         client.node_status().await.ok()?;
@@ -353,7 +358,7 @@ async fn client_avoids_another_cluster_at_a_discovered_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wiped_founder_does_not_found_a_second_cluster() {
+async fn wiped_first_node_does_not_bootstrap_a_second_cluster() {
     let mut cluster = Cluster::start(1).await;
     cluster.check_logs = false;
     for name in ["n2", "n3"] {
@@ -363,13 +368,14 @@ async fn wiped_founder_does_not_found_a_second_cluster() {
     roster(&cluster, "transfer n2").assert_success();
     cluster.nodes[0].kill();
     std::fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("the directory exists");
-    // A longer election timeout makes the node listen for longer, which a busy machine may need.
+    // Before it bootstraps, the node waits to see whether an existing cluster contacts it. Raise the election timeout
+    // to extend that wait, in case the machine is busy.
     cluster.nodes[0].flags.push("--election-max=3s".into());
     cluster.nodes[0].start();
-    assert_eq!(cluster.nodes[0].exit_code().await, Some(1));
+    assert_eq!(cluster.nodes[0].wait_for_exit_code().await, Some(1));
     cluster.nodes[0].wait_for_log("is already running").await;
 
-    // With --join, it doesn't depend on the other nodes being up.
+    // With `--join`, the node doesn't bootstrap a new cluster even if all other nodes are down.
     cluster.nodes.iter_mut().for_each(Node::kill);
     let seed = cluster.nodes[1].addresses.peer;
     cluster.nodes[0].flags.push(format!("--join={seed}"));
@@ -381,7 +387,7 @@ async fn wiped_founder_does_not_found_a_second_cluster() {
 async fn outdated_copy_does_not_take_over_a_member() {
     let mut cluster = Cluster::start(3).await;
     cluster.check_logs = false;
-    let [leader, copied, _] = roles(&cluster).await;
+    let [leader, copied, _] = leader_and_followers(&cluster).await;
     cluster.nodes[copied].kill();
     let (name, original) = (
         cluster.nodes[copied].name.clone(),
@@ -390,7 +396,7 @@ async fn outdated_copy_does_not_take_over_a_member() {
     std::fs::remove_file(original.join("admin.sock")).expect("the socket is left over");
     copy_dir(&original, &cluster.add_node(&name).data_dir).expect("the directory can be copied");
     cluster.nodes[copied].start();
-    // The leader notes acknowledgements once per second, so write for more than twice as long.
+    // The leader records its peers' acknowledgements once per second, so keep writing for more than two seconds.
     let client = client(&cluster.endpoints());
     cluster.nodes[copied].wait_ready().await;
     let start = std::time::Instant::now();

@@ -1,5 +1,5 @@
-//! Tests of the metrics of real nodes, and of the dashboard, alerts and documentation that refer to them.
-//! `tests/prove/alarms.py` tests the alarms.
+//! Tests the metrics that real nodes export, and the dashboard, Prometheus alerts and documentation that refer to those
+//! metrics. The alarms that nodes raise themselves are tested in `tests/prove/alarms.py`.
 
 use std::{collections::BTreeSet, fs, process::Command, time::Duration};
 
@@ -43,7 +43,7 @@ fn read_file(path: &str) -> String {
     fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).expect("the file exists")
 }
 
-/// Returns the names of the metrics that a text mentions.
+/// Returns the metric names that appear in `text`.
 fn metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is_metric = |word: &&str| (word.starts_with("roster_") || word.starts_with("process_")) && !word.ends_with('_');
@@ -160,14 +160,20 @@ async fn metrics_follow_leases_and_watches() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn states_are_compared_with_and_without_writes() {
-    const EQUAL: &str = r#"state_checks_total{outcome="equal"}"#;
+    const EQUAL_STATES_METRIC: &str = r#"state_checks_total{outcome="equal"}"#;
     let mut cluster = Cluster::stopped(3);
     for node in &mut cluster.nodes {
         node.flags.push("--state-check-interval=1s".into());
         node.start();
     }
     let wait_for_more_checks = async |count: f64| {
-        let total = || cluster.nodes.iter().map(|node| metric(node, EQUAL)).sum::<f64>();
+        let total = || {
+            cluster
+                .nodes
+                .iter()
+                .map(|node| metric(node, EQUAL_STATES_METRIC))
+                .sum::<f64>()
+        };
         let goal = total() + count;
         let result = poll(TIMEOUT, Duration::from_millis(200), async || {
             (total() >= goal).then_some(())

@@ -37,14 +37,14 @@ use crate::{
     writer::Writer,
 };
 
-/// The level and the description of the TLS alert for an unsupported version.
+/// The level (`fatal`) and description (`protocol_version`) bytes of the TLS alert for an unsupported version.
 const PROTOCOL_VERSION_ALERT: [u8; 2] = [2, 70];
 const HOUR: Duration = Duration::from_secs(3_600);
 
 struct Ca(CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its key, in PEM format.
-struct Pair {
+struct CertAndKey {
     certificate: String,
     key: String,
 }
@@ -58,11 +58,11 @@ impl Ca {
     }
 
     /// Issues a node's certificate, after `change` has modified its parameters.
-    fn issue(&self, change: impl FnOnce(&mut CertificateParams)) -> Pair {
+    fn issue(&self, change: impl FnOnce(&mut CertificateParams)) -> CertAndKey {
         let (mut params, key) = (node_params(), new_key());
         change(&mut params);
         let certificate = params.signed_by(&key, &self.0).expect("the parameters are valid");
-        Pair {
+        CertAndKey {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
         }
@@ -78,7 +78,7 @@ impl Ca {
     }
 
     /// Returns a TLS configuration that trusts this CA, and presents `pair` if there is one.
-    fn config(&self, version: &'static SupportedProtocolVersion, pair: Option<&Pair>) -> ClientConfig {
+    fn config(&self, version: &'static SupportedProtocolVersion, pair: Option<&CertAndKey>) -> ClientConfig {
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[version]);
         let roots = parse_roots(self.0.pem().as_bytes()).expect("a valid certificate");
         let builder = builder.expect("a supported version").with_root_certificates(roots);
@@ -112,7 +112,7 @@ fn write(cluster: &Cluster, index: usize, name: &str, contents: &str) {
     fs::write(directory.join(name), contents).expect("the directory is writable");
 }
 
-fn install(cluster: &Cluster, index: usize, pair: &Pair) {
+fn install(cluster: &Cluster, index: usize, pair: &CertAndKey) {
     write(cluster, index, "tls.key", &pair.key);
     write(cluster, index, "tls.crt", &pair.certificate);
 }
@@ -148,7 +148,7 @@ async fn connect(
     handshake(config, uri, connect_tcp(uri).await?).await
 }
 
-/// Returns a channel that uses TLS with `config`, or plain text without one.
+/// Returns a TLS channel that uses `config`, or a plaintext channel if `config` is `None`.
 fn channel(address: SocketAddr, config: Option<ClientConfig>) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("a valid address");
     match config.map(Arc::new) {
@@ -175,7 +175,7 @@ async fn exchange(address: SocketAddr, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).await.expect("the port is open");
     stream.write_all(request).await.expect("the connection is open");
     let mut response = Vec::new();
-    // A reset after the response is as good as a close.
+    // Ignore errors, because the node may reset the connection after responding instead of closing it cleanly.
     let _ = stream.read_to_end(&mut response).await;
     response
 }
@@ -216,7 +216,7 @@ async fn plain_text_and_old_protocols_are_rejected() {
 
     for address in [addresses.client, addresses.peer] {
         for minor_version in [1, 2] {
-            // A ClientHello of TLS 1.0 or 1.1, with one cipher suite and one signature algorithm.
+            // A TLS 1.0 or 1.1 ClientHello with one cipher suite and one signature algorithm.
             let header = [0x16, 3, 1, 0, 55, 1, 0, 0, 51, 3, minor_version];
             let options = [0, 0, 2, 0xc0, 0x09, 1, 0, 0, 8, 0, 13, 0, 4, 0, 2, 4, 3];
             let response = exchange(address, &[&header[..], &[7; 32], &options].concat()).await;
@@ -252,7 +252,7 @@ async fn peer_port_only_accepts_valid_node_certificates() {
     let ca = Ca::new("ca");
     let cluster = start(1, &ca).await;
     let (address, now) = (cluster.nodes[0].addresses.peer, SystemTime::now());
-    let with_pair = |pair: &Pair| Some(ca.config(&TLS13, Some(pair)));
+    let with_pair = |pair: &CertAndKey| Some(ca.config(&TLS13, Some(pair)));
     let valid = channel(address, with_pair(&ca.issue(|_| {})));
     let cluster_id = hello(valid.clone()).await.expect("a node is accepted").cluster_id;
     let term = async || {
@@ -298,7 +298,7 @@ async fn peer_port_only_accepts_valid_node_certificates() {
     };
 
     let key = new_key();
-    let self_signed = Pair {
+    let self_signed = CertAndKey {
         certificate: node_params().self_signed(&key).expect("valid parameters").pem(),
         key: key.serialize_pem(),
     };
@@ -377,7 +377,7 @@ async fn invalid_files_leave_the_old_certificate_in_use() {
     write(&cluster, 0, "tls.key", &other.key);
     wait_until_failing(&cluster, 1.0).await;
     cluster.nodes[0]
-        .wait_for_log("tls.key: the key doesn't belong to tls.crt")
+        .wait_for_log("tls.key: the key doesn't match tls.crt")
         .await;
     ca.client(&cluster).node_status().await.expect("new connections work");
     install(&cluster, 0, &pair);
@@ -386,12 +386,12 @@ async fn invalid_files_leave_the_old_certificate_in_use() {
     wait_until_failing(&cluster, 1.0).await;
     ca.client(&cluster).node_status().await.expect("new connections work");
 
-    // At startup, there is nothing to fall back on.
+    // At startup, an invalid key is fatal, because the node has no previous key to fall back on.
     cluster.nodes[0].kill();
     install(&cluster, 0, &pair);
     write(&cluster, 0, "tls.key", &pair.key.replacen("KEY-----\n", "KEY----", 1));
     cluster.nodes[0].start();
-    assert_eq!(cluster.nodes[0].exit_code().await, Some(1));
+    assert_eq!(cluster.nodes[0].wait_for_exit_code().await, Some(1));
     cluster.nodes[0]
         .wait_for_log("tls.key: no private key in PEM format found")
         .await;
@@ -416,7 +416,8 @@ async fn node_with_expired_certificate_returns_after_renewal() {
         is_expected(client.members().await.ok()?.members.pop()?.lag?).then_some(())
     };
     eventually("the node is back", async || third_lags(|lag| lag <= 1).await).await;
-    // The lag may be from before the restart, so the node may still be starting.
+    // Poll for the metric: the lag checked above may have been measured before the restart, so the node may not be
+    // serving metrics yet.
     let time_left = eventually("the metric", async || metric(&cluster, 2, "certificate_expiry_seconds")).await;
     assert!(time_left < 8.0);
     eventually("the expiry", async || (SystemTime::now() > expires_at).then_some(())).await;
@@ -432,10 +433,10 @@ async fn admin_socket_needs_no_certificate() {
     let certificates = cluster.directory.path().join("certs").display().to_string();
     let host = format!("n1={}", cluster.nodes[0].addresses.client.ip());
     run_roster("n1", &["cert", &certificates, &host]).assert_success();
-    // A renewal keeps the host.
+    // Renewing the certificate without naming a host keeps the previous host.
     run_roster("n1", &["cert", &certificates, "n1"]).assert_success();
     let node = &mut cluster.nodes[0];
-    // The path is longer than a socket address can be.
+    // Make the path exceed the length limit of a Unix socket address.
     node.data_dir.push("d".repeat(120));
     node.flags.push(format!("--tls={certificates}/n1"));
     node.start();

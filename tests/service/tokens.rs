@@ -1,4 +1,5 @@
-//! Tests of tokens on real nodes. `tests/clients/tokens` has those for HTTP, xDS, etcd's clients and the agent.
+//! Tests token authentication against real nodes. See `tests/clients/tokens` for the tests that cover HTTP, xDS, etcd
+//! clients and the agent.
 
 use std::{collections::BTreeSet, fs, process::Command, time::Duration};
 
@@ -26,13 +27,13 @@ use crate::{
 };
 
 /// A cluster that requires tokens.
-pub(crate) struct Secured {
+pub(crate) struct SecuredCluster {
     pub(crate) cluster: Cluster,
     pub(crate) admin: Client,
     admin_secret: String,
 }
 
-impl Secured {
+impl SecuredCluster {
     pub(crate) async fn start(nodes: usize) -> Self {
         Self::new(Cluster::start(nodes).await).await
     }
@@ -53,7 +54,7 @@ impl Secured {
         }
     }
 
-    pub(crate) fn token(&self, name: &str, grants: &[&str]) -> String {
+    pub(crate) fn create_token(&self, name: &str, grants: &[&str]) -> String {
         create_token(&self.cluster, name, grants)
     }
 
@@ -67,8 +68,8 @@ impl Secured {
         String::from_utf8(output.expect("curl is installed").stdout).expect("the page is text")
     }
 
-    /// Opens a call of any kind with one message, and leaves the request stream open if `keep_open` is set.
-    async fn open<R: Message + Default + 'static>(
+    /// Starts a unary or streaming RPC and sends one message. Leaves the request stream open if `keep_open` is set.
+    async fn start_rpc<R: Message + Default + 'static>(
         &self,
         node: usize,
         secret: &str,
@@ -89,8 +90,9 @@ impl Secured {
         call.await.map(tonic::Response::into_inner)
     }
 
-    /// Calls a method of Roster's API, such as `Registry/List`, and returns the code with which its response begins.
-    async fn code(&self, node: usize, secret: &str, method: &str, json: &str) -> Code {
+    /// Calls a Roster API method, such as `Registry/List`, and waits for the first response message. Returns the
+    /// error's status code if the call fails before then, and `Ok` otherwise.
+    async fn call_status_code(&self, node: usize, secret: &str, method: &str, json: &str) -> Code {
         let (service, name) = method.split_once('/').expect("a service and a method");
         let service = descriptor_pool().get_service_by_name(&format!("roster.v1.{service}"));
         let descriptor = service.and_then(|service| service.methods().find(|method| method.name() == name));
@@ -98,7 +100,7 @@ impl Secured {
         let message = DynamicMessage::deserialize(input, &mut serde_json::Deserializer::from_str(json));
         let (path, message) = (format!("/roster.v1.{method}"), message.expect("the JSON is valid"));
         let result = async {
-            self.open::<()>(node, secret, &path, message, false)
+            self.start_rpc::<()>(node, secret, &path, message, false)
                 .await?
                 .message()
                 .await
@@ -122,7 +124,7 @@ fn client(cluster: &Cluster, token: Option<Token>) -> Client {
     Client::new(cluster.endpoints().parse().expect("valid endpoints"), options)
 }
 
-async fn grant(client: &Client) -> i64 {
+async fn grant_lease(client: &Client) -> i64 {
     let request = v1::GrantLeaseRequest {
         ttl: Some(proto_duration(Duration::from_secs(600))),
         ..Default::default()
@@ -131,7 +133,7 @@ async fn grant(client: &Client) -> i64 {
     response.lease.unwrap_or_default().lease_id
 }
 
-fn batch(services: &[&str], lease_id: i64) -> v1::BatchRegisterRequest {
+fn batch_request(services: &[&str], lease_id: i64) -> v1::BatchRegisterRequest {
     v1::BatchRegisterRequest {
         instances: services.iter().map(|service| new_instance(service, "a", 0)).collect(),
         hold: Some(Hold::LeaseId(lease_id)),
@@ -149,7 +151,7 @@ fn assert_not_allowed<T: std::fmt::Debug>(result: Result<T, roster_client::Error
 
 /// The permission that a request needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
+enum Permission {
     AnyGrant,
     AnyWrite,
     ReadService,
@@ -158,48 +160,49 @@ enum Need {
     Admin,
 }
 
-/// A request for each method. It concerns the service `web`, and `LEASE` holds an instance of that.
+/// A request for each method. The requests refer to the service `web`, which has an instance attached to `LEASE`.
 #[rustfmt::skip] // a table is easier to read with one row per line
-const REQUESTS: &[(&str, Need, &str)] = &[
-    ("Registry/Register", Need::WriteService, r#"{"instance": {"key": KEY, "address": "a"}}"#),
-    ("Registry/BatchRegister", Need::WriteService,
+const REQUESTS: &[(&str, Permission, &str)] = &[
+    ("Registry/Register", Permission::WriteService, r#"{"instance": {"key": KEY, "address": "a"}}"#),
+    ("Registry/BatchRegister", Permission::WriteService,
         r#"{"instances": [{"key": KEY, "address": "a"}], "permanent": true}"#),
-    ("Registry/Update", Need::WriteService, r#"{"key": KEY, "weight": 1}"#),
-    ("Registry/Drain", Need::WriteService, r#"{"key": KEY}"#),
-    ("Registry/Undrain", Need::WriteService, r#"{"key": KEY}"#),
-    ("Registry/CountWatchers", Need::ReadService, r#"{"key": KEY}"#),
-    ("Registry/ListDrains", Need::ReadAll, "{}"),
-    ("Registry/Deregister", Need::WriteService, r#"{"key": KEY}"#),
-    ("Registry/Get", Need::ReadService, r#"{"key": KEY}"#),
-    ("Registry/List", Need::ReadService, r#"{"selector": {"services": {"names": ["web"]}}}"#),
-    ("Registry/Watch", Need::ReadService, r#"{"selector": {"services": {"names": ["web"]}}}"#),
-    ("Registry/ExplainInstance", Need::ReadService, r#"{"key": KEY}"#),
-    ("Registry/ListServices", Need::ReadAll, "{}"),
-    ("Registry/ListNamespaces", Need::ReadAll, "{}"),
-    ("Registry/WatchServices", Need::ReadAll, "{}"),
-    ("Registry/WatchMany", Need::AnyGrant, r#"{"cancel": {"watchId": 1}}"#),
-    ("Leases/GrantLease", Need::AnyWrite, r#"{"ttl": "5s"}"#),
-    ("Leases/RevokeLease", Need::WriteService, r#"{"leaseId": LEASE}"#),
-    ("Leases/GetLease", Need::ReadService, r#"{"leaseId": LEASE}"#),
-    ("Leases/ListLeases", Need::ReadAll, "{}"),
-    ("Leases/Renew", Need::WriteService, r#"{"leaseIds": [LEASE]}"#),
-    ("Leases/KeepAlive", Need::WriteService, r#"{"leaseIds": [LEASE]}"#),
-    ("Cluster/GetNodeStatus", Need::AnyGrant, "{}"),
-    ("Cluster/GetClusterStatus", Need::AnyGrant, "{}"),
-    ("Cluster/ListMembers", Need::AnyGrant, "{}"),
-    ("Cluster/PromoteMembers", Need::Admin, r#"{"memberIds": [1]}"#),
-    ("Cluster/RemoveMember", Need::Admin, r#"{"memberId": 77}"#),
-    ("Cluster/TransferLeadership", Need::Admin, r#"{"toMemberId": 1}"#),
-    ("Cluster/SaveSnapshot", Need::Admin, "{}"),
-    ("Cluster/GetSettings", Need::ReadAll, "{}"),
-    ("Cluster/ChangeSettings", Need::Admin, r#"{"settings": {}}"#),
-    ("Cluster/GetStateHash", Need::Admin, "{}"),
-    ("Auth/CreateToken", Need::Admin, r#"{"name": "new"}"#),
-    ("Auth/ListTokens", Need::Admin, "{}"),
-    ("Auth/RevokeToken", Need::Admin, r#"{"name": "new"}"#),
-    ("Auth/SetAnonymousAccess", Need::Admin, r#"{"role": "NONE"}"#),
-    ("Auth/GetAuthStatus", Need::Admin, "{}"),
-    ("Auth/GetCaller", Need::AnyGrant, "{}"),
+    ("Registry/Update", Permission::WriteService, r#"{"key": KEY, "weight": 1}"#),
+    ("Registry/Drain", Permission::WriteService, r#"{"key": KEY}"#),
+    ("Registry/Undrain", Permission::WriteService, r#"{"key": KEY}"#),
+    ("Registry/CountWatchers", Permission::ReadService, r#"{"key": KEY}"#),
+    ("Registry/ListDrains", Permission::ReadAll, "{}"),
+    ("Registry/ListDrains", Permission::ReadService, r#"{"service": "web"}"#),
+    ("Registry/Deregister", Permission::WriteService, r#"{"key": KEY}"#),
+    ("Registry/Get", Permission::ReadService, r#"{"key": KEY}"#),
+    ("Registry/List", Permission::ReadService, r#"{"selector": {"services": {"names": ["web"]}}}"#),
+    ("Registry/Watch", Permission::ReadService, r#"{"selector": {"services": {"names": ["web"]}}}"#),
+    ("Registry/ExplainInstance", Permission::ReadService, r#"{"key": KEY}"#),
+    ("Registry/ListServices", Permission::ReadAll, "{}"),
+    ("Registry/ListNamespaces", Permission::ReadAll, "{}"),
+    ("Registry/WatchServices", Permission::ReadAll, "{}"),
+    ("Registry/WatchMany", Permission::AnyGrant, r#"{"cancel": {"watchId": 1}}"#),
+    ("Leases/GrantLease", Permission::AnyWrite, r#"{"ttl": "5s"}"#),
+    ("Leases/RevokeLease", Permission::WriteService, r#"{"leaseId": LEASE}"#),
+    ("Leases/GetLease", Permission::ReadService, r#"{"leaseId": LEASE}"#),
+    ("Leases/ListLeases", Permission::ReadAll, "{}"),
+    ("Leases/Renew", Permission::WriteService, r#"{"leaseIds": [LEASE]}"#),
+    ("Leases/KeepAlive", Permission::WriteService, r#"{"leaseIds": [LEASE]}"#),
+    ("Cluster/GetNodeStatus", Permission::AnyGrant, "{}"),
+    ("Cluster/GetClusterStatus", Permission::AnyGrant, "{}"),
+    ("Cluster/ListMembers", Permission::AnyGrant, "{}"),
+    ("Cluster/PromoteMembers", Permission::Admin, r#"{"memberIds": [1]}"#),
+    ("Cluster/RemoveMember", Permission::Admin, r#"{"memberId": 77}"#),
+    ("Cluster/TransferLeadership", Permission::Admin, r#"{"toMemberId": 1}"#),
+    ("Cluster/SaveSnapshot", Permission::Admin, "{}"),
+    ("Cluster/GetSettings", Permission::ReadAll, "{}"),
+    ("Cluster/ChangeSettings", Permission::Admin, r#"{"settings": {}}"#),
+    ("Cluster/GetStateHash", Permission::Admin, "{}"),
+    ("Auth/CreateToken", Permission::Admin, r#"{"name": "new"}"#),
+    ("Auth/ListTokens", Permission::Admin, "{}"),
+    ("Auth/RevokeToken", Permission::Admin, r#"{"name": "new"}"#),
+    ("Auth/SetAnonymousAccess", Permission::Admin, r#"{"role": "NONE"}"#),
+    ("Auth/GetAuthStatus", Permission::Admin, "{}"),
+    ("Auth/GetCaller", Permission::AnyGrant, "{}"),
 ];
 
 fn all_methods() -> BTreeSet<String> {
@@ -216,12 +219,12 @@ fn all_methods() -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_method_needs_a_grant() {
-    let secured = Secured::start(1).await;
+    let secured = SecuredCluster::start(1).await;
     let request = v1::CreateTokenRequest {
         name: "nothing".into(),
         ..Default::default()
     };
-    let created = secured.open(0, &secured.admin_secret, "/roster.v1.Auth/CreateToken", request, false);
+    let created = secured.start_rpc(0, &secured.admin_secret, "/roster.v1.Auth/CreateToken", request, false);
     let created: v1::CreateTokenResponse = created.await.unwrap().message().await.unwrap().unwrap();
     let others = [
         "envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources",
@@ -236,7 +239,9 @@ async fn every_method_needs_a_grant() {
             ("roster_ops_guessed", Reason::TokenInvalid),
             ("", Reason::TokenInvalid),
         ] {
-            let result = secured.open::<()>(0, secret, &format!("/{method}"), (), false).await;
+            let result = secured
+                .start_rpc::<()>(0, secret, &format!("/{method}"), (), false)
+                .await;
             assert_eq!(error_detail(&result.unwrap_err()).reason, reason, "{method}");
         }
     }
@@ -245,13 +250,13 @@ async fn every_method_needs_a_grant() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grants_allow_exactly_their_services() {
-    use Need::*;
+    use Permission::*;
     assert_eq!(
         BTreeSet::from_iter(REQUESTS.iter().map(|row| row.0.to_owned())),
         all_methods()
     );
-    let secured = Secured::start(1).await;
-    let tokens: [(&[&str], &[Need]); 8] = [
+    let secured = SecuredCluster::start(1).await;
+    let tokens: [(&[&str], &[Permission]); 8] = [
         (&["--read=other"], &[AnyGrant]),
         (
             &["--write=prod/web", "--write=web2", "--write=we", "--write-keys=*"],
@@ -274,14 +279,18 @@ async fn grants_allow_exactly_their_services() {
         ),
     ];
     for (number, (grants, allowed)) in tokens.into_iter().enumerate() {
-        let secret = secured.token(&format!("t{number}"), grants);
+        let secret = secured.create_token(&format!("t{number}"), grants);
         let mut intact_lease = None;
         for (method, need, json) in REQUESTS {
             let lease_id = match intact_lease {
                 Some(lease_id) => lease_id,
                 None => {
-                    let lease_id = grant(&secured.admin).await;
-                    secured.admin.batch_register(batch(&["web"], lease_id)).await.unwrap();
+                    let lease_id = grant_lease(&secured.admin).await;
+                    secured
+                        .admin
+                        .batch_register(batch_request(&["web"], lease_id))
+                        .await
+                        .unwrap();
                     lease_id
                 }
             };
@@ -294,7 +303,7 @@ async fn grants_allow_exactly_their_services() {
                 Code::PermissionDenied
             };
             assert_eq!(
-                secured.code(0, &secret, method, &json).await,
+                secured.call_status_code(0, &secret, method, &json).await,
                 expected,
                 "{method} with {grants:?}"
             );
@@ -304,10 +313,13 @@ async fn grants_allow_exactly_their_services() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn call_with_one_forbidden_part_is_rejected_whole() {
-    let secured = Secured::start(1).await;
-    let secret = secured.token("team", &["--write=pay-*"]);
+    let secured = SecuredCluster::start(1).await;
+    let secret = secured.create_token("team", &["--write=pay-*"]);
     let team = secured.client(&secret);
-    assert_not_allowed(team.batch_register(batch(&["pay-a", "web"], grant(&team).await)).await);
+    assert_not_allowed(
+        team.batch_register(batch_request(&["pay-a", "web"], grant_lease(&team).await))
+            .await,
+    );
     assert_eq!(
         secured.admin.list_services(Default::default()).await.unwrap().services,
         []
@@ -325,14 +337,14 @@ async fn call_with_one_forbidden_part_is_rejected_whole() {
         for method in ["Registry/List", "Registry/Watch"] {
             let json = format!(r#"{{"selector": {selector}}}"#);
             assert_eq!(
-                secured.code(0, &secret, method, &json).await,
+                secured.call_status_code(0, &secret, method, &json).await,
                 expected,
                 "{method} {selector}"
             );
         }
     }
     let create = create_watch_request(1, watch_service_request("web"));
-    let stream = secured.open(0, &secret, "/roster.v1.Registry/WatchMany", create, false);
+    let stream = secured.start_rpc(0, &secret, "/roster.v1.Registry/WatchMany", create, false);
     let canceled: v1::WatchResponse = stream.await.unwrap().message().await.unwrap().unwrap();
     let status = canceled.status.unwrap();
     assert_eq!(status.code, Code::PermissionDenied as i32);
@@ -341,32 +353,35 @@ async fn call_with_one_forbidden_part_is_rejected_whole() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_of_others_are_not_allowed() {
-    let secured = Secured::start(3).await;
+    let secured = SecuredCluster::start(3).await;
     let [owner, successor, stranger] = [("owner", "web"), ("successor", "web"), ("stranger", "other")]
-        .map(|(name, service)| secured.client(&secured.token(name, &["--write", service])));
-    let lease_id = grant(&owner).await;
+        .map(|(name, service)| secured.client(&secured.create_token(name, &["--write", service])));
+    let lease_id = grant_lease(&owner).await;
     for is_empty in [true, false] {
-        assert_not_allowed(stranger.renew(vec![grant(&stranger).await, lease_id]).await);
+        assert_not_allowed(stranger.renew(vec![grant_lease(&stranger).await, lease_id]).await);
         assert_not_allowed(stranger.revoke_lease(lease_id).await);
-        assert_not_allowed(stranger.batch_register(batch(&["other"], lease_id)).await);
+        assert_not_allowed(stranger.batch_register(batch_request(&["other"], lease_id)).await);
         assert_eq!(successor.renew(vec![lease_id]).await.is_err(), is_empty);
-        owner.batch_register(batch(&["web"], lease_id)).await.unwrap();
+        owner.batch_register(batch_request(&["web"], lease_id)).await.unwrap();
     }
     let missing = lease_id + 1_000;
     let results = successor.renew(vec![missing, lease_id]).await.unwrap().results;
     let outcomes: Vec<_> = results.iter().map(v1::RenewResult::outcome).collect();
     assert_eq!(outcomes, [Outcome::NotFound, Outcome::Renewed]);
     assert!(!stranger.revoke_lease(missing).await.unwrap().existed);
-    let error = stranger.batch_register(batch(&["other"], missing)).await.unwrap_err();
+    let error = stranger
+        .batch_register(batch_request(&["other"], missing))
+        .await
+        .unwrap_err();
     assert_eq!(error.reason(), Some(Reason::LeaseNotFound));
     assert_eq!(successor.revoke_lease(lease_id).await.unwrap().removed, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guessing_a_request_id_does_not_affect_the_writes_of_others() {
-    let secured = Secured::start(1).await;
+    let secured = SecuredCluster::start(1).await;
     let [stranger, owner, successor] = [("stranger", "other"), ("owner", "web"), ("successor", "web")]
-        .map(|(name, service)| secured.client(&secured.token(name, &["--write", service])));
+        .map(|(name, service)| secured.client(&secured.create_token(name, &["--write", service])));
     let register = async |client: &Client, service, id| {
         let request = v1::RegisterRequest {
             instance: Some(new_instance(service, id, 0)),
@@ -384,8 +399,8 @@ async fn guessing_a_request_id_does_not_affect_the_writes_of_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guessing_a_chosen_lease_id_gives_no_access_to_its_instances() {
-    let secured = Secured::start(1).await;
-    let squatter = secured.client(&secured.token("squatter", &["--write=other"]));
+    let secured = SecuredCluster::start(1).await;
+    let squatter = secured.client(&secured.create_token("squatter", &["--write=other"]));
     let lease_id = 1 << 62;
     let grant = v1::GrantLeaseRequest {
         lease_id,
@@ -402,14 +417,15 @@ async fn guessing_a_chosen_lease_id_gives_no_access_to_its_instances() {
     squatter.renew(vec![lease_id]).await.unwrap();
     secured
         .admin
-        .batch_register(batch(&["db", "web"], lease_id))
+        .batch_register(batch_request(&["db", "web"], lease_id))
         .await
         .unwrap();
     assert_not_allowed(squatter.renew(vec![lease_id]).await);
     assert_not_allowed(squatter.revoke_lease(lease_id).await);
     assert_not_allowed(squatter.lease(read(String::new())).await);
 
-    // A page token refers to a state in which the lease had these instances.
+    // The page token pins a state in which the lease still held these instances. Owning a new lease with the same id
+    // must not give access to that state.
     let page_token = secured.admin.lease(read(String::new())).await.unwrap().next_page_token;
     secured.admin.revoke_lease(lease_id).await.unwrap();
     squatter.grant_lease(grant).await.unwrap();
@@ -417,8 +433,8 @@ async fn guessing_a_chosen_lease_id_gives_no_access_to_its_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn joining_node_passes_on_no_write_without_a_token() {
-    let mut secured = Secured::start(1).await;
+async fn joining_node_rejects_anonymous_writes() {
+    let mut secured = SecuredCluster::start(1).await;
     let node = secured.cluster.add_node("n2");
     node.start();
     let mut auth = v1::auth_client::AuthClient::new(Endpoint::from_shared(node.url()).unwrap().connect_lazy());
@@ -426,7 +442,7 @@ async fn joining_node_passes_on_no_write_without_a_token() {
         role: Role::Admin.into(),
         ..Default::default()
     };
-    // The node only lacks the rules for a few milliseconds, so don't pause between the attempts.
+    // A joining node only lacks the access rules for a few milliseconds, so don't pause between the attempts.
     let attack = async {
         while auth.set_anonymous_access(request.clone()).await.unwrap_err().code() != Code::Unauthenticated {}
     };
@@ -434,19 +450,19 @@ async fn joining_node_passes_on_no_write_without_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_with_old_rules_does_not_ask_other_nodes() {
-    let mut secured = Secured::start(1).await;
-    let lease_id = grant(&secured.admin).await;
+async fn node_with_stale_access_rules_does_not_ask_other_nodes() {
+    let mut secured = SecuredCluster::start(1).await;
+    let lease_id = grant_lease(&secured.admin).await;
     secured
         .admin
-        .batch_register(batch(&["a", "b", "c"], lease_id))
+        .batch_register(batch_request(&["a", "b", "c"], lease_id))
         .await
         .unwrap();
     for (index, name) in [(1, "n2"), (2, "n3")] {
         let learner = secured.cluster.add_node(name);
         learner.start();
         learner.wait_for_log("joined the cluster").await;
-        let read = || secured.code(index, &secured.admin_secret, "Registry/ListNamespaces", "{}");
+        let read = || secured.call_status_code(index, &secured.admin_secret, "Registry/ListNamespaces", "{}");
         eventually("the learner serves reads", async || {
             (read().await == Code::Ok).then_some(())
         })
@@ -461,7 +477,7 @@ async fn node_with_old_rules_does_not_ask_other_nodes() {
             ..Default::default()
         };
         let responses =
-            secured.open::<v1::GetLeaseResponse>(node, secret, "/roster.v1.Leases/GetLease", request, false);
+            secured.start_rpc::<v1::GetLeaseResponse>(node, secret, "/roster.v1.Leases/GetLease", request, false);
         responses.await?.message().await
     };
     let token = page(1, String::new()).await.unwrap().unwrap().next_page_token;
@@ -470,15 +486,16 @@ async fn node_with_old_rules_does_not_ask_other_nodes() {
     let status = eventually("n3 stops forwarding", async || page(2, token.clone()).await.err()).await;
     assert_eq!(error_detail(&status).reason, Reason::PageExpired);
     page(1, token).await.unwrap();
-    let responses = secured.open::<v1::GetAuthStatusResponse>(2, secret, "/roster.v1.Auth/GetAuthStatus", (), false);
+    let responses =
+        secured.start_rpc::<v1::GetAuthStatusResponse>(2, secret, "/roster.v1.Auth/GetAuthStatus", (), false);
     let status = responses.await.unwrap().message().await.unwrap().unwrap();
     assert_eq!(status.unreachable_members, ["n1", "n2"]);
     secured.cluster.nodes[0].resume();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_with_old_rules_reports_unconfirmed_renewals_in_time() {
-    let mut secured = Secured::start(1).await;
+async fn node_with_stale_access_rules_reports_unconfirmed_renewals_in_time() {
+    let mut secured = SecuredCluster::start(1).await;
     let learner = secured.cluster.add_node("n2");
     learner.start();
     learner.wait_for_log("joined the cluster").await;
@@ -490,20 +507,21 @@ async fn node_with_old_rules_reports_unconfirmed_renewals_in_time() {
     let lease_id = eventually("the learner knows a lease", async || {
         let lease_id = secured.admin.grant_lease(request.clone()).await.ok()?.lease?.lease_id;
         let json = format!(r#"{{"leaseId": "{lease_id}"}}"#);
-        (secured.code(1, secret, "Leases/GetLease", &json).await == Code::Ok).then_some(lease_id)
+        (secured.call_status_code(1, secret, "Leases/GetLease", &json).await == Code::Ok).then_some(lease_id)
     })
     .await;
     secured.cluster.nodes[0].pause();
     let renew = async || {
         let (started_at, lease_ids) = (Instant::now(), vec![lease_id]);
         let request = v1::RenewRequest { seq: 1, lease_ids };
-        let responses = secured.open::<v1::RenewResponse>(1, secret, "/roster.v1.Leases/Renew", request, false);
+        let responses = secured.start_rpc::<v1::RenewResponse>(1, secret, "/roster.v1.Leases/Renew", request, false);
         let response = responses.await.unwrap().message().await.unwrap().unwrap();
         assert_eq!(response.results[0].outcome(), Outcome::Unconfirmed);
         let age = duration_from_proto(response.header.unwrap().age.unwrap()).unwrap();
         (age, started_at.elapsed())
     };
-    // A quarter of the TTL is 500 ms. A node that waits for new rules instead takes a second.
+    // The renewal must time out after a quarter of the TTL (500 ms). If the node waited for up-to-date access rules,
+    // the response would take a second.
     eventually("a renewal with old rules is answered in time", async || {
         let (age, latency) = renew().await;
         (age > Duration::from_secs(7) && latency < Duration::from_millis(900)).then_some(())
@@ -512,7 +530,7 @@ async fn node_with_old_rules_reports_unconfirmed_renewals_in_time() {
     secured.cluster.nodes[0].resume();
 }
 
-/// Reads a stream to its end, and returns the reason of its error.
+/// Reads a stream until it fails, and returns the error's reason code.
 async fn final_reason(mut stream: Streaming<()>) -> Reason {
     let read = async {
         loop {
@@ -526,17 +544,29 @@ async fn final_reason(mut stream: Streaming<()>) -> Reason {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn revoking_the_last_admin_token_prints_a_warning() {
+    let secured = SecuredCluster::start(1).await;
+    secured.create_token("team", &["--write=*"]);
+    secured.create_token("ops-2", &["--admin"]);
+    let data_dir = format!("--data-dir={}", secured.cluster.nodes[0].data_dir.display());
+    let revoke = |name| run_roster("n1", &["auth", "token", "revoke", name, &data_dir]).assert_success();
+    assert_eq!(revoke("ops").err, "");
+    assert!(revoke("ops-2").err.starts_with("roster: no admin token is left"));
+    assert_eq!(revoke("team").err, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn revocation_ends_open_streams() {
-    let secured = Secured::start(3).await;
+    let secured = SecuredCluster::start(3).await;
     let open_both = async |secret: &str| {
-        let watch = secured.open::<()>(
+        let watch = secured.start_rpc::<()>(
             1,
             secret,
             "/roster.v1.Registry/Watch",
             watch_service_request("web"),
             false,
         );
-        let renewals = secured.open(
+        let renewals = secured.start_rpc(
             2,
             secret,
             "/roster.v1.Leases/KeepAlive",
@@ -545,7 +575,9 @@ async fn revocation_ends_open_streams() {
         );
         Ok::<_, Status>((watch.await?, renewals.await?))
     };
-    let (watch, renewals) = open_both(&secured.token("team", &["--write=web"])).await.unwrap();
+    let (watch, renewals) = open_both(&secured.create_token("team", &["--write=web"]))
+        .await
+        .unwrap();
     secured.admin.set_anonymous_access(Role::Write).await.unwrap();
     let (anonymous_watch, anonymous_renewals) = eventually("anonymous access", async || open_both("").await.ok()).await;
     let open_streams = async || {
@@ -576,7 +608,7 @@ async fn request_held_back_until_after_a_revocation_fails() {
         name: "backdoor".into(),
         ..Default::default()
     };
-    // An empty message is a transaction without writes.
+    // The empty message sent to `Txn` decodes as a transaction with no writes.
     for status in [
         call_after_revocation("/roster.v1.Auth/CreateToken", create).await,
         call_after_revocation("/etcdserverpb.KV/Txn", ()).await,
@@ -588,8 +620,8 @@ async fn request_held_back_until_after_a_revocation_fails() {
 
 /// Sends the headers of a call, revokes its token, and then sends the message. Returns the call's error.
 async fn call_after_revocation<T: Message + 'static>(path: &str, message: T) -> Status {
-    let secured = Secured::start(1).await;
-    let token = Token::new(&secured.token("stolen", &["--admin"])).expect("a valid secret");
+    let secured = SecuredCluster::start(1).await;
+    let token = Token::new(&secured.create_token("stolen", &["--admin"])).expect("a valid secret");
     let (body_tx, body) = tokio::sync::oneshot::channel();
     let mut request = Request::new(stream::once(async { body.await.expect("the message is sent") }));
     token.add_to(request.metadata_mut());
@@ -609,9 +641,9 @@ async fn call_after_revocation<T: Message + 'static>(path: &str, message: T) -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_stream_renews_nothing_while_it_is_unread() {
-    let secured = Secured::start(1).await;
-    let secret = secured.token("team", &["--write=web"]);
-    let lease_id = grant(&secured.client(&secret)).await;
+    let secured = SecuredCluster::start(1).await;
+    let secret = secured.create_token("team", &["--write=web"]);
+    let lease_id = grant_lease(&secured.client(&secret)).await;
     let endpoint = Endpoint::from_shared(secured.cluster.nodes[0].url()).unwrap();
     let channel = endpoint.initial_stream_window_size(0).connect().await.unwrap();
     let (renewals, queue) = tokio::sync::mpsc::channel(1);
@@ -639,20 +671,20 @@ async fn revoked_stream_renews_nothing_while_it_is_unread() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bearer_token_of_a_proxy_counts_as_none() {
+async fn bearer_token_of_a_proxy_is_treated_as_anonymous() {
     let cluster = Cluster::start(1).await;
     let caller = client(&cluster, Token::new("eyJ.for-a-proxy.x").ok()).caller().await;
     assert_eq!(caller.unwrap().token, "");
-    let secured = Secured::new(cluster).await;
+    let secured = SecuredCluster::new(cluster).await;
     let error = secured.client("eyJ.for-a-proxy.x").caller().await.unwrap_err();
     assert!(error.to_string().contains("doesn't start with roster_"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watcher_survives_replacing_its_token() {
-    let secured = Secured::start(3).await;
+    let secured = SecuredCluster::start(3).await;
     let file = secured.cluster.directory.path().join("token");
-    fs::write(&file, secured.token("old", &["--write=web"])).unwrap();
+    fs::write(&file, secured.create_token("old", &["--write=web"])).unwrap();
     let team = client(&secured.cluster, Some(Token::from_file(&file).unwrap()));
     let ttl = Some(Duration::from_secs(5));
     let mut registration = Registration::spawn(team.clone(), new_instance("web", "own", 0), ttl);
@@ -674,7 +706,7 @@ async fn watcher_survives_replacing_its_token() {
         matches!(next().await, WatchEvent::Interrupted(_)),
         "the old token stays invalid"
     );
-    fs::write(&file, secured.token("new", &["--write=web"])).unwrap();
+    fs::write(&file, secured.create_token("new", &["--write=web"])).unwrap();
     let step = loop {
         if let WatchEvent::Step(step) = next().await {
             break step;
@@ -692,12 +724,14 @@ async fn watcher_survives_replacing_its_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_agree_on_tokens_after_crashes() {
-    let mut secured = Secured::start(3).await;
-    let mut previous = secured.token("t0", &["--write=web"]);
+    let mut secured = SecuredCluster::start(3).await;
+    let mut previous = secured.create_token("t0", &["--write=web"]);
     for round in 1..=3 {
         let (node, old) = (round % 3, secured.client(&previous));
-        let secret = secured.token(&format!("t{round}"), &["--write=web"]);
-        old.batch_register(batch(&["web"], grant(&old).await)).await.unwrap();
+        let secret = secured.create_token(&format!("t{round}"), &["--write=web"]);
+        old.batch_register(batch_request(&["web"], grant_lease(&old).await))
+            .await
+            .unwrap();
         secured.cluster.nodes[node].kill();
         secured.admin.revoke_token(&format!("t{}", round - 1)).await.unwrap();
         secured.cluster.nodes[node].start();
@@ -709,13 +743,22 @@ async fn nodes_agree_on_tokens_after_crashes() {
                 .ok()
         };
         eventually("the node listens", connect).await;
-        let answer = async || Some(secured.code(node, &previous, "Registry/Deregister", json).await);
+        let answer = async || {
+            Some(
+                secured
+                    .call_status_code(node, &previous, "Registry/Deregister", json)
+                    .await,
+            )
+        };
         let code = eventually("an answer", async || {
             answer().await.filter(|code| *code != Code::Unavailable)
         })
         .await;
         assert_eq!(code, Code::Unauthenticated);
-        assert_eq!(secured.code(node, &secret, "Registry/Get", json).await, Code::Ok);
+        assert_eq!(
+            secured.call_status_code(node, &secret, "Registry/Get", json).await,
+            Code::Ok
+        );
         previous = secret;
     }
     secured.admin.set_anonymous_access(Role::Admin).await.unwrap();
@@ -724,13 +767,13 @@ async fn nodes_agree_on_tokens_after_crashes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_appear_nowhere_else() {
-    let mut secured = Secured::start(1).await;
+    let mut secured = SecuredCluster::start(1).await;
     let node = &mut secured.cluster.nodes[0];
     node.kill();
     node.flags.push("--log=trace".into());
     node.start();
     eventually("the node is ready", async || secured.admin.settings().await.ok()).await;
-    let secret = secured.token("team", &["--write=web"]);
+    let secret = secured.create_token("team", &["--write=web"]);
     let [first, thief] = [(); 2].map(|()| secured.client(&secret));
     let mut seen = format!("{first:?}");
     seen += &format!("{:?}", first.register(register_request("web", "a")).await.unwrap());
@@ -766,8 +809,8 @@ async fn secrets_appear_nowhere_else() {
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_log_has_one_escaped_line_per_call() {
     const FORGED: &str = "x\n2026-01-01T00:00:00Z INFO audit: forged \x1b[31m";
-    let secured = Secured::start(1).await;
-    let secret = secured.token("team", &["--write=web"]);
+    let secured = SecuredCluster::start(1).await;
+    let secret = secured.create_token("team", &["--write=web"]);
     let node = &secured.cluster.nodes[0];
     node.wait_for_log("create token team").await;
     let start = node.log_bytes();
@@ -776,7 +819,7 @@ async fn audit_log_has_one_escaped_line_per_call() {
         ..Default::default()
     };
     let denied = secured
-        .open::<()>(0, &secret, "/etcdserverpb.KV/Range", range, false)
+        .start_rpc::<()>(0, &secret, "/etcdserverpb.KV/Range", range, false)
         .await;
     assert_eq!(denied.unwrap_err().code(), Code::PermissionDenied);
     let team = secured.client(&secret);
@@ -806,8 +849,8 @@ async fn audit_log_has_one_escaped_line_per_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejection_quotes_only_the_start_of_a_prefix() {
-    let secured = Secured::start(1).await;
-    let secret = secured.token("team", &["--write=web"]);
+    let secured = SecuredCluster::start(1).await;
+    let secret = secured.create_token("team", &["--write=web"]);
     let key = |last| format!("/roster/default/{}{last}", "x".repeat(1_000)).into_bytes();
     let range = roster::wire::etcd::RangeRequest {
         key: key('a'),
@@ -815,7 +858,7 @@ async fn rejection_quotes_only_the_start_of_a_prefix() {
         ..Default::default()
     };
     let status = secured
-        .open::<()>(0, &secret, "/etcdserverpb.KV/Range", range, false)
+        .start_rpc::<()>(0, &secret, "/etcdserverpb.KV/Range", range, false)
         .await
         .unwrap_err();
     assert!(

@@ -289,7 +289,7 @@ fn receive_snapshot(directory: &Path) {
     let snapshots = SnapshotStore::open(&DataDir::open(directory).unwrap()).unwrap();
     let source = snapshots.latest().unwrap();
     let mut receiver = snapshots.receive(2, source.size_bytes).unwrap();
-    std::io::copy(&mut source.bytes(), &mut receiver).unwrap();
+    std::io::copy(&mut source.file_reader(), &mut receiver).unwrap();
     receiver.commit().unwrap();
 }
 
@@ -410,7 +410,7 @@ fn acknowledged_data_survives_power_loss() {
         let snapshot = snapshots.latest().unwrap();
         assert_eq!(snapshot.index, round);
         let mut body = Vec::new();
-        snapshot.read().read_to_end(&mut body).unwrap();
+        snapshot.body_reader().read_to_end(&mut body).unwrap();
         assert_eq!(body, [7; 100_000]);
         verify_no_gap(&log, &snapshots).unwrap();
     }

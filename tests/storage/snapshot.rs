@@ -31,7 +31,7 @@ fn write_snapshot(snapshots: &SnapshotStore, index: u64) -> SnapshotFile {
 
 fn read_snapshot(snapshot: &SnapshotFile) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    snapshot.read().read_to_end(&mut bytes).map(|_| bytes)
+    snapshot.body_reader().read_to_end(&mut bytes).map(|_| bytes)
 }
 
 fn file_names(snapshots: &SnapshotStore) -> Vec<String> {
@@ -102,7 +102,7 @@ fn replaced_snapshot_stays_readable_for_open_readers() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
     let first = write_snapshot(&snapshots, 1);
-    let mut reader = first.read();
+    let mut reader = first.body_reader();
     let mut bytes = vec![0; 1_000];
     reader.read_exact(&mut bytes).unwrap();
     let second = write_snapshot(&snapshots, 2);
@@ -235,7 +235,7 @@ fn incomplete_or_corrupt_peer_snapshot_is_rejected() {
     let from = tempfile::tempdir().unwrap();
     let sent = write_snapshot(&open_snapshots(from.path()), 9);
     let mut file = Vec::new();
-    sent.bytes().read_to_end(&mut file).unwrap();
+    sent.file_reader().read_to_end(&mut file).unwrap();
     assert_eq!(file.len() as u64, sent.size_bytes);
 
     let to = tempfile::tempdir().unwrap();

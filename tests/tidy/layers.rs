@@ -78,7 +78,8 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer {
         name: "service",
         imports: &[
-            "blocking", "fair_queue", "metrics", "model", "quota", "registry", "wire", "mount", "watch", "peer", "node",
+            "blocking", "fair_queue", "metrics", "model", "quota", "registry", "throttle", "wire", "mount", "watch",
+            "peer", "node",
         ],
         banned: &["openraft", "rocksdb"],
     },
@@ -96,7 +97,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
     Layer { name: "health_check", imports: &[], banned: &["openraft", "rocksdb"] },
-    // The agent is a client of the cluster, and uses no code of the nodes.
+    // The agent is a client of the cluster, so it must not import server-side code.
     Layer {
         name: "agent",
         imports: &[

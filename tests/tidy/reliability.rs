@@ -1,5 +1,5 @@
 //! Checks `docs/reliability.md`. The tables under "Failures of other systems" must have all 72 rows. Each row must name
-//! a test, or the planned feature needed to write one. Every referenced test, scenario and injected bug must exist.
+//! a test. Every referenced test, scenario and injected bug must exist.
 //!
 //! Uses only the standard library, like `tests/tidy/main.rs`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
@@ -7,8 +7,6 @@
 use std::{fs, path::Path};
 
 const EXPECTED_ROW_COUNT: usize = 72;
-/// Features that aren't implemented yet. A row may name one of them instead of a test.
-const PLANNED_FEATURES: [&str; 3] = ["*membership*", "*backup*", "*security*"];
 
 /// Returns the contents of a file, an empty string for a directory, or `None` if the path can't be read.
 fn read(path: &str) -> Option<String> {
@@ -69,7 +67,7 @@ fn dangling_references(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec
     missing
 }
 
-/// Returns all row numbers in page order, and the numbers of the rows that name neither a test nor a planned feature.
+/// Returns all row numbers in page order, and the numbers of the rows that name no test.
 fn parse_rows(page: &str) -> (Vec<usize>, Vec<usize>) {
     let mut numbers = Vec::new();
     let mut untested = Vec::new();
@@ -80,9 +78,8 @@ fn parse_rows(page: &str) -> (Vec<usize>, Vec<usize>) {
         };
         numbers.push(number);
         let evidence = cells.get(3).copied().unwrap_or_default();
-        let is_planned = PLANNED_FEATURES.iter().any(|feature| evidence.contains(feature));
         let is_tested = backquoted(evidence).any(|reference| reference.contains("::") || reference.contains("tests/"));
-        if !is_planned && !is_tested && names_after(evidence, "scenario").is_empty() {
+        if !is_tested && names_after(evidence, "scenario").is_empty() {
             untested.push(number);
         }
     }
@@ -105,7 +102,7 @@ fn reliability_page_has_all_rows_and_valid_references() {
 
 #[test]
 fn dangling_references_are_reported() {
-    let page = "| 1 | x | `tests/a.rs::gone`, scenario `none`, injected bug `p` |\n| 2 | y | nothing |\n| 3 | z | comes with *backup* |";
+    let page = "| 1 | x | `tests/a.rs::gone`, scenario `none`, injected bug `p` |\n| 2 | y | nothing |\n| 3 | z | `tests/a.rs::there` |";
     let tree = |path: &str| match path {
         "tests/a.rs" => Some("fn there() {}".to_owned()),
         "tests/faults/injected_bugs/table.rs" => Some("name: \"p\"".to_owned()),

@@ -2,7 +2,8 @@
 /// The header of every response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Header {
-    /// The id of the cluster: 16 hex digits. A restored cluster inherits the first 8 from its backup.
+    /// The id of the cluster: 16 hex digits. A cluster restored from a backup keeps the first 8 digits of the original
+    /// cluster's id.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
     /// The name of the node that responded.
@@ -126,13 +127,13 @@ impl ::prost::Name for Position {
         "/roster.v1.Position".into()
     }
 }
-/// A permission of a token.
+/// A permission granted to a token.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
     /// The level of access: READ, WRITE or ADMIN.
     #[prost(enumeration = "grant::Role", tag = "1")]
     pub role: i32,
-    /// The subject of the grant. Required for READ and WRITE, and not allowed for ADMIN.
+    /// The services or keys that the grant applies to. Required for READ and WRITE, and not allowed for ADMIN.
     #[prost(oneof = "grant::Target", tags = "2, 3")]
     pub target: ::core::option::Option<grant::Target>,
 }
@@ -154,13 +155,14 @@ pub mod grant {
     pub enum Role {
         /// Never valid.
         Unspecified = 0,
-        /// Lists, gets and watches.
+        /// Allows list, get and watch calls.
         Read = 1,
-        /// Also registers, changes and removes, and renews and revokes the leases involved.
+        /// Allows registering, updating and removing, in addition to READ. Also allows renewing and revoking the associated
+        /// leases.
         Write = 2,
         /// Everything, including members, settings, backups and tokens.
         Admin = 3,
-        /// Nothing. Only valid for callers without a token.
+        /// No access. Only valid for callers without a token.
         None = 4,
     }
     impl Role {
@@ -189,13 +191,14 @@ pub mod grant {
             }
         }
     }
-    /// The subject of the grant. Required for READ and WRITE, and not allowed for ADMIN.
+    /// The services or keys that the grant applies to. Required for READ and WRITE, and not allowed for ADMIN.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Target {
-        /// A pattern of services: "prod/web", "prod/web-*", "prod/*" or "\*". Without a slash, the namespace is "default".
+        /// A service name pattern: "prod/web", "prod/web-*", "prod/*" or "\*". Without a slash, the namespace is "default".
         #[prost(string, tag = "2")]
         Services(::prost::alloc::string::String),
-        /// A stored key, or a prefix that is followed by "\*". The keys of mounts count as services.
+        /// A stored key, or a key prefix followed by "\*". Access to keys under a mount is controlled by `services` grants
+        /// instead.
         #[prost(string, tag = "3")]
         Keys(::prost::alloc::string::String),
     }
@@ -236,14 +239,14 @@ impl ::prost::Name for Token {
 /// A request to create a token.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTokenRequest {
-    /// The name of the token. The rules for names apply.
+    /// The name of the token. It must follow the naming rules in roster.proto.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// The permissions of the token: at most 64.
     #[prost(message, repeated, tag = "2")]
     pub grants: ::prost::alloc::vec::Vec<Grant>,
-    /// The SHA-256 hash of a secret that the caller has generated. It should have 256 random bits, and start with
-    /// "roster\_". If this is empty, the node generates the secret.
+    /// The SHA-256 hash of a secret that the caller has generated. The secret should contain 256 random bits and start
+    /// with "roster\_". If this field is empty, the node generates the secret.
     #[prost(bytes = "vec", tag = "3")]
     pub secret_hash: ::prost::alloc::vec::Vec<u8>,
     /// The idempotency key. See `request_id` in RegisterRequest. Requires `secret_hash`.
@@ -266,7 +269,7 @@ pub struct CreateTokenResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The secret, if the node has generated it. The cluster only stores its hash.
+    /// The token's secret. Set only if the node generated the secret. The cluster stores only the secret's hash.
     #[prost(string, tag = "2")]
     pub secret: ::prost::alloc::string::String,
 }
@@ -283,7 +286,8 @@ impl ::prost::Name for CreateTokenResponse {
 /// A request for all tokens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTokensRequest {
-    /// The name after which to continue, for a response with `more`.
+    /// If set, the list starts after this token name. If a response has `more` set, pass the name of its last token to
+    /// fetch the next page.
     #[prost(string, tag = "1")]
     pub after: ::prost::alloc::string::String,
 }
@@ -363,7 +367,7 @@ impl ::prost::Name for RevokeTokenResponse {
 /// A request to change what callers without a token may do.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAnonymousAccessRequest {
-    /// The role of these callers, for all services and keys.
+    /// The role granted to callers without a token. It applies to all services and keys.
     #[prost(enumeration = "grant::Role", tag = "1")]
     pub role: i32,
     /// The idempotency key. See `request_id` in RegisterRequest.
@@ -397,7 +401,7 @@ impl ::prost::Name for SetAnonymousAccessResponse {
         "/roster.v1.SetAnonymousAccessResponse".into()
     }
 }
-/// A request for the use of tokens, and for the callers without one.
+/// A request for usage statistics on tokens and anonymous callers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetAuthStatusRequest {}
 impl ::prost::Name for GetAuthStatusRequest {
@@ -410,13 +414,14 @@ impl ::prost::Name for GetAuthStatusRequest {
         "/roster.v1.GetAuthStatusRequest".into()
     }
 }
-/// The recent calls of a token or an address. Each node counts them in memory, since its start.
+/// Statistics about the recent calls made with a token or from an address. Each node keeps them in memory, so they reset
+/// when the node restarts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Usage {
     /// The name of the token, or the IP address of a caller without a token.
     #[prost(string, tag = "1")]
     pub caller: ::prost::alloc::string::String,
-    /// The time since the last call. Unset if there has been none.
+    /// The time since a call last started, or a stream last closed. Unset if there has been no call.
     #[prost(message, optional, tag = "2")]
     pub since_last_call: ::core::option::Option<::prost_types::Duration>,
     /// The rate of calls, averaged over about ten seconds. It includes rejected calls.
@@ -448,7 +453,7 @@ pub struct GetAuthStatusResponse {
     /// The 1,000 most recent callers without a token.
     #[prost(message, repeated, tag = "3")]
     pub anonymous_callers: ::prost::alloc::vec::Vec<Usage>,
-    /// The use of each token, ordered by name.
+    /// The usage statistics for each token, ordered by token name.
     #[prost(message, repeated, tag = "4")]
     pub tokens: ::prost::alloc::vec::Vec<Usage>,
     /// The names of the members that didn't respond. Their calls are missing from the lists.
@@ -484,7 +489,7 @@ pub struct GetCallerResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The name of the caller's token. Empty if it has none.
+    /// The name of the caller's token. Empty if the caller has no token.
     #[prost(string, tag = "2")]
     pub token: ::prost::alloc::string::String,
     /// The permissions of the caller.
@@ -519,17 +524,18 @@ pub struct Member {
     /// The role of the member in Raft.
     #[prost(enumeration = "member::Role", tag = "5")]
     pub role: i32,
-    /// The time since the leader last heard from the member. Unset if it hasn't, or if the leader can't be asked.
+    /// The time since the leader last heard from the member. Unset if the leader has never heard from it, or if the leader
+    /// is unreachable.
     #[prost(message, optional, tag = "6")]
     pub since_contact: ::core::option::Option<::prost_types::Duration>,
-    /// The number of the leader's log entries that the member hasn't acknowledged. Unset if the leader can't be asked.
+    /// The number of the leader's log entries that the member hasn't acknowledged. Unset if the leader is unreachable.
     #[prost(int64, optional, tag = "7")]
     pub lag: ::core::option::Option<i64>,
     /// True if the member has lost log entries that it had acknowledged. It doesn't count towards the quorum, and must be
     /// replaced.
     #[prost(bool, tag = "8")]
     pub quarantined: bool,
-    /// The Roster version that the member runs. Only ListMembers sets it, for the members that respond.
+    /// The Roster version that the member runs. Set only by ListMembers, and only if the member responds.
     #[prost(string, tag = "9")]
     pub version: ::prost::alloc::string::String,
 }
@@ -649,7 +655,8 @@ impl ::prost::Name for PromoteMembersRequest {
 /// A request to remove a member.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveMemberRequest {
-    /// The id of the member. It is an id and not a name, so that a retry can't remove a successor with the same name.
+    /// The id of the member. Using an id instead of a name ensures that a retry can't remove a replacement member with the
+    /// same name.
     #[prost(int64, tag = "1")]
     pub member_id: i64,
     /// If true, removes a voter even if too few of the remaining voters respond. The cluster then accepts no writes,
@@ -784,7 +791,8 @@ pub struct GetNodeStatusResponse {
     /// The time since the node started.
     #[prost(message, optional, tag = "9")]
     pub uptime: ::core::option::Option<::prost_types::Duration>,
-    /// A hash of the node's etcd mounts. If it differs between nodes, etcd clients see different keys on each.
+    /// A hash of the node's etcd mounts. If the hash differs between nodes, etcd clients see different keys depending on
+    /// which node they connect to.
     #[prost(string, tag = "10")]
     pub mounts_hash: ::prost::alloc::string::String,
     /// The alarms that this node has raised, the most urgent first. Only the leader raises alarms about other members.
@@ -810,13 +818,13 @@ pub struct Alarm {
     /// The kind of the alarm, such as "DISK_SPACE_LOW". docs/operations.md has a section for each kind.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
-    /// A description of the problem, for people.
+    /// A human-readable description of the problem.
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
     /// The time at which the node first noticed the problem, according to its wall clock.
     #[prost(message, optional, tag = "3")]
     pub since: ::core::option::Option<::prost_types::Timestamp>,
-    /// A short description of the remedy, for people.
+    /// A short, human-readable description of how to fix the problem.
     #[prost(string, tag = "4")]
     pub advice: ::prost::alloc::string::String,
     /// The name of the member that has the problem. Empty if the problem concerns the cluster as a whole.
@@ -913,14 +921,14 @@ pub struct Settings {
     /// default is 250,000.
     #[prost(int64, optional, tag = "7")]
     pub max_remembered_requests: ::core::option::Option<i64>,
-    /// The maximum total size of the stored keys in bytes: 1 MiB to 4 GiB. Each key counts with its value and 256 more
-    /// bytes. The default is 256 MiB.
+    /// The maximum total size of the stored keys in bytes: 1 MiB to 4 GiB. The size of each key includes its value and 256
+    /// bytes of overhead. The default is 256 MiB.
     #[prost(int64, optional, tag = "8")]
     pub max_total_key_bytes: ::core::option::Option<i64>,
-    /// The quotas of up to 1,000 namespaces. A change only affects the namespaces that it lists.
+    /// The quotas of up to 1,000 namespaces. A request to change the settings only affects the namespaces that it lists.
     #[prost(message, repeated, tag = "6")]
     pub namespace_quotas: ::prost::alloc::vec::Vec<NamespaceQuota>,
-    /// Up to 1,000 expiry guards. A change only affects the namespaces and services that it lists.
+    /// Up to 1,000 expiry guards. A request to change the settings only affects the namespaces and services that it lists.
     #[prost(message, repeated, tag = "9")]
     pub expiry_guards: ::prost::alloc::vec::Vec<ExpiryGuard>,
 }
@@ -954,26 +962,26 @@ impl ::prost::Name for NamespaceQuota {
         "/roster.v1.NamespaceQuota".into()
     }
 }
-/// A guard against mass expiry. When a lease runs out, the guard counts the instances of the service whose leases run
-/// out within half a TTL before or after it. If they are at least two, and more than `max_percent` of the service, the
-/// lease doesn't expire. Its instances keep their status and are marked as `kept`, until it is renewed or `keep_for`
-/// has passed.
+/// A guard against mass expiry. When a lease reaches its deadline, the guard counts the service's instances whose lease
+/// deadlines are within half a TTL before or after that deadline. If the count is at least two and exceeds `max_percent`
+/// of the service's instances, the lease doesn't expire. Its instances retain their status and are marked as `kept`
+/// until the lease is renewed or `keep_for` has elapsed.
 ///
-/// A lease is never kept if it has stored keys, or an instance of a service without a guard.
+/// A lease is never kept if stored keys are attached to it, or if any of its instances belongs to a service without a
+/// guard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpiryGuard {
     /// The namespace. Empty means "default".
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
-    /// The service. Empty means each service of the namespace that has no guard of its own.
+    /// The service. If empty, the guard applies to each service in the namespace that doesn't have its own guard.
     #[prost(string, tag = "2")]
     pub service: ::prost::alloc::string::String,
-    /// The share of a service's instances that may expire together: up to 100. 0 removes the guard, and the instances that
-    /// it has kept expire.
+    /// The percentage of a service's instances that may expire together: up to 100. Setting it to 0 removes the guard,
+    /// which expires any instances that the guard was keeping alive.
     #[prost(uint32, tag = "3")]
     pub max_percent: u32,
-    /// The longest time for which a lease is kept after it has run out: 1 s to 24 h in whole milliseconds. The default is
-    /// 15 min.
+    /// The maximum time that a lease is kept past its deadline: 1 s to 24 h in whole milliseconds. The default is 15 min.
     #[prost(message, optional, tag = "4")]
     pub keep_for: ::core::option::Option<::prost_types::Duration>,
 }
@@ -1068,7 +1076,7 @@ impl ::prost::Name for ChangeSettingsResponse {
         "/roster.v1.ChangeSettingsResponse".into()
     }
 }
-/// A request for a hash of the state of the node that receives it.
+/// A request for a hash of the receiving node's state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStateHashRequest {
     /// The log index at which to hash the state. The node waits until it has applied this index. If the node has already
@@ -1185,7 +1193,7 @@ pub struct Instance {
     /// The version of the software that the instance runs. Optional free text of at most 253 bytes.
     #[prost(string, tag = "7")]
     pub version: ::prost::alloc::string::String,
-    /// Labels for selecting instances: at most 64, with 1 to 64 bytes each. Duplicates are ignored.
+    /// Labels for selecting instances: at most 64, each 1 to 64 bytes long. Duplicates are ignored.
     #[prost(string, repeated, tag = "8")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Arbitrary data for clients: at most 64 entries, with keys of 1 to 64 bytes and values of at most 4 KiB.
@@ -1194,7 +1202,7 @@ pub struct Instance {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The status of the instance, as its owner reports it. The default is UP. Always DRAINING while `drain` is set.
+    /// The status of the instance, as reported by its owner. The default is UP. Always DRAINING while `drain` is set.
     #[prost(enumeration = "instance::Status", tag = "10")]
     pub status: i32,
     /// A fencing token that keeps an old process from modifying its successor's record. The owner increases it on every
@@ -1203,7 +1211,7 @@ pub struct Instance {
     /// too. 0 means no incarnation; such a registration can't replace a record that has an incarnation.
     #[prost(int64, tag = "11")]
     pub incarnation: i64,
-    /// Output only: the id of the lease that holds the instance. 0 means that the instance is permanent.
+    /// Output only: the id of the lease that the instance is attached to. 0 means that the instance is permanent.
     #[prost(int64, tag = "20")]
     pub lease_id: i64,
     /// Output only: the TTL of the instance's lease. Unset if the instance is permanent.
@@ -1224,7 +1232,8 @@ pub struct Instance {
     /// Output only: set while an operator has drained the instance. A Register can neither start nor end a drain.
     #[prost(message, optional, tag = "26")]
     pub drain: ::core::option::Option<DrainOverride>,
-    /// Output only: true if the instance's lease has run out, and the expiry guard keeps it. See ExpiryGuard.
+    /// Output only: true if the instance's lease is past its deadline, but the expiry guard is keeping the instance
+    /// registered. See ExpiryGuard.
     #[prost(bool, tag = "27")]
     pub kept: bool,
 }
@@ -1295,8 +1304,9 @@ impl ::prost::Name for Instance {
 /// An operator's drain, which overrides the status of an instance. See drains.proto.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainOverride {
-    /// The status that the owner has reported, which applies again after the drain. If a Register has this field and the
-    /// status DRAINING, it uses this status instead. A client can therefore read a drained record and write it back.
+    /// The status reported by the owner, which is restored when the drain ends. If the instance in a Register request has
+    /// the status DRAINING and this field is set, the server uses this field as the owner's status instead. A client can
+    /// therefore read a drained record and write it back unchanged.
     #[prost(enumeration = "instance::Status", tag = "1")]
     pub owner_status: i32,
 }
@@ -1394,7 +1404,7 @@ pub struct UndrainResponse {
     /// The response header. Pass its revision to CountWatchers.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// False if the instance wasn't drained.
+    /// True if a drain was removed, or false if there was no drain to remove.
     #[prost(bool, tag = "2")]
     pub changed: bool,
 }
@@ -1426,6 +1436,10 @@ pub struct ListDrainsRequest {
     /// The page token, as in ListRequest.
     #[prost(string, tag = "5")]
     pub page_token: ::prost::alloc::string::String,
+    /// If set, lists only the drains of this service, and needs a grant for that service only. `all_namespaces` must be
+    /// false.
+    #[prost(string, tag = "6")]
+    pub service: ::prost::alloc::string::String,
 }
 impl ::prost::Name for ListDrainsRequest {
     const NAME: &'static str = "ListDrainsRequest";
@@ -1437,13 +1451,13 @@ impl ::prost::Name for ListDrainsRequest {
         "/roster.v1.ListDrainsRequest".into()
     }
 }
-/// The drain of an instance, which may have been removed.
+/// The drain of an instance. The instance itself may no longer be registered.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainSummary {
     /// The key of the instance.
     #[prost(message, optional, tag = "1")]
     pub key: ::core::option::Option<InstanceKey>,
-    /// The time until the drain is forgotten. Unset while the instance is registered.
+    /// The time until the drain expires. Unset while the instance is registered.
     #[prost(message, optional, tag = "2")]
     pub remaining: ::core::option::Option<::prost_types::Duration>,
 }
@@ -1486,7 +1500,7 @@ pub struct CountWatchersRequest {
     /// The key of the instance. Required. The instance doesn't have to exist.
     #[prost(message, optional, tag = "1")]
     pub key: ::core::option::Option<InstanceKey>,
-    /// The revision that the watchers should have seen. 0 means the revision of the node that receives the call.
+    /// The revision that the watchers should have seen. If 0, the node that receives the call uses its current revision.
     #[prost(int64, tag = "2")]
     pub revision: i64,
 }
@@ -1500,20 +1514,22 @@ impl ::prost::Name for CountWatchersRequest {
         "/roster.v1.CountWatchersRequest".into()
     }
 }
-/// The watchers of an instance on one node.
+/// One node's watcher counts for an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatcherCount {
     /// The name of the node.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    /// The number of open watches that select the instance, ignoring their conditions on its status and weight.
+    /// The number of open watches whose selectors match the instance. Conditions on status and weight are ignored.
     #[prost(int32, tag = "2")]
     pub watchers: i32,
-    /// The number of those watches that have seen the revision: the node has queued all their changes up to the revision
-    /// on their streams. Watchers don't acknowledge changes, so they may not have received them yet.
+    /// The number of those watches that have seen the revision, meaning that the node has queued every change up to that
+    /// revision on the watch's stream. Watchers don't acknowledge changes, so a queued change may not have reached the
+    /// client yet.
     #[prost(int32, tag = "3")]
     pub seen: i32,
-    /// The reason why the counts are missing: the node can't be asked, or hasn't applied the revision. Usually empty.
+    /// The reason why the counts are missing: the node couldn't be queried, or hasn't applied the revision yet. Empty on
+    /// success.
     #[prost(string, tag = "4")]
     pub error: ::prost::alloc::string::String,
 }
@@ -1533,7 +1549,7 @@ pub struct CountWatchersResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The counts of all members, ordered by member id.
+    /// The watcher counts for each member, ordered by member id.
     #[prost(message, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<WatcherCount>,
 }
@@ -1558,7 +1574,7 @@ pub struct Lease {
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// The time until the lease expires. The countdown pauses while there is no quorum. 0 s means that the lease is about
-    /// to expire, or is kept by the expiry guard. It can still be renewed.
+    /// to expire, or that the expiry guard is keeping it alive. In both cases, the lease can still be renewed.
     #[prost(message, optional, tag = "3")]
     pub remaining: ::core::option::Option<::prost_types::Duration>,
     /// The number of instances that the lease holds.
@@ -1796,7 +1812,7 @@ pub struct RenewResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The `seq` of the request. The TTLs of the renewed leases run from when that request was sent.
+    /// The `seq` of the request. The TTL of each renewed lease is measured from the time that the request was sent.
     #[prost(int64, tag = "2")]
     pub seq: i64,
     /// One result for each id, in the order of the request.
@@ -2177,6 +2193,9 @@ pub struct ServiceSummary {
     /// The highest `mod_revision` among the service's instances.
     #[prost(int64, tag = "7")]
     pub mod_revision: i64,
+    /// The number of instances that an expiry guard is keeping. They also count towards their status.
+    #[prost(int32, tag = "8")]
+    pub kept: i32,
 }
 impl ::prost::Name for ServiceSummary {
     const NAME: &'static str = "ServiceSummary";
@@ -2289,8 +2308,8 @@ pub struct WatchRequest {
     /// The interval between PROGRESS messages on an idle watch: 100 ms to 1 h. The default is 2 s.
     #[prost(message, optional, tag = "5")]
     pub progress_interval: ::core::option::Option<::prost_types::Duration>,
-    /// The maximum age of the node's state: 1 s or more. When the state becomes older, the watch ends with NO_QUORUM. 0 s
-    /// means no limit. The default is 10 s.
+    /// The maximum age of the node's state. If the state exceeds this age, the watch ends with NO_QUORUM. Must be at least
+    /// 1 s, or 0 for no limit. The default is 10 s.
     #[prost(message, optional, tag = "6")]
     pub max_age: ::core::option::Option<::prost_types::Duration>,
     /// The starting point of the watch. The default is `snapshot`.
@@ -2302,8 +2321,9 @@ pub mod watch_request {
     /// The starting point of the watch. The default is `snapshot`.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Start {
-        /// Start with a snapshot of the selected instances, followed by their changes. Must be true. The snapshot is this
-        /// node's state, so a write that has just been acknowledged may only arrive as a change.
+        /// Start with a snapshot of the selected instances, followed by their changes. Must be true. The snapshot reflects
+        /// this node's local state, so a recently acknowledged write may be missing from the snapshot and arrive later as a
+        /// change.
         #[prost(bool, tag = "2")]
         Snapshot(bool),
         /// Start with the changes after this position. Copy it unchanged from a WatchResponse or ListResponse, without
@@ -2413,7 +2433,7 @@ pub struct WatchResponse {
     /// The position of the view after this message. Set only if `more` is false. The header contains the same revision.
     #[prost(message, optional, tag = "5")]
     pub position: ::core::option::Option<Position>,
-    /// True if this step continues in the watch's next message.
+    /// True if this step (an atomic update of the watcher's view) continues in the watch's next message.
     #[prost(bool, tag = "6")]
     pub more: bool,
     /// The reason why the view is replaced. Set only in the first SNAPSHOT message after a reset. Keep using the old view
@@ -2444,7 +2464,7 @@ pub mod watch_response {
         Unspecified = 0,
         /// Part of a snapshot, which replaces the view. All changes are PUTs.
         Snapshot = 1,
-        /// Part of a step that updates the view.
+        /// Part of a set of incremental changes (a step) that must be applied to the view atomically.
         Changes = 2,
         /// Sent periodically to show that an idle watch is still alive. The position may have advanced.
         Progress = 3,
@@ -2719,7 +2739,7 @@ pub struct WatchServicesResponse {
     /// The services, ordered by namespace and name. A service whose counts are all 0 no longer exists.
     #[prost(message, repeated, tag = "3")]
     pub services: ::prost::alloc::vec::Vec<ServiceSummary>,
-    /// True if this step continues in the next message.
+    /// True if this step (an atomic update of the watcher's view) continues in the next message.
     #[prost(bool, tag = "4")]
     pub more: bool,
 }
@@ -2739,7 +2759,7 @@ pub struct ExplainInstanceRequest {
     /// The key of the instance. Required. An empty `id` selects all instances of the service.
     #[prost(message, optional, tag = "1")]
     pub key: ::core::option::Option<InstanceKey>,
-    /// The maximum number of events: up to 1,000. 0 means 100.
+    /// The maximum number of events to return. Must not exceed 1,000. If 0, the default of 100 applies.
     #[prost(int32, tag = "2")]
     pub limit: i32,
 }
@@ -2794,7 +2814,7 @@ pub struct ExplainInstanceResponse {
     /// The node's history starts after this revision. Earlier changes are no longer available.
     #[prost(int64, tag = "3")]
     pub since_revision: i64,
-    /// True if older events were omitted because of `limit` or the message size.
+    /// True if older events were omitted to stay within `limit` or the maximum message size.
     #[prost(bool, tag = "4")]
     pub more: bool,
 }
@@ -2811,7 +2831,8 @@ impl ::prost::Name for ExplainInstanceResponse {
 /// A request to register an instance.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterRequest {
-    /// The complete instance. It replaces any record with the same key, even one held by another lease. Required.
+    /// The complete instance. It replaces any record with the same key, even if that record is attached to another lease.
+    /// Required.
     #[prost(message, optional, tag = "1")]
     pub instance: ::core::option::Option<Instance>,
     /// If set, the request fails with REVISION_MISMATCH unless the existing record has this `mod_revision`. Use 0 to
@@ -2861,7 +2882,7 @@ pub struct RegisterResponse {
     /// The instance with its output-only fields. `lease_id` is the lease to renew.
     #[prost(message, optional, tag = "2")]
     pub instance: ::core::option::Option<Instance>,
-    /// The effect of the Register.
+    /// The effect of the Register call.
     #[prost(enumeration = "register_response::Outcome", tag = "3")]
     pub outcome: i32,
     /// The recommended time between renewals: a third of the TTL. Unset if the instance is permanent.
@@ -3099,7 +3120,8 @@ pub struct DeregisterResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// True if the instance existed and matched `lease_id`, if one was given.
+    /// True if the instance existed. If the request set `lease_id`, the instance must also have been attached to that
+    /// lease.
     #[prost(bool, tag = "2")]
     pub existed: bool,
 }
@@ -3489,8 +3511,8 @@ pub mod registry_client {
                 .insert(GrpcMethod::new("roster.v1.Registry", "WatchServices"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns the recent changes of an instance, or of all instances of a service. They come from the in-memory history
-        /// of the node that receives the call. Works without a quorum.
+        /// Returns the recent changes to an instance, or to all instances of a service. The node that receives the call reads
+        /// the changes from its in-memory history. Works without a quorum.
         pub async fn explain_instance(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainInstanceRequest>,
@@ -3515,10 +3537,10 @@ pub mod registry_client {
                 .insert(GrpcMethod::new("roster.v1.Registry", "ExplainInstance"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes an instance DRAINING until Undrain is called, whatever its owner writes. If the instance has been removed and
-        /// its drain is still remembered, the call starts that time again.
+        /// Sets an instance to DRAINING until Undrain is called, regardless of the status that its owner writes. If the
+        /// instance has been removed but its drain is still retained, the call restarts the drain's retention period.
         ///
-        /// Fails with INSTANCE_NOT_FOUND if there is neither an instance nor a drain with the key.
+        /// Fails with INSTANCE_NOT_FOUND if neither an instance nor a drain exists for the given key.
         pub async fn drain(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainRequest>,
@@ -3537,7 +3559,8 @@ pub mod registry_client {
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Registry", "Drain"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends a drain, so that the instance has its owner's status again. Also forgets the drain of a removed instance.
+        /// Ends a drain, and restores the status that the instance's owner has reported. Also clears the drain of an instance
+        /// that has been removed.
         ///
         /// Fails with INSTANCE_NOT_FOUND if there is neither an instance nor a drain with the key.
         pub async fn undrain(
@@ -3589,8 +3612,8 @@ pub mod registry_client {
                 .insert(GrpcMethod::new("roster.v1.Registry", "ListDrains"));
             self.inner.unary(req, path, codec).await
         }
-        /// Counts the watchers of an instance on each member that the node can reach within 500 ms, and those among them that
-        /// have seen a revision. To wait for all watchers, repeat the call. Works without a quorum.
+        /// Reports how many watchers an instance has, and how many of them have seen the given revision. The counts cover each
+        /// member that the node can reach within 500 ms. To wait for all watchers, repeat the call. Works without a quorum.
         pub async fn count_watchers(
             &mut self,
             request: impl tonic::IntoRequest<super::CountWatchersRequest>,
@@ -3814,8 +3837,8 @@ pub mod leases_client {
                 .insert(GrpcMethod::new("roster.v1.Leases", "ListLeases"));
             self.inner.unary(req, path, codec).await
         }
-        /// Renews up to 10,000 leases for one TTL each. Every lease has its own result, so a lease that can't be renewed
-        /// doesn't affect the others.
+        /// Renews up to 10,000 leases, resetting each to its full TTL. Every lease has its own result, so a lease that can't
+        /// be renewed doesn't affect the others.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -4115,8 +4138,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("roster.v1.Cluster", "TransferLeadership"));
             self.inner.unary(req, path, codec).await
         }
-        /// Streams a backup that includes every write acknowledged before the call. The concatenated `data` is a file for
-        /// `roster server --restore`. It is complete only if the stream ends with OK.
+        /// Streams a backup that includes every write acknowledged before the call. Concatenating the `data` fields of the
+        /// responses produces a file for `roster server --restore`. The file is complete only if the stream ends with OK.
         ///
         /// Fails with OVERLOADED if the node is already sending a backup, or if the client reads nothing for 5 min.
         pub async fn save_snapshot(
@@ -4366,7 +4389,8 @@ pub mod auth_client {
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "ListTokens"));
             self.inner.unary(req, path, codec).await
         }
-        /// Revokes a token, and ends its streams. What it has registered stays until the leases expire.
+        /// Revokes a token and closes its streams. Instances that were registered with the token remain until their leases
+        /// expire.
         pub async fn revoke_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeTokenRequest>,
@@ -4393,7 +4417,7 @@ pub mod auth_client {
         }
         /// Sets the role of callers without a token.
         ///
-        /// Fails with INVALID_FIELD if that lowers the role while no token has the role ADMIN.
+        /// Fails with INVALID_FIELD if the new role is lower than the current one and no ADMIN token exists.
         pub async fn set_anonymous_access(
             &mut self,
             request: impl tonic::IntoRequest<super::SetAnonymousAccessRequest>,
@@ -4418,7 +4442,8 @@ pub mod auth_client {
                 .insert(GrpcMethod::new("roster.v1.Auth", "SetAnonymousAccess"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the callers without a token and the last use of each token, as counted by all nodes.
+        /// Returns usage statistics for anonymous callers and for each token, including the time since the last call. The
+        /// statistics are aggregated across all nodes.
         pub async fn get_auth_status(
             &mut self,
             request: impl tonic::IntoRequest<super::GetAuthStatusRequest>,

@@ -1,6 +1,21 @@
-//! Converts durations and timestamps to and from Protobuf, and formats durations.
+//! Converts durations and timestamps to and from Protobuf, and parses and formats durations.
 
 use std::time::Duration;
+
+/// Parses a duration such as `1m30s`.
+#[cfg(feature = "parse")]
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    const DURATION_MAX_BYTES: usize = 64;
+    const DURATION_DIGITS_MAX: usize = 10;
+    // humantime panics if the components of a duration add up to exactly 2^64 s. The length limits above keep the sum
+    // far below that. Don't split the text at spaces when counting digits, because humantime ignores spaces within a
+    // number.
+    let mut numbers = text.split(char::is_alphabetic).flat_map(|part| part.split('.'));
+    let is_short = |number: &str| number.bytes().filter(u8::is_ascii_digit).count() <= DURATION_DIGITS_MAX;
+    let is_safe = text.len() <= DURATION_MAX_BYTES && numbers.all(is_short);
+    let duration = is_safe.then(|| humantime::parse_duration(text).ok()).flatten();
+    duration.ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
+}
 
 /// Converts a duration to Protobuf. On overflow, returns the Protobuf maximum of 10,000 years.
 #[must_use]

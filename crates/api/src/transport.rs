@@ -25,9 +25,9 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
 type BoxedStream = TokioIo<Box<dyn ByteStream>>;
-type OpenService = BoxCloneSyncService<Uri, BoxedStream, io::Error>;
+type ConnectService = BoxCloneSyncService<Uri, BoxedStream, io::Error>;
 
-/// The start of the message of every failed TLS handshake.
+/// The prefix of the error message for a TLS protocol error during a handshake.
 pub const HANDSHAKE_FAILED: &str = "TLS handshake failed";
 /// The maximum length of a Unix socket's path.
 const SOCKET_PATH_MAX_BYTES: usize = 107;
@@ -35,7 +35,7 @@ const SOCKET_PATH_MAX_BYTES: usize = 107;
 /// Opens connections to nodes. Cheap to clone. The default connector opens TCP connections with `TCP_NODELAY`, and
 /// verifies `https://` endpoints with the system's root certificates.
 #[derive(Clone, Debug, Default)]
-pub struct Connector(Option<OpenService>);
+pub struct Connector(Option<ConnectService>);
 
 impl Connector {
     /// Creates a connector that calls `open` with the URI `http://HOST:PORT` or `https://HOST:PORT` for each new
@@ -67,7 +67,7 @@ impl Connector {
         })
     }
 
-    /// Returns a lazy channel to `endpoint`, which connects on first use and reconnects after a failure. Its
+    /// Returns a lazy channel to `endpoint`. The channel connects on first use and reconnects after a failure. Its
     /// connections run on the current tokio runtime.
     #[must_use]
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
@@ -86,7 +86,7 @@ impl Connector {
     }
 
     /// Returns the service that opens connections to `endpoint`, or `None` for plain TCP.
-    fn service_for(&self, endpoint: &Endpoint) -> Option<OpenService> {
+    fn service_for(&self, endpoint: &Endpoint) -> Option<ConnectService> {
         if self.0.is_some() || endpoint.uri().scheme_str() != Some("https") {
             return self.0.clone();
         }

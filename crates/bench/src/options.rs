@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use roster_api::limits::{LEASES_MAX_DEFAULT, TTL_MAX_MS, TTL_MIN_MS};
+use roster_api::{
+    limits::{LEASES_MAX_DEFAULT, TTL_MAX_MS, TTL_MIN_MS},
+    time::parse_duration,
+};
 use serde_json::{Map, Value};
 
 use crate::Failure;
@@ -148,7 +151,7 @@ pub(crate) fn parse_task_count(text: &str) -> Result<usize, String> {
     parse_in_range(text, 1, TASKS_MAX)
 }
 
-/// Parses a number from `min` to `max`.
+/// Parses a number, which must be in the range `min..=max`.
 pub(crate) fn parse_in_range(text: &str, min: usize, max: usize) -> Result<usize, String> {
     let number = text.parse().ok().filter(|number| (min..=max).contains(number));
     number.ok_or_else(|| format!("invalid number {text:?}: expected {min} to {max}"))
@@ -156,11 +159,6 @@ pub(crate) fn parse_in_range(text: &str, min: usize, max: usize) -> Result<usize
 
 pub(crate) fn parse_lease_count(text: &str) -> Result<usize, String> {
     parse_in_range(text, 1, usize::try_from(LEASES_MAX_DEFAULT).unwrap_or(usize::MAX))
-}
-
-fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text)
-        .map_err(|_| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
 }
 
 /// Parses a TTL: 1 s to 24 h, in whole milliseconds.

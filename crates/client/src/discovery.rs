@@ -1,9 +1,9 @@
 //! Learns the client addresses of the cluster's members, so that a client keeps working after its configured nodes have
 //! been replaced.
 //!
-//! Discovered addresses are tried after the configured endpoints, and never replace them. An address is only used once
-//! the same cluster has responded there, because an advertised name may not resolve on the client's host, or may lead
-//! to another cluster.
+//! Discovered addresses are tried after the configured endpoints, and never replace them. An address is used only after
+//! a node of the same cluster has responded at that address, because an advertised name may not resolve on the client's
+//! host, or may point to another cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const DISCOVERED_NODES_MAX: usize = 64;
 
 impl Client {
-    /// Starts a discovery in the background if one is due. `node` must have responded just now.
+    /// Starts member discovery in the background, if it is due. `node` must be a node that has just responded to a
+    /// call.
     pub(crate) fn discover_members(&self, node: &Arc<Node>) {
         if !self.options.discover_members || node.endpoint.is_unix() || !self.nodes.claim_discovery() {
             return;
@@ -35,8 +36,8 @@ impl Client {
             .iter()
             .take(DISCOVERED_NODES_MAX)
             .map(|member| &member.client_address);
-        let endpoints = addresses.filter_map(|address| node.endpoint.sibling(address).ok());
-        // An address with its own scheme must not turn TLS off, or lead to a socket on this host.
+        let endpoints = addresses.filter_map(|address| node.endpoint.parse_member_address(address).ok());
+        // An advertised address may include a scheme. Don't let it turn TLS off or point to a local Unix socket.
         let endpoints: Vec<_> = endpoints
             .filter(|endpoint| endpoint.has_scheme_of(&node.endpoint))
             .collect();
@@ -48,13 +49,13 @@ impl Client {
             let node = Node::new(endpoint, Some(cluster_id.clone()), &self.options);
             match self.local_members(&node).await {
                 Ok(_) => self.nodes.add(node),
-                Err(error) => tracing::debug!(%error, "ignoring a member: the cluster doesn't respond at its address"),
+                Err(error) => tracing::debug!(%error, "ignoring a member: cannot verify its advertised address"),
             }
         }
         Ok(())
     }
 
-    /// Returns the cluster id and the members according to `node`.
+    /// Fetches the cluster id and the member list from `node`'s local state.
     async fn local_members(&self, node: &Node) -> Result<(String, Vec<v1::Member>), Error> {
         let mut stub = ClusterClient::new(node.channel(&self.options)?);
         let call = stub.list_members(node.request(v1::ListMembersRequest { local: true }));

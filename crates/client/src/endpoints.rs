@@ -3,8 +3,8 @@
 //! Endpoints are separated by commas: `10.0.0.1:7400,10.0.0.2:7400`. The default port is 7400. A bare port reuses the
 //! preceding host, so `127.0.0.1:7400,7401,7402` are three nodes on one host. IPv6 addresses are written in brackets.
 //!
-//! `https://` selects TLS. An endpoint without a scheme reuses the preceding one, so `https://a,b` uses TLS for both.
-//! `unix:PATH` is a node's admin socket.
+//! `https://` selects TLS. An endpoint without a scheme reuses the preceding scheme, so `https://a,b` uses TLS for
+//! both. `unix:PATH` is a node's admin socket.
 
 use std::{fmt, net::Ipv6Addr, path::Path, str::FromStr, time::Duration};
 
@@ -14,7 +14,7 @@ use tonic::transport;
 /// The default endpoints: a three-node cluster on localhost.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,7401,7402";
 const DEFAULT_PORT: &str = "7400";
-/// The maximum number of endpoints. Generous enough for a list that contains both old and new addresses of every node.
+/// The maximum number of endpoints. The limit is high enough to list both the old and the new address of every node.
 const ENDPOINTS_MAX: usize = 64;
 /// The interval between HTTP/2 pings. Without pings, a stream would wait forever on a dead connection.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -85,7 +85,7 @@ impl Endpoint {
     }
 
     /// Parses the address of another node of the same cluster. The result uses TLS if this endpoint does.
-    pub fn sibling(&self, address: &str) -> Result<Self, EndpointError> {
+    pub fn parse_member_address(&self, address: &str) -> Result<Self, EndpointError> {
         Self::parse(address, Some(self))
     }
 
@@ -101,7 +101,7 @@ impl Endpoint {
         self.port
     }
 
-    /// Returns the transport settings for connecting to this endpoint. Fails if the host is invalid in a URI.
+    /// Returns the transport settings for connecting to this endpoint. Fails if the host can't be used in a URI.
     pub fn transport(&self, connect_timeout: Duration) -> Result<transport::Endpoint, transport::Error> {
         let uri = match self.scheme {
             Scheme::Http => format!("http://{self}"),
@@ -225,7 +225,7 @@ impl Endpoints {
         &self.0
     }
 
-    /// Returns the endpoint that is tried first.
+    /// Returns the first endpoint in the list.
     #[must_use]
     pub fn first(&self) -> &Endpoint {
         self.0.first().expect("parsing rejects an empty list")
@@ -256,11 +256,13 @@ impl FromStr for Endpoints {
         if count > ENDPOINTS_MAX {
             return Err(EndpointError::TooMany(count));
         }
+        let mut previous = None;
         for item in text.split(',') {
-            let endpoint = Endpoint::parse(item.trim(), endpoints.last())?;
+            let endpoint = Endpoint::parse(item.trim(), previous.as_ref())?;
             if !endpoints.contains(&endpoint) {
-                endpoints.push(endpoint);
+                endpoints.push(endpoint.clone());
             }
+            previous = Some(endpoint);
         }
         Ok(Self(endpoints))
     }
@@ -282,6 +284,10 @@ mod tests {
         let parse = |text: &str| text.parse::<Endpoints>().expect("valid endpoints").to_string();
         assert_eq!(parse("https://a,7401,b:1"), "https://a:7400,https://a:7401,https://b:1");
         assert_eq!(parse("https://a,http://b,c"), "https://a:7400,b:7400,c:7400");
+        assert_eq!(
+            parse("https://a,http://b,https://a,c"),
+            "https://a:7400,b:7400,https://c:7400"
+        );
         assert_eq!(parse("unix:///d/admin.sock,unix:7400"), "unix:/d/admin.sock,unix:7400");
     }
 

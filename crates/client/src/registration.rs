@@ -47,7 +47,7 @@ pub const DEFAULT_TTL: Duration = Duration::from_millis(TTL_DEFAULT_MS as u64);
 /// The state of a registration.
 #[derive(Clone, Debug)]
 pub enum RegistrationState {
-    /// The instance isn't currently registered, and the client keeps trying.
+    /// The instance isn't registered, or its token may no longer renew it. The client keeps trying.
     Registering {
         /// The error of the last attempt, if there was one.
         last_error: Option<Arc<Error>>,
@@ -185,8 +185,9 @@ impl Registration {
         self.record.send_if_modified(|instance| apply_change(instance, change));
     }
 
-    /// Like [`Registration::update`], but sends nothing now. The change takes effect when the instance has to be
-    /// registered again. Use this after changing single fields with [`Client::update`], which leaves the others alone.
+    /// Like [`Registration::update`], but only changes the local copy of the record. The change is sent the next time
+    /// the instance has to be registered. To change individual fields without overwriting the others, call
+    /// [`Client::update`], and then call this method to keep the local copy in sync.
     pub fn update_locally(&self, change: impl FnOnce(&mut v1::Instance)) {
         self.record.send_if_modified(|instance| {
             apply_change(instance, change);
@@ -194,7 +195,7 @@ impl Registration {
         });
     }
 
-    /// Returns the incarnation in all requests of this registration.
+    /// Returns the incarnation that this registration sends in its requests.
     #[must_use]
     pub fn incarnation(&self) -> i64 {
         self.record.borrow().incarnation
@@ -209,7 +210,7 @@ impl Registration {
     }
 }
 
-/// Changes a record, except for its key and incarnation. Returns true if it differs afterwards.
+/// Applies `change` to a record, preserving the record's key and incarnation. Returns true if the record changed.
 fn apply_change(instance: &mut v1::Instance, change: impl FnOnce(&mut v1::Instance)) -> bool {
     let previous = instance.clone();
     change(instance);
@@ -218,14 +219,22 @@ fn apply_change(instance: &mut v1::Instance, change: impl FnOnce(&mut v1::Instan
     *instance != previous
 }
 
-/// Returns the Unix time in nanoseconds, so that a process that starts later gets a greater incarnation.
+/// Returns a new incarnation number: the current Unix time in nanoseconds. A process that starts later therefore has a
+/// higher incarnation.
 #[must_use]
 pub fn new_incarnation() -> i64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since_epoch.as_nanos()).unwrap_or(i64::MAX)
 }
 
-enum RenewalEnd {
+/// Returns true if a permission error may be temporary, given that the instance has been registered before. A token
+/// file may have been replaced with the wrong token, which an operator can still correct.
+fn may_regain_grant(client: &Client, error: &Error) -> bool {
+    let has_file = client.options().token.as_ref().is_some_and(crate::Token::has_file);
+    has_file && error.reason() == Some(Reason::NotAllowed)
+}
+
+enum RenewalExit {
     /// The lease or the instance no longer exists.
     Gone,
     /// The application has changed the record.
@@ -260,29 +269,18 @@ impl RegistrationTask {
         loop {
             let registration = self.register(lease_deadline.take()).await?;
             self.has_succeeded = true;
-            match self.renew(registration).await {
-                Err(error) if self.may_regain_grant(&error) => {
-                    let last_error = Some(Arc::new(error));
-                    self.state.send_replace(RegistrationState::Registering { last_error });
-                }
-                Err(error) => return Err(error),
-                Ok(RenewalEnd::Gone) => {
+            match self.renew(registration).await? {
+                RenewalExit::Gone => {
                     self.state
                         .send_replace(RegistrationState::Registering { last_error: None });
                 }
-                Ok(RenewalEnd::RecordChanged) => {
+                RenewalExit::RecordChanged => {
                     if let RegistrationState::Registered { valid_until, .. } = *self.state.borrow() {
                         lease_deadline = Some(valid_until);
                     }
                 }
             }
         }
-    }
-
-    /// Returns true if the token's file has been replaced with one that lacks the grant, which can still be corrected.
-    fn may_regain_grant(&self, error: &Error) -> bool {
-        let has_file = self.client.options().token.as_ref().is_some_and(crate::Token::has_file);
-        self.has_succeeded && has_file && error.reason() == Some(Reason::NotAllowed)
     }
 
     /// Registers the current record, retrying until it succeeds or fails permanently. Sets the state to `Lost` if
@@ -319,7 +317,7 @@ impl RegistrationTask {
             } else {
                 self.pending_request = Some(request);
             }
-            if error.is_permanent() && !self.may_regain_grant(&error) {
+            if error.is_permanent() && !(self.has_succeeded && may_regain_grant(&self.client, &error)) {
                 return Err(error);
             }
             if lease_deadline.is_none_or(ClockInstant::has_passed) {
@@ -343,7 +341,7 @@ impl RegistrationTask {
     }
 
     /// Sets the state to `Registered` and keeps renewing the lease. Returns when the instance must be registered again.
-    async fn renew(&mut self, registration: TimedResponse<v1::RegisterResponse>) -> Result<RenewalEnd, Error> {
+    async fn renew(&mut self, registration: TimedResponse<v1::RegisterResponse>) -> Result<RenewalExit, Error> {
         let response = Arc::new(registration.response);
         let Some(instance) = &response.instance else {
             return Err(self.client.nodes.current().error(ErrorKind::Incomplete("the instance")));
@@ -354,7 +352,8 @@ impl RegistrationTask {
             let response = Arc::clone(&response);
             self.state.send_if_modified(|state| {
                 *state = RegistrationState::Registered { response, valid_until };
-                // Notify `changed()` when the state is entered, not each time a renewal extends `valid_until`.
+                // Wake `changed()` only on the transition to `Registered`, not each time a renewal extends
+                // `valid_until`.
                 !is_announced.swap(true, Ordering::Relaxed)
             });
         };
@@ -379,9 +378,11 @@ impl RegistrationTask {
             KeepAliveEvent::Renewed { valid_until, .. } => publish_registered(valid_until),
             event => tracing::debug!(?event, "renewal failed, trying another node"),
         };
-        // An overdue lease often still exists, because leases don't expire without a quorum. Registering again would
-        // then undo the changes of an operator, such as a weight, so keep renewing until a node has the answer.
+        // A lease whose renewal is overdue often still exists, because leases don't expire while the cluster has no
+        // quorum. A lease also outlives a brief loss of the grant. Registering again would undo an operator's changes,
+        // such as a new weight, so keep renewing until a node reports whether the lease exists.
         let renew_until_gone = async {
+            let mut backoff = self.client.backoff(BACKOFF_MAX.min(ttl / 4));
             loop {
                 match renewer.run(&on_event).await {
                     StopReason::Overdue => {
@@ -391,16 +392,21 @@ impl RegistrationTask {
                                 RegistrationState::Lost
                             )
                         });
-                        is_announced.store(false, Ordering::Relaxed);
-                        (renewer.sent_at, renewer.renew_after) = (self.client.now(), Duration::ZERO);
                     }
-                    StopReason::Gone => return Ok(RenewalEnd::Gone),
+                    StopReason::Rejected(error) if may_regain_grant(&self.client, &error) => {
+                        let last_error = Some(Arc::new(error));
+                        self.state.send_replace(RegistrationState::Registering { last_error });
+                        tokio::time::sleep(backoff.next_delay()).await;
+                    }
+                    StopReason::Gone => return Ok(RenewalExit::Gone),
                     StopReason::Rejected(error) => return Err(error),
                 }
+                is_announced.store(false, Ordering::Relaxed);
+                (renewer.sent_at, renewer.renew_after) = (self.client.now(), Duration::ZERO);
             }
         };
         tokio::select! {
-            Ok(()) = self.record.changed() => Ok(RenewalEnd::RecordChanged),
+            Ok(()) = self.record.changed() => Ok(RenewalExit::RecordChanged),
             result = renew_until_gone => result,
         }
     }

@@ -15,14 +15,14 @@ use crate::{Error, ErrorKind, Options, random::random_u64};
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 /// The maximum backoff of a unary call. It is short because an election takes well under a second.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
-/// The cap on the retry delay that an overloaded node suggests.
+/// The longest retry delay that the client honors when an overloaded node asks it to back off.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 /// The maximum timeout for one attempt. It keeps an unresponsive node from using up the call's whole deadline.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The time limit for retrying a write. It must stay below the cluster's 60 s deduplication window.
 pub(crate) const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(50);
-/// The minimum time for which the cluster remembers a `request_id`. The deduplication table has a limited capacity, so
-/// under heavy load an id may be evicted before the full 60 s have passed.
+/// The minimum time for which the cluster is assumed to remember a `request_id`. The deduplication table has a limited
+/// capacity, so under heavy load an id may be evicted before the 60 s deduplication window ends.
 const DEDUPLICATION_WINDOW_MIN: Duration = Duration::from_secs(10);
 /// The minimum timeout for an attempt. If less time remains, the call fails without another attempt.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ pub(crate) enum CallKind {
     Read,
     /// A write that is safe to retry, for example because it carries a `request_id`.
     Write,
-    /// A write that is only retried while no attempt can have been applied.
+    /// A write that is retried only if all earlier attempts definitely weren't applied.
     WriteOnce,
 }
 
@@ -64,7 +64,7 @@ impl Backoff {
         }
     }
 
-    /// Records a failed attempt. Returns a delay if the attempt was the last of its round.
+    /// Records a failed attempt. Returns a backoff delay after each full round of attempts (one attempt per node).
     pub(crate) fn on_failure(&mut self) -> Option<Duration> {
         self.failures += 1;
         self.failures.is_multiple_of(self.node_count).then(|| self.next_delay())
@@ -88,9 +88,9 @@ pub(crate) struct RetryState<'a> {
     last_error_was_unavailable: bool,
     /// True if a failed attempt may have been applied.
     pub(crate) maybe_applied: bool,
-    /// The last error that a node returned, or else a failed TLS handshake. It is reported in preference to a later
-    /// connection error or timeout, which says less about the cause.
-    last_api_error: Option<Error>,
+    /// The last error that a node returned or, if there is none, a TLS handshake error. This error is reported instead
+    /// of a later connection error or timeout, which would be less informative.
+    preferred_error: Option<Error>,
 }
 
 impl<'a> RetryState<'a> {
@@ -103,7 +103,7 @@ impl<'a> RetryState<'a> {
             all_attempts_unreachable: true,
             last_error_was_unavailable: false,
             maybe_applied: false,
-            last_api_error: None,
+            preferred_error: None,
         }
     }
 
@@ -111,7 +111,7 @@ impl<'a> RetryState<'a> {
     pub(crate) fn next_timeout(&self, now: Instant) -> Duration {
         let mut timeout = self.remaining(self.options.timeout, now);
         if self.kind == CallKind::WriteOnce {
-            // No attempt can follow one that has timed out.
+            // This kind of write isn't retried after a timeout, so give the attempt all of the remaining time.
             return timeout;
         }
         timeout = timeout.min(ATTEMPT_TIMEOUT_MAX);
@@ -161,12 +161,12 @@ impl<'a> RetryState<'a> {
         // write failure into an unknown outcome.
         if delay + ATTEMPT_TIMEOUT_MIN > self.remaining(timeout, now) {
             let no_response = matches!(error.kind, ErrorKind::Unreachable(_) | ErrorKind::Timeout(_));
-            let last_api_error = self.last_api_error.take().filter(|_| no_response);
-            return Err(self.final_error(last_api_error.unwrap_or(error), now));
+            let preferred_error = self.preferred_error.take().filter(|_| no_response);
+            return Err(self.final_error(preferred_error.unwrap_or(error), now));
         }
         let is_tls_error = matches!(&error.kind, ErrorKind::Unreachable(cause) if cause.starts_with(HANDSHAKE_FAILED));
-        if error.detail().is_some() || (is_tls_error && self.last_api_error.is_none()) {
-            self.last_api_error = Some(error);
+        if error.detail().is_some() || (is_tls_error && self.preferred_error.is_none()) {
+            self.preferred_error = Some(error);
         }
         Ok(delay)
     }

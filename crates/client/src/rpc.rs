@@ -72,13 +72,14 @@ unary_methods! {
     fn update(UpdateRequest) -> UpdateResponse = write_rpc(RegistryClient::update);
     /// Removes an instance. Succeeds even if the instance doesn't exist.
     fn deregister(DeregisterRequest) -> DeregisterResponse = write_rpc(RegistryClient::deregister);
-    /// Makes an instance DRAINING until [`Client::undrain`], whatever its owner writes.
+    /// Forces an instance's status to DRAINING until [`Client::undrain`] is called, regardless of the status that its
+    /// owner sets.
     fn drain(DrainRequest) -> DrainResponse = write_rpc(RegistryClient::drain);
     /// Ends a drain.
     fn undrain(UndrainRequest) -> UndrainResponse = write_rpc(RegistryClient::undrain);
     /// Reads one page of drains.
     fn list_drains(ListDrainsRequest) -> ListDrainsResponse = read_rpc(RegistryClient::list_drains);
-    /// Counts the watchers of an instance on each node, and those that have seen a revision.
+    /// Reports, for each node, how many watchers an instance has and how many of them have seen the given revision.
     fn count_watchers(CountWatchersRequest) -> CountWatchersResponse = read_rpc(RegistryClient::count_watchers);
     /// Reads an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
     fn get(GetRequest) -> GetResponse = read_rpc(RegistryClient::get);
@@ -194,7 +195,7 @@ impl Client {
         read_rpc!(self, ClusterClient::get_node_status, request)
     }
 
-    /// Returns the status of all members, as far as one node can reach them.
+    /// Returns the status of every member. Members that the responding node can't reach are listed with an error.
     pub async fn cluster_status(&self) -> Result<v1::GetClusterStatusResponse, Error> {
         let request = v1::GetClusterStatusRequest {};
         read_rpc!(self, ClusterClient::get_cluster_status, request)
@@ -225,11 +226,13 @@ impl Client {
     pub async fn transfer_leadership(&self, to: Option<i64>) -> Result<v1::TransferLeadershipResponse, Error> {
         let to_member_id = to.unwrap_or_default();
         let request = v1::TransferLeadershipRequest { to_member_id };
-        let call = self.call(CallKind::Write, request, stub!(ClusterClient::transfer_leadership));
+        // Without a target, a retry could move the leadership a second time.
+        let kind = to.map_or(CallKind::WriteOnce, |_| CallKind::Write);
+        let call = self.call(kind, request, stub!(ClusterClient::transfer_leadership));
         Ok(call.await?.response)
     }
 
-    /// Revokes a token. Succeeds even if it doesn't exist.
+    /// Revokes a token. Succeeds even if the token doesn't exist.
     pub async fn revoke_token(&self, name: &str) -> Result<v1::RevokeTokenResponse, Error> {
         let request = v1::RevokeTokenRequest {
             name: name.into(),
@@ -247,7 +250,7 @@ impl Client {
         write_rpc!(self, AuthClient::set_anonymous_access, request)
     }
 
-    /// Returns the callers without a token, and the last use of each token.
+    /// Returns usage statistics for anonymous callers and for each token, including when it was last used.
     pub async fn auth_status(&self) -> Result<v1::GetAuthStatusResponse, Error> {
         let request = v1::GetAuthStatusRequest {};
         read_rpc!(self, AuthClient::get_auth_status, request)

@@ -9,9 +9,11 @@ use std::{
 
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-/// The time after which a token's file is read again, so that a replacement is in use before the old one is revoked.
+/// The interval at which a token file is reloaded, so that the client picks up a new token before the old token is
+/// revoked.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// The time after a replacement during which a rejection may still concern the old token.
+/// The grace period after a token change. A call that is rejected during this period may have been sent with the old
+/// token.
 const REPLACEMENT_PERIOD: Duration = Duration::from_secs(1);
 
 /// A token, or a file that holds one. Clones share their state. `Debug` doesn't show the secret.
@@ -31,8 +33,9 @@ impl Token {
         Ok(Self::with_source(authorization(secret)?, None))
     }
 
-    /// Reads a token from a file. The client follows changes of the file. If the cluster rejects the token, watches and
-    /// registrations keep trying until the file has a valid one. So does a registration that loses its grant.
+    /// Reads a token from a file. The client reloads the file to pick up changes. If the cluster rejects the token,
+    /// watches and registrations keep retrying until the file contains a valid token. A registration that has succeeded
+    /// before also keeps retrying if the new token lacks the required grant.
     pub fn from_file(path: &Path) -> io::Result<Self> {
         Ok(Self::with_source(read(path)?, Some(path.into())))
     }
@@ -75,7 +78,7 @@ impl Token {
     }
 }
 
-/// Indicates whether there is another token than the one that was rejected.
+/// Indicates whether a replacement for a rejected token is available, or may become available later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Replacement {
     Impossible,
@@ -106,7 +109,7 @@ fn read(path: &Path) -> io::Result<AsciiMetadataValue> {
 fn authorization(secret: &str) -> io::Result<AsciiMetadataValue> {
     let secret = secret.trim();
     if !(1..=1_024).contains(&secret.len()) || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let message = "expected one word, as printed by `roster auth token create`";
+        let message = "expected a single token without spaces, as printed by `roster auth token create`";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let mut value: AsciiMetadataValue = format!("Bearer {secret}").parse().map_err(io::Error::other)?;

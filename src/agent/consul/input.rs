@@ -1,6 +1,7 @@
-//! Parses the JSON bodies of Consul's API. Like Consul, it accepts keys in any case and with underscores.
+//! Parses the JSON request bodies of Consul's API. Like Consul, the parser ignores case and underscores in keys.
 //!
-//! A setting that Roster can't honor is rejected, unless it is empty: many clients send all fields of a structure.
+//! An unsupported setting is rejected unless its value is empty. Empty values are allowed because many clients send
+//! every field of a struct, even the unset ones.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,14 +19,15 @@ use crate::{
 
 const CHECKS_PER_SERVICE_MAX: usize = 32;
 const TEXT_MAX_BYTES: usize = 1 << 10;
-/// Consul's lower limit. Programs that ask for less rely on it.
+/// Consul's minimum for `DeregisterCriticalServiceAfter`. Clients that set a lower value expect the agent to raise it
+/// to this minimum.
 const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
-/// Consul's lower limit.
+/// Consul's minimum interval between probes.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// The settings that have no effect here, and that no program depends on.
-const IGNORED: [&str; 5] = [
+/// Consul settings that the agent accepts but ignores, because no client depends on their effect.
+const IGNORED_FIELDS: [&str; 5] = [
     "token",
     "enabletagoverride",
     "tlsskipverify",
@@ -35,7 +37,7 @@ const IGNORED: [&str; 5] = [
 
 type Result<T> = std::result::Result<T, String>;
 
-/// The non-empty members of a JSON object, by their keys in lower case without underscores.
+/// The non-empty fields of a JSON object, keyed by normalized name (lowercased, with underscores removed).
 struct Object(BTreeMap<String, (String, Json)>);
 
 impl Object {
@@ -64,12 +66,13 @@ impl Object {
 
     fn text(&mut self, key: &str) -> Result<Option<String>> {
         match self.take::<String>(key)? {
-            Some(text) if text.len() > TEXT_MAX_BYTES => Err(format!("{key}: has more than {TEXT_MAX_BYTES} bytes")),
+            Some(text) if text.len() > TEXT_MAX_BYTES => Err(format!("{key}: exceeds {TEXT_MAX_BYTES} bytes")),
             text => Ok(text),
         }
     }
 
-    /// Takes a duration such as "1m30s", or a number of nanoseconds. Zero means unset.
+    /// Removes the field `key` and parses it as a duration: either a string such as "1m30s" or a number of nanoseconds.
+    /// Zero means unset.
     fn duration(&mut self, key: &str) -> Result<Option<Duration>> {
         let duration = match self.take(key)? {
             None => return Ok(None),
@@ -82,8 +85,12 @@ impl Object {
     }
 
     fn finish(self) -> Result<()> {
-        match self.0.into_iter().find(|(key, _)| !IGNORED.contains(&key.as_str())) {
-            Some((_, (name, _))) => Err(format!("{}: is not supported", truncate(&name))),
+        match self
+            .0
+            .into_iter()
+            .find(|(key, _)| !IGNORED_FIELDS.contains(&key.as_str()))
+        {
+            Some((_, (name, _))) => Err(format!("{}: unsupported field", truncate(&name))),
             None => Ok(()),
         }
     }
@@ -100,8 +107,8 @@ fn is_empty(value: &Json) -> bool {
     }
 }
 
-/// Parses a service. `address` applies if it has none.
-pub(super) fn service(body: &[u8], address: &str) -> Result<Registration> {
+/// Parses a service registration. `address` is the default for a service without an address.
+pub(super) fn parse_service(body: &[u8], address: &str) -> Result<Registration> {
     let mut object = Object::parse(body)?;
     let name = object.text("name")?.ok_or("Name: is required")?;
     let id = object.text("id")?.unwrap_or_else(|| name.clone());
@@ -122,7 +129,7 @@ pub(super) fn service(body: &[u8], address: &str) -> Result<Registration> {
         };
         let check_id = check.text("checkid")?.or(check.text("id")?);
         let check_name = check.text("name")?.unwrap_or_else(|| format!("Service '{name}' check"));
-        check_spec(
+        parse_check_spec(
             check,
             check_id.unwrap_or_else(|| format!("service:{id}{suffix}")),
             check_name,
@@ -133,8 +140,8 @@ pub(super) fn service(body: &[u8], address: &str) -> Result<Registration> {
         .collect::<Result<_>>()
         .map_err(|error| format!("Check: {error}"))?;
     let definition = ServiceDefinition {
-        port: object.take("port")?.as_ref().map(port).transpose()?,
-        weight: object.take("weights")?.map(weight).transpose()?.flatten(),
+        port: object.take("port")?.as_ref().map(parse_port).transpose()?,
+        weight: object.take("weights")?.map(parse_weight).transpose()?.flatten(),
         tags: object.take("tags")?.unwrap_or_default(),
         metadata: object.take("meta")?.unwrap_or_default(),
         id,
@@ -144,12 +151,12 @@ pub(super) fn service(body: &[u8], address: &str) -> Result<Registration> {
     object.finish().map(|()| Registration { definition, checks })
 }
 
-fn port(json: &Json) -> Result<u16> {
+fn parse_port(json: &Json) -> Result<u16> {
     let port = parse_digits(json.as_str().unwrap_or(&json.to_string()));
     port.ok_or_else(|| "Port: expected a number from 1 to 65535".into())
 }
 
-fn weight(json: Json) -> Result<Option<u32>> {
+fn parse_weight(json: Json) -> Result<Option<u32>> {
     let limit = WEIGHT_MAX / WEIGHT_FACTOR;
     match Object::new(json)?.take::<u32>("passing")? {
         Some(passing) if passing > limit => Err(format!("Weights.Passing: must be at most {limit}")),
@@ -157,31 +164,32 @@ fn weight(json: Json) -> Result<Option<u32>> {
     }
 }
 
-/// Parses a check that is registered on its own. Also returns the id of its service, if it has one.
-pub(super) fn check(body: &[u8], address: &str) -> Result<(Option<String>, CheckSpec)> {
+/// Parses a standalone check registration. Returns the id of the associated service, if any, and the check.
+pub(super) fn parse_check(body: &[u8], address: &str) -> Result<(Option<String>, CheckSpec)> {
     let mut object = Object::parse(body)?;
     let name = object.text("name")?.ok_or("Name: is required")?;
     let id = object
         .text("id")?
         .or(object.text("checkid")?)
         .unwrap_or_else(|| name.clone());
-    Ok((object.text("serviceid")?, check_spec(object, id, name, address)?))
+    Ok((object.text("serviceid")?, parse_check_spec(object, id, name, address)?))
 }
 
 /// Parses the new status and the output of a TTL check.
-pub(super) fn check_update(body: &[u8]) -> Result<(CheckStatus, String)> {
+pub(super) fn parse_check_update(body: &[u8]) -> Result<(CheckStatus, String)> {
     let mut object = Object::parse(body)?;
     let status = object.take("status")?.ok_or("Status: is required")?;
     Ok((status, object.take("output")?.unwrap_or_default()))
 }
 
-/// Runs all parsers on a body, and returns true if one of them succeeds. Their results are private to the agent.
+/// Runs all parsers on a body, and returns true if any succeeds. The fuzz targets can't call the parsers directly,
+/// because their result types are private to the agent.
 #[doc(hidden)]
 pub fn fuzz_parsers(body: &[u8]) -> bool {
-    service(body, "a").is_ok() | check(body, "a").is_ok() | check_update(body).is_ok()
+    parse_service(body, "a").is_ok() | parse_check(body, "a").is_ok() | parse_check_update(body).is_ok()
 }
 
-fn check_spec(mut object: Object, id: String, name: String, address: &str) -> Result<CheckSpec> {
+fn parse_check_spec(mut object: Object, id: String, name: String, address: &str) -> Result<CheckSpec> {
     let commands = ["args", "scriptargs", "script", "dockercontainerid"];
     if commands.iter().any(|key| object.0.contains_key(*key)) {
         return Err("script and Docker checks are not supported: use HTTP, TCP, GRPC or TTL".into());
@@ -191,14 +199,14 @@ fn check_spec(mut object: Object, id: String, name: String, address: &str) -> Re
         object.take("failuresbeforecritical")?,
         object.take("successbeforepassing")?,
     );
-    let kind = match (probe(&mut object, address)?, object.duration("ttl")?, interval) {
+    let kind = match (parse_probe(&mut object, address)?, object.duration("ttl")?, interval) {
         (None, Some(ttl), None) => CheckKind::Ttl(ttl),
         (Some(probe), None, Some(interval)) => {
             let mut check = HealthCheck::new(probe, interval.max(INTERVAL_MIN), timeout.unwrap_or(TIMEOUT_DEFAULT));
             (check.fall, check.rise) = (fall.unwrap_or(check.fall), rise.unwrap_or(check.rise));
             CheckKind::Probe(check)
         }
-        _ => return Err("expected either TTL, or Interval and one of HTTP, TCP and GRPC".into()),
+        _ => return Err("expected either TTL, or Interval together with HTTP, TCP or GRPC".into()),
     };
     let deregister_after = object.duration("deregistercriticalserviceafter")?;
     let spec = CheckSpec {
@@ -212,7 +220,7 @@ fn check_spec(mut object: Object, id: String, name: String, address: &str) -> Re
     object.finish().map(|()| spec)
 }
 
-fn probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
+fn parse_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
     if object
         .text("method")?
         .is_some_and(|method| !method.eq_ignore_ascii_case("GET"))
@@ -228,12 +236,12 @@ fn probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
                 probe.ok_or("HTTP: expected http://HOST[:PORT]/PATH; HTTPS is not supported")?
             }
             (None, Some(target), None) => Probe::Tcp {
-                address: socket_address("TCP", &target, address)?,
+                address: parse_socket_address("TCP", &target, address)?,
             },
             (None, None, Some(target)) => {
                 let (target, service) = target.split_once('/').unwrap_or((&target, ""));
                 Probe::Grpc {
-                    address: socket_address("GRPC", target, address)?,
+                    address: parse_socket_address("GRPC", target, address)?,
                     service: service.into(),
                 }
             }
@@ -243,7 +251,7 @@ fn probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
 }
 
 /// Validates `HOST:PORT`. The host defaults to the service's address.
-fn socket_address(field: &str, text: &str, address: &str) -> Result<String> {
+fn parse_socket_address(field: &str, text: &str, address: &str) -> Result<String> {
     match text
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host, parse_digits::<u16>(port)?)))
@@ -259,14 +267,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_loose_and_empty_members_are_ignored() {
+    fn keys_are_normalized_and_empty_fields_are_ignored() {
         let body = r#"{"name":"web","PORT":80,"Kind":"","Connect":null,"Weights":{"Passing":2},
             "check":{"tcp":":80","Interval":5000000000,"Header":{},"deregister_critical_service_after":"5s"},
             "Checks":[{"TTL":"1.5s"}]}"#;
         let Registration {
             definition: service,
             checks,
-        } = service(body.as_bytes(), "10.0.0.7").unwrap();
+        } = parse_service(body.as_bytes(), "10.0.0.7").unwrap();
         assert_eq!((service.id.as_str(), service.address.as_str()), ("web", "10.0.0.7"));
         assert_eq!((service.port, service.weight), (Some(80), Some(200)));
         let [probe, timer] = checks.try_into().unwrap();
@@ -286,13 +294,13 @@ mod tests {
         for (members, error) in [
             (r#""Port":70000"#, "Port"),
             (r#""Tags":"a""#, "Tags"),
-            (r#""Connect":{"Native":true}"#, "Connect: is not supported"),
+            (r#""Connect":{"Native":true}"#, "Connect: unsupported field"),
             (r#""Check":{"Args":["true"],"Interval":"1s"}"#, "script"),
             (r#""Check":{"HTTP":"exec:true","Interval":"1s"}"#, "HTTP"),
             (r#""Check":{"TCP":"a:1"}"#, "Interval"),
             (r#""Check":{"TTL":"999999999y"}"#, "ttl"),
         ] {
-            let actual = service(format!(r#"{{"Name":"web",{members}}}"#).as_bytes(), "a").unwrap_err();
+            let actual = parse_service(format!(r#"{{"Name":"web",{members}}}"#).as_bytes(), "a").unwrap_err();
             assert!(actual.contains(error), "{actual}");
         }
     }

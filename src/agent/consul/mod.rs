@@ -34,12 +34,13 @@ use crate::{
 };
 
 const DATACENTER: &str = "dc1";
-/// Roster's weight for a Consul weight of 1, so that the two defaults are equal.
+/// The factor that converts a Consul weight to a Roster weight. It maps Consul's default weight of 1 to Roster's
+/// default weight.
 const WEIGHT_FACTOR: u32 = WEIGHT_DEFAULT;
 /// The version that the agent reports to clients, which use it to choose between old and new URLs.
 const VERSION: &str = "1.17.0";
-/// The idle timeout of a connection. It avoids multiples of common heartbeat intervals, because a request that races
-/// with the close fails.
+/// The idle timeout of a connection. The value is deliberately not a multiple of any common heartbeat interval, because
+/// a request fails if it arrives just as the connection is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(337);
 const HEADERS_MAX_BYTES: usize = 32 << 10;
 const WRITES_MAX: usize = 1_024;
@@ -47,7 +48,7 @@ const WRITES_MAX: usize = 1_024;
 #[derive(Default)]
 struct JsonResponse {
     body: String,
-    /// The index of a result from the view, and the view's age.
+    /// The `X-Consul-Index` value and the age of the view, if the response was served from the agent's view.
     index: Option<(u64, Duration)>,
 }
 
@@ -60,7 +61,7 @@ impl From<Json> for JsonResponse {
     }
 }
 
-/// The client of a connection. Each host has its own services, as if it had its own Consul agent.
+/// The Consul client on a connection. Services are tracked per client host, as if each host ran its own Consul agent.
 struct Caller {
     context: Arc<Context>,
     host: String,
@@ -89,7 +90,7 @@ pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::
         let caller = Arc::clone(&caller);
         let respond = async move {
             let (head, body) = caller.respond(request).await.into_parts();
-            Ok::<_, Infallible>(match memory::hold_response(body) {
+            Ok::<_, Infallible>(match memory::reserve_body(body) {
                 Ok(body) => Response::from_parts(head, Body::from(body)),
                 Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).map(Body::from),
             })
@@ -118,10 +119,13 @@ impl Caller {
         }
         let Ok(Ok(body)) = timeout(READ_TIMEOUT, to_bytes(Body::new(body), REQUEST_MAX_BYTES)).await else {
             let limits = format!("{REQUEST_MAX_BYTES} bytes and {} s", READ_TIMEOUT.as_secs());
-            return text_response(StatusCode::BAD_REQUEST, format!("cannot read the body within {limits}"));
+            return text_response(
+                StatusCode::BAD_REQUEST,
+                format!("cannot read the body (the limits are {limits})"),
+            );
         };
         self.eviction_guard.lock().take();
-        // Browsers ask before they send a PUT, so a web page can't forge a write.
+        // Only PUT can write. Browsers send a CORS preflight before a cross-origin PUT, so a web page can't forge one.
         if ![Method::GET, Method::PUT].contains(&head.method) {
             return text_response(StatusCode::METHOD_NOT_ALLOWED, "expected GET or PUT".into());
         }
@@ -146,10 +150,10 @@ impl Caller {
         if head.method == Method::GET {
             return self.read(&path, &params).await;
         }
-        // A write runs to its end even if the client disconnects, because it changes both the agent and the registry.
+        // A write changes both the agent and the registry, so it runs to completion even if the client disconnects.
         static WRITES: Semaphore = Semaphore::const_new(WRITES_MAX);
         let permit = WRITES.acquire().await.expect("the semaphore is never closed");
-        // The probes that a write starts must not time out because this adapter is busy.
+        // Run on the main runtime, so that probes started by this write don't time out when the adapter is busy.
         let runtime = self.context.main_runtime.clone();
         let write = async move {
             let _permit = permit;
@@ -165,11 +169,11 @@ impl Caller {
         let note = |name| truncate(params.first(name).unwrap_or_default()).to_owned();
         let maintenance = || match params.first("enable") {
             Some(_) => Ok(params.flag("enable")?.then(|| note("reason"))),
-            None => Err(Error::Invalid("the parameter enable is required".into())),
+            None => Err(Error::Invalid("the `enable` parameter is required".into())),
         };
         match segments(path)[..] {
             ["agent", "service", "register"] => {
-                let registration = input::service(body, &self.address).map_err(Error::Invalid)?;
+                let registration = input::parse_service(body, &self.address).map_err(Error::Invalid)?;
                 let existing = if params.flag("replace-existing-checks")? {
                     ExistingChecks::Replace
                 } else {
@@ -181,7 +185,7 @@ impl Caller {
             ["agent", "service", "maintenance", id] => services.set_maintenance(host, Some(id), maintenance()?).await,
             ["agent", "maintenance"] => services.set_maintenance(host, None, maintenance()?).await,
             ["agent", "check", "register"] => {
-                let (service_id, spec) = input::check(body, &self.address).map_err(Error::Invalid)?;
+                let (service_id, spec) = input::parse_check(body, &self.address).map_err(Error::Invalid)?;
                 services.add_check(host, service_id.as_deref(), spec).await
             }
             ["agent", "check", "deregister", id] => services.remove_check(host, id).await,
@@ -201,7 +205,7 @@ impl Caller {
                     .await
             }
             ["agent", "check", "update", id] => {
-                let (status, output) = input::check_update(body).map_err(Error::Invalid)?;
+                let (status, output) = input::parse_check_update(body).map_err(Error::Invalid)?;
                 services.update_check(host, id, status, truncate(&output).into()).await
             }
             _ => Err(unsupported("PUT", path)),
@@ -216,7 +220,7 @@ impl Caller {
             ["health", "node", node] => Read::HealthNode(node.into()),
             ["health", "state", state] => Read::HealthState(state.into()),
             ["catalog", "service", service] => Read::Service(service.into()),
-            // There is no service mesh.
+            // Roster has no service mesh, so Consul Connect queries return no instances.
             ["health" | "catalog", "connect", _] => Read::Service(String::new()),
             ["catalog", "services"] => Read::Services,
             ["catalog", "nodes"] => Read::Nodes,
@@ -284,7 +288,7 @@ impl Caller {
         })
     }
 
-    /// Returns the peer addresses of the leader, which is empty if there is none, and of all members.
+    /// Returns the leader's peer address (empty if there is no leader) and the peer addresses of all members.
     async fn leader_and_peers(&self) -> Result<(String, Vec<String>)> {
         let v1::ListMembersResponse { header, members, .. } = self.context.backend.client.members().await?;
         let leader = header.unwrap_or_default().leader;
@@ -299,9 +303,9 @@ fn segments(path: &str) -> Vec<&str> {
     path.strip_prefix("/v1/").unwrap_or_default().splitn(4, '/').collect()
 }
 
-/// Returns an error with status 400, because clients take a 404 for a missing key or service.
+/// Returns an error with status 400, because clients interpret a 404 as a missing key or service.
 fn unsupported(method: &str, path: &str) -> Error {
-    let supported = "this is Roster, which serves Consul's API for services, checks and health";
+    let supported = "Roster implements only the service, check and health parts of Consul's API";
     Error::Invalid(format!("{method} {} is not supported: {supported}", truncate(path)))
 }
 

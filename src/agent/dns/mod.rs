@@ -44,31 +44,34 @@ const UDP_MAX_BYTES: u16 = 1_232;
 const OPT_RECORD_BYTES: usize = 11;
 /// The maximum number of records in each section of a request.
 const SECTION_RECORDS_MAX: u16 = 8;
-/// A larger service doesn't fit into any message. Its answers have a rotating sample, which is much faster to order.
-const COMPLETE_INSTANCES_MAX: usize = 4_096;
+/// The instance count above which DNS answers use only a rotating sample of a service's instances. The full list
+/// wouldn't fit into a DNS message anyway, and a sample is much faster to sort.
+const SAMPLING_THRESHOLD: usize = 4_096;
 const SAMPLE_INSTANCES: usize = 256;
-/// Queries for a larger service are queued, because a tag or a port that few instances have takes a scan.
+/// Queries are answered inline if the service has at most this many instances. Queries for larger services are queued
+/// for another thread, because filtering by a rare tag or port scans all of the service's instances.
 const INLINE_INSTANCES_MAX: usize = 1_024;
-/// Further UDP queries are dropped, and their clients retry.
+/// The maximum number of queued UDP queries. Only queries for large services are queued. If the queue is full, such
+/// queries are dropped, and the clients retry.
 const QUEUED_QUERIES_MAX: usize = 256;
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 type OwnedName = Name<Vec<u8>>;
-/// One way to read a name, and the service that it leads to.
-type Reading<'a> = (&'a Lookup, &'a ServiceKey);
+/// One interpretation of a DNS name, and the service that it matches.
+type ServiceMatch<'a> = (&'a Lookup, &'a ServiceKey);
 
 /// Answers the queries of one client from one snapshot.
 pub struct Responder<'a> {
-    /// The state to answer from, or `None` if there is none that is recent enough.
+    /// The snapshot used to answer queries, or `None` if no sufficiently recent snapshot is available.
     pub snapshot: Option<&'a Snapshot>,
-    /// The namespace of Consul's names.
+    /// The namespace in which names under `consul.` are looked up.
     pub namespace: &'a Namespace,
     pub ttl: Duration,
     pub client: IpAddr,
     pub is_udp: bool,
-    /// True if a name that fits several services is an error, because they may belong to different teams.
+    /// True to reject a name that matches several services, because those services may belong to different teams.
     pub rejects_ambiguity: bool,
 }
 
@@ -91,18 +94,18 @@ pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infal
             if !is_for_large_service(&context, request) {
                 send(&socket, respond(&context, request, client.ip(), true), client).await;
             } else if queued.len() < QUEUED_QUERIES_MAX {
-                let response = respond_in_turn(Arc::clone(&context), request.into(), client.ip(), true);
+                let response = respond_queued(Arc::clone(&context), request.into(), client.ip(), true);
                 let socket = Arc::clone(&socket);
                 queued.spawn(async move { send(&socket, response.await, client).await });
             } else if warnings.allow() {
-                tracing::warn!(%client, "dropping DNS queries: too many for large services are waiting");
+                tracing::warn!(%client, "dropping DNS queries: too many pending queries for large services");
             }
             io::Result::Ok(())
         };
         if let Err(error) = exchange.await {
             tracing::debug!(%error, "cannot receive a DNS query");
         }
-        // Let the TCP connections have their turn.
+        // Yield, so that UDP queries don't starve the TCP connections.
         tokio::task::yield_now().await;
     }
 }
@@ -119,7 +122,7 @@ pub(super) async fn serve_tcp(mut connection: Connection, context: Arc<Context>)
     loop {
         let request = timeout(TCP_IDLE_TIMEOUT, connection.read(decode_frame)).await??;
         let response = if is_for_large_service(&context, &request) {
-            respond_in_turn(Arc::clone(&context), request.into(), connection.peer, false).await
+            respond_queued(Arc::clone(&context), request.into(), connection.peer, false).await
         } else {
             respond(&context, &request, connection.peer, false)
         };
@@ -154,7 +157,7 @@ fn is_for_large_service(context: &Context, request: &[u8]) -> bool {
     };
     let keys = lookups
         .iter()
-        .flat_map(|lookup| snapshot.spellings(&lookup.namespace, &lookup.service));
+        .flat_map(|lookup| snapshot.services_ignoring_case(&lookup.namespace, &lookup.service));
     let services = keys
         .take(INLINE_INSTANCES_MAX + 1)
         .filter_map(|key| snapshot.services.get(key));
@@ -169,8 +172,8 @@ fn parse_name(name: &OwnedName, namespace: &Namespace) -> Option<(Zone, Target)>
     name::parse(&Vec::from_iter(labels.iter().map(String::as_str)), namespace)
 }
 
-/// Answers on another thread, so that large services only delay each other.
-async fn respond_in_turn(context: Arc<Context>, request: Vec<u8>, client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
+/// Queues a query to be answered on another thread, so that queries for large services only delay each other.
+async fn respond_queued(context: Arc<Context>, request: Vec<u8>, client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
     static QUEUE: SerialQueue = SerialQueue::new();
     QUEUE
         .run(move || respond(&context, &request, client, is_udp))
@@ -179,6 +182,7 @@ async fn respond_in_turn(context: Arc<Context>, request: Vec<u8>, client: IpAddr
 }
 
 fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
+    let _span = tracing::debug_span!("dns", %client).entered();
     let config = &context.config;
     let is_recent = |view: &&Snapshot| {
         config
@@ -203,7 +207,7 @@ impl Responder<'_> {
         let request = Message::from_octets(request)
             .ok()
             .filter(|request| !request.header().qr())?;
-        // With compression, a message can have thousands of long names. Don't parse or repeat them.
+        // With name compression, a request can contain thousands of long names. Don't parse them or echo them back.
         let counts = request.header_counts();
         let records = [counts.ancount(), counts.nscount(), counts.arcount()];
         if counts.qdcount() > 1 || records.iter().any(|count| *count > SECTION_RECORDS_MAX) {
@@ -216,7 +220,7 @@ impl Responder<'_> {
             None => UDP_MIN_BYTES,
         };
         let mut builder = MessageBuilder::from_target(StaticCompressor::new(Vec::new())).ok()?;
-        // The builder keeps the message shorter than its limit.
+        // The builder's limit is exclusive, so add 1. With EDNS, leave space for the OPT record.
         builder.set_push_limit(usize::from(size) + 1 - edns.as_ref().map_or(0, |_| OPT_RECORD_BYTES));
         let mut answer = builder.start_answer(&request, Rcode::NOERROR).ok()?;
         let is_unknown_edns = edns.as_ref().is_some_and(|edns| edns.version() > 0);
@@ -237,7 +241,8 @@ impl Responder<'_> {
             Err(rcode) => authority.header_mut().set_rcode(*rcode),
         }
         let mut additional = authority.additional();
-        // A client can look up the addresses that don't fit, so omitting them is no truncation.
+        // Omit any addresses that don't fit. Don't set the TC bit, because the client can look up the omitted addresses
+        // separately.
         let _ = result
             .iter()
             .flat_map(|(_, targets)| targets)
@@ -259,7 +264,8 @@ impl Responder<'_> {
         Some(additional.finish().into_target())
     }
 
-    /// Adds the answers to a question. Returns its zone, and the names and addresses of the SRV targets.
+    /// Appends the records that answer a DNS question. Returns the zone of the queried name, and the names and
+    /// addresses of the SRV targets.
     fn answer(
         &self,
         answer: &mut AnswerBuilder<StaticCompressor<Vec<u8>>>,
@@ -279,7 +285,7 @@ impl Responder<'_> {
         };
         let (ttl, mut seen, mut targets) = (self.ttl(), BTreeSet::new(), Vec::new());
         let max_weight = endpoints.iter().map(|endpoint| endpoint.weight).max().unwrap_or(1);
-        // A name can only be an alias if it has no addresses.
+        // A CNAME can't coexist with address records, so answer with a CNAME only if no endpoint has an IP address.
         let is_alias = endpoints.iter().all(|endpoint| endpoint.address.is_none());
         let result = endpoints.iter().enumerate().try_for_each(|(index, endpoint)| {
             let is_new = seen.insert(endpoint.host);
@@ -299,7 +305,7 @@ impl Responder<'_> {
                     let Ok(host) = host.parse::<OwnedName>() else {
                         return Ok(());
                     };
-                    // HAProxy only reads the upper byte, so use the whole range.
+                    // HAProxy only reads the upper byte of a weight, so scale the weights to the full 16 bits.
                     let weight = u16::try_from(endpoint.weight * u32::from(u16::MAX) / max_weight).unwrap_or(u16::MAX);
                     answer.push((name, ttl, Srv::new(1, weight, port, &host)))?;
                     targets.extend(address.filter(|_| is_new).map(|address| (host, address)));
@@ -318,12 +324,13 @@ impl Responder<'_> {
         Ok((zone, targets))
     }
 
-    /// Returns the endpoints of a name in the order of the answers, or `None` if the name doesn't exist.
+    /// Returns the endpoints that a name resolves to, in the order in which the response should list them. Returns
+    /// `None` if the name doesn't exist.
     fn resolve<'a>(
         &self,
         snapshot: &'a Snapshot,
         target: &Target,
-        service: Option<Reading<'_>>,
+        service: Option<ServiceMatch<'_>>,
         kind: Rtype,
     ) -> Option<Vec<Endpoint<'a>>> {
         static ROTATIONS: LazyLock<Rotations> = LazyLock::new(Rotations::default);
@@ -342,12 +349,12 @@ impl Responder<'_> {
         };
         let Some((lookup, key)) = service else {
             return snapshot
-                .has_name_below(&lookups[0].namespace, &lookups[0].service)
+                .has_service_with_suffix(&lookups[0].namespace, &lookups[0].service)
                 .then(Vec::new);
         };
         let offset = ROTATIONS.offset((self.client, key), kind == Rtype::SRV);
         let count = snapshot.services.get(key)?.instances.len();
-        let (start, limit) = if count > COMPLETE_INSTANCES_MAX {
+        let (start, limit) = if count > SAMPLING_THRESHOLD {
             (offset.wrapping_mul(SAMPLE_INSTANCES) % count, SAMPLE_INSTANCES)
         } else {
             (0, count)
@@ -371,20 +378,24 @@ impl Responder<'_> {
         Some(order_for_pairing(endpoints))
     }
 
-    /// Finds the first service that a name fits. DNS ignores case, so a name in lower case is preferred but not required.
-    fn find_service<'a>(&self, snapshot: &'a Snapshot, lookups: &'a [Lookup]) -> Result<Option<Reading<'a>>, Rcode> {
+    /// Finds the first service that matches a name, ignoring case. If service names differ only in case, prefers the
+    /// lowercase name. If `rejects_ambiguity` is set and more than one service matches, fails with SERVFAIL.
+    fn find_service<'a>(
+        &self,
+        snapshot: &'a Snapshot,
+        lookups: &'a [Lookup],
+    ) -> Result<Option<ServiceMatch<'a>>, Rcode> {
         static LOG: Throttle = Throttle::new(WARNING_INTERVAL);
-        let mut readings = lookups.iter().flat_map(|lookup| {
-            let services = snapshot.spellings(&lookup.namespace, &lookup.service);
-            // Lower case sorts last.
+        let mut matches = lookups.iter().flat_map(|lookup| {
+            let services = snapshot.services_ignoring_case(&lookup.namespace, &lookup.service);
+            // Iterate in reverse to prefer the lowercase spelling, which sorts last.
             services.rev().map(move |key| (lookup, key))
         });
         if !self.rejects_ambiguity {
-            return Ok(readings.next());
+            return Ok(matches.next());
         }
-        let mut readings =
-            readings.filter(|(lookup, key)| snapshot.service_instances(key).any(|it| lookup.has_tags(it)));
-        let (first, second) = (readings.next(), readings.next());
+        let mut matches = matches.filter(|(lookup, key)| snapshot.service_instances(key).any(|it| lookup.has_tags(it)));
+        let (first, second) = (matches.next(), matches.next());
         let Some(((_, first), (_, second))) = first.zip(second) else {
             return Ok(first);
         };
@@ -393,7 +404,7 @@ impl Responder<'_> {
             tracing::warn!(
                 first,
                 second,
-                "a DNS name fits two services, and fails until one of them is renamed"
+                "a DNS name matches two services: lookups fail until one is renamed"
             );
         }
         Err(Rcode::SERVFAIL)
@@ -416,8 +427,9 @@ fn formerr_response(request: Header) -> Vec<u8> {
     response.finish()
 }
 
-/// Puts one endpoint with a port for each IPv4 address first. The A records, which have no duplicates, are then in the
-/// same positions as their SRV records.
+/// Orders endpoints for clients that pair A and SRV records by position. Each IPv4 address has only one A record, so
+/// the list starts with one endpoint per address, preferring endpoints that have a port. Endpoints with a duplicate
+/// address come last.
 fn order_for_pairing(mut endpoints: Vec<Endpoint<'_>>) -> Vec<Endpoint<'_>> {
     endpoints.sort_by_key(|endpoint| {
         (

@@ -8,7 +8,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::health_check::{FLAPPING_REASON, Health, HealthCheck};
 
-/// The status of a check, with Consul's names. Only `Critical` takes an instance out of service.
+/// The status of a check. The variant names match Consul's. Only `Critical` takes an instance out of service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(in crate::agent) enum CheckStatus {
@@ -22,7 +22,7 @@ pub(in crate::agent) enum CheckStatus {
 #[serde(rename_all = "lowercase")]
 pub(in crate::agent) enum CheckKind {
     Probe(HealthCheck),
-    /// Becomes critical unless its status is set again within this time.
+    /// A check that becomes critical unless its status is refreshed within this TTL.
     Ttl(Duration),
 }
 
@@ -32,7 +32,7 @@ pub(in crate::agent) struct CheckSpec {
     pub(in crate::agent) name: String,
     pub(in crate::agent) notes: String,
     pub(in crate::agent) kind: CheckKind,
-    /// The status until the first result.
+    /// The initial status, which is reported until the check produces its first result.
     pub(in crate::agent) status: CheckStatus,
     /// The service is deregistered once the check has been critical for this long.
     pub(in crate::agent) deregister_after: Option<Duration>,
@@ -55,8 +55,8 @@ impl CheckSpec {
 struct State {
     status: CheckStatus,
     output: String,
-    /// True until the first probe has finished.
-    is_pending: bool,
+    /// False until the first probe has finished, or the first TTL update has arrived.
+    has_result: bool,
     updated_at: Instant,
     critical_since: Option<Instant>,
     /// The last time that the check's service was registered.
@@ -67,7 +67,7 @@ impl State {
     fn set(&mut self, status: CheckStatus, output: String) {
         let now = Instant::now();
         self.critical_since = (status == CheckStatus::Critical).then(|| self.critical_since.unwrap_or(now));
-        (self.status, self.output, self.is_pending, self.updated_at) = (status, output, false, now);
+        (self.status, self.output, self.has_result, self.updated_at) = (status, output, true, now);
     }
 
     fn set_health(&mut self, health: &Health) {
@@ -76,15 +76,16 @@ impl State {
             Health::Down(reason) | Health::Starting(Some(reason)) => self.set(CheckStatus::Critical, reason.clone()),
             Health::Starting(None) => {}
         }
-        // The probes may well succeed while a flapping instance is held down, so that time doesn't count.
+        // A flapping instance is held DOWN even if its probes succeed, so don't count that time towards
+        // `deregister_after`.
         if self.output == FLAPPING_REASON {
             self.critical_since = None;
         }
     }
 }
 
-/// A running check. It is saved as its spec with the current status, and starts again when it is loaded. Dropping the
-/// last clone stops it.
+/// A running health check. Serializing a check saves its spec and current status, and deserializing restarts the check.
+/// The check stops when its last clone is dropped.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "CheckSpec", into = "CheckSpec")]
 pub(in crate::agent) struct Check {
@@ -99,7 +100,7 @@ impl From<CheckSpec> for Check {
         let state = watch::Sender::new(State {
             status: spec.status,
             output: String::new(),
-            is_pending: matches!(spec.kind, CheckKind::Probe(_)),
+            has_result: false,
             updated_at: now,
             critical_since: (spec.status == CheckStatus::Critical).then_some(now),
             registered_at: now,
@@ -132,13 +133,14 @@ async fn run_probes(check: HealthCheck, state: watch::Sender<State>) {
 }
 
 impl Check {
-    /// Returns true if `spec` describes this check, whatever its status.
+    /// Returns true if `spec` equals this check's spec, ignoring the `status` field.
     pub(super) fn has_spec(&self, spec: &CheckSpec) -> bool {
         let status = self.spec.status;
         *self.spec == CheckSpec { status, ..spec.clone() }
     }
 
-    /// Returns the time at which a TTL check expired, if it has.
+    /// Returns the time at which this check's TTL expired, or `None` if the TTL hasn't expired or this isn't a TTL
+    /// check.
     fn expired_at(&self) -> Option<Instant> {
         let CheckKind::Ttl(ttl) = self.spec.kind else {
             return None;
@@ -156,7 +158,8 @@ impl Check {
         (state.status, state.output.clone())
     }
 
-    /// Returns a short reason if the check is critical. It omits a client's output, which may differ each time.
+    /// Returns a short reason if the check is critical. The reason omits the output that a client has set for a TTL
+    /// check, because that output may differ with each update.
     pub(super) fn failure(&self) -> Option<String> {
         let (status, output) = self.status();
         (status == CheckStatus::Critical).then(|| match self.spec.kind {
@@ -166,13 +169,16 @@ impl Check {
         })
     }
 
+    /// Returns true if the check's first probe hasn't finished yet.
     pub(super) fn is_pending(&self) -> bool {
-        self.state.borrow().is_pending
+        matches!(self.spec.kind, CheckKind::Probe(_)) && !self.state.borrow().has_result
     }
 
     pub(super) async fn wait_for_result(&self) {
-        // The channel can't close, because `self` owns a sender.
-        let _ = self.state.subscribe().wait_for(|state| !state.is_pending).await;
+        if self.is_pending() {
+            // The channel can't close, because `self` owns a sender.
+            let _ = self.state.subscribe().wait_for(|state| state.has_result).await;
+        }
     }
 
     /// Returns true if the check has been critical for so long that its service must be deregistered.
@@ -188,21 +194,21 @@ impl Check {
         (since.zip(self.spec.deregister_after)).is_some_and(|(since, limit)| since.elapsed() > limit)
     }
 
-    /// Gives a service that has registered again the full time to pass this check.
+    /// Restarts the `deregister_after` period, for a service that has registered again.
     pub(super) fn restart_deregistration_timer(&self) {
         self.state.send_modify(|state| state.registered_at = Instant::now());
     }
 
-    /// Makes the check critical, unless it has been probed since it was loaded.
+    /// Makes the check critical, unless it has been probed or updated since it was loaded.
     pub(super) fn discard_saved_status(&self) {
         self.state.send_modify(|state| match self.spec.kind {
+            _ if state.has_result => {}
             CheckKind::Ttl(_) => state.set(CheckStatus::Critical, "no update since the agent started".into()),
-            CheckKind::Probe(_) if state.is_pending => state.status = CheckStatus::Critical,
-            CheckKind::Probe(_) => {}
+            CheckKind::Probe(_) => state.status = CheckStatus::Critical,
         });
     }
 
-    /// Sets the status of a TTL check, and restarts it. Returns true if the status may differ from the saved one.
+    /// Sets the status of a TTL check, and restarts its TTL. Returns true if the status may differ from the saved one.
     pub(super) fn update(&self, status: CheckStatus, output: String) -> bool {
         let is_changed = self.status().0 != status || self.expired_at().is_some();
         self.state.send_modify(|state| state.set(status, output));
@@ -251,6 +257,23 @@ mod tests {
         });
         check.discard_saved_status();
         assert_eq!(check.failure().as_deref(), Some("no result yet"));
+    }
+
+    #[test]
+    fn ttl_update_is_not_discarded_with_the_saved_status() {
+        let [saved, updated] = ["saved", "updated"].map(|id| {
+            Check::from(CheckSpec {
+                status: CheckStatus::Passing,
+                ..CheckSpec::new(id.into(), CheckKind::Ttl(Duration::MAX))
+            })
+        });
+        updated.update(CheckStatus::Passing, String::new());
+        saved.discard_saved_status();
+        updated.discard_saved_status();
+        assert_eq!(
+            (saved.status().0, updated.status().0),
+            (CheckStatus::Critical, CheckStatus::Passing)
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,5 @@
-//! The services that the agent keeps registered: those of Consul clients, and those in its configuration file.
+//! The services that the agent keeps registered. They are either registered by Consul clients or defined in the agent's
+//! configuration file.
 
 mod capacity;
 mod check;
@@ -46,12 +47,13 @@ use crate::{
     wire::{Reason, instance::key_to_proto, text::truncate, v1},
 };
 
-/// The time for which a registration waits for its first probes, so that a healthy service is listed at once.
+/// The maximum time that a registration waits for its first probe results. Waiting lets a healthy service be listed as
+/// soon as it is registered.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-const LOCKS: usize = 64;
+const LOCK_STRIPES: usize = 64;
 
-/// The fate of a service's checks that a new registration doesn't mention.
+/// Determines whether registering a service again keeps the checks that the new registration doesn't list.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExistingChecks {
     Keep,
@@ -60,8 +62,8 @@ pub(super) enum ExistingChecks {
 
 /// The contents of the store.
 #[derive(Default, Serialize, Deserialize)]
-struct Saved<Hosts> {
-    /// The agent's name, which tells its own host from remote callers.
+struct SavedState<Hosts> {
+    /// The agent's name. The agent's own host is stored in `hosts` under this name.
     name: String,
     hosts: Hosts,
 }
@@ -73,13 +75,15 @@ pub(super) struct LocalState {
     hosts: Mutex<BTreeMap<String, Host>>,
     capacity: Capacity,
     store: Option<Store>,
-    /// The locks that order the changes and writes of each service. Services share them by their hash.
-    locks: [AsyncMutex<()>; LOCKS],
+    /// Striped locks, indexed by a hash of the host and the service id. A service's lock serializes both local changes
+    /// to the service and writes to its record in the registry.
+    locks: [AsyncMutex<()>; LOCK_STRIPES],
     hasher: RandomState,
 }
 
 impl LocalState {
-    /// Loads the saved services, and replaces those from the configuration file.
+    /// Loads the saved services. Services that came from the configuration file are replaced with the services that the
+    /// file defines now.
     pub(super) async fn open(config: &Config, backend: Arc<Backend>) -> Result<Self, StartError> {
         let to_error = |error| {
             let path = config.data_dir.clone().unwrap_or_default();
@@ -87,12 +91,13 @@ impl LocalState {
         };
         let opened = config.data_dir.as_deref().map(Store::open).transpose();
         let (store, saved) = opened.map_err(to_error)?.unzip();
-        let Saved::<BTreeMap<String, Host>> { name, mut hosts } = saved.unwrap_or_default();
-        // The name is part of each instance's id, so a new one would leave drains and fences behind.
+        let SavedState::<BTreeMap<String, Host>> { name, mut hosts } = saved.unwrap_or_default();
+        // The agent's name is part of each instance id. After a rename, existing drains and fencing would no longer
+        // apply to its instances.
         if name != config.name && hosts.remove(&name).is_some_and(|own| !own.is_empty()) {
             let reason = format!(
-                "it has the registrations of the agent {name:?}: start with --name {name}, or remove {FILE} and \
-                 register the services again"
+                "it contains registrations from an agent named {name:?}: start with --name {name}, or remove {FILE} \
+                 and register the services again"
             );
             return Err(to_error(io::Error::other(reason)));
         }
@@ -129,7 +134,8 @@ impl LocalState {
             locks: std::array::from_fn(|_| AsyncMutex::default()),
             hasher: RandomState::new(),
         };
-        // The failure has been logged. Reads and renewals need no disk, so the agent can still run.
+        // Ignore a failure, which `save` has already logged. Reads and renewals don't use the disk, so the agent can
+        // still run.
         let _ = services.save().await;
         Ok(services)
     }
@@ -145,7 +151,7 @@ impl LocalState {
         result
     }
 
-    /// Registers a service, or replaces the one with its id. If that fails, the previous one stays.
+    /// Registers a service, replacing any service with the same id. If the write fails, restores the previous service.
     pub(super) async fn register(
         &self,
         host: &str,
@@ -179,41 +185,52 @@ impl LocalState {
                 .filter(|_| existing == ExistingChecks::Keep)
                 .map(|old| old.checks.clone());
             let checks = kept.into_iter().flatten().chain(new_checks).collect();
-            let incarnation = choose_incarnation(old, snapshot.instance(&key).map(Arc::as_ref));
-            let service = LocalService::new(definition, checks, old, incarnation);
+            let record = snapshot.instance(&key).map(Arc::as_ref);
+            let mut service = LocalService::new(definition, checks, old, choose_incarnation(old, record));
+            if record.is_none() {
+                // The record doesn't exist yet, so the first write builds it from the definition anyway. Clear the
+                // pending rewrite now, because clearing it after that write would require saving the state to disk
+                // again.
+                service.pending_rewrites = 0;
+            }
             Ok((service.checks.clone(), host.services.insert(id.clone(), service)))
         })?;
         drop(reservation);
-        if let Err(error) = self.save_and_write(host, &id).await {
+        if let Err(error) = self.save_and_reconcile(host, &id).await {
             self.with_host(host, |host| host.undo_registration(&id, old, &registered));
             self.save().await?;
             return Err(error);
         }
         match old.and_then(|old| Some((old.definition.key(&self.namespace, host)?, old.incarnation))) {
-            // The id now belongs to a service with another name.
+            // The id was reused under another service name, so remove the record with the old name.
             Some((old_key, incarnation)) if old_key != key => self.remove_record(&old_key, incarnation).await,
             _ => Ok(()),
         }
     }
 
-    async fn save_and_write(&self, host: &str, id: &str) -> Result<()> {
+    async fn save_and_reconcile(&self, host: &str, id: &str) -> Result<()> {
         self.save().await?;
         let result = self.reconcile_locked(host, id).await;
         let Some(incarnation) = result.as_ref().err().and_then(Error::next_incarnation) else {
             return result;
         };
-        self.edit(host, id, |service| service.incarnation = incarnation)?;
+        // Another agent may choose the same incarnation, so rewrite the record even if its incarnation already matches.
+        self.edit(host, id, |service| {
+            service.incarnation = incarnation;
+            service.request_rewrite();
+        })?;
         self.save().await?;
         self.reconcile_locked(host, id).await
     }
 
-    /// Deregisters a service. If the cluster is unavailable, this fails, but the record still expires.
+    /// Deregisters a service. Fails if the cluster is unavailable, but the agent still stops renewing the service's
+    /// lease, so the record expires.
     pub(super) async fn deregister(&self, host: &str, id: &str) -> Result<()> {
         let _guard = self.lock(host, id).await?;
         self.remove(host, id).await
     }
 
-    /// Turns maintenance mode on or off, for one service or for all of a host.
+    /// Turns maintenance mode on or off for one service, or for all services on the host if `id` is `None`.
     pub(super) async fn set_maintenance(&self, host: &str, id: Option<&str>, reason: Option<String>) -> Result<()> {
         let affected = self.with_host(host, |host| host.set_maintenance(id, reason));
         let affected = affected.ok_or_else(|| unknown_id_error("service", id.unwrap_or_default()))?;
@@ -221,7 +238,7 @@ impl LocalState {
         self.reconcile_all(host, affected).await
     }
 
-    /// Adds a check to a service, or to all services of the host. It replaces any check with its id.
+    /// Adds a check to a service, or to all services of the host. Replaces any existing check with the same id.
     pub(super) async fn add_check(&self, host: &str, service_id: Option<&str>, spec: CheckSpec) -> Result<()> {
         let reservation = self.reserve(0, 1)?;
         let (id, check) = (spec.id.clone(), Check::from(spec));
@@ -302,7 +319,7 @@ impl LocalState {
 
     async fn lock(&self, host: &str, id: &str) -> Result<MutexGuard<'_, ()>> {
         let [hash, ..] = self.hasher.hash_one((host, id)).to_le_bytes();
-        let guard = timeout(LOCK_TIMEOUT, self.locks[usize::from(hash) % LOCKS].lock()).await;
+        let guard = timeout(LOCK_TIMEOUT, self.locks[usize::from(hash) % LOCK_STRIPES].lock()).await;
         guard.map_err(|_| Error::Busy)
     }
 
@@ -313,7 +330,7 @@ impl LocalState {
     async fn save(&self) -> io::Result<()> {
         let Some(store) = &self.store else { return Ok(()) };
         let encode = || {
-            serde_json::to_vec(&Saved {
+            serde_json::to_vec(&SavedState {
                 name: self.name.clone(),
                 hosts: &*self.hosts.lock(),
             })
@@ -327,7 +344,8 @@ impl LocalState {
     }
 }
 
-/// Returns the name under which a remote caller registers. It has no colon, because it follows the last one in an id.
+/// Returns the host name for a remote caller. The name must not contain a colon, because instance ids of the form
+/// `ID:HOST` are split at the last colon.
 pub(super) fn remote_host(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => address.to_string(),
@@ -335,7 +353,8 @@ pub(super) fn remote_host(address: IpAddr) -> String {
     }
 }
 
-/// Keeps the incarnation if the agent already owns the record. Otherwise, a higher one makes the previous owner let go.
+/// Returns the incarnation for a registration. Reuses the current incarnation if the agent already owns the record.
+/// Otherwise, chooses a higher incarnation than the record's, to fence the previous owner.
 fn choose_incarnation(old: Option<&LocalService>, record: Option<&Instance>) -> i64 {
     match (old, record) {
         (Some(old), Some(record)) if old.lease_if_owner(record).is_some() => old.incarnation,
@@ -344,7 +363,8 @@ fn choose_incarnation(old: Option<&LocalService>, record: Option<&Instance>) -> 
     }
 }
 
-/// Returns the error for an unknown id. Clients look for the start of Consul's text.
+/// Returns the error for an unknown id. The message has the same prefix as Consul's error, because clients match on
+/// that prefix.
 pub(super) fn unknown_id_error(kind: &str, id: &str) -> Error {
     Error::NotFound(format!(
         "Unknown {kind} ID {:?}: it is not registered with this agent",

@@ -1,9 +1,11 @@
-//! Compares each local service with its record in the view, and writes the record if they differ.
+//! Compares each local service with its record in the agent's view of the registry, and writes the record if they
+//! differ.
 //!
-//! The lease ids come from the view as well. A restarted agent therefore takes over its records without writing them,
-//! and an expired record is simply missing and gets registered again.
+//! Lease ids are also read from the view, so a restarted agent can take over its existing records without rewriting
+//! them. Expiry needs no special handling: an expired record is missing from the view, so the service is registered
+//! again.
 
-use std::{convert::Infallible, mem, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, mem, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use roster_client::Client;
@@ -23,19 +25,21 @@ use crate::{
 };
 
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
-/// A fifth of the TTL, which leaves 12 s to restart the agent.
+/// The interval between lease renewals. It is a fifth of the TTL, which leaves 12 s to restart the agent before the
+/// leases expire.
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
-/// The number of concurrent calls into which a denied renewal is split. Two splits are enough for all of an agent's
-/// services.
-const RENEWAL_PARTS: usize = 128;
+/// The number of concurrent calls into which a batch of renewals is split after a permission error. Two rounds of
+/// splitting are enough to isolate a denied lease, even with the maximum number of services.
+const RENEWAL_SPLIT_FACTOR: usize = 128;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 impl LocalState {
-    /// Keeps the records up to date.
+    /// Keeps the cluster's instance records in sync with this agent's local services.
     pub(in crate::agent) async fn run(&self) -> Infallible {
         self.backend.view.wait_until_loaded().await;
-        // If a record has expired, the agent was gone for long, and the saved status of a check means nothing.
+        // A missing record suggests that the agent was down for longer than the TTL, so don't trust the saved statuses
+        // of that service's checks.
         let expired = self.filter_map_services(|snapshot, _, _, service, key| {
             snapshot
                 .instance(key)
@@ -43,6 +47,16 @@ impl LocalState {
                 .then(|| service.checks.values().cloned().collect::<Vec<_>>())
         });
         expired.iter().flatten().for_each(Check::discard_saved_status);
+        // A single record may be missing simply because its service is new. Host-level checks therefore keep their
+        // saved status as long as at least one of the host's services is registered.
+        let registered =
+            self.filter_map_services(|snapshot, name, _, _, key| snapshot.instance(key).map(|_| name.to_owned()));
+        let registered = BTreeSet::from_iter(registered);
+        for (name, host) in self.hosts.lock().iter() {
+            if !host.services.is_empty() && !registered.contains(name) {
+                host.checks.values().for_each(Check::discard_saved_status);
+            }
+        }
         self.reconcile_periodically().await
     }
 
@@ -85,7 +99,8 @@ impl LocalState {
         }
     }
 
-    /// Calls `visit` for each service with the view, the host's name, the host and the record's key.
+    /// Calls `visit` for each local service, and collects the `Some` results. `visit` receives a snapshot of the view,
+    /// the host's name, the host, the service and the service's instance key.
     fn filter_map_services<T>(
         &self,
         visit: impl Fn(&Snapshot, &str, &Host, &LocalService, &InstanceKey) -> Option<T>,
@@ -124,7 +139,8 @@ impl LocalState {
         let _guard = self.lock(host, id).await?;
         match self.reconcile_locked(host, id).await {
             Err(error) if error.reason() == Some(Reason::Fenced) => self.forget(host, id).await,
-            // An operator's edits have made the record too large for the check's reason, so rebuild it.
+            // An operator's edits can make a record so large that the check's failure reason no longer fits. Rebuild
+            // the record from the service definition.
             Err(error) if error.reason() == Some(Reason::InvalidField) => {
                 self.edit(host, id, LocalService::request_rewrite)?;
                 self.reconcile_locked(host, id).await
@@ -142,7 +158,8 @@ impl LocalState {
         })
     }
 
-    /// Carries out the action of a service. The caller must hold its lock.
+    /// Plans and performs the action that brings a service's record up to date. The caller must hold the service's
+    /// lock.
     pub(super) async fn reconcile_locked(&self, host: &str, id: &str) -> Result<()> {
         let attempt = |snapshot: Arc<Snapshot>| async move {
             let rewrites = self.with_host(host, |host| {
@@ -153,9 +170,10 @@ impl LocalState {
                     let current = snapshot.instance(&key).map(Arc::as_ref);
                     let (status, reason) = (record.status().as_str_name(), record.metadata.get(REASON_KEY).cloned());
                     let request = requests::register(*record, LeaseMode::Dedicated { ttl: TTL }, current);
-                    // Failures to save are logged, and must not keep a failing instance in service.
+                    // `save` logs its own errors. Ignore them here, because a failed save must not keep an unhealthy
+                    // instance in service.
                     if reason.is_some() {
-                        // A restart must not bring back the status that a TTL check had before it expired.
+                        // Save the critical status, so that a restart can't make an expired TTL check pass again.
                         let _ = self.save().await;
                     }
                     self.backend.register(request).await?;
@@ -180,8 +198,8 @@ impl LocalState {
 
 /// Renews leases. Returns false if any renewal is unconfirmed.
 ///
-/// A service's owner can move its record to a lease that the agent may not renew. That fails the whole call, so the
-/// agent then splits it until it has found such leases, and leaves them to their owners.
+/// A service's owner can move its record to a lease that the agent isn't allowed to renew. One such lease fails the
+/// whole call. The agent then retries with smaller batches until it has isolated the denied leases, and skips them.
 async fn renew(client: &Client, mut lease_ids: Vec<i64>, warnings: &Throttle) -> Result<bool, roster_client::Error> {
     lease_ids.sort_unstable();
     lease_ids.dedup();
@@ -191,7 +209,7 @@ async fn renew(client: &Client, mut lease_ids: Vec<i64>, warnings: &Throttle) ->
         let call = |group: Vec<i64>| async move { (client.renew(group.clone()).await, group) };
         let mut results = stream::iter(mem::take(&mut groups))
             .map(call)
-            .buffer_unordered(RENEWAL_PARTS);
+            .buffer_unordered(RENEWAL_SPLIT_FACTOR);
         while let Some((result, group)) = results.next().await {
             match result {
                 Ok(response) => {
@@ -201,7 +219,7 @@ async fn renew(client: &Client, mut lease_ids: Vec<i64>, warnings: &Throttle) ->
                 Err(error) if error.reason() == Some(Reason::NotAllowed) => {
                     denial = Some(error);
                     if group.len() > 1 {
-                        groups.extend(group.chunks(group.len().div_ceil(RENEWAL_PARTS)).map(Vec::from));
+                        groups.extend(group.chunks(group.len().div_ceil(RENEWAL_SPLIT_FACTOR)).map(Vec::from));
                     }
                 }
                 Err(error) => return Err(error),

@@ -1,4 +1,4 @@
-//! The file in which the agent's registrations survive a restart.
+//! Persists the agent's registrations in a file, so that they survive a restart.
 
 use std::{
     fs::{self, File},
@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use crate::blocking;
 
 pub(super) const FILE: &str = "services.json";
-const NEW_FILE: &str = "services.json.new";
+const TEMP_FILE: &str = "services.json.new";
 
 pub(super) struct Store {
     /// The number of saves that have been requested.
@@ -26,20 +26,20 @@ pub(super) struct Store {
 }
 
 struct Writer {
-    /// The number of requested saves that the file covers.
+    /// The sequence number of the latest save request whose state has been written to the file.
     saved: u64,
     path: PathBuf,
-    /// The open directory, which is locked against other agents.
+    /// The open directory handle. It holds the lock that prevents other agents from using the directory.
     directory: File,
 }
 
 impl Store {
-    /// Locks the directory, and returns the saved value, if there is one.
+    /// Locks the directory, and returns the saved value, or the default if nothing has been saved.
     pub(super) fn open<T: DeserializeOwned + Default>(path: &Path) -> io::Result<(Self, T)> {
         fs::create_dir_all(path)?;
         let directory = File::open(path)?;
         directory.try_lock().map_err(|error| match error {
-            fs::TryLockError::WouldBlock => io::Error::other("another agent uses this directory"),
+            fs::TryLockError::WouldBlock => io::Error::other("the directory is in use by another agent"),
             fs::TryLockError::Error(error) => error,
         })?;
         let damaged = |error| {
@@ -52,8 +52,8 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
             Err(error) => return Err(error),
         };
-        // A file that a crash has left would keep its mode.
-        let _ = fs::remove_file(path.join(NEW_FILE));
+        // Remove any temporary file left by a crash, so that the next save doesn't inherit that file's permissions.
+        let _ = fs::remove_file(path.join(TEMP_FILE));
         let path = path.to_owned();
         let writer = Arc::new(Mutex::new(Writer {
             saved: 0,
@@ -64,7 +64,8 @@ impl Store {
         Ok((Self { requested, writer }, value))
     }
 
-    /// Saves the current state, which `encode` returns. Calls that wait together share one write.
+    /// Saves the current state, as serialized by `encode`. Calls that are waiting at the same time are coalesced into
+    /// one write.
     pub(super) async fn save(&self, encode: impl FnOnce() -> serde_json::Result<Vec<u8>>) -> io::Result<()> {
         let number = self.requested.fetch_add(1, Ordering::SeqCst) + 1;
         let mut writer = Arc::clone(&self.writer).lock_owned().await;
@@ -81,16 +82,16 @@ impl Store {
 impl Writer {
     /// Replaces the file atomically and durably. Blocks on disk I/O.
     fn write(&self, json: &[u8]) -> io::Result<()> {
-        // The URLs and commands of checks may contain secrets.
+        // Make the file accessible only to its owner, because health check URLs and commands may contain secrets.
         let mut file = File::options()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
-            .open(self.path.join(NEW_FILE))?;
+            .open(self.path.join(TEMP_FILE))?;
         file.write_all(json)?;
         file.sync_all()?;
-        fs::rename(self.path.join(NEW_FILE), self.path.join(FILE))?;
+        fs::rename(self.path.join(TEMP_FILE), self.path.join(FILE))?;
         self.directory.sync_all()
     }
 }
@@ -106,7 +107,7 @@ mod tests {
     #[tokio::test]
     async fn only_the_owner_can_read_the_file() {
         let directory = tempfile::tempdir().unwrap();
-        fs::write(directory.path().join(NEW_FILE), "left by a crash").unwrap();
+        fs::write(directory.path().join(TEMP_FILE), "left by a crash").unwrap();
         let (store, ()) = Store::open(directory.path()).unwrap();
         store.save(|| Ok(Vec::new())).await.unwrap();
         assert_eq!(directory.path().join(FILE).metadata().unwrap().mode() & 0o777, 0o600);

@@ -1,4 +1,4 @@
-//! Tests of the decisions that keep a record up to date.
+//! Tests for the logic that reconciles a local service with its record in the registry.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{
     wire::{instance::instance_from_proto, v1::instance::Status},
 };
 
-/// Returns a service of incarnation 5 whose record has been written.
+/// Returns a service with incarnation 5, as if its record had already been written to the cluster.
 fn service(kind: CheckKind, status: CheckStatus) -> LocalService {
     let definition = ServiceDefinition {
         id: "a".into(),
@@ -58,7 +58,7 @@ async fn passing_check_does_not_end_a_drain() {
 }
 
 #[tokio::test]
-async fn operators_drain_is_neither_fought_nor_adopted() {
+async fn operator_drain_is_neither_reverted_nor_copied() {
     for (check, expected) in [
         (CheckStatus::Passing, None),
         (CheckStatus::Critical, Some(Status::Down)),

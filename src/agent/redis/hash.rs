@@ -1,7 +1,8 @@
 //! Hashes: one key for each service, with a field for each instance.
 //!
-//! The TTL of a key is a shared lease. The upper half of its id follows from the key and the TTL, so that every agent
-//! recognizes it. The lower half is random, so that nobody can take the id in advance.
+//! The TTL of a key is stored as a shared lease. The upper half of the lease id is a hash of the key and the TTL, so
+//! that every agent recognizes the lease. The lower half is random, so that no other client can claim the id in
+//! advance.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,13 +21,13 @@ use crate::{
     wire::v1,
 };
 
-/// With `expire = "field"`, the TTL of a new field until EXPIRE sets another.
+/// The initial TTL of a new field in a mount with `expire = "field"`. It applies until EXPIRE overrides it.
 const FIELD_TTL_DEFAULT_MS: u64 = 60_000;
-const RANDOM_ID_BITS: u64 = u32::MAX as u64;
+const RANDOM_ID_MASK: u64 = u32::MAX as u64;
 const HMGET_MAX_BYTES: usize = 1 << 20;
 
 impl ConnectionState {
-    pub(super) async fn run_on_hash(&mut self, name: &str, key: &str, arguments: &[&str]) -> Result<Reply> {
+    pub(super) async fn run_hash_command(&mut self, name: &str, key: &str, arguments: &[&str]) -> Result<Reply> {
         let hash = self.hash(key)?;
         Ok(match (name, arguments, arguments.as_chunks::<2>()) {
             ("hset" | "hmset", _, (pairs @ [_, ..], [])) => {
@@ -40,7 +41,8 @@ impl ConnectionState {
             ("hmget", [_, ..], _) => {
                 let fields = hash.fields()?;
                 let values = || arguments.iter().map(|field| fields.get(*field));
-                // A short request could otherwise get a huge reply by repeating a field.
+                // Limit the reply's size, because a short request could produce a huge reply by repeating the same
+                // field.
                 if values().flatten().map(String::len).sum::<usize>() > HMGET_MAX_BYTES {
                     return Err(Error::Invalid("the reply is too large: ask for fewer fields".into()));
                 }
@@ -83,7 +85,7 @@ impl Hash<'_> {
         Ok(entry.visible().map(|record| self.mount.value_of(record)))
     }
 
-    /// Sets fields, and also the TTL if there is one. Returns the number of new fields.
+    /// Sets the given fields, and applies `ttl` if it is provided. Returns the number of fields that were added.
     pub(super) async fn set(self, pairs: &[[&str; 2]], ttl: Option<Ttl>) -> Result<usize> {
         let parse = |[field, value]: &[&str; 2]| {
             let path = self.path(field);
@@ -109,7 +111,7 @@ impl Hash<'_> {
         Ok(added)
     }
 
-    /// Writes a record. If the cluster rejects it, revokes the lease that was just granted for it.
+    /// Writes a record. If the cluster rejects the write, revokes any lease that was newly granted for the record.
     async fn put(self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
         let result = self.backend.put(snapshot, spec, lease).await;
         if let LeaseMode::Shared { lease_id } = lease
@@ -141,7 +143,7 @@ impl Hash<'_> {
         })
     }
 
-    /// Removes fields. Returns the number of those that were visible.
+    /// Removes the given fields. Returns the number of removed fields that were visible to clients.
     pub(super) async fn remove(self, fields: &[&str]) -> Result<usize> {
         let paths: Vec<String> = fields.iter().map(|field| self.path(field)).collect();
         keys::remove(self.backend, self.mount, self.key, |path, _| {
@@ -150,7 +152,8 @@ impl Hash<'_> {
         .await
     }
 
-    /// Sets the TTL. With `expire = "field"`, this only applies to `last_written`. Returns true if the key exists.
+    /// Sets the TTL of the hash. If the mount has `expire = "field"`, the TTL applies only to the fields in
+    /// `last_written`. Returns true if the key exists.
     pub(super) async fn expire(self, ttl: Ttl, last_written: &[String]) -> Result<bool> {
         let attempt = |snapshot: Arc<Snapshot>| async move {
             let records = self.records(&snapshot);
@@ -158,9 +161,10 @@ impl Hash<'_> {
             let is_last_written = |path: &str| last_written.iter().any(|field| self.path(field) == path);
             let is_affected = |(path, record): &(String, Arc<Instance>)| match self.mount.expire() {
                 Expire::Field => record.lease.is_some_and(|(_, own)| own != ttl) && is_last_written(path),
-                Expire::Key => self.was_written_here(path, record, is_last_written(path)),
+                Expire::Key => self.is_subject_to_key_ttl(path, record, is_last_written(path)),
             };
-            // Thousands of connections may be waiting below, so keep nothing but pointers.
+            // Free the paths and keep only the records' `Arc`s. This saves memory, because thousands of connections may
+            // be waiting for the writes below at the same time.
             let mut moves = Vec::from_iter(records.into_iter().filter(is_affected).map(|(_, record)| record));
             moves.shrink_to_fit();
             let lease = match (self.mount.expire(), moves.first()) {
@@ -173,7 +177,8 @@ impl Hash<'_> {
                 }
             };
             let (snapshot, mut moves) = (&snapshot, moves.into_iter());
-            // The lease may only be revoked while no other record is being moved to it.
+            // Move the first record before the others. If that move fails, `self.put` may revoke the new lease, and
+            // revoking is only safe while no other record is being moved to that lease.
             if let Some(record) = moves.next() {
                 self.put(snapshot, &record.spec, lease).await?;
             }
@@ -187,7 +192,7 @@ impl Hash<'_> {
         self.backend.retry_on_conflict(attempt).await
     }
 
-    /// Returns the remaining seconds, -1 if the key has no TTL, or -2 if it doesn't exist.
+    /// Returns the key's remaining TTL in seconds, -1 if the key has no TTL, or -2 if the key doesn't exist.
     pub(super) async fn time_to_live(self) -> Result<Reply> {
         let snapshot = self.backend.view.snapshot()?;
         let Some(lease_id) = self.current_lease(&snapshot) else {
@@ -222,24 +227,24 @@ impl Hash<'_> {
             .collect()
     }
 
-    /// Renews the key's lease if it has one with this TTL, and otherwise grants a new one.
+    /// Renews the key's current lease if its TTL equals `ttl`. Otherwise, grants a new lease.
     async fn grant(self, snapshot: &Snapshot, namespace: &Namespace, ttl: Ttl) -> Result<LeaseId> {
         let prefix = self.lease_prefix(namespace, ttl);
         let current = self
             .current_lease(snapshot)
-            .filter(|id| id.0 & !RANDOM_ID_BITS == prefix);
-        let lease_id = current.unwrap_or_else(|| LeaseId(prefix | rand::random::<u64>() & RANDOM_ID_BITS));
+            .filter(|id| id.0 & !RANDOM_ID_MASK == prefix);
+        let lease_id = current.unwrap_or_else(|| LeaseId(prefix | rand::random::<u64>() & RANDOM_ID_MASK));
         self.backend.grant(lease_id, ttl).await?;
         Ok(lease_id)
     }
 
     fn lease_prefix(self, namespace: &Namespace, ttl: Ttl) -> u64 {
-        lease_id_for(format!("redis {namespace} {} {}", ttl.as_ms(), self.key).as_bytes()).0 & !RANDOM_ID_BITS
+        lease_id_for(format!("redis {namespace} {} {}", ttl.as_ms(), self.key).as_bytes()).0 & !RANDOM_ID_MASK
     }
 
     fn has_key_lease(self, record: &Instance) -> bool {
         (record.lease)
-            .is_some_and(|(id, ttl)| id.0 & !RANDOM_ID_BITS == self.lease_prefix(&record.key().namespace, ttl))
+            .is_some_and(|(id, ttl)| id.0 & !RANDOM_ID_MASK == self.lease_prefix(&record.key().namespace, ttl))
     }
 
     fn current_lease(self, snapshot: &Snapshot) -> Option<LeaseId> {
@@ -247,12 +252,14 @@ impl Hash<'_> {
         records.rfind(|record| self.has_key_lease(record))?.lease_id()
     }
 
-    /// Returns true if the record has the key's TTL, or has none and is exactly what HSET would have written. The key's
-    /// TTL must neither keep alive nor remove the instances of other protocols.
-    fn was_written_here(self, path: &str, record: &Instance, is_last_written: bool) -> bool {
+    /// Returns true if the Redis key's TTL applies to the record. It does if the record is attached to the key's lease,
+    /// or if it has no lease and matches what HSET would write. This keeps EXPIRE from affecting instances that were
+    /// registered through other protocols.
+    fn is_subject_to_key_ttl(self, path: &str, record: &Instance, is_last_written: bool) -> bool {
         let is_same = |written: InstanceSpec| {
             let (status, incarnation) = (record.spec.status, record.spec.incarnation);
-            // HSET keeps the incarnation of a record that it replaces, even if that has none.
+            // Records created by HSET always have an incarnation. An existing record that HSET overwrote might not have
+            // one, so also accept records written by this connection's last HSET.
             (incarnation.0 > 0 || is_last_written)
                 && InstanceSpec {
                     status,

@@ -1,4 +1,4 @@
-//! The commands that apply to keys of both types.
+//! The commands that apply to both hashes and sorted sets.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl ConnectionState {
-    pub(super) async fn run_on_keys(&self, name: &str, arguments: &[&str]) -> Result<Reply> {
+    pub(super) async fn run_key_command(&self, name: &str, arguments: &[&str]) -> Result<Reply> {
         Ok(match (name, arguments) {
             ("expire", [key, seconds]) => match parse_ttl(seconds)? {
                 None => Reply::count(self.delete(key).await?),
@@ -54,7 +54,7 @@ impl ConnectionState {
                 Reply::count(count)
             }
             ("keys", [pattern]) => self.keys(pattern).await?,
-            // The first response has all keys. COUNT is only a hint, so it may be ignored.
+            // Return all matching keys in the first response. COUNT is only a hint, so it is safe to ignore.
             ("scan", [_, options @ ..]) => {
                 let (options, []) = options.as_chunks::<2>() else {
                     return Err(unknown_command(name));
@@ -77,7 +77,8 @@ impl ConnectionState {
         mounts(&self.context).find(|mount| mount.matches_key(key))
     }
 
-    /// Returns the type of a key, or `None` if it is empty.
+    /// Returns the Redis type of a key, or `None` if the key doesn't exist. A key exists only while it contains
+    /// records that are visible to clients.
     fn type_of(&self, key: &str) -> Result<Option<&'static str>> {
         let snapshot = self.context.backend.view.snapshot()?;
         let exists = |mount: &&Mount| snapshot.has_visible_path(mount, key);
@@ -130,8 +131,8 @@ fn mounts(context: &Context) -> impl Iterator<Item = &Mount> {
     mounts.of(Adapter::RedisHash).chain(mounts.of(Adapter::RedisZset))
 }
 
-/// Removes the records of a key that `is_selected` accepts with their paths. Returns the number of fields or members
-/// that clients could see.
+/// Removes each record under `key` for which `is_selected(path, record)` is true. Returns the number of hash fields or
+/// sorted set members removed, counting only those that were visible to clients.
 pub(super) async fn remove(
     backend: &Backend,
     mount: &Mount,

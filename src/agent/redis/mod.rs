@@ -1,4 +1,5 @@
-//! The commands of Redis that home-made registries use, on the hashes and sorted sets of the agent's mounts.
+//! The Redis commands that homegrown service registries use. They operate on the hashes and sorted sets that the
+//! agent's mounts expose.
 
 mod hash;
 mod keys;
@@ -25,7 +26,7 @@ use super::{
 };
 use crate::{model::Ttl, mount::Adapter, wire::text::truncate};
 
-/// The version that the agent reports, for clients that choose their commands by it.
+/// The Redis version that the agent reports. Some clients use it to decide which commands to send.
 const VERSION: &str = "7.0.0";
 
 struct ConnectionState {
@@ -34,7 +35,8 @@ struct ConnectionState {
     subscriptions: Subscriptions,
     /// The key and the fields of the last HSET.
     last_written: (String, Vec<String>),
-    /// True between a rejected MULTI and its EXEC. Clients send the commands in between without waiting.
+    /// True between a rejected MULTI and its EXEC or DISCARD. Clients pipeline the commands of a transaction, so those
+    /// commands must be rejected too.
     is_in_transaction: bool,
 }
 
@@ -106,7 +108,7 @@ impl ConnectionState {
             }
             ("ping", []) => Reply::Status("PONG"),
             ("ping" | "echo", [text]) => (*text).into(),
-            // There are no users and no databases.
+            // AUTH and SELECT are no-ops, because the agent doesn't implement Redis users or databases.
             ("auth", [_] | [_, _]) | ("select", [_]) => Reply::OK,
             ("client", [setting, _, ..]) if is_one_of(setting, &["setinfo", "setname"]) => Reply::OK,
             ("command", _) => Reply::Array(Vec::new()),
@@ -117,15 +119,15 @@ impl ConnectionState {
                 *self = Self::new(Arc::clone(&self.context));
                 Reply::Status("RESET")
             }
-            // Subscribers get their messages from the registry, whether or not the writer publishes them.
+            // PUBLISH is a no-op, because the messages for subscribers are generated from changes to the registry.
             ("publish", [_, _]) => Reply::Integer(0),
             ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {
                 self.subscriptions.change(&self.context, name, arguments)?
             }
             ("eval" | "evalsha" | "script", _) => self.run_script_command(name, arguments).await?,
-            (_, [key, rest @ ..]) if name.starts_with('h') => self.run_on_hash(name, key, rest).await?,
-            (_, [key, rest @ ..]) if name.starts_with('z') => self.run_on_sorted_set(name, key, rest).await?,
-            _ => self.run_on_keys(name, arguments).await?,
+            (_, [key, rest @ ..]) if name.starts_with('h') => self.run_hash_command(name, key, rest).await?,
+            (_, [key, rest @ ..]) if name.starts_with('z') => self.run_sorted_set_command(name, key, rest).await?,
+            _ => self.run_key_command(name, arguments).await?,
         })
     }
 
@@ -182,7 +184,7 @@ fn parse_integer(text: &str) -> Result<i64> {
     (text.parse()).map_err(|_| Error::Invalid("value is not an integer or out of range".into()))
 }
 
-/// Parses a number of seconds. Returns `None` if the time has already passed.
+/// Parses a TTL in seconds. Returns `None` if the TTL is zero or negative, which means that it has already expired.
 fn parse_ttl(seconds: &str) -> Result<Option<Ttl>> {
     let seconds = u64::try_from(parse_integer(seconds)?)
         .ok()
@@ -194,7 +196,7 @@ fn parse_ttl(seconds: &str) -> Result<Option<Ttl>> {
 }
 
 fn unknown_command(name: &str) -> Error {
-    let supported = "this is Roster, which serves hashes and sorted sets of instances";
+    let supported = "Roster supports only a subset of Redis commands, for service discovery";
     Error::Invalid(format!(
         "unknown command '{name}', or unsupported arguments: {supported}"
     ))

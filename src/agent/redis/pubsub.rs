@@ -1,4 +1,5 @@
-//! Subscriptions. Messages are generated from changes of the view, so they cover the writes of every protocol.
+//! Redis Pub/Sub subscriptions. Messages are generated from changes to the agent's view, so subscribers see writes made
+//! through any protocol.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,18 +20,19 @@ use crate::{
     mount::Adapter,
 };
 
-/// The maximum size of the messages for one change of the view.
+/// The limit on the total size of the messages that one update of the view generates for one subscriber.
 const MESSAGES_MAX_BYTES: usize = 16 << 20;
 const SUBSCRIPTIONS_MAX: usize = 1_000;
 pub(super) const PATTERN_MAX_BYTES: usize = 512;
-/// The limit for the total [`matching_cost`] of a connection's patterns. Any single pattern fits.
+/// The limit on the total [`matching_cost`] of a connection's patterns. It is high enough to allow any single pattern.
 const MATCHING_COST_MAX: usize = PATTERN_MAX_BYTES * BACKTRACKING_COST;
 const BACKTRACKING_COST: usize = 64;
-/// The part of each connection's cost that isn't counted in [`SHARED_COST`], so that nobody can deny it to the others.
-const FREE_COST: usize = 1 << 10;
+/// The pattern matching cost that each connection may incur without being charged to [`SHARED_COST`]. This allowance
+/// keeps cheap patterns working when other connections have exhausted the shared budget.
+const EXEMPT_COST: usize = 1 << 10;
 const SHARED_COST_MAX: usize = 32 * MATCHING_COST_MAX;
 
-/// Limits the cost of the patterns of all connections together.
+/// Limits the total cost of pattern matching across all connections.
 static SHARED_COST: Semaphore = Semaphore::const_new(SHARED_COST_MAX);
 
 #[derive(Default)]
@@ -38,7 +40,7 @@ pub(super) struct Subscriptions {
     channels: BTreeSet<String>,
     patterns: BTreeSet<String>,
     reserved_cost: Option<SemaphorePermit<'static>>,
-    /// The state that the messages so far lead to. `None` without subscriptions.
+    /// The position in the view up to which messages have been generated, or `None` if there are no subscriptions.
     cursor: Option<Cursor>,
 }
 
@@ -86,21 +88,22 @@ impl Subscriptions {
         Ok(Reply::Pushes(replies))
     }
 
-    /// Grows or shrinks the reservation to fit the current patterns and `added`.
+    /// Adjusts the permits reserved from `budget` to cover the matching cost of the current patterns and the `added`
+    /// patterns.
     fn reserve_matching_cost(&mut self, added: &[&str], budget: &'static Semaphore) -> Result<()> {
         let current = self.patterns.iter().map(String::as_str);
         let patterns = BTreeSet::from_iter(current.chain(added.iter().copied()));
         let cost: usize = patterns.into_iter().map(matching_cost).sum();
         let too_slow = |subject| {
-            let advice = "use fewer or shorter ones, or put `*` only at their end";
+            let advice = "use fewer or shorter patterns, or use `*` only at the end of a pattern";
             Error::Invalid(format!("{subject} take too long to match: {advice}"))
         };
         if cost > MATCHING_COST_MAX {
             return Err(too_slow("the patterns"));
         }
-        let needed = cost.saturating_sub(FREE_COST);
+        let needed = cost.saturating_sub(EXEMPT_COST);
         let held = self.reserved_cost.as_ref().map_or(0, SemaphorePermit::num_permits);
-        let missing = u32::try_from(needed.saturating_sub(held)).expect("the cost is limited");
+        let missing = u32::try_from(needed.saturating_sub(held)).expect("the cost is at most MATCHING_COST_MAX");
         let mut permit = budget
             .try_acquire_many(missing)
             .map_err(|_| too_slow("the patterns of all connections"))?;
@@ -123,8 +126,8 @@ impl Subscriptions {
         self.channels.len() + self.patterns.len()
     }
 
-    /// Waits for a change of the view, and returns its messages. Fails if they are too large, and Redis would also
-    /// disconnect the subscriber. Cancel-safe.
+    /// Waits for the view to change, and returns the resulting pub/sub messages. Fails if the messages are too large.
+    /// The subscriber is then disconnected, as it would be in Redis. Cancel-safe.
     pub(super) async fn next(&mut self, context: &Context) -> io::Result<Reply> {
         let Some(cursor) = &mut self.cursor else {
             return std::future::pending().await;
@@ -155,7 +158,7 @@ impl Subscriptions {
     }
 }
 
-/// Returns the channel and the text of each message.
+/// Returns the pub/sub messages for the changes between two snapshots, as (channel, payload) pairs.
 fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Vec<(String, String)> {
     let (mounts, mut messages) = (context.config.mounts.of(Adapter::RedisHash), Vec::new());
     for mount in mounts.filter(|mount| mount.publishes()) {
@@ -170,17 +173,17 @@ fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Ve
     messages
 }
 
-/// Estimates the time to match a channel, in compared bytes. What follows a `*` is compared again for each byte of the
-/// channel.
+/// Estimates the cost of matching `pattern` against a channel name, in byte comparisons. The part of the pattern after
+/// a `*` is compared again for each byte of the name.
 fn matching_cost(pattern: &str) -> usize {
     let (prefix, rest) = pattern.split_once('*').unwrap_or((pattern, ""));
     prefix.len() + rest.len() * BACKTRACKING_COST
 }
 
-/// Matches text against a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.
+/// Returns true if `text` matches a glob pattern. Supports `*`, `?`, `[a-z]`, `[^a]` and `\` escapes.
 pub fn matches_glob(pattern: &str, text: &str) -> bool {
     let (mut pattern, mut text) = (pattern.as_bytes(), text.as_bytes());
-    // Only the last `*` ever has to take more text, which keeps the time polynomial.
+    // Backtracking to the most recent `*` is enough, which keeps the running time polynomial.
     let mut last_star = None;
     loop {
         match (pattern, text) {
@@ -206,12 +209,25 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
         [b'[', rest @ ..] if let Some(end) = rest.iter().position(|byte| *byte == b']') => {
             let negated = rest[..end].strip_prefix(b"^");
             let class = negated.unwrap_or(&rest[..end]);
-            let is_in_range = |range: &[u8]| range[1] == b'-' && (range[0]..=range[2]).contains(&byte);
-            let is_member = class.contains(&byte) || class.windows(3).any(is_in_range);
-            (is_member != negated.is_some()).then_some(&rest[end + 1..])
+            (class_contains(class, byte) != negated.is_some()).then_some(&rest[end + 1..])
         }
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
         [] => None,
+    }
+}
+
+/// Returns true if a character class without its brackets, such as `a-z_`, contains `byte`.
+fn class_contains(mut class: &[u8], byte: u8) -> bool {
+    loop {
+        let (first, last, rest) = match class {
+            [first, b'-', last, rest @ ..] => (first, last, rest),
+            [single, rest @ ..] => (single, single, rest),
+            [] => return false,
+        };
+        if (first.min(last)..=first.max(last)).contains(&&byte) {
+            return true;
+        }
+        class = rest;
     }
 }
 
@@ -243,6 +259,12 @@ mod tests {
         for pattern in ["", "a:b", "a:b:c?", "*b", "a:[^b]:c", r"a:b:\*", "[a"] {
             assert!(!matches_glob(pattern, "a:b:c"), "{pattern}");
         }
+    }
+
+    #[test]
+    fn range_does_not_contain_its_dash() {
+        assert!(!matches_glob("[a-z]", "-") && matches_glob("[^a-z]", "-") && matches_glob("[-a]", "-"));
+        assert!(!matches_glob("[a-c-e]", "d") && matches_glob("[z-a]", "d"));
     }
 
     #[test]

@@ -12,10 +12,10 @@ use crate::{
 const ARGUMENTS_MAX: usize = 1_024;
 const LENGTH_LINE_MAX_BYTES: usize = 16;
 
-/// Removes a command from the buffer, or returns `None` if it is incomplete.
+/// Decodes the next command and removes it from the buffer. Returns `None` if the command is incomplete.
 ///
-/// Anything but an array of strings is an error. Redis also accepts lines of text, but then a web page could hide
-/// commands in the body of an HTTP request.
+/// Anything but an array of strings is an error. Redis also accepts inline commands (lines of text), but supporting
+/// them would let a web page embed commands in the body of an HTTP request.
 pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<Vec<Vec<u8>>>> {
     let mut rest = &buffer[..];
     let Some(count) = read_length(&mut rest, b'*', ARGUMENTS_MAX)? else {
@@ -32,7 +32,7 @@ pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<Vec<Vec<u8>>>> {
         arguments.push(
             bytes
                 .strip_suffix(b"\r\n")
-                .ok_or_else(|| malformed("a string is longer than its length"))?,
+                .ok_or_else(|| malformed("expected CRLF after a bulk string"))?,
         );
     }
     let arguments = arguments.into_iter().map(Vec::from).collect();
@@ -66,7 +66,7 @@ pub(super) enum Version {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Reply {
     Status(&'static str),
-    /// The first word is the error's code, such as `ERR`.
+    /// An error message. Its first word is the error code, such as `ERR`.
     Error(String),
     Integer(i64),
     Double(f64),
@@ -76,7 +76,7 @@ pub(super) enum Reply {
     Map(Vec<(Self, Self)>),
     /// Members with their scores.
     Pairs(Vec<(Self, Self)>),
-    /// Messages about subscriptions. Each is sent on its own.
+    /// Pub/sub messages, each of which is encoded as a separate push frame.
     Pushes(Vec<Vec<Self>>),
 }
 

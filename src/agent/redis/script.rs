@@ -1,13 +1,14 @@
-//! Scripts. There is no interpreter: the agent knows some scripts by their SHA-1, and runs their commands itself.
+//! Emulates Redis scripts. There is no Lua interpreter: the agent recognizes a few scripts by their SHA-1 hash, and
+//! runs the equivalent commands directly.
 
 use sha1::{Digest as _, Sha1};
 
 use super::{ConnectionState, is_one_of, parse_ttl, resp::Reply, unknown_command};
 use crate::agent::error::{Error, Result};
 
-/// The SHA-1 of the script with which hertz runs HSET and EXPIRE.
+/// The SHA-1 hash of the Hertz framework's registration script, which runs HSET and EXPIRE.
 const HERTZ_REGISTER: &str = "4bd117fec1b841554056d0dedc0b94d25af7f399";
-/// The SHA-1 of the script with which hertz runs HDEL.
+/// The SHA-1 hash of the Hertz framework's deregistration script, which runs HDEL.
 const HERTZ_DEREGISTER: &str = "754453807129723dd74624bc436513113d4e9345";
 
 impl ConnectionState {
@@ -52,5 +53,7 @@ fn is_known_script(hash: &str) -> bool {
 }
 
 fn unknown_script() -> Error {
-    Error::Invalid("scripts are not supported, except for the two of hertz's registry".into())
+    Error::Invalid(
+        "scripts are not supported, except for those with which the Hertz framework registers services".into(),
+    )
 }

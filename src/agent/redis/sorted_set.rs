@@ -1,7 +1,8 @@
-//! Sorted sets: one key for each service, with a member for each instance and its expiry time as the score.
+//! Redis sorted sets. Each service is a key, each instance is a member, and a member's score is its expiry time.
 //!
-//! A score becomes the TTL of the instance's dedicated lease, and isn't stored. When it is read, the score is the latest time
-//! at which the lease can expire. Leases remove expired members, so a client that removes them itself finds none.
+//! Scores aren't stored. A write converts the score to the TTL of the instance's dedicated lease, and a read returns
+//! the latest time at which that lease can expire. Members are removed when their leases expire, so clients never find
+//! expired members to clean up.
 
 use std::{
     collections::BTreeMap,
@@ -21,36 +22,39 @@ use crate::{
     mount::Mount,
 };
 
-/// A score above this is in milliseconds. In seconds, it would be after the year 5000.
+/// The largest score that is interpreted as seconds. Larger scores are interpreted as milliseconds, because in seconds
+/// they would be timestamps after the year 5000.
 const SECONDS_MAX: f64 = 1e11;
 const TTL_STEP_MS: u64 = 100;
-/// A lease keeps its TTL if that is at most this much too long. Otherwise, each heartbeat would change the record.
+/// The tolerance for TTL updates. A lease keeps its current TTL if that TTL exceeds the requested TTL by at most this
+/// amount. The requested TTL depends on when a heartbeat arrives, so without a tolerance, each heartbeat would change
+/// the record.
 const TTL_SLACK_MS: u64 = 1_000;
 
 impl ConnectionState {
-    pub(super) async fn run_on_sorted_set(&self, name: &str, key: &str, arguments: &[&str]) -> Result<Reply> {
+    pub(super) async fn run_sorted_set_command(&self, name: &str, key: &str, arguments: &[&str]) -> Result<Reply> {
         let set = self.sorted_set(key)?;
         Ok(match (name, arguments, arguments.as_chunks::<2>()) {
             ("zadd", _, (pairs @ [_, ..], [])) => Reply::count(set.add(pairs).await?),
             ("zrem", [_, ..], _) => Reply::count(set.remove(arguments).await?),
-            ("zremrangebyscore", [min, max], _) => Reply::count(set.remove_range(&Scores::parse(min, max)?).await?),
-            ("zcard", [], _) => Reply::count(set.members(&Scores::ALL)?.len()),
-            ("zcount", [min, max], _) => Reply::count(set.members(&Scores::parse(min, max)?)?.len()),
+            ("zremrangebyscore", [min, max], _) => Reply::count(set.remove_range(&ScoreRange::parse(min, max)?).await?),
+            ("zcard", [], _) => Reply::count(set.members(&ScoreRange::ALL)?.len()),
+            ("zcount", [min, max], _) => Reply::count(set.members(&ScoreRange::parse(min, max)?)?.len()),
             ("zscore", [wanted], _) => {
-                let mut members = set.members(&Scores::ALL)?.into_iter();
+                let mut members = set.members(&ScoreRange::ALL)?.into_iter();
                 members
                     .find(|(member, _)| member == wanted)
                     .map(|(_, score)| score)
                     .into()
             }
             ("zrangebyscore", [min, max, options @ ..], _) => {
-                range_reply(set.members(&Scores::parse(min, max)?)?, options)?
+                range_reply(set.members(&ScoreRange::parse(min, max)?)?, options)?
             }
             ("zrange", [min, max, by, options @ ..], _) if is_one_of(by, &["byscore"]) => {
-                range_reply(set.members(&Scores::parse(min, max)?)?, options)?
+                range_reply(set.members(&ScoreRange::parse(min, max)?)?, options)?
             }
             ("zrange", [start, stop, options @ ..], _) => {
-                let members = set.members(&Scores::ALL)?;
+                let members = set.members(&ScoreRange::ALL)?;
                 let length = i64::try_from(members.len()).unwrap_or(i64::MAX);
                 let rank = |text| parse_integer(text).map(|rank| if rank < 0 { rank + length } else { rank });
                 let ranks = rank(start)?..=rank(stop)?;
@@ -85,14 +89,14 @@ fn range_reply(mut members: Vec<(String, Reply)>, mut options: &[&str]) -> Resul
 }
 
 /// A range of scores.
-pub(super) struct Scores {
+pub(super) struct ScoreRange {
     /// The bounds in seconds.
     bounds: (Bound<f64>, Bound<f64>),
-    /// The client's units per second.
+    /// The number of score units per second: 1 if the client uses seconds, or 1,000 if it uses milliseconds.
     scale: f64,
 }
 
-impl Scores {
+impl ScoreRange {
     pub(super) const ALL: Self = Self {
         bounds: (Bound::Unbounded, Bound::Unbounded),
         scale: 1.0,
@@ -115,7 +119,7 @@ impl Scores {
     }
 }
 
-/// Returns a score in seconds, and the number of the client's units per second.
+/// Parses a score. Returns the score in seconds, and the client's scale: 1 for seconds or 1,000 for milliseconds.
 fn parse_score(text: &str) -> Result<(f64, f64)> {
     let score = text.parse::<f64>().ok().filter(|score| !score.is_nan());
     let score = score.ok_or_else(|| Error::Invalid("value is not a valid float".into()))?;
@@ -146,7 +150,7 @@ fn ttl_for(score: &str, now: Duration) -> Result<Option<Ttl>> {
     let steps = remaining.and_then(|time| u64::try_from(time.as_millis().next_multiple_of(TTL_STEP_MS.into())).ok());
     let ttl = steps.and_then(|ms| Ttl::from_ms(ms.max(TTL_MIN_MS)).ok());
     let expected = format!(
-        "an expiry time within the next 24 h, or +inf; it is now {}",
+        "an expiry time within the next 24 h, or +inf; the current Unix time is {}",
         now.as_secs()
     );
     ttl.map(Some)
@@ -162,7 +166,7 @@ pub(super) struct SortedSet<'a> {
 
 impl SortedSet<'_> {
     /// Returns the members within a range and their scores, ordered by score.
-    pub(super) fn members(self, scores: &Scores) -> Result<Vec<(String, Reply)>> {
+    pub(super) fn members(self, scores: &ScoreRange) -> Result<Vec<(String, Reply)>> {
         let members = self.members_at(&*self.backend.view.snapshot()?).into_iter();
         let mut members: Vec<_> = members.filter(|(_, score)| scores.bounds.contains(score)).collect();
         members.sort_by(|(_, a), (_, b)| a.total_cmp(b));
@@ -180,7 +184,7 @@ impl SortedSet<'_> {
             .collect()
     }
 
-    /// Adds or renews members, given as pairs of a score and a member. Returns the number of new ones.
+    /// Adds or renews members, given as `[score, member]` pairs. Returns the number of members that were added.
     pub(super) async fn add(self, pairs: &[[&str; 2]]) -> Result<usize> {
         let parse = |[score, member]: &[&str; 2]| {
             Ok((
@@ -211,7 +215,8 @@ impl SortedSet<'_> {
     }
 
     pub(super) async fn remove(self, members: &[&str]) -> Result<usize> {
-        // A member in JSON may be rendered with other spacing than it was written with.
+        // Also match by instance key, because a JSON member may be rendered with different whitespace than the client
+        // used.
         let parse = |member: &&str| Some(self.mount.parse_record(self.key, member.as_bytes()).ok()?.key);
         let keys: Vec<_> = members.iter().filter_map(parse).collect();
         let is_listed = |_: &str, record: &Instance| {
@@ -220,7 +225,7 @@ impl SortedSet<'_> {
         keys::remove(self.backend, self.mount, self.key, is_listed).await
     }
 
-    pub(super) async fn remove_range(self, scores: &Scores) -> Result<usize> {
+    pub(super) async fn remove_range(self, scores: &ScoreRange) -> Result<usize> {
         let is_in_range = |_: &str, record: &Instance| scores.bounds.contains(&score(record, now()));
         keys::remove(self.backend, self.mount, self.key, is_in_range).await
     }

@@ -1,7 +1,7 @@
-//! The part of ZooKeeper's protocol that service registries use: sessions, ephemeral nodes and watches.
+//! The subset of the ZooKeeper protocol that service registries use: sessions, ephemeral nodes and watches.
 //!
-//! One task serves each connection. It moves through the snapshots of the view, and sends the watch events of a snapshot
-//! before any response that shows it. The `zxid` is the revision.
+//! Each connection is served by its own task, which tracks successive snapshots of the agent's view. The task sends the
+//! watch events for a change before any response that reflects the change. The `zxid` is the revision.
 
 mod session;
 mod tree;
@@ -20,7 +20,7 @@ use self::{
     tree::{Node, Tree, version},
     watches::Watches,
     wire::{
-        ErrorCode, Handshake, Request, RestoredWatch, WatchKind, Writer, encode_connected, encode_event,
+        ErrorCode, Handshake, Request, RestoredWatch, WatchKind, Writer, encode_connect_response, encode_event,
         encode_response,
     },
 };
@@ -40,7 +40,7 @@ use crate::{
 const PERSISTENT: i32 = 0;
 const EPHEMERAL: i32 = 1;
 const ANY_VERSION: i32 = -1;
-/// The number of rejections that are logged for each connection.
+/// The maximum number of rejected requests to log per connection.
 const LOGGED_REJECTIONS_MAX: usize = 20;
 
 /// The result of a request. The outer error closes the connection, which is how ZooKeeper reports an unknown outcome.
@@ -54,7 +54,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>) -> 
         Handshake::ServerStatus => return connection.write(describe_server(&context).as_bytes()).await,
     };
     let Some(session) = Session::open(backend, request).await? else {
-        return connection.write(&encode_connected(0, 0, &[0; 16])).await;
+        return connection.write(&encode_connect_response(0, 0, &[0; 16])).await;
     };
     let handler = Handler {
         context: &context,
@@ -83,7 +83,8 @@ fn describe_server(context: &Context) -> String {
 struct Handler<'a> {
     context: &'a Context,
     session: &'a Session,
-    /// The state that the client has been told about.
+    /// The cursor whose snapshot is used to answer requests. Watches have already fired for all changes up to that
+    /// snapshot.
     cursor: Cursor,
     watches: Watches,
 }
@@ -103,9 +104,10 @@ impl Handler<'_> {
                 () = sleep_until(deadline) => return Err(io::ErrorKind::TimedOut.into()),
             };
             let (session, is_close) = (self.session, request == Request::Close);
-            // A renewal during the close would find the lease revoked, and end the connection before the response.
+            // Don't renew while closing the session. The renewal would find the lease revoked, and close the connection
+            // before the response is sent.
             if !is_close {
-                session.note_activity();
+                session.record_activity();
             }
             let result = tokio::select! {
                 never = session.renew_during_request(), if !is_close => match never {},
@@ -133,7 +135,8 @@ impl Handler<'_> {
         }
     }
 
-    /// Runs the part of a request that needs the cluster, and then answers from the current state.
+    /// Executes the request against the cluster if it requires a write or a sync, and then builds the response from the
+    /// agent's current view.
     async fn respond(&mut self, request: Request) -> RequestResult<Writer> {
         let backend = &self.context.backend;
         let written = match &request {
@@ -149,7 +152,7 @@ impl Handler<'_> {
         }
         while let Some(previous) = self.cursor.try_advance() {
             self.fire_watches(&previous);
-            // The same task renews the session.
+            // Yield, so that a long backlog doesn't delay the session's renewals, which run on this task.
             tokio::task::yield_now().await;
         }
         if let Request::SetWatches { zxid, watches } = request {
@@ -163,7 +166,8 @@ impl Handler<'_> {
         let reservation = reserve_or_truncate(&mut watches);
         for watch in watches {
             self.watches.restore(Tree { mounts, snapshot }, zxid, watch)?;
-            // A request can have thousands of watches, and each may list many children.
+            // Yield, because a request can contain thousands of watches, and restoring each watch may require listing
+            // many children.
             tokio::task::yield_now().await;
         }
         reservation.map(drop).ok_or(ErrorCode::BadArguments)
@@ -177,7 +181,7 @@ impl Handler<'_> {
         };
         let node = |path: &str| tree.node(path).ok_or(ErrorCode::NoNode);
         let mut watch_if = |is_wanted: bool, kind, path: &str| if is_wanted { watches.add(kind, path) } else { Ok(()) };
-        // Another client may already have removed a node that this one has just written.
+        // Another client may already have deleted the znode that this request just wrote.
         let written = |path: &str| node(path).unwrap_or_else(|_| Node::default());
         Ok(match request {
             Request::Create {
@@ -224,7 +228,7 @@ impl Handler<'_> {
         let (backend, mount) = (&self.context.backend, self.mount(path)?);
         let spec = &mount.parse_record(path, data).map_err(Error::Invalid)?;
         if flags == EPHEMERAL {
-            self.session.note_node();
+            self.session.track_ephemeral_node();
         }
         let attempt = |snapshot: Arc<Snapshot>| async move {
             match snapshot.entry(mount, path).visible() {
@@ -245,7 +249,7 @@ impl Handler<'_> {
                 Some(current) if !has_version(current, expected_version) => return Ok(Err(ErrorCode::BadVersion)),
                 Some(current) if *current.key() != spec.key => {
                     return Err(Error::Invalid(format!(
-                        "{path} shows the instance {}, which has another id",
+                        "{path} belongs to instance {}, which has a different id",
                         current.key()
                     )));
                 }
@@ -309,7 +313,7 @@ fn has_version(instance: &Instance, expected: i32) -> bool {
     expected == ANY_VERSION || expected == version(instance)
 }
 
-/// Logs the reason for rejecting a request, because the protocol only has error codes.
+/// Logs why a request was rejected, because a ZooKeeper response carries only an error code and no message.
 fn log_rejection(result: &RequestResult<Writer>) {
     match result {
         Ok(_) => tracing::info!("rejecting a ZooKeeper request: sequential nodes, ACLs and multi are not supported"),

@@ -1,5 +1,5 @@
-//! Sessions. Each is a shared lease whose id is a hash of the session's random password, so any agent can verify the
-//! password and resume the session without sharing a secret.
+//! ZooKeeper sessions. Each session is backed by a shared lease whose id is a hash of the session's random password.
+//! Any agent can therefore verify the password and resume the session, and the agents don't need a shared secret.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::wire::{Connect, encode_connected};
+use super::wire::{Connect, encode_connect_response};
 use crate::{
     agent::{
         backend::{Backend, Renewal, lease_id_for},
@@ -32,11 +32,13 @@ const TIMEOUT_MAX_MS: u64 = 40_000;
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The current connection of each session. A delayed request on an earlier connection must not undo a later one.
+/// Tracks the current connection of each session. When a client reconnects to this agent, its old connection is closed,
+/// so that a delayed request on it can't undo a newer request.
 #[derive(Default)]
 pub(in crate::agent) struct Sessions(Mutex<BTreeMap<LeaseId, CancellationToken>>);
 
-/// A connection's claim to a session. Dropping it frees the session's entry.
+/// A guard that marks a connection as the current connection of a session. Dropping the guard removes the session from
+/// `Sessions`, unless a newer connection has claimed the session.
 pub(super) struct Claim<'a> {
     sessions: &'a Sessions,
     lease_id: LeaseId,
@@ -44,7 +46,7 @@ pub(super) struct Claim<'a> {
 }
 
 impl Sessions {
-    /// Takes a session away from its previous connection.
+    /// Claims a session for the calling connection, and cancels the previous connection's claim, if any.
     pub(super) fn claim(&self, lease_id: LeaseId) -> Claim<'_> {
         let token = CancellationToken::new();
         if let Some(previous) = self.0.lock().insert(lease_id, token.clone()) {
@@ -78,12 +80,12 @@ pub(super) struct Session {
     pub(super) timeout: Duration,
     password: Bytes,
     /// True if the session has, or may have, ephemeral nodes.
-    has_nodes: AtomicBool,
+    has_ephemeral_nodes: AtomicBool,
     activity: Notify,
 }
 
 impl Session {
-    /// Creates or resumes a session. Returns `None` if it has expired.
+    /// Creates or resumes a session. Returns `None` if the session to resume has expired.
     pub(super) async fn open(backend: &Backend, request: Connect) -> io::Result<Option<Self>> {
         let is_new = request.session_id == 0;
         let password = if is_new {
@@ -92,7 +94,7 @@ impl Session {
             request.password
         };
         let lease_id = lease_id_for(&[b"zookeeper ", &password[..]].concat());
-        let (timeout, has_nodes) = if is_new {
+        let (timeout, has_ephemeral_nodes) = if is_new {
             let timeout_ms = u64::try_from(request.timeout_ms)
                 .unwrap_or(0)
                 .clamp(TIMEOUT_MIN_MS, TIMEOUT_MAX_MS);
@@ -121,34 +123,35 @@ impl Session {
             lease_id,
             timeout,
             password,
-            has_nodes: has_nodes.into(),
+            has_ephemeral_nodes: has_ephemeral_nodes.into(),
             activity: Notify::new(),
         }))
     }
 
     pub(super) fn encode_connect_response(&self) -> Vec<u8> {
         let timeout_ms = self.timeout.as_millis().try_into().unwrap_or(i32::MAX);
-        encode_connected(timeout_ms, self.lease_id.as_i64(), &self.password)
+        encode_connect_response(timeout_ms, self.lease_id.as_i64(), &self.password)
     }
 
-    pub(super) fn note_node(&self) {
-        self.has_nodes.store(true, Ordering::Relaxed);
+    pub(super) fn track_ephemeral_node(&self) {
+        self.has_ephemeral_nodes.store(true, Ordering::Relaxed);
     }
 
     /// Notes that the client is alive.
-    pub(super) fn note_activity(&self) {
+    pub(super) fn record_activity(&self) {
         self.activity.notify_one();
     }
 
-    /// Keeps the session alive while the agent works on a request, and doesn't read the client's pings.
+    /// Keeps the session alive during a request, because the agent doesn't read the client's pings until it has
+    /// responded.
     pub(super) async fn renew_during_request(&self) -> Infallible {
         loop {
             sleep(self.timeout / 4).await;
-            self.note_activity();
+            self.record_activity();
         }
     }
 
-    /// Renews the lease after each activity. Returns the reason to close the connection.
+    /// Renews the lease whenever there is activity on the session. Returns an error once the connection must be closed.
     pub(super) async fn keep_alive(&self, backend: &Backend) -> io::Error {
         loop {
             self.activity.notified().await;
@@ -158,11 +161,13 @@ impl Session {
                     Renewal::Renewed { .. } => break,
                     Renewal::NotFound => return io::Error::other("the session has expired"),
                     Renewal::Unconfirmed if Instant::now() < deadline => sleep(RETRY_DELAY).await,
-                    // The client still has time to save its nodes through another agent.
-                    Renewal::Unconfirmed if self.has_nodes.load(Ordering::Relaxed) => {
+                    // Disconnect while the client still has time to resume the session on another agent and keep its
+                    // ephemeral nodes.
+                    Renewal::Unconfirmed if self.has_ephemeral_nodes.load(Ordering::Relaxed) => {
                         return io::Error::other("cannot renew the session");
                     }
-                    // A client that only reads has nothing to lose, and keeps reading the last known state.
+                    // The session has no ephemeral nodes to lose, so the client can stay connected and read the last
+                    // known state.
                     Renewal::Unconfirmed => break,
                 }
             }
@@ -175,6 +180,6 @@ impl Session {
 fn log_if_not_allowed(error: &Error) {
     static LOG: Throttle = Throttle::new(Duration::from_secs(10));
     if error.is_not_allowed() && LOG.allow() {
-        tracing::warn!(reason = %error, "rejecting a ZooKeeper session: the agent's token may not write");
+        tracing::warn!(reason = %error, "rejecting a ZooKeeper session: the agent's token lacks write access");
     }
 }

@@ -1,4 +1,4 @@
-//! ZooKeeper's encoding: frames of big-endian numbers, and strings and lists that start with their length.
+//! ZooKeeper's wire format. Frames consist of big-endian integers and length-prefixed strings and lists.
 
 use std::io;
 
@@ -90,7 +90,7 @@ pub enum Request {
         zxid: i64,
         watches: Vec<RestoredWatch>,
     },
-    /// A ping, or credentials, which the agent ignores.
+    /// A ping or an authentication request. The agent acknowledges both, and ignores the credentials.
     Acknowledge,
     Close,
     Unimplemented,
@@ -114,7 +114,8 @@ pub fn decode_handshake(buffer: &mut BytesMut) -> io::Result<Option<Handshake>> 
     })
 }
 
-/// Removes a request and its id from the buffer, or returns `None` if it is incomplete.
+/// Consumes the next request from the buffer, and returns it with its id. Returns `None` if the buffer doesn't contain
+/// a complete request yet.
 pub fn decode_request(buffer: &mut BytesMut) -> io::Result<Option<(i32, Request)>> {
     decode_frame(buffer, |reader| Some((reader.int()?, reader.request()?)))
 }
@@ -236,7 +237,7 @@ impl Reader {
         self.0.try_get_i64().ok()
     }
 
-    /// Reads a length. Null has the length -1, and counts as empty.
+    /// Reads a length prefix. A length of -1 denotes null, and is treated as 0.
     fn length(&mut self) -> Option<usize> {
         Some(usize::try_from(self.int()?).unwrap_or(0)).filter(|length| *length <= self.0.len())
     }
@@ -341,13 +342,13 @@ impl Writer {
     }
 }
 
-/// Converts a number of revisions to a version, which has 31 bits.
+/// Converts a revision count to a ZooKeeper version by truncating it to 31 bits.
 pub(super) fn to_version(revisions: i64) -> i32 {
     i32::try_from(revisions & i64::from(i32::MAX)).unwrap_or_default()
 }
 
 /// Encodes the response to a [`Connect`]. A timeout of 0 means that the session has expired.
-pub(super) fn encode_connected(timeout_ms: i32, session_id: i64, password: &[u8]) -> Vec<u8> {
+pub(super) fn encode_connect_response(timeout_ms: i32, session_id: i64, password: &[u8]) -> Vec<u8> {
     let (protocol_version, is_read_only) = (0, 0);
     let writer = Writer::default().int(protocol_version).int(timeout_ms).long(session_id);
     writer.bytes(password).append(&[is_read_only]).into_frame()

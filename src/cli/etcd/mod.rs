@@ -1,4 +1,4 @@
-//! Calls etcd's API on the nodes, with the failover of the client library. Keys have no other API.
+//! Calls the nodes' etcd API, using the client library for failover. Stored keys have no other gRPC API.
 
 mod watch;
 
@@ -21,18 +21,18 @@ use crate::{
     },
 };
 
-pub(super) const NO_NAMESPACE: &str =
+pub(super) const NAMESPACE_FLAG_ERROR: &str =
     "keys and locks have no namespace: remove --namespace, and use a prefix such as prod/";
-/// The size limit for a response. It is above the largest one that a node sends.
+/// The size limit for decoding a KV response. It exceeds the size of any response that a node sends.
 const DECODE_MAX_BYTES: usize = 64 << 20;
-/// etcd's errors after which a write hasn't been applied, with the equivalent reasons.
+/// The etcd errors that guarantee that a write wasn't applied, each with Roster's equivalent reason.
 const DEFINITE_ERRORS: [(&str, Reason); 4] = [
     (etcd_errors::SERVER_STOPPED, Reason::ShuttingDown),
     (etcd_errors::NO_LEADER, Reason::NoLeader),
     (etcd_errors::TOO_MANY_REQUESTS, Reason::Overloaded),
     (etcd_errors::LEASE_NOT_FOUND, Reason::LeaseNotFound),
 ];
-/// The starts of etcd's other errors, with advice.
+/// Advice for other etcd errors, by the prefix of their message.
 const ADVICE: [(&str, &str); 3] = [
     (
         etcd_errors::NO_SPACE,
@@ -52,7 +52,7 @@ pub(super) fn one_key(key: &[u8]) -> KeyRange {
     KeyRange::new(key, &[])
 }
 
-/// Returns a linearizable read of keys and their values.
+/// Builds a linearizable Range request for keys and their values.
 pub(super) fn range_request(keys: &KeyRange) -> RangeRequest {
     RangeRequest {
         key: keys.start.clone(),
@@ -61,7 +61,7 @@ pub(super) fn range_request(keys: &KeyRange) -> RangeRequest {
     }
 }
 
-/// Returns a linearizable read of one key without its value.
+/// Builds a linearizable, keys-only Range request for one key.
 pub(super) fn key_only_request(key: &[u8]) -> RangeRequest {
     RangeRequest {
         keys_only: true,
@@ -69,8 +69,8 @@ pub(super) fn key_only_request(key: &[u8]) -> RangeRequest {
     }
 }
 
-/// Returns a comparison that holds if `key` was created at `revision`. For a missing key, that revision is 0.
-pub(super) fn created_at(key: &[u8], revision: i64) -> Compare {
+/// Returns a comparison that holds if `key` was created at `revision`. The create revision of a missing key is 0.
+pub(super) fn compare_create_revision(key: &[u8], revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Create.into(),
@@ -84,7 +84,7 @@ pub(super) fn operation(request: request_op::Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// Converts the id of a lease in Roster's API to its id in etcd's.
+/// Converts a Roster lease id to the corresponding etcd lease id.
 pub(super) fn etcd_lease_id(id: i64) -> i64 {
     lease_to_etcd(LeaseId(id.unsigned_abs()))
 }
@@ -94,7 +94,7 @@ pub(super) fn revision_of(response: &RangeResponse) -> i64 {
 }
 
 pub(super) async fn range(client: &Client, request: RangeRequest) -> Result<RangeResponse, Error> {
-    idempotent(
+    call_idempotent(
         client,
         request,
         |mut kv, request| async move { kv.range(request).await },
@@ -103,7 +103,7 @@ pub(super) async fn range(client: &Client, request: RangeRequest) -> Result<Rang
 }
 
 /// Makes a call that is safe to repeat.
-pub(super) async fn idempotent<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+pub(super) async fn call_idempotent<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
     client: &Client,
     message: Q,
     send: impl Fn(KvClient<Channel>, Request<Q>) -> F,
@@ -114,21 +114,21 @@ pub(super) async fn idempotent<Q: Clone, R, F: Future<Output = Result<Response<R
     Ok(call.await?.0)
 }
 
-/// Sends a write of `key`, which is applied at most once.
+/// Sends a request that writes to `key`. The write is applied at most once.
 pub(super) async fn write<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
     client: &Client,
     key: &[u8],
     message: Q,
     send: impl Fn(KvClient<Channel>, Request<Q>) -> F,
 ) -> Result<R, Error> {
-    // The write can't be retried after a timeout, so first let a read find a node that responds and has a quorum.
+    // The write can't be retried after a timeout, so send a read first to find a responsive node that has a quorum.
     let probe = range(client, key_only_request(key)).await;
     probe.map_err(|error| error.with_outcome(WriteOutcome::NotApplied))?;
     let call = client.call_once(message, |channel, request| {
         mark_definite_errors(send(kv_stub(channel), request))
     });
     call.await.map_err(|error| match error.code() {
-        // These are the codes of rejections.
+        // These codes mean that the write was rejected.
         Code::ResourceExhausted | Code::FailedPrecondition | Code::Aborted => {
             error.with_outcome(WriteOutcome::NotApplied)
         }
@@ -136,7 +136,7 @@ pub(super) async fn write<Q: Clone, R, F: Future<Output = Result<Response<R>, St
     })
 }
 
-/// Returns the advice for an error of etcd's API, if there is any.
+/// Returns the hint to show for an etcd API error, if any.
 pub(super) fn advice(message: &str) -> Option<&'static str> {
     let found = ADVICE.iter().find(|(start, _)| message.starts_with(start));
     found.map(|(_, advice)| *advice)
@@ -146,7 +146,8 @@ fn kv_stub(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES)
 }
 
-/// Adds Roster's reason to an error of etcd that has one, so that the client library knows whether it may retry.
+/// Converts the etcd errors in `DEFINITE_ERRORS` to Roster errors that are marked as not applied, so that the client
+/// library knows whether it may retry.
 async fn mark_definite_errors<R>(call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
     call.await.map_err(|status| {
         let Some(&(text, reason)) = DEFINITE_ERRORS.iter().find(|(known, _)| status.message() == *known) else {

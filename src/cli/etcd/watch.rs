@@ -1,4 +1,4 @@
-//! A watch of keys that fails over between nodes without missing or repeating an event.
+//! Watches keys, and fails over between nodes without missing or repeating an event.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tonic::{
     transport::Channel,
 };
 
-use super::{DECODE_MAX_BYTES, key_only_request, kv_stub, mark_definite_errors, revision_of};
+use super::{key_only_request, kv_stub, mark_definite_errors, revision_of};
 use crate::{
     cli::failure::Failure,
     model::KeyRange,
@@ -25,20 +25,20 @@ use crate::{
     },
 };
 
-/// The idle time after which a watch asks for the node's revision. Otherwise, a watch without events would have to
-/// resume at a revision that has long been compacted.
+/// The idle time after which a watch sends a progress request to learn the node's revision. Without these requests, an
+/// idle watch would have to resume from a revision that was compacted long ago.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before a broken stream is opened again. It prevents a busy loop if nodes end each stream at once.
+/// The delay before reopening a broken stream. It prevents a busy loop if the nodes close every new stream immediately.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
 pub(in crate::cli) enum Update {
-    /// The events of whole revisions. Empty if only the revision has advanced.
+    /// The events of one or more complete revisions. Empty if the revision has advanced without any events.
     Events(Vec<Event>),
     /// The stream failed. The next call resumes the watch, on another node if necessary.
     Interrupted(Error),
-    /// The watch has resumed on this node.
+    /// The watch has resumed on the given endpoint.
     Resumed(Endpoint),
-    /// The node's history starts at this revision, which is too late. This is the last update.
+    /// The requested revision has been compacted. Holds the first revision that can be watched. No updates follow.
     Compacted(i64),
 }
 
@@ -52,7 +52,8 @@ pub(in crate::cli) struct KeyWatch {
 }
 
 impl KeyWatch {
-    /// Opens a watch from `start_revision` on, or from now on if that is 0.
+    /// Opens a watch that starts at `start_revision`. If `start_revision` is 0, the watch starts after the current
+    /// revision.
     pub(in crate::cli) async fn open(
         client: &Client,
         keys: &KeyRange,
@@ -121,7 +122,7 @@ impl KeyWatch {
         }
         let reached = match response.events.last() {
             Some(event) => event.kv.as_ref().map(|kv| kv.mod_revision),
-            // The confirmation of a watch precedes its old events, so its revision says nothing about them.
+            // The `created` response is sent before any past events, so its revision doesn't count as progress.
             None if response.created => None,
             None => response.header.map(|header| header.revision),
         };
@@ -131,14 +132,14 @@ impl KeyWatch {
 }
 
 fn interrupted(error: Error, is_stream_error: bool) -> Result<Update, Failure> {
-    // Opening the next stream shows whether the token has been replaced.
+    // If an open stream fails with an invalid token, reconnect: the token file may hold a new token by now.
     if error.is_permanent() && !(is_stream_error && error.reason() == Some(Reason::TokenInvalid)) {
         return Err(error.into());
     }
     Ok(Update::Interrupted(error))
 }
 
-/// A stream to one node, with one watch. The connection's pings detect a node that hangs.
+/// A stream to one node that carries a single watch. The connection's keepalive pings detect an unresponsive node.
 struct Stream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
@@ -150,7 +151,8 @@ impl Stream {
     async fn open(client: &Client, create: &WatchCreateRequest) -> Result<(Self, Endpoint), Error> {
         let attempt = |channel: Channel, probe: Request<RangeRequest>| {
             mark_definite_errors(async move {
-                // The read fails on a node without a quorum, which would accept the watch and then send nothing.
+                // Read first, to check that the node has a quorum. A node without a quorum would accept the watch and
+                // then send nothing.
                 let mut metadata = probe.metadata().clone();
                 metadata.remove("grpc-timeout");
                 let read = kv_stub(channel.clone()).range(probe).await?.into_inner();
@@ -179,7 +181,9 @@ impl Stream {
         // This makes the node end the stream when it loses the quorum.
         metadata.insert("hasleader", MetadataValue::from_static("true"));
         let request = Request::from_parts(metadata, Extensions::new(), ReceiverStream::new(queue));
-        let mut stub = WatchClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES);
+        // Remove the message size limit, because all events of a revision arrive in one message, no matter how many
+        // there are.
+        let mut stub = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         Ok(Self {
             responses: stub.watch(request).await?.into_inner(),
             requests,

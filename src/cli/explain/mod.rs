@@ -1,4 +1,4 @@
-//! `roster explain`: shows why an instance is registered or gone.
+//! `roster explain`: shows why an instance is registered, or why it was removed.
 //!
 //! Each node keeps its own history in memory, and loses the older part when it restarts or receives a snapshot. The
 //! command therefore asks all nodes, and merges their answers.
@@ -19,13 +19,14 @@ use crate::wire::json::Json;
 
 /// The default timeout for each node's response.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The answer may be outdated if even the most up-to-date node's state is older than this.
-const CURRENT_AGE_MAX: Duration = Duration::from_secs(2);
+/// The maximum age at which a node's state is considered current. If even the most up-to-date node exceeds this age,
+/// the command warns that its output may be outdated.
+const AGE_WARNING_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// Shows why an instance is registered or gone, and its recent changes
+/// Shows why an instance is registered or was removed, and lists its recent changes
 ///
-/// Merges the histories of all nodes, each of which holds up to the last 100,000 changes to all instances. Works
-/// without a quorum. Through an admin socket, only that node is asked.
+/// Merges the histories of all nodes. Each node retains up to 100,000 of the latest changes across all instances. Works
+/// without a quorum. When connected to a node's admin socket, queries only that node.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -40,12 +41,12 @@ pub(super) struct ExplainArgs {
 }
 
 /// A node's response, and a client for that node.
-struct Answer {
+struct NodeResponse {
     client: Client,
     response: v1::ExplainInstanceResponse,
 }
 
-impl Answer {
+impl NodeResponse {
     fn header(&self) -> v1::Header {
         self.response.header.clone().unwrap_or_default()
     }
@@ -59,10 +60,10 @@ impl ExplainArgs {
             limit: self.limit.into(),
         };
         let client = session.client.with_timeout(session.timeout.unwrap_or(NODE_TIMEOUT));
-        let (answers, mut notes) = ask_all_nodes(&client, &request).await?;
+        let (answers, mut notes) = query_all_nodes(&client, &request).await?;
         let newest = &answers[0];
         let age = newest.header().age.and_then(duration_from_proto);
-        if age.is_none_or(|age| age > CURRENT_AGE_MAX) {
+        if age.is_none_or(|age| age > AGE_WARNING_THRESHOLD) {
             notes.push("the nodes that answered have no quorum, so later changes may be missing".into());
         }
         let instance = read_instance(&newest.client, &key).await?;
@@ -85,20 +86,21 @@ impl ExplainArgs {
     }
 }
 
-/// Asks the configured endpoints, and then the other members. Returns at least one answer, the most up-to-date first,
-/// and notes about the members whose history is missing.
-async fn ask_all_nodes(
+/// Sends the request to the configured endpoints, and then to the remaining members. Returns the responses, along with
+/// notes about the members whose history is missing. There is always at least one response, and the most up-to-date
+/// response comes first.
+async fn query_all_nodes(
     client: &Client,
     request: &v1::ExplainInstanceRequest,
-) -> Result<(Vec<Answer>, Vec<String>), Failure> {
+) -> Result<(Vec<NodeResponse>, Vec<String>), Failure> {
     let ask = async |endpoint| {
         let client = Client::for_node(endpoint, client.options().clone());
         let response = client.explain_instance(request.clone()).await?;
-        Ok::<_, Error>(Answer { client, response })
+        Ok::<_, Error>(NodeResponse { client, response })
     };
     let endpoints = client.endpoints().as_slice();
     let mut results = join_all(endpoints.iter().cloned().map(ask)).await;
-    // If all have failed, report a node's own error, such as an invalid name, in preference to a connection error.
+    // If all requests failed, prefer an error that a node returned, such as an invalid name, over a connection error.
     results.sort_by_key(|result| result.as_ref().err().map(|error| error.reason().is_none()));
     let mut results = results.into_iter();
     let first = results.next().expect("there is at least one endpoint")?;
@@ -112,10 +114,10 @@ async fn ask_all_nodes(
             .map(|error| format!("cannot list the members: {error}")),
     );
     let members = members.map(|response| response.members).unwrap_or_default();
-    let has_answered = |answers: &[Answer], name: &str| answers.iter().any(|answer| answer.header().node == name);
+    let has_answered = |answers: &[NodeResponse], name: &str| answers.iter().any(|answer| answer.header().node == name);
     if !endpoints[0].is_unix() {
         let others = members.iter().filter(|member| !has_answered(&answers, &member.name));
-        let others = others.filter_map(|member| endpoints[0].sibling(&member.client_address).ok());
+        let others = others.filter_map(|member| endpoints[0].parse_member_address(&member.client_address).ok());
         let others: Vec<_> = others.filter(|endpoint| !endpoints.contains(endpoint)).collect();
         answers.extend(join_all(others.into_iter().map(ask)).await.into_iter().flatten());
     }

@@ -26,7 +26,10 @@ pub(super) fn summary(
     match (instance, history.events.first()) {
         (Some(instance), _) if instance.kept => {
             let (status, lease) = (status_name(instance), instance.lease_id);
-            format!("{key} is {status}, but may be dead: lease {lease} has run out, and the expiry guard keeps it.")
+            format!(
+                "{key} is {status}, but may be dead: lease {lease} has run out, and the expiry guard is keeping \
+                the instance registered."
+            )
         }
         (Some(instance), _) => {
             let (status, age) = (status_name(instance), age_or_dash(instance.registered_at, now));
@@ -36,21 +39,24 @@ pub(super) fn summary(
             };
             format!("{key} is {status}. It was registered {age} ago, and stays until {end}.")
         }
-        // A change before a gap in the history needn't be the last one.
+        // Ignore a removal that precedes a gap in the history, because later changes may be missing.
         (None, Some(event)) if event.after.is_none() && event.revision >= history.since_revision => {
             let drain = match event.before.as_ref().and_then(|before| before.drain) {
-                Some(_) => " It was drained, and returns drained while `roster drains` lists it.",
+                Some(_) => {
+                    " It was drained, and will still be drained if it re-registers before its entry in `roster \
+                    drains` expires."
+                }
                 None => "",
             };
             let age = age_or_dash(event.time, now);
             format!("{key} has been gone for {age}: {}.{drain}", describe(event))
         }
         (None, None) if history.since_revision == 0 => format!("{key} has never been registered."),
-        (None, _) => format!("{key} is not registered, and no node remembers why."),
+        (None, _) => format!("{key} is not registered, and the available history doesn't show why."),
     }
 }
 
-/// Returns a table of the changes, oldest first, and a line about the extent of the history.
+/// Returns a table of the changes, oldest first, followed by a note if older changes were omitted or may be missing.
 pub(super) fn history_lines(history: &History, nodes: &[String]) -> Vec<String> {
     let events: Vec<_> = history.events.iter().rev().collect();
     let time = |event: &&v1::InstanceEvent| match event.time.map(SystemTime::try_from) {
@@ -85,22 +91,21 @@ fn describe(event: &v1::InstanceEvent) -> String {
             format!("registered as {} at {} {lease}", status_name(after), address(after))
         }
         (Some(before), Some(after)) if after.kept && !before.kept => {
-            format!("lease {} ran out; the expiry guard keeps it", after.lease_id)
+            format!(
+                "lease {} ran out; the expiry guard kept the instance registered",
+                after.lease_id
+            )
         }
         (Some(before), Some(after)) if before.kept && !after.kept && fields(before) == fields(after) => {
-            "its owner is back, so it is no longer kept".into()
+            "its lease is live again, so it no longer depends on the expiry guard".into()
         }
         (Some(before), Some(after)) if before.drain.is_some() != after.drain.is_some() => {
             let action = if after.drain.is_some() { "drained" } else { "undrained" };
-            format!(
-                "an operator {action} it; status {} -> {}",
-                status_name(before),
-                status_name(after)
-            )
+            format!("{action}; status {} -> {}", status_name(before), status_name(after))
         }
         (Some(before), None) if before.kept && event.reason() == Reason::Expired => {
             format!(
-                "lease {} expired when the expiry guard stopped keeping it",
+                "lease {} expired when the expiry guard's protection ended",
                 before.lease_id
             )
         }
@@ -132,7 +137,7 @@ fn describe_differences(before: &BTreeMap<String, String>, after: &BTreeMap<Stri
     }
 }
 
-/// Returns the fields of an instance that are set, by name.
+/// Returns an instance's non-empty fields, keyed by field name.
 fn fields(instance: &v1::Instance) -> BTreeMap<String, String> {
     let unless_zero = |number: i64, text: String| if number == 0 { String::new() } else { text };
     let lease = format!("{} (TTL {})", instance.lease_id, duration_or_dash(instance.ttl));
@@ -205,11 +210,11 @@ mod tests {
             })
         };
         for (before, after, expected) in [
-            (instance(false, false), instance(true, false), "guard keeps it"),
-            (instance(true, false), instance(false, false), "no longer kept"),
-            (instance(true, false), None, "stopped keeping it"),
-            (instance(false, false), instance(false, true), "operator drained it"),
-            (instance(false, true), instance(false, false), "operator undrained it"),
+            (instance(false, false), instance(true, false), "guard kept the instance"),
+            (instance(true, false), instance(false, false), "no longer depends"),
+            (instance(true, false), None, "protection ended"),
+            (instance(false, false), instance(false, true), "drained; status"),
+            (instance(false, true), instance(false, false), "undrained; status"),
         ] {
             let text = describe(&v1::InstanceEvent {
                 before,
@@ -222,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_before_a_gap_explains_nothing() {
+    fn summary_ignores_removal_before_a_history_gap() {
         let summary = |since_revision| {
             let removal = v1::InstanceEvent {
                 revision: 5,
@@ -237,6 +242,6 @@ mod tests {
             summary(&v1::InstanceKey::default(), None, &history, SystemTime::now())
         };
         assert!(summary(5).ends_with("a client deregistered it."));
-        assert!(summary(6).ends_with("no node remembers why."));
+        assert!(summary(6).ends_with("the available history doesn't show why."));
     }
 }

@@ -17,13 +17,13 @@ use crate::{
 };
 
 const PAGE_KEYS: usize = 5_000;
-/// The number of keys that fit into a response even if all of them have the largest possible value.
+/// A page size that is small enough to fit in one response even if every key's value has the maximum size.
 const SMALL_PAGE_KEYS: usize = 16;
 
 /// Prints the value of a key, or lists the keys with a prefix
 ///
-/// The value of one key is printed exactly as it is stored. Exits with 1 if that key doesn't exist. A list shows the
-/// keys at one revision. With -o wide, both have all columns and whole values.
+/// A single key's value is printed exactly as it is stored. Exits with 1 if the key doesn't exist. A list shows the
+/// keys at a single revision. In either case, -o wide prints all columns and untruncated values.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -53,7 +53,7 @@ pub(in crate::cli) struct GetArgs {
 struct Listing {
     revision: i64,
     kvs: Vec<KeyValue>,
-    /// True if the limit has left keys out.
+    /// True if some keys were omitted because the limit was reached.
     more: bool,
 }
 
@@ -115,9 +115,9 @@ async fn read_pages(client: &Client, mut request: RangeRequest, limit: usize) ->
         request.limit = page_keys
             .min(limit - listing.kvs.len())
             .try_into()
-            .expect("a page is small");
+            .expect("the page size fits in i64");
         let page = match etcd::range(client, request.clone()).await {
-            // The response would be too large.
+            // The response would be too large, so retry with a smaller page.
             Err(error)
                 if error.code() == Code::ResourceExhausted
                     && error.reason().is_none()

@@ -25,7 +25,7 @@ pub(super) enum KvCommand {
 
 impl KvCommand {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        session.reject_namespace_flag(etcd::NO_NAMESPACE)?;
+        session.reject_namespace_flag(etcd::NAMESPACE_FLAG_ERROR)?;
         match self {
             Self::Get(args) => args.run(session).await,
             Self::Put(args) => args.run(session).await,
@@ -39,7 +39,7 @@ impl KvCommand {
 /// Selects one key, or all keys with a prefix.
 #[derive(Args, Debug)]
 struct KeysArgs {
-    /// The key, or a prefix with --prefix
+    /// The key, or a key prefix if --prefix is set
     key: OsString,
     /// Select all keys that start with KEY
     #[arg(long)]

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     cli::{
-        etcd::{self, created_at, etcd_lease_id, operation},
+        etcd::{self, compare_create_revision, etcd_lease_id, operation},
         failure::Failure,
         lease::grant_lease,
         lock::{FENCING_TOKEN_VARIABLE, KEY_VARIABLE},
@@ -37,8 +37,8 @@ use crate::{
 
 /// Sets the value of a key
 ///
-/// Detaches the key from its previous lease, unless it is $ROSTER_LOCK_KEY. Exits with 1 if a condition doesn't hold.
-/// A write that may have been applied is never repeated: the exit code is then 4.
+/// Detaches the key from its previous lease, unless the key is $ROSTER_LOCK_KEY. Exits with 1 if a condition doesn't
+/// hold. If the outcome of the write is unknown, exits with 4 instead of retrying.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -49,10 +49,10 @@ Examples:
 pub(in crate::cli) struct PutArgs {
     /// The key
     key: OsString,
-    /// The value; if it is missing or -, it is read from standard input
+    /// The value; read from standard input if omitted or "-"
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
-    /// Delete the key after this time, 1s to 24h, through a new lease
+    /// Attach the key to a new lease that expires after this time, 1s to 24h
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// Delete the key when this lease ends; see `roster lease grant`
@@ -66,11 +66,12 @@ impl PutArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let (key, value) = (nonempty_key(&self.key)?, self.value()?);
         let (client, compares) = (&session.client, self.conditions.compares(key)?);
-        // Without the holder's lease, the key of a lock would disappear too early, or outlive a holder that crashes.
+        // A lock's key must stay attached to the holder's lease. Otherwise, the key could disappear too early, or
+        // outlive a holder that crashes.
         let is_lock_key = env::var_os(KEY_VARIABLE).is_some_and(|lock_key| lock_key == self.key);
         if is_lock_key && (self.ttl.is_some() || self.lease.is_some()) {
             return Err(Failure::Usage(
-                "the key of a lock must keep its lease: remove --ttl or --lease".into(),
+                "cannot change the lease of a lock key: remove --ttl or --lease".into(),
             ));
         }
         let new_lease = match self.ttl {
@@ -130,8 +131,8 @@ impl PutArgs {
 
 /// Deletes a key, or all keys with a prefix
 ///
-/// Succeeds even if there is no such key. Exits with 1 if a condition doesn't hold. A write that may have been applied
-/// is never repeated: the exit code is then 4.
+/// Succeeds even if there is no such key. Exits with 1 if a condition doesn't hold. If the outcome of the write is
+/// unknown, exits with 4 instead of retrying.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -147,7 +148,8 @@ pub(in crate::cli) struct DeleteArgs {
 
 impl DeleteArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        // An empty prefix is more likely an unset variable than a wish to delete all keys.
+        // An empty prefix is more likely to come from an unset shell variable than to be a deliberate request to delete
+        // all keys.
         let key = nonempty_key(&self.keys.key)?;
         if self.keys.prefix && self.conditions.if_revision.is_some() {
             return Err(Failure::Usage(
@@ -223,12 +225,12 @@ impl ConditionArgs {
                      `roster lock` or `roster elect`"
                 )));
             };
-            compares.push(created_at(lock_key.as_bytes(), token));
+            compares.push(compare_create_revision(lock_key.as_bytes(), token));
         }
         Ok(compares)
     }
 
-    /// Writes `key` if all comparisons hold. Otherwise, the error says which one doesn't.
+    /// Writes `key` if all comparisons succeed. Otherwise, returns an error that identifies the failed comparison.
     async fn write(
         &self,
         client: &Client,
@@ -266,7 +268,7 @@ impl ConditionArgs {
     }
 }
 
-/// Prints the result of a write. A failure to do so must not look like a failed write.
+/// Prints the result of a write. Output errors aren't returned, so that they can't be mistaken for a failed write.
 fn report(session: &mut Session, object: &Value, line: &str) {
     let output = &mut session.output;
     match print_result(output, object, line).and_then(|()| output.flush()) {

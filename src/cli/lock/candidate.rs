@@ -1,7 +1,8 @@
-//! A candidate for a lock or an election, in the layout of etcd's `concurrency` package.
+//! A candidate for a lock or an election. Uses the same key layout as etcd's `concurrency` package.
 //!
-//! Each candidate puts `NAME/LEASE` under its lease, and the key with the lowest `create_revision` holds the lock. A
-//! waiter only watches the key before its own, so a release wakes one process.
+//! Each candidate creates the key `NAME/LEASE`, attached to its lease. The candidate whose key has the lowest
+//! `create_revision` holds the lock. Each waiter watches only its predecessor's key, so releasing the lock wakes only
+//! one process.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     cli::{
-        etcd::{self, KeyWatch, Update, created_at, etcd_lease_id, operation},
+        etcd::{self, KeyWatch, Update, compare_create_revision, etcd_lease_id, operation},
         failure::Failure,
     },
     model::KeyRange,
@@ -24,11 +25,11 @@ use crate::{
     },
 };
 
-/// The delay before a read is repeated after the client library has given up on it.
+/// The delay before retrying a read that still failed after the client library's own retries.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const KEY_GONE: &str = "its key was deleted, or its lease has ended";
 
-/// The time until which the lease can't expire, or the reason why the candidate is no longer in the queue.
+/// The earliest time at which the lease can expire, or the reason why the candidate is no longer in the queue.
 type Status = Result<ClockInstant, String>;
 
 pub(super) struct Candidate {
@@ -37,13 +38,13 @@ pub(super) struct Candidate {
     ttl: Duration,
     pub(super) key: String,
     /// The `create_revision` of the key.
-    pub(super) token: i64,
+    pub(super) fencing_token: i64,
     status: watch::Receiver<Status>,
     _monitor: AbortOnDropHandle<()>,
 }
 
 impl Candidate {
-    /// Puts the candidate's key, and keeps its lease alive from now on.
+    /// Creates the candidate's key, and starts renewing its lease in the background.
     pub(super) async fn join(
         client: &Client,
         name: &str,
@@ -60,35 +61,37 @@ impl Candidate {
             lease,
             ..Default::default()
         };
-        let token = create(client, put).await?;
+        let fencing_token = create(client, put).await?;
         let (sender, status) = watch::channel(Ok(client.options().clock.now()));
-        let monitor = tokio::spawn(monitor(client.clone(), renewals, key.clone(), token, sender));
+        let monitor = tokio::spawn(monitor(client.clone(), renewals, key.clone(), fencing_token, sender));
         Ok(Self {
             client: client.clone(),
             queue: KeyRange::with_prefix(format!("{name}/").as_bytes()),
             ttl,
             key,
-            token,
+            fencing_token,
             status,
             _monitor: AbortOnDropHandle::new(monitor),
         })
     }
 
-    /// Returns the time until which the lease can't expire. Fails if the candidate is no longer in the queue.
+    /// Returns the earliest time at which the lease can expire. Fails if the candidate is no longer in the queue.
     pub(super) fn valid_until(&mut self) -> Result<ClockInstant, Failure> {
         self.status.borrow_and_update().clone().map_err(Failure::LockLost)
     }
 
-    /// Waits until [`Candidate::valid_until`] has a new result. Cancel-safe.
+    /// Waits until the value returned by [`Candidate::valid_until`] is updated. Cancel-safe.
     pub(super) async fn changed(&mut self) {
-        // The monitor ends only after it has reported the loss, which the next call of `valid_until` returns.
+        // Ignore a closed channel. The monitor task only exits after reporting that the candidate has left the queue,
+        // so the next call to `valid_until` returns that error.
         self.status.changed().await.ok();
     }
 
-    /// Returns the key before this candidate's. Fails if the same read doesn't find the candidate's own key.
+    /// Returns the key immediately ahead of this candidate in the queue. The same read also checks the candidate's own
+    /// key, and the call fails if that key is gone.
     pub(super) async fn predecessor(&self) -> Result<Option<KeyValue>, Failure> {
         let request = RangeRequest {
-            max_create_revision: self.token,
+            max_create_revision: self.fencing_token,
             sort_target: SortTarget::Create.into(),
             sort_order: SortOrder::Descend.into(),
             limit: 2,
@@ -97,12 +100,13 @@ impl Candidate {
         };
         let mut kvs = etcd::range(&self.client, request).await?.kvs.into_iter();
         match kvs.next() {
-            Some(own) if own.key == self.key.as_bytes() && own.create_revision == self.token => Ok(kvs.next()),
+            Some(own) if own.key == self.key.as_bytes() && own.create_revision == self.fencing_token => Ok(kvs.next()),
             _ => Err(Failure::LockLost(KEY_GONE.into())),
         }
     }
 
-    /// Waits until the candidate is first in the queue, and at least half of its TTL is left. Outlasts any outage.
+    /// Waits until the candidate is first in the queue and its lease has at least half of its TTL remaining. Keeps
+    /// retrying while the cluster is unavailable.
     pub(super) async fn wait_for_turn(&mut self) -> Result<(), Failure> {
         let mut status = self.status.clone();
         let loss = async { status.wait_for(Result::is_err).await.map(|_| ()) };
@@ -128,12 +132,12 @@ impl Candidate {
 /// Creates a key, and returns its `create_revision`. A repeated attempt only reads the key, so retries are safe.
 async fn create(client: &Client, put: PutRequest) -> Result<i64, Failure> {
     let request = TxnRequest {
-        compare: vec![created_at(&put.key, 0)],
+        compare: vec![compare_create_revision(&put.key, 0)],
         failure: vec![operation(Request::RequestRange(etcd::key_only_request(&put.key)))],
         success: vec![operation(Request::RequestPut(put))],
     };
     let mut response =
-        etcd::idempotent(client, request, |mut kv, request| async move { kv.txn(request).await }).await?;
+        etcd::call_idempotent(client, request, |mut kv, request| async move { kv.txn(request).await }).await?;
     let revision = match response.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseRange(read)) => read.kvs.first().map(|kv| kv.create_revision),
         _ => response.header.map(|header| header.revision),
@@ -147,14 +151,20 @@ pub(super) async fn delete(client: &Client, key: String) -> Result<(), roster_cl
         key: key.into(),
         ..Default::default()
     };
-    let delete = etcd::idempotent(client, request, |mut kv, request| async move {
+    let delete = etcd::call_idempotent(client, request, |mut kv, request| async move {
         kv.delete_range(request).await
     });
     delete.await.map(drop)
 }
 
-/// Publishes each renewal, and finally the loss of the lease or the key.
-async fn monitor(client: Client, mut renewals: KeepAlive, key: String, token: i64, status: watch::Sender<Status>) {
+/// Updates `status` after each lease renewal. When the lease or the key is lost, sets `status` to an error and returns.
+async fn monitor(
+    client: Client,
+    mut renewals: KeepAlive,
+    key: String,
+    fencing_token: i64,
+    status: watch::Sender<Status>,
+) {
     let publish_renewals = async {
         loop {
             match renewals.next().await {
@@ -167,7 +177,7 @@ async fn monitor(client: Client, mut renewals: KeepAlive, key: String, token: i6
     };
     let reason = tokio::select! {
         reason = publish_renewals => reason,
-        result = wait_for_deletion(&client, key.as_bytes(), token) => match result {
+        result = wait_for_deletion(&client, key.as_bytes(), fencing_token) => match result {
             Ok(()) => KEY_GONE.into(),
             Err(failure) => format!("cannot watch its key: {failure}"),
         },
@@ -190,7 +200,7 @@ async fn wait_for_deletion(client: &Client, key: &[u8], create_revision: i64) ->
                 Ok(Update::Events(events)) if events.iter().any(|it| it.r#type() == EventType::Delete) => return Ok(()),
                 Ok(Update::Events(_) | Update::Interrupted(_) | Update::Resumed(_)) => {}
                 Err(failure @ Failure::Call(_)) => return Err(failure),
-                // The node has canceled the watch, or lacks its events. The next read shows what has happened.
+                // The watch was canceled or compacted, or the cluster was replaced, so read the key again.
                 Ok(Update::Compacted(_)) | Err(_) => break sleep(RETRY_DELAY).await,
             }
         }

@@ -1,6 +1,7 @@
-//! Runs the command of a lock's holder, and stops it in time.
+//! Runs the command while the lock is held, and kills the command no later than the lease's deadline.
 //!
-//! Nothing is printed while the command runs, because a write to a full pipe would delay stopping it.
+//! Nothing is printed while the command runs, because a write to a full pipe would block and delay stopping the
+//! command.
 
 use std::{ffi::OsString, os::unix::process::ExitStatusExt as _, process::ExitCode, time::Duration};
 
@@ -18,15 +19,16 @@ use crate::cli::{failure::Failure, process, signals::Signals};
 
 const NOT_RENEWED: &str = "its lease could not be renewed in time";
 
-/// Runs the command until it exits or the lock is lost. When this returns, its process group has been killed.
+/// Runs the command until it exits or the lock is lost. Kills the command's process group before returning.
 pub(super) async fn run(
     argv: &[OsString],
     mut holder: Candidate,
     grace: Duration,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
-    // If SIGCHLD were still ignored, as the parent may have left it, the kernel would discard the exit status. SIGTTIN
-    // would stop the renewals if another process of this group read from the terminal.
+    // Handle SIGCHLD, because the parent may have set it to be ignored, in which case the kernel would discard the
+    // command's exit status. Handle SIGTTIN, because a terminal read by another process in the same group would
+    // otherwise suspend this process and stop the lease renewals.
     Signals::listen(&[Signal::CHILD, Signal::TTIN])?;
     let mut watchdog = Watchdog::start(holder.valid_until()?).await?;
     let result = async {
@@ -38,7 +40,7 @@ pub(super) async fn run(
             .map_err(cannot_start)?
             .process_group(watchdog.group().as_raw_pid())
             .env(KEY_VARIABLE, &holder.key)
-            .env(FENCING_TOKEN_VARIABLE, holder.token.to_string())
+            .env(FENCING_TOKEN_VARIABLE, holder.fencing_token.to_string())
             .spawn()
             .map_err(cannot_start)?;
         let pid = process::pid(&child).expect("the process hasn't been waited for");
@@ -61,7 +63,8 @@ pub(super) async fn run(
     result
 }
 
-/// Passes the lease's deadline on to the watchdog, and returns it. Fails if the command must not run any longer.
+/// Sends the lease's deadline to the watchdog, and returns that deadline. Fails if the command must stop, for example
+/// because the lease expires within `grace`.
 fn extend(holder: &mut Candidate, watchdog: &mut Watchdog, grace: Duration) -> Result<ClockInstant, Failure> {
     let deadline = holder.valid_until()?;
     if deadline.remaining() <= grace {
@@ -80,24 +83,25 @@ struct RunningCommand<'a> {
 }
 
 impl RunningCommand<'_> {
-    /// Waits until the command exits, and forwards signals to it. Fails as soon as it has to be stopped.
+    /// Waits until the command exits, and forwards signals to it. Returns an error as soon as the command must be
+    /// stopped because the lock can no longer be guaranteed.
     async fn supervise(&mut self, holder: &mut Candidate, signals: &mut Signals) -> Result<ExitCode, Failure> {
         loop {
             tokio::select! {
                 biased;
                 result = process::wait(&mut self.child) => {
                     let status = result?;
-                    // After a pause of this process, the exit may be the watchdog's doing.
-                    if status.signal() == Some(Signal::KILL.as_raw()) && self.watchdog.exits_soon().await {
+                    // If this process was paused past the deadline, the watchdog may have killed the command.
+                    if status.signal() == Some(Signal::KILL.as_raw()) && self.watchdog.wait_for_exit().await {
                         return Err(Failure::LockLost(NOT_RENEWED.into()));
                     }
                     return Ok(process::exit_code(status));
                 }
                 () = holder.changed() => self.deadline = extend(holder, self.watchdog, self.grace)?,
-                () = sleep_until_left(self.deadline, self.grace) => return Err(Failure::LockLost(NOT_RENEWED.into())),
+                () = sleep_until_remaining(self.deadline, self.grace) => return Err(Failure::LockLost(NOT_RENEWED.into())),
                 () = self.watchdog.exited() => return Err(Failure::LockLost("its watchdog process has exited".into())),
                 signal = signals.next() => self.forward(signal),
-                // A shell doesn't signal a running job when it moves it to the foreground.
+                // Poll, because a shell sends no signal when it moves a running job to the foreground.
                 () = sleep(CLOCK_POLL_INTERVAL), if self.watchdog.awaits_terminal() => self.watchdog.pass_terminal(),
             }
         }
@@ -105,34 +109,41 @@ impl RunningCommand<'_> {
 
     fn forward(&self, signal: Signal) {
         if [Signal::INT, Signal::QUIT].contains(&signal) {
-            self.watchdog.signal_like_terminal(signal);
+            self.watchdog.interrupt_command(signal);
         } else {
             process::forward_signal(&self.child, signal);
         }
-        // A process that was stopped for reading the terminal wouldn't see the signal.
+        // Resume the process group. A background process is stopped when it reads from the terminal, and can't handle
+        // the signal until it is resumed.
         self.watchdog.signal_group(Signal::CONT);
     }
 
     /// Sends SIGTERM to the command's process group, and SIGKILL when the grace period or the lease ends.
     ///
-    /// The command isn't waited for, so that the id of its own group can't be reused before that group is killed.
+    /// Doesn't reap the command. Its pid may also be a process group id, which must not be reused before that group is
+    /// killed.
     async fn stop(&self) {
         self.watchdog.signal_group(Signal::TERM);
         self.watchdog.signal_group(Signal::CONT);
         tokio::select! {
-            // A shell exits at once, but its children may need the grace period.
+            // Wait for all of the command's processes. A shell exits immediately on SIGTERM, but its children may need
+            // the grace period to shut down.
             () = self.watchdog.wait_for_processes() => {}
             () = sleep(self.grace) => {}
-            () = sleep_until_left(self.deadline, Duration::ZERO) => {}
+            () = sleep_until_remaining(self.deadline, Duration::ZERO) => {}
         }
-        // The command may have left the group.
+        // Kill the command directly, because it may have left the process group.
         process::forward_signal(&self.child, Signal::KILL);
     }
 }
 
-/// Waits until `deadline` is at most `left` away.
-async fn sleep_until_left(deadline: ClockInstant, left: Duration) {
-    while let Some(time) = deadline.remaining().checked_sub(left).filter(|time| !time.is_zero()) {
+/// Sleeps until the time left before `deadline` is at most `remaining`.
+async fn sleep_until_remaining(deadline: ClockInstant, remaining: Duration) {
+    while let Some(time) = deadline
+        .remaining()
+        .checked_sub(remaining)
+        .filter(|time| !time.is_zero())
+    {
         sleep(time.min(CLOCK_POLL_INTERVAL)).await;
     }
 }

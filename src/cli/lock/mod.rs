@@ -1,7 +1,7 @@
 //! `roster lock` and `roster elect`: run a command on at most one host at a time.
 //!
-//! Both join the queue (`candidate`), and run the command once it is their turn (`command`). A second process
-//! kills the command if this one can't (`watchdog`).
+//! Both join the lock's wait queue (`candidate`), and run the command once they hold the lock (`command`). A separate
+//! process kills the command if `roster` itself is unable to (`watchdog`).
 
 mod candidate;
 mod command;
@@ -26,24 +26,26 @@ use super::{
     values::parse_duration,
 };
 
-/// The environment variable with the key of the holder.
+/// The environment variable that contains the lock holder's key.
 pub(super) const KEY_VARIABLE: &str = "ROSTER_LOCK_KEY";
-/// The environment variable with the `create_revision` of that key.
+/// The environment variable that contains the `create_revision` of the lock holder's key.
 pub(super) const FENCING_TOKEN_VARIABLE: &str = "ROSTER_FENCING_TOKEN";
-/// The timeout for revoking the lease. It is short because a supervisor can't restart the command until then.
+/// The timeout for revoking the lease. It is short because a supervisor can't restart the command until this process
+/// exits.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const INTERRUPTED_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a command while holding a lock
 ///
-/// Waits for the lock, runs the command, and releases the lock when the command exits. Waiters get the lock in the
-/// order of their arrival, and `etcdctl lock NAME` takes the same lock. The exit code is that of the command, 5 if the
-/// lock wasn't acquired in time, or 6 if it was lost.
+/// Waits for the lock, runs the command, and releases the lock when the command exits. Waiters acquire the lock in
+/// arrival order, and `etcdctl lock NAME` takes the same lock. The exit code is that of the command, 5 if the lock
+/// wasn't acquired in time, or 6 if the lock was lost.
 ///
 /// The command runs in its own process group, which is killed before the lock can expire, even if roster itself is
-/// paused or killed. It is also stopped if someone deletes the lock's key or revokes its lease. The variable
-/// ROSTER_FENCING_TOKEN holds a number that grows with each holder, and ROSTER_LOCK_KEY holds the key.
+/// paused or killed. The command is also stopped if someone deletes the lock's key or revokes its lease. The variable
+/// ROSTER_FENCING_TOKEN is set to a number that increases with each new lock holder, and ROSTER_LOCK_KEY is set to the
+/// lock's key.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -54,7 +56,7 @@ pub(super) struct LockArgs {
     /// Exit with 5 if the lock is still held after this time [default: wait forever]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
-    /// Exit with 5 at once if the lock is held
+    /// Exit immediately with code 5 if the lock is held
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
     #[command(flatten)]
@@ -72,16 +74,16 @@ impl LockArgs {
 /// Runs a command while this process is the leader of an election
 ///
 /// Waits until all earlier candidates are gone, runs the command, and resigns when the command exits. `etcdctl elect
-/// NAME` takes part in the same election. The exit code is that of the command, or 6 if the leadership was lost.
+/// NAME` takes part in the same election. The exit code is that of the command, or 6 if leadership was lost.
 ///
-/// The command is stopped when the leadership is lost, and gets the same variables as under `roster lock`.
+/// The command runs with the same environment variables as under `roster lock`, and is stopped if leadership is lost.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   roster elect scheduler -- ./scheduler
   roster elect scheduler --value 10.0.0.7:8080 --rejoin -- ./scheduler")]
 pub(super) struct ElectArgs {
-    /// After losing the leadership, become a candidate again instead of exiting
+    /// After losing leadership, become a candidate again instead of exiting
     #[arg(long)]
     rejoin: bool,
     #[command(flatten)]
@@ -93,7 +95,7 @@ impl ElectArgs {
         let mut signals = listen_for_signals()?;
         loop {
             let failure = match self.holder.run(session, &mut signals, "leadership of", None).await {
-                Err(failure) if self.rejoin && is_transient(&failure) && !signals.was_told_to_exit() => failure,
+                Err(failure) if self.rejoin && is_transient(&failure) && !signals.exit_requested() => failure,
                 result => return result,
             };
             session.output.print_note(&format!("{}; rejoining", failure.message()));
@@ -105,13 +107,15 @@ impl ElectArgs {
     }
 }
 
-/// Runs the watchdog or the starter, if this process is one of them.
+/// Runs the main function of the `watchdog` or `starter` helper, if this process was spawned as that helper. Otherwise,
+/// returns `None`.
 pub(super) fn run_helper_process() -> Option<ExitCode> {
     let code = watchdog::is_this_process().then(watchdog::main);
     code.or_else(|| starter::is_this_process().then(starter::main))
 }
 
-/// Listens for the signals that are forwarded. Under `nohup`, SIGHUP stays ignored, also for the command.
+/// Listens for the signals that are forwarded to the command. Under `nohup`, both this process and the command keep
+/// ignoring SIGHUP.
 fn listen_for_signals() -> Result<Signals, Failure> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status
@@ -134,16 +138,16 @@ fn is_transient(failure: &Failure) -> bool {
 /// The arguments that locks and elections have in common.
 #[derive(Args, Debug)]
 struct HolderArgs {
-    /// The name; its keys are NAME/LEASE
+    /// Name of the lock or election; its keys have the form NAME/LEASE
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
     /// Time after which the next candidate takes over if this host fails, 1s to 24h [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// Time from SIGTERM to SIGKILL when the command must stop, at most a third of the TTL [default: a fifth]
+    /// Time between SIGTERM and SIGKILL when stopping the command, at most TTL/3 [default: TTL/5]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     grace: Option<Duration>,
-    /// Value of the key, which tells others about the holder [default: HOST:PID]
+    /// Value to store in the key, to identify the holder [default: HOST:PID]
     #[arg(long)]
     value: Option<String>,
     /// Command to run, with its arguments
@@ -160,7 +164,8 @@ impl HolderArgs {
         self.grace.unwrap_or(self.ttl() / 5)
     }
 
-    /// Joins the queue, runs the command in its turn, and leaves the queue. `noun` is for messages.
+    /// Joins the queue of candidates, runs the command once this candidate is first, and leaves the queue. Messages use
+    /// `noun` to refer to the lock or election.
     async fn run(
         &self,
         session: &mut Session,
@@ -168,8 +173,9 @@ impl HolderArgs {
         noun: &str,
         wait: Option<Duration>,
     ) -> Result<ExitCode, Failure> {
-        session.reject_namespace_flag(super::etcd::NO_NAMESPACE)?;
-        // A longer time would have the command stopped between two successful renewals.
+        session.reject_namespace_flag(super::etcd::NAMESPACE_FLAG_ERROR)?;
+        // SIGTERM is sent one grace period before the lease's deadline. With a longer grace period, that could happen
+        // between two successful renewals.
         if self.grace() > self.ttl() / 3 {
             return Err(Failure::Usage(
                 "invalid --grace: must be at most a third of --ttl".into(),
@@ -191,8 +197,8 @@ impl HolderArgs {
             },
             signal = signals.next_termination_signal() => Ok(process::signal_exit_code(signal)),
         };
-        // A termination signal cuts the release short, and the lease then expires by itself. It may be the same signal
-        // that ended the command.
+        // A termination signal aborts the release of the lock, leaving the lease to expire. Allow a short grace period
+        // first, because this may be the same signal that ended the command.
         let interrupted = async {
             signals.next_termination_signal().await;
             tokio::time::sleep(INTERRUPTED_RELEASE_TIMEOUT).await;
@@ -219,7 +225,9 @@ impl HolderArgs {
         let value = self.value.clone().unwrap_or_else(default_value);
         let mut candidate = Candidate::join(&session.client, &self.name, value, lease_id, self.ttl()).await?;
         let Some(predecessor) = candidate.predecessor().await? else {
-            // No other candidate is ahead, so `--wait` doesn't apply. The call timeout limits the renewal and the read.
+            // No other candidate is ahead in the queue, so `wait_for_turn` only waits for a read and possibly a lease
+            // renewal. If the user set a time limit, bound these calls by the call timeout instead of the `--wait`
+            // duration.
             let limit = wait.map_or(Duration::MAX, |_| session.client.options().timeout);
             let result = timeout(limit, candidate.wait_for_turn()).await;
             result
@@ -239,11 +247,12 @@ impl HolderArgs {
         if wait == Some(Duration::ZERO) {
             return Err(busy);
         }
-        // The lease is being renewed, so a blocked write would hold up all later candidates.
+        // Don't block on standard error. A blocked candidate would keep renewing its lease in the background, and so
+        // would hold up all candidates queued behind it.
         session.output.try_print_note(&waiting);
         let result = timeout(wait.unwrap_or(Duration::MAX), candidate.wait_for_turn()).await;
         result.map_err(|_| busy)??;
-        let note = format!("acquired {subject} (fencing token {})", candidate.token);
+        let note = format!("acquired {subject} (fencing token {})", candidate.fencing_token);
         session.output.try_print_note(&note);
         Ok(candidate)
     }
@@ -251,7 +260,7 @@ impl HolderArgs {
     async fn release(&self, session: &mut Session, lease_id: i64, held_key: Option<String>, subject: &str) {
         let release = async {
             session.client.revoke_lease(lease_id).await?;
-            // The key has outlived the lease if the command has written it without one.
+            // Also delete the key, in case the command has detached it from the lease by overwriting it.
             match held_key {
                 Some(key) => candidate::delete(&session.client, key).await,
                 None => Ok(()),
@@ -263,7 +272,7 @@ impl HolderArgs {
             Err(_) => format!("no response within {}", format_duration(RELEASE_TIMEOUT)),
         };
         let ttl = format_duration(self.ttl());
-        let note = format!("cannot give up {subject}: {error}; its lease expires within {ttl}");
+        let note = format!("cannot release {subject}: {error}; its lease expires within {ttl}");
         session.output.print_note(&note);
     }
 }

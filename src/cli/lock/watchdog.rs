@@ -1,12 +1,14 @@
-//! A process that kills the command of `roster lock` if `roster` itself is killed or paused.
+//! A process that kills the command run by `roster lock` if `roster` itself is killed or paused.
 //!
-//! The watchdog is this binary under another name. It leads a new process group, which the command joins, so the
-//! command never runs without it. Its standard input is a socket, on which `roster` sends a deadline after each
-//! renewal. When a deadline passes or the socket is closed, the watchdog kills the group, including itself. Some
-//! commands, such as `timeout`, start a group of their own, so the watchdog also kills the group with the command's id.
+//! The watchdog is this same binary, run under a different name. It is the leader of a new process group, which the
+//! command joins, so the command never runs without a watchdog. The watchdog's standard input is a socket, on which
+//! `roster` sends a deadline after each renewal. When a deadline passes or the socket is closed, the watchdog kills the
+//! group, including itself. Some commands, such as `timeout`, start a group of their own, so the watchdog also kills
+//! the group whose id is the command's PID.
 //!
-//! If `roster` has the terminal, it passes it to the group so that the command can read from it. The watchdog returns
-//! the terminal, because a process in the background would be stopped for trying.
+//! If `roster` is in the terminal's foreground, it moves the new group to the foreground, so that the command can read
+//! input. The watchdog restores the original foreground group before exiting. `roster` can't do this itself: it is in
+//! the background by then, so the attempt would stop it with SIGTTOU.
 
 use std::{
     env, fs,
@@ -39,14 +41,15 @@ use crate::cli::{
     signals::Signals,
 };
 
-/// The watchdog's `argv[0]`. It doesn't contain "roster", so that `pkill -9 -f roster` leaves it to do its work.
+/// The watchdog's `argv[0]`. It doesn't contain "roster", so that the watchdog survives `pkill -9 -f roster`.
 const NAME: &str = "lock-watchdog";
-/// The longest sleep before a deadline. Timers stop while the host is suspended, but leases don't.
+/// The maximum time between two checks of a deadline. Timers stop while the host is suspended, but leases still expire.
 pub(super) const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time that the watchdog needs at most to act on a deadline that has passed.
+/// The maximum time that the watchdog needs to react after a deadline has passed.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The longest wait for killed processes. They run no more code, but may be stuck in the kernel.
+/// The maximum time to wait for killed processes to exit. They can no longer run user code, but may be stuck in the
+/// kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 const RESUME_DELAYS: [Duration; 4] = [
     Duration::ZERO,
@@ -54,15 +57,16 @@ const RESUME_DELAYS: [Duration; 4] = [
     Duration::from_secs(1),
     Duration::from_secs(5),
 ];
-/// Marks a message that has the process id of the command instead of a deadline.
+/// The flag bit that indicates that a message carries the command's process id instead of a deadline.
 const COMMAND_FLAG: u64 = 1 << 63;
 
-/// The handle of a watchdog, in the process that holds the lock.
+/// The lock holder's handle to the watchdog process.
 pub(super) struct Watchdog {
-    /// The process. It isn't waited for until the end, so that the id of its group can't be reused.
+    /// The watchdog process. It isn't reaped until the final cleanup, so that its process group id can't be reused
+    /// before then.
     process: Child,
     group: Pid,
-    /// The process id of the command, which is also the id of its own group if it creates one.
+    /// The command's process id. If the command creates its own process group, this is also the id of that group.
     command: Option<Pid>,
     socket: tokio::net::UnixStream,
     terminal: Terminal,
@@ -73,12 +77,13 @@ enum Terminal {
     Missing,
     /// `roster` hasn't been in the foreground yet.
     InBackground,
-    /// The command's group has been given the terminal, which had these modes.
-    Passed(Termios),
+    /// The command's process group has been moved to the foreground. Holds the terminal modes from before the move.
+    HandedOver(Termios),
 }
 
 impl Watchdog {
-    /// Starts a watchdog, and waits until signals for the command can no longer end it.
+    /// Starts a watchdog, and waits until it has installed its signal handlers, so that it survives the signals that
+    /// are forwarded to the command's group.
     pub(super) async fn start(deadline: ClockInstant) -> Result<Self, Failure> {
         let result = timeout(deadline.remaining(), Self::spawn()).await;
         let result = result.map_err(|_| Failure::LockLost("its watchdog process didn't start in time".into()))?;
@@ -118,15 +123,15 @@ impl Watchdog {
         matches!(self.terminal, Terminal::InBackground)
     }
 
-    /// Gives the terminal to the command's group, if `roster` has it for the first time.
+    /// Moves the command's group to the terminal's foreground, if `roster` is in the foreground. Does so at most once.
     pub(super) fn pass_terminal(&mut self) {
         if self.awaits_terminal()
             && tcgetpgrp(io::stdout()) == Ok(getpgrp())
             && let Ok(modes) = tcgetattr(io::stdout())
             && tcsetpgrp(io::stdout(), self.group).is_ok()
         {
-            self.terminal = Terminal::Passed(modes);
-            // The command is stopped if it has already tried to read.
+            self.terminal = Terminal::HandedOver(modes);
+            // Resume the command, in case SIGTTIN has stopped it for reading the terminal from the background.
             self.signal_group(Signal::CONT);
         }
     }
@@ -136,13 +141,14 @@ impl Watchdog {
     }
 
     pub(super) fn extend(&mut self, deadline: ClockInstant) -> Result<(), Failure> {
-        // The clock is read first, so that a pause between the two readings makes the deadline earlier, not later.
+        // Call `since_boot` before `remaining`, so that a pause between the two calls makes the deadline earlier, not
+        // later.
         let since_boot = since_boot() + deadline.remaining();
         let millis = u64::try_from(since_boot.as_millis()).expect("the host booted less than 2^64 ms ago");
         self.send(millis)
     }
 
-    /// Tells the watchdog the id of the command, and waits until it has received that.
+    /// Sends the command's pid to the watchdog, and waits for the acknowledgment.
     pub(super) async fn set_command(&mut self, pid: Pid, deadline: ClockInstant) -> Result<(), Failure> {
         self.command = Some(pid);
         self.send(COMMAND_FLAG | u64::from(pid.as_raw_pid().unsigned_abs()))?;
@@ -161,12 +167,12 @@ impl Watchdog {
 
     /// Waits until the watchdog has exited. Cancel-safe.
     pub(super) async fn exited(&mut self) {
-        // The watchdog sends nothing more, so any result means that the socket is closed.
+        // The watchdog sends no further data, so this read returns only when the socket is closed.
         self.socket.read_u8().await.ok();
     }
 
-    /// Returns true if the watchdog has exited, or does so within a moment.
-    pub(super) async fn exits_soon(&mut self) -> bool {
+    /// Waits up to `EXIT_TIMEOUT` for the watchdog to exit. Returns true if it has exited.
+    pub(super) async fn wait_for_exit(&mut self) -> bool {
         timeout(EXIT_TIMEOUT, self.exited()).await.is_ok()
     }
 
@@ -178,14 +184,15 @@ impl Watchdog {
         }
     }
 
-    /// Sends SIGINT or SIGQUIT to all processes of the command. The watchdog passes it on to the command's own group.
-    pub(super) fn signal_like_terminal(&self, signal: Signal) {
+    /// Sends SIGINT or SIGQUIT to all of the command's processes by signaling the watchdog's process group. If the
+    /// command has created its own process group, the watchdog forwards the signal to that group.
+    pub(super) fn interrupt_command(&self, signal: Signal) {
         if let Err(error) = kill_process_group(self.group, signal) {
             tracing::debug!(%error, ?signal, "cannot signal a process group");
         }
     }
 
-    /// Waits until no process of the command is left, apart from zombies.
+    /// Waits until all of the command's processes have exited. Zombies count as exited.
     pub(super) async fn wait_for_processes(&self) {
         let is_ours = |pid: Pid| {
             let is_member = |group| group == self.group || Some(group) == self.command || Some(pid) == self.command;
@@ -204,21 +211,21 @@ impl Watchdog {
     /// Kills all processes of the group, and waits until they have released their files and ports.
     pub(super) async fn kill_group(mut self) {
         let has_terminal = tcgetpgrp(io::stdout()) == Ok(self.group);
-        // An expired deadline makes the watchdog return the terminal before it kills the group.
+        // Sending an expired deadline makes the watchdog hand back control of the terminal and then kill the group.
         let expired_deadline = 0;
         if has_terminal && self.send(expired_deadline).is_ok() {
-            self.exits_soon().await;
+            self.wait_for_exit().await;
         }
         self.signal_group(Signal::KILL);
         if timeout(KILL_TIMEOUT, self.wait_for_processes()).await.is_err() {
             tracing::debug!("a killed process has not exited yet");
         }
-        // A killed command can't restore the modes, and the shell doesn't know that it was killed.
-        if let Terminal::Passed(modes) = &self.terminal
+        // Restore the terminal modes. A killed command can't do so, and the shell doesn't know that it was killed.
+        if let Terminal::HandedOver(modes) = &self.terminal
             && tcgetpgrp(io::stdout()) == Ok(getpgrp())
             && let Err(error) = tcsetattr(io::stdout(), OptionalActions::Now, modes)
         {
-            tracing::debug!(%error, "cannot restore the modes of the terminal");
+            tracing::debug!(%error, "cannot restore the terminal settings");
         }
         if let Err(error) = self.process.wait().await {
             tracing::debug!(%error, "cannot wait for the watchdog");
@@ -226,17 +233,17 @@ impl Watchdog {
     }
 }
 
-/// Returns the group of a process that isn't a zombie. rustix's `getpgid` can't be used, because it assumes that no
-/// group is 0, but that of a kernel thread is.
+/// Returns the process group of `pid`, unless the process is a zombie. rustix's `getpgid` can't be used, because it
+/// assumes a nonzero group id, and kernel threads have group id 0.
 fn group_if_running(pid: Pid) -> Option<Pid> {
     let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    // The name is in parentheses, and may contain any character.
+    // The process name is in parentheses and may contain any character, so split at the last closing parenthesis.
     let stat = String::from_utf8_lossy(&stat);
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
     let [state, _parent, group, .., threads] = *fields.get(..18)? else {
         return None;
     };
-    // The state is that of the main thread, which may exit before the others.
+    // `state` only describes the main thread, which may exit before the other threads, so check the thread count too.
     if ["Z", "X"].contains(&state) && ["0", "1"].contains(&threads) {
         return None;
     }
@@ -247,7 +254,8 @@ pub(super) fn is_this_process() -> bool {
     env::args_os().next().is_some_and(|name| name == NAME) && getpgrp() == getpid()
 }
 
-/// Runs the watchdog. It only returns if it fails before the command can have started.
+/// Runs the watchdog, which normally exits by killing its own process group. Returns only if setup or the kill fails.
+/// If setup fails, the command hasn't started yet.
 pub(super) fn main() -> ExitCode {
     let result = block_on(async {
         let terminal_signals = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
@@ -258,14 +266,17 @@ pub(super) fn main() -> ExitCode {
         // A broken socket means the same as a closed one: no further deadline will arrive.
         wait_for_deadline(&command).ok();
         if let Some(&group) = command.get() {
-            // The command goes first, so that it can't create a group between the two other kills. Most have none.
+            // Kill the command's process before killing any process group. Otherwise, the command could escape by
+            // moving to a group of its own between the two group kills (first the command's group, then the
+            // watchdog's). Ignore errors, because most commands never create their own group.
             kill_process(group, Signal::KILL).ok();
             kill_process_group(group, Signal::KILL).ok();
         }
         if let Some(group) = holder_group
             && tcgetpgrp(io::stdout()) == Ok(getpgrp())
         {
-            // The group must be killed even if the terminal or the holder is gone.
+            // Return the terminal to the lock holder. Ignore errors, because the watchdog must go on to kill its own
+            // process group even if the terminal or the holder is gone.
             tcsetpgrp(io::stdout(), group).ok();
         }
         kill_current_process_group(Signal::KILL).map_err(|error| Failure::Other(error.to_string()))
@@ -276,16 +287,19 @@ pub(super) fn main() -> ExitCode {
 async fn handle_signals(mut signals: Signals, command: Arc<OnceLock<Pid>>) {
     loop {
         match (signals.next().await, command.get()) {
-            // The shell only knows `roster`, so it wouldn't take the terminal back after Ctrl-Z.
+            // Resume the command after Ctrl-Z. The shell only waits for `roster`, which keeps running, so the shell
+            // would never reclaim the terminal from the stopped command.
             (Signal::TSTP, _) => _ = tokio::spawn(resume_group()),
-            // The terminal only knows this group. Most commands have no group of their own, so this usually fails.
+            // The terminal only signals the watchdog's process group, so forward the signal to the command's own group.
+            // Most commands don't create a group, so ignore errors.
             (signal @ (Signal::INT | Signal::QUIT), Some(group)) => _ = kill_process_group(*group, signal),
             _ => {}
         }
     }
 }
 
-/// Continues the stopped processes of this group for a while. A command may clean up before it stops itself.
+/// Sends SIGCONT to the current process group several times. A single signal could arrive too early, because a command
+/// that handles SIGTSTP may clean up before it suspends itself.
 async fn resume_group() {
     for delay in RESUME_DELAYS {
         sleep(delay).await;
@@ -293,7 +307,8 @@ async fn resume_group() {
     }
 }
 
-/// Reports that the watchdog is ready, and blocks until the latest deadline has passed or the socket is closed.
+/// Reports that the watchdog is ready, and blocks until the most recently received deadline has passed or the socket is
+/// closed.
 fn wait_for_deadline(command: &OnceLock<Pid>) -> io::Result<()> {
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.write_all(&[0])?;
@@ -317,7 +332,8 @@ fn wait_for_deadline(command: &OnceLock<Pid>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the reading of the clock on which the client library measures leases. All processes of a host share it.
+/// Returns the time since boot, from the clock that the client library uses for lease deadlines. All processes on a
+/// host share this clock.
 fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime)
         .try_into()

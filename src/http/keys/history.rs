@@ -1,4 +1,5 @@
-//! Returns the versions of a key. etcd's API has no call for them, so a watch replays the node's history.
+//! Lists the versions of a key. etcd's API has no RPC for listing versions, so this module uses a watch to replay the
+//! node's history.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,7 +13,7 @@ use super::{
     reader::{Reader, decode, to_http_error},
     required_key, respond,
     text::with_value,
-    turn,
+    wait_for_turn,
 };
 use crate::{
     http::{
@@ -36,14 +37,14 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
     let (key, size) = (required_key(&call)?, page_size(&call)?);
-    // The token is the revision of the first version on the page.
+    // The page token is the revision of the first (newest) key version on the page.
     let newest: i64 = match call.query.get(params::PAGE_TOKEN) {
         None | Some("") => i64::MAX,
         Some(token) => parse_digits(token).ok_or_else(invalid_page_token)?,
     };
     let newest = newest.min(call.query.integer(params::REVISION)?.unwrap_or(i64::MAX));
     let reader = Reader::open(&call, &key).await?;
-    let _turn = turn(&call).await;
+    let _turn = wait_for_turn().await;
     let current = reader.get(&key).await?;
     let mut page = Page {
         size,
@@ -53,7 +54,7 @@ pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
     let replay = tokio::time::timeout(REPLAY_TIMEOUT, replay_all(&call, &key, &mut page)).await;
     let first_revision = replay.map_err(|_| replay_failed(Reason::Overloaded, "it took too long; try again"))??;
     if !page.has_events {
-        page.extend(current);
+        page.push_version(current);
     }
     let history = KeyHistory {
         revision: reader.revision,
@@ -64,11 +65,12 @@ pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
     respond(&call, history).await
 }
 
-/// Replays the changes of a key from the start of the history, and returns the revision of that start.
+/// Replays the changes to a key from the start of the history. Returns the revision at which the replay started.
 async fn replay_all(call: &Call, key: &[u8], page: &mut Page) -> Result<i64> {
     let (mut start, mut margin) = (1, 0_i64);
     while let Some(oldest) = replay(call, key, start, page).await? {
-        // A busy node keeps discarding its oldest changes, so each attempt leaves more room.
+        // A busy node may compact its history again before the retry, so start after the oldest available revision, by
+        // a margin that grows with each retry.
         start = oldest.saturating_add(margin).min(page.newest).max(oldest);
         margin = margin.saturating_mul(4).max(64);
         page.clear();
@@ -76,7 +78,8 @@ async fn replay_all(call: &Call, key: &[u8], page: &mut Page) -> Result<i64> {
     Ok(start)
 }
 
-/// Adds the changes from `start` on to the page. If the history begins later, returns its first revision.
+/// Adds the key's changes at or after revision `start` to the page. If `start` has been compacted, returns the oldest
+/// available revision instead.
 async fn replay(call: &Call, key: &[u8], start: i64, page: &mut Page) -> Result<Option<i64>> {
     let create = RequestUnion::CreateRequest(WatchCreateRequest {
         key: key.into(),
@@ -84,7 +87,8 @@ async fn replay(call: &Call, key: &[u8], start: i64, page: &mut Page) -> Result<
         prev_kv: true,
         ..Default::default()
     });
-    // The node answers a progress request after it has sent all events so far.
+    // The node answers a progress request only after it has sent all events up to its current revision, so the progress
+    // response marks the end of the replay.
     let requests = [create, RequestUnion::ProgressRequest(WatchProgressRequest {})].map(|request| WatchRequest {
         request_union: Some(request),
     });
@@ -111,31 +115,31 @@ fn replay_failed(reason: Reason, cause: &str) -> Error {
     ApiError::new(reason, message).into_status().into()
 }
 
-/// The newest versions up to a revision.
+/// One page of a key's history: the most recent versions at or before the revision `newest`.
 #[derive(Default)]
 struct Page {
     size: usize,
-    /// The greatest revision that belongs on the page.
+    /// The highest revision to include in the page.
     newest: i64,
     /// The versions, newest first.
     versions: VecDeque<KeyValue>,
     bytes: usize,
     has_events: bool,
-    /// The revision of the newest version that didn't fit.
+    /// The revision of the newest version that didn't fit on the page.
     next: Option<i64>,
 }
 
 impl Page {
     fn add(&mut self, event: Event) {
-        // The version before the first change is older than the history, but still known.
+        // The first event's `prev_kv` supplies one more version, from before the start of the replay.
         if !self.has_events {
-            self.extend(event.prev_kv);
+            self.push_version(event.prev_kv);
         }
         self.has_events = true;
-        self.extend(event.kv);
+        self.push_version(event.kv);
     }
 
-    fn extend(&mut self, version: Option<KeyValue>) {
+    fn push_version(&mut self, version: Option<KeyValue>) {
         let Some(version) = version.filter(|version| version.mod_revision <= self.newest) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! Returns one key, the keys with a prefix, or the keys of a lease.
+//! HTTP handlers that read a single key, list keys by prefix, or list the keys attached to a lease.
 
 use axum::response::Response;
 
@@ -9,7 +9,7 @@ use super::{
     reader::{CHUNK_MAX_KEYS, Cursor, Reader, call_etcd},
     required_key, respond,
     text::{PREVIEW_BYTES, format_key, with_value, without_value},
-    to_i32, turn,
+    to_i32, wait_for_turn,
 };
 use crate::{
     http::{call::Call, error::Result, params},
@@ -21,9 +21,9 @@ use crate::{
     },
 };
 
-/// The maximum number of chunks that are read for a page. A large folder takes a chunk of its own.
+/// The maximum number of chunks that are read for one page. Each large folder requires a separate chunk read.
 const PAGE_MAX_CHUNKS: usize = 64;
-/// The maximum size of the values that are read for the previews of a page.
+/// The maximum total size of the values that are read to build the previews on one page.
 const PREVIEWED_MAX_BYTES: usize = 16 << 20;
 
 pub(in crate::http) async fn key(call: Call) -> Result<Response> {
@@ -41,12 +41,12 @@ pub(in crate::http) async fn keys(call: Call) -> Result<Response> {
     let cursor = Cursor::new(&prefix, &page_start(&call, &prefix)?);
     let mut page = Page {
         size: page_size(&call)?,
-        // The slash at the start of a key like `/config/web` doesn't end a folder.
-        folders_from: call.query.flag(params::FOLDERS)?.then_some(prefix.len().max(1)),
+        // A leading slash, as in `/config/web`, isn't a folder separator.
+        separator_search_start: call.query.flag(params::FOLDERS)?.then_some(prefix.len().max(1)),
         ..Page::default()
     };
     let reader = Reader::open(&call, &prefix).await?;
-    let _turn = turn(&call).await;
+    let _turn = wait_for_turn().await;
     let next_start = page.fill(&reader, cursor).await?;
     let folders = page.folders.iter().map(|(prefix, count)| KeyFolder {
         prefix: format_key(prefix),
@@ -68,9 +68,10 @@ pub(in crate::http) async fn lease_keys(call: Call) -> Result<Response> {
         id: lease_to_etcd(LeaseId(lease_id.unsigned_abs())),
         keys: false,
     };
-    // Without a quorum, fail before taking a turn, so that stale lists don't have to wait.
+    // Check for a quorum before entering the queue of list requests. Otherwise, this call could block stale reads in
+    // that queue while it waits for a quorum.
     call_etcd::<LeaseTimeToLiveResponse>(&call.api, call.action.rpc, &request).await?;
-    let _turn = turn(&call).await;
+    let _turn = wait_for_turn().await;
     request.keys = true;
     let LeaseTimeToLiveResponse { ttl, mut keys, .. } = call_etcd(&call.api, call.action.rpc, &request).await?;
     if ttl < 0 {
@@ -96,19 +97,20 @@ pub(in crate::http) async fn lease_keys(call: Call) -> Result<Response> {
 
 #[derive(Default)]
 struct Page {
-    /// The maximum number of folders and keys together.
+    /// The maximum number of entries on the page, counting both folders and keys.
     size: usize,
-    /// The position in a key from which a slash ends a folder, or `None` for a list without folders.
-    folders_from: Option<usize>,
+    /// The offset in each key at which to start searching for a folder separator (`/`), or `None` if keys aren't
+    /// grouped into folders.
+    separator_search_start: Option<usize>,
     /// The prefix of each folder, and its number of keys.
     folders: Vec<(Vec<u8>, i64)>,
     keys: Vec<KeyValue>,
 }
 
 impl Page {
-    /// Reads the page, and returns the first key of the next one.
+    /// Fills this page, and returns the first key of the next page, if any.
     async fn fill(&mut self, reader: &Reader, mut cursor: Cursor) -> Result<Option<Vec<u8>>> {
-        let (mut chunks, chunk_size) = (0, self.folders_from.map_or(self.size + 1, |_| CHUNK_MAX_KEYS));
+        let (mut chunks, chunk_size) = (0, self.separator_search_start.map_or(self.size + 1, |_| CHUNK_MAX_KEYS));
         let mut name_bytes = 0;
         while let Some(chunk) = reader.next_chunk(&mut cursor, chunk_size).await? {
             chunks += 1;
@@ -131,7 +133,8 @@ impl Page {
                     }
                 }
             }
-            // The folder may be large, so the rest of it is counted instead of read.
+            // If the chunk ends inside a folder, count the folder's keys and skip past them. The folder may be large,
+            // so avoid reading its remaining keys.
             if let Some((folder, count)) = self.folders.last_mut().filter(|_| ends_in_folder) {
                 *count = reader.count(Cursor::new(folder, folder)).await?;
                 cursor.skip(folder);
@@ -141,14 +144,14 @@ impl Page {
     }
 
     fn folder_of<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
-        let from = self.folders_from?;
+        let from = self.separator_search_start?;
         let slash = from + key.get(from..)?.iter().position(|byte| *byte == b'/')?;
         Some(&key[..=slash])
     }
 }
 
-/// Reads the beginnings of values for one page. It reads one key at a time, because a range of values may be too large
-/// for a response.
+/// Reads the value previews for one page. Keys are read one at a time, because the values of a whole range may not fit
+/// in one response.
 pub(super) struct Previews<'a> {
     reader: &'a Reader,
     read_bytes: usize,
@@ -162,7 +165,7 @@ impl<'a> Previews<'a> {
     pub(super) async fn add_to(&mut self, keys: &[KeyValue]) -> Result<Vec<StoredKey>> {
         let mut previewed = Vec::new();
         for kv in keys {
-            // These reads rarely have to wait, and the thread also serves renewals.
+            // These reads rarely yield on their own, so yield periodically to let the thread serve renewals.
             tokio::task::consume_budget().await;
             if self.read_bytes < PREVIEWED_MAX_BYTES
                 && let Some(kv) = self.reader.get(&kv.key).await?

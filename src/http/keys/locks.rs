@@ -1,7 +1,8 @@
-//! Lists locks and elections. The registry doesn't know about them, so they are recognized by their keys:
+//! Lists locks and elections. The registry has no concept of either, so this module infers them from the stored keys:
 //!
-//! - Contenders put `NAME/LEASE` under that lease, with its id in hex. The one with the oldest key is the holder.
-//! - Any other key under a lease has one holder and no visible waiters.
+//! - Each contender creates the key `NAME/LEASE`, where `LEASE` is the hex id of the key's lease. The contender with
+//!   the oldest key holds the lock.
+//! - Any other key that is attached to a lease is listed as having a single holder and no known waiters.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -15,7 +16,7 @@ use super::{
     reader::{CHUNK_MAX_KEYS, Cursor, Reader},
     respond,
     text::format_key,
-    to_i32, turn,
+    to_i32, wait_for_turn,
 };
 use crate::{
     http::{
@@ -31,25 +32,28 @@ use crate::{
     },
 };
 
-/// The maximum number of keys that a request examines. Any key may be a lock, so it must read them all.
-const EXAMINED_MAX_KEYS: i64 = 250_000;
+/// The maximum number of keys that a request examines. Any key may be a lock, so the request must read every key under
+/// the prefix.
+const EXAMINED_KEYS_MAX: i64 = 250_000;
 const LISTED_WAITERS_MAX: usize = 100;
-/// The maximum number of contenders on a page, each of which takes two calls.
+/// The maximum number of contenders on a page. Each contender requires up to two calls, to read its value and its
+/// lease.
 const PAGE_MAX_CONTENDERS: usize = 1_000;
 
 pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     let prefix = key_param(&call, params::KEY_PREFIX)?;
     let (start, size) = (page_start(&call, &prefix)?, page_size(&call)?);
     let reader = Reader::open(&call, &prefix).await?;
-    let _turn = turn(&call).await;
-    if reader.count(Cursor::new(&prefix, &prefix)).await? > EXAMINED_MAX_KEYS {
-        let description = format!("selects more than {EXAMINED_MAX_KEYS} keys; use a longer one");
+    let _turn = wait_for_turn().await;
+    if reader.count(Cursor::new(&prefix, &prefix)).await? > EXAMINED_KEYS_MAX {
+        let description = format!("selects more than {EXAMINED_KEYS_MAX} keys; use a longer prefix");
         return Err(Error::invalid("prefix", description));
     }
     let mut page = Page::new(size);
     let mut cursor = Cursor::new(&prefix, &start);
     while let Some(chunk) = reader.next_chunk(&mut cursor, CHUNK_MAX_KEYS).await? {
-        // A lock whose name precedes the start is incomplete, so its oldest key here may not be the holder's.
+        // Skip locks whose names sort before `start`. The scan begins at `start`, so it may have missed some keys of
+        // those locks, including the holder's key.
         let is_contender =
             |kv: &KeyValue| kv.lease != 0 && !call.mounts.is_mounted_key(&kv.key) && lock_name(kv) >= start.as_slice();
         chunk.into_iter().filter(is_contender).for_each(|kv| page.add(kv));
@@ -77,7 +81,7 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     respond(&call, list).await
 }
 
-/// Returns `NAME/` for a key `NAME/LEASE`, and otherwise the key.
+/// Returns `NAME/` for a key of the form `NAME/LEASE`. Returns any other key unchanged.
 fn lock_name(kv: &KeyValue) -> &[u8] {
     let name = kv.key.strip_suffix(format!("{:x}", kv.lease).as_bytes());
     name.filter(|name| name.ends_with(b"/")).unwrap_or(&kv.key)
@@ -112,7 +116,8 @@ async fn with_leases(
     Ok(contenders)
 }
 
-/// Returns a lease from the node's own state. etcd's LeaseTimeToLive would fail without a quorum.
+/// Reads a lease from the node's local state. This function doesn't use etcd's LeaseTimeToLive, because that call fails
+/// without a quorum.
 async fn lease(call: &Call, lease_id: i64) -> Result<Option<v1::Lease>> {
     let request = v1::GetLeaseRequest {
         lease_id,
@@ -120,7 +125,7 @@ async fn lease(call: &Call, lease_id: i64) -> Result<Option<v1::Lease>> {
             consistency: Consistency::Stale.into(),
             ..Default::default()
         }),
-        // The node retains its state for each response that has more pages.
+        // Use the maximum page size, because the node pins its state whenever the result doesn't fit on one page.
         page_size: to_i32(PAGE_SIZE_MAX),
         page_token: String::new(),
     };
@@ -131,20 +136,21 @@ async fn lease(call: &Call, lease_id: i64) -> Result<Option<v1::Lease>> {
     }
 }
 
-/// The contenders of one lock.
+/// The holder and the waiters of one lock.
 #[derive(Default)]
 struct Queue {
-    /// The keys of the holder and the first waiters.
+    /// The keys of the lock holder and of the waiters at the front of the queue.
     oldest: Vec<KeyValue>,
     len: usize,
 }
 
-/// The locks with the first names. Keys don't arrive in the order of these names: `a/b/1f` precedes `a/f0`.
+/// Collects one page of locks in name order, keeping those with the lowest names. Key order differs from name order:
+/// the key `a/b/1f` precedes `a/f0`, but the lock `a/` precedes `a/b/`.
 struct Page {
     size: usize,
     queues: BTreeMap<Vec<u8>, Queue>,
     contenders: usize,
-    /// The first name that didn't fit.
+    /// The name of the first lock that didn't fit on the page.
     next: Option<Vec<u8>>,
 }
 

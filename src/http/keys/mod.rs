@@ -1,4 +1,5 @@
-//! The short URLs for keys and locks. They only read, and do so through etcd's API, which is the only API of keys.
+//! The read-only HTTP handlers for keys and locks, served at REST endpoints under `/v1/`. The handlers call etcd's API,
+//! because Roster's own gRPC API has no key-value methods.
 //!
 //! | module | contents |
 //! |---|---|
@@ -30,22 +31,23 @@ use super::{
     params::{self, Param},
 };
 use crate::{
-    fair_queue::{FairQueue, Turn, for_client},
+    fair_queue::{FairQueue, Turn},
     model::limits::{KEY_MAX_BYTES, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
 };
 
-/// A page of keys ends once their names have this size.
+/// The limit on the total size of the key names in one page. The page ends once they reach this size.
 const PAGE_NAMES_MAX_BYTES: usize = 1 << 20;
 
-/// The queue for lists, each of which may take tens of MiB while it is built.
+/// Limits the number of concurrent list requests, because building a list can use tens of MiB of memory.
 static LISTS: FairQueue = FairQueue::new(4);
 
-/// Waits for the caller's turn. Call this after the first read, which authenticates it and may wait for a quorum.
-async fn turn(call: &Call) -> Turn<'static> {
-    for_client(call.api.connection().client_key(), LISTS.turn()).await
+/// Waits for the client's turn to build a list. Call this after the first read, which authenticates the client and may
+/// have to wait for a quorum.
+async fn wait_for_turn() -> Turn<'static> {
+    LISTS.turn().await
 }
 
-/// Returns the URL's response message as JSON.
+/// Encodes `message` as a JSON response, using the route's response type.
 async fn respond(call: &Call, message: impl Message) -> Result<Response> {
     let descriptor = openapi::response_message(call.action);
     let encoded = call.api.connection().charge_bytes(message.encode_to_vec().into());
@@ -54,7 +56,7 @@ async fn respond(call: &Call, message: impl Message) -> Result<Response> {
     Ok(grpc::json_response(json))
 }
 
-/// Returns the key or prefix in a parameter, which is empty if the parameter is missing.
+/// Parses a query parameter as a key or prefix. Returns an empty key if the parameter is missing.
 fn key_param(call: &Call, param: Param) -> Result<Vec<u8>> {
     Ok(call.query.parse_one(param, text::parse_key)?.unwrap_or_default())
 }
@@ -75,7 +77,7 @@ fn page_size(call: &Call) -> Result<usize> {
     }
 }
 
-/// Returns the key at which the requested page of the keys with `prefix` starts.
+/// Returns the start key of the requested page, when listing the keys under `prefix`.
 fn page_start(call: &Call, prefix: &[u8]) -> Result<Vec<u8>> {
     match call.query.get(params::PAGE_TOKEN) {
         None | Some("") => Ok(prefix.into()),
@@ -85,7 +87,7 @@ fn page_start(call: &Call, prefix: &[u8]) -> Result<Vec<u8>> {
     }
 }
 
-/// Returns the token for the page that starts at a key, or an empty token if there is no such page.
+/// Returns the token for the page that begins at the key `start`, or an empty token if `start` is `None`.
 fn page_token(start: Option<impl AsRef<[u8]>>) -> String {
     start.map_or_else(String::new, |start| BASE64_URL_SAFE_NO_PAD.encode(start))
 }

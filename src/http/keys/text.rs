@@ -10,10 +10,11 @@ use crate::{
     wire::etcd::KeyValue,
 };
 
-/// The part of each value that a list contains.
+/// The maximum number of leading bytes of each value to include in a list response.
 pub(super) const PREVIEW_BYTES: usize = 128;
 
-/// Returns a key as text. Uses `\xHH` for control characters, invalid UTF-8, and a backslash before an `x`.
+/// Formats a key as text. Control characters, invalid UTF-8, and any backslash that is followed by `x` are escaped as
+/// `\xHH`.
 pub(super) fn format_key(key: &[u8]) -> String {
     let escape = |text: &mut String, bytes: &[u8]| {
         let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
@@ -50,7 +51,7 @@ pub(super) fn parse_key(text: &str) -> Result<Vec<u8>, String> {
         rest = &rest[length..];
     }
     if key.len() > KEY_MAX_BYTES {
-        return Err(format!("must have at most {KEY_MAX_BYTES} bytes"));
+        return Err(format!("must be at most {KEY_MAX_BYTES} bytes"));
     }
     Ok(key)
 }
@@ -63,7 +64,8 @@ fn escaped_byte(text: &[u8]) -> Option<u8> {
     u8::try_from(digit(high)? << 4 | digit(low)?).ok()
 }
 
-/// Returns a key with at most `max_bytes` of its value. A deletion has no value.
+/// Converts `kv` to a `StoredKey`, truncating the value to `max_bytes`. The value is unset if `kv` represents a
+/// deletion.
 pub(super) fn with_value(kv: &KeyValue, max_bytes: usize) -> StoredKey {
     StoredKey {
         value: (kv.version > 0).then(|| stored_value(&kv.value, max_bytes)),

@@ -55,7 +55,7 @@ export function refusalView(cluster, screen) {
 // Signing in and out. Both load the page again, so that nothing remains of what the previous token could see.
 
 export function openSignIn() {
-  const view = () => signInView("Use a token", "With a token that may write a service, you can drain its instances.");
+  const view = () => signInView("Use a token", "To drain an instance, you need write access to its service.");
   return { title: "Sign in", view };
 }
 
@@ -68,7 +68,7 @@ function signInView(title, text) {
         h("input", { ...input, "aria-label": "Token" }),
         h("button.button.primary", "Sign in")),
       signInError && h("p.problem", { role: "alert", "data-tone": "down" }, signInError),
-      h("p.footnote", "The token stays in this tab until you sign out or close it. To create one:"),
+      h("p.footnote", "The token stays in this tab until you sign out or close the tab. To create a token:"),
       command("roster auth token create NAME --read '*' --read-keys '*'"),
       sessionStorage.getItem(TOKEN_KEY) && h("button.button", { onclick: signOut }, "Forget the current token"))),
   ];
@@ -78,7 +78,7 @@ async function signIn(event) {
   event.preventDefault();
   const token = event.target.elements.token.value.trim();
   try {
-    if (!/^[!-~]+$/.test(token)) throw new Error("a token is one word, and usually starts with roster_");
+    if (!/^[!-~]+$/.test(token)) throw new Error("tokens are ASCII without spaces, and usually start with roster_");
     await verifyToken(token);
   } catch (error) {
     signInError = `Failed to sign in: ${error.message}.`;

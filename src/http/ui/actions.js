@@ -41,8 +41,8 @@ export function instanceActions(sources, key) {
 
 function consequence({ incarnation }) {
   return incarnation === "0"
-    ? "Clients stop calling it at once. It returns if its owner registers it again."
-    : "Clients stop calling it at once, and its process must restart before it can register again.";
+    ? "Clients stop calling it immediately. It will reappear if its owner registers it again."
+    : "Clients stop calling it immediately, and its process must restart before it can register again.";
 }
 
 function describeFailure(verb, error) {

@@ -5,13 +5,13 @@
 const REQUEST_TIMEOUT_MS = 3000;
 /** The timeout for requests that make the node go through many keys or changes. */
 const SLOW_REQUEST_TIMEOUT_MS = 15_000;
-/** A source that follows the route rests this many times as long as its last update took, to spare the node. */
+/** To limit load, `pollRoute` pauses this many times as long as a successful update took, unless the route changes. */
 const REST_FACTOR = 4;
 const PAGE_SIZE = 200;
 const RECONNECT_DELAY_MS = 1000;
 /** An idle stream has a PROGRESS event every 2 s. A stream that stays silent for this long is broken. */
 const STREAM_TIMEOUT_MS = 7000;
-/** A node retains its state for each list that has more pages, and has room for only a few. Poll such lists rarely. */
+/** A node pins its state for each list that has more pages, and can pin only a few. Poll such lists rarely. */
 const PARTIAL_LIST_INTERVAL_MS = 10_000;
 const WRITE_TIMEOUT_MS = 10_000;
 /** The key of the token in sessionStorage, which belongs to one tab and ends with it. */
@@ -64,7 +64,7 @@ export function getSlowly(path, params) {
   return get(path, params, SLOW_REQUEST_TIMEOUT_MS);
 }
 
-/** Returns a page of keys or locks. The node retains nothing for these, so the next token is just called `next`. */
+/** Returns a page of keys or locks. These pin no state, so the token is renamed to keep `poll` from slowing down. */
 export async function getPage(path, params, token) {
   const paging = { "page-size": PAGE_SIZE, "page-token": token };
   const { nextPageToken, ...page } = await getSlowly(path, { ...params, ...paging, stale: true });
@@ -132,7 +132,7 @@ export class Sources {
     return this.#sources.find((source) => source.error && !isRefusal(source.error));
   }
 
-  /** Returns the error of the first source, which has the main data, if the token is the reason. */
+  /** Returns the error of the first source, which has the screen's main data, if the node denied access. */
   get refusal() {
     const error = this.#sources[0]?.error;
     return isRefusal(error) ? error : null;
@@ -196,7 +196,7 @@ function sleep(durationMs) {
   return new Promise((resolve) => setTimeout(resolve, durationMs));
 }
 
-// Browsers open only six connections to a host, so a hidden tab must give up its own.
+// Browsers open only six connections to a host, so a hidden tab must close its streams.
 let tabHidden = new AbortController();
 
 document.addEventListener("visibilitychange", () => {

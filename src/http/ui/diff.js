@@ -1,6 +1,6 @@
 // Compares two lists of lines.
 
-/** The search takes time and memory in proportion to the square of this. Beyond it, all lines count as changed. */
+/** The maximum edit distance, because the search is quadratic in it. Beyond this, all lines count as changed. */
 const MAX_EDITS = 1000;
 const CONTEXT_LINES = 3;
 
@@ -50,7 +50,7 @@ function commonEnds(a, b) {
 
 /** Returns the kind of each line of a shortest edit script (Myers, 1986), or null if it has too many edits. */
 function shortestEdit(a, b) {
-  // Each diagonal x - y has the path that reaches furthest on it, as a linked list that starts at its end.
+  // Maps each diagonal x - y to its furthest-reaching path, stored as a linked list from the last edit to the first.
   const paths = new Map([[1, { x: 0 }]]);
   for (let edits = 0; edits <= MAX_EDITS; edits += 1) {
     for (let diagonal = -edits; diagonal <= edits; diagonal += 2) {

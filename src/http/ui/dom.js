@@ -1,6 +1,6 @@
 // Access to the page and its URL.
 //
-// A view is a function that describes elements with `h`. `render` compares the description with the previous one and
+// A view is a function that describes elements with `h`. `renderer` compares the description with the previous one and
 // changes only what differs, so focus, selection and scroll position survive an update. Strings only ever become text
 // nodes or attribute values; nothing is parsed as HTML. To skip an unchanged part, a view can return the same
 // description again.
@@ -22,7 +22,7 @@ export function h(selector, ...children) {
   return { selector, props, children: describeChildren(children), node: null };
 }
 
-/** Flattens the children. A gap becomes an empty text, so that an optional child doesn't shift its siblings. */
+/** Flattens the children. An omitted child becomes an empty text node, so that its siblings keep their positions. */
 function describeChildren(children, described = []) {
   for (const child of children) {
     if (Array.isArray(child)) describeChildren(child, described);

@@ -53,8 +53,8 @@ function view(key, details, lease, actions) {
 }
 
 function trafficSummary(instance) {
-  if (instance.drain) return `An operator has drained this instance. Its owner reports ${instance.drain.ownerStatus}.`;
-  if (instance.kept) return "This instance has stopped renewing its lease. The expiry guard keeps it for a while.";
+  if (instance.drain) return `This instance is drained. Its owner reports ${instance.drain.ownerStatus}.`;
+  if (instance.kept) return "This instance's lease ran out. The expiry guard is keeping the instance for now.";
   if (instance.status !== "UP") return "This instance gets no new traffic, because it isn't up.";
   if (instance.weight === 0) return "This instance gets no traffic, because its weight is 0.";
   return "This instance can receive traffic.";
@@ -90,7 +90,7 @@ function metadataCard({ metadata }) {
 function leaseCard(instance, { data, error }) {
   const lease = data?.lease;
   if (!instance.ttl) return card("Lease", h("p.muted", "None. This instance stays until it is deregistered."));
-  if (isRefusal(error)) return card("Lease", h("p.muted", "It is shared with something that your token may not read."));
+  if (isRefusal(error)) return card("Lease", h("p.muted", "Your token can't read everything attached to this lease."));
   if (lease?.leaseId !== instance.leaseId) return card("Lease", h("p.muted", "Loading…"));
   return card("Lease", facts([
     ["Id", h("a", { href: leaseHref(lease.leaseId) }, lease.leaseId)],

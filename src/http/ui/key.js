@@ -24,7 +24,7 @@ export function openKey(sources, key) {
 async function loadDetails(key, previous) {
   const { revision, current } = await get("/v1/key", { key, stale: true });
   const wanted = VERSION_COUNTS.find((count) => String(count) === param("versions")) ?? VERSION_COUNTS[0];
-  // A missing key may have come and gone in any revision.
+  // A missing key may have been created and deleted since the last poll, so reload its history at each new revision.
   const stamp = `${wanted} ${current?.modRevision ?? `missing at ${revision}`}`;
   const [history, to, from, lease] = await Promise.all([
     stamp === previous?.stamp ? previous.history : loadHistory(key, wanted),
@@ -66,7 +66,7 @@ function view(key, details) {
   if (!details) return [heading(title), loading()];
   const { current, history, to, from, lease } = details;
   if (history.versions.length === 0) {
-    const text = "It was deleted before this node's history begins, or it never existed.";
+    const text = "It never existed, or its deletion is no longer in this node's history.";
     return [heading(title), h("div.card", emptyState("key", "This key doesn't exist", text))];
   }
   const [selected, predecessor] = (to ?? history).versions;

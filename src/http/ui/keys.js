@@ -80,6 +80,6 @@ function nameCell(item) {
 }
 
 function noKeys() {
-  return emptyState("key", "No keys yet", "Put one with any etcd client, and it will appear here.",
+  return emptyState("key", "No keys yet", "Create one with any etcd client, and it will appear here.",
     command(`etcdctl --endpoints=${location.origin} put config/greeting hello`));
 }

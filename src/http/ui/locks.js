@@ -69,7 +69,7 @@ function expiryCell({ lease }) {
 }
 
 function waitersCell({ name, waiters }) {
-  if (!hasQueue(name)) return h("span.muted", { title: "Clients wait for this key without a key of their own" }, "–");
+  if (!hasQueue(name)) return h("span.muted", { title: "Waiters create no keys, so they can't be counted" }, "–");
   return h("span.count", { "data-tone": waiters > 0 && "up" }, number(waiters));
 }
 
@@ -122,7 +122,7 @@ function overview({ name, contenders: [holder], waiters }) {
   const { key, lease } = holder;
   return figures(
     { label: "Holder", value: clientName(key), note: "has the oldest key" },
-    { label: "Fencing token", value: tokenOf(holder), note: "greater for each new holder" },
+    { label: "Fencing token", value: tokenOf(holder), note: "increases with each new holder" },
     {
       label: "Expires in",
       value: lease ? duration(seconds(lease.remaining)) : "Ended",
@@ -131,5 +131,5 @@ function overview({ name, contenders: [holder], waiters }) {
     },
     hasQueue(name)
       ? { label: "Waiters", value: number(waiters), note: "served in order" }
-      : { label: "Waiters", value: "–", note: "not visible for a single key" });
+      : { label: "Waiters", value: "–", note: "this kind of lock doesn't record its waiters" });
 }

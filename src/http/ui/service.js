@@ -69,7 +69,7 @@ function view(key, instances, changes) {
 function countByStatus(instances) {
   const counts = { up: 0, starting: 0, draining: 0, down: 0 };
   for (const instance of instances) counts[toneOf(instance)] += 1;
-  return counts;
+  return { ...counts, kept: instances.filter((instance) => instance.kept).length };
 }
 
 function instanceList(all, counts) {

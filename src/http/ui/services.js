@@ -10,7 +10,7 @@ import {
 /** The conditions of a service, from worst to best. The first that applies counts. */
 const HEALTH = [
   { word: "Unavailable", tone: "down", applies: (counts) => counts.up === 0 },
-  { word: "Degraded", tone: "draining", applies: (counts) => counts.down > 0 },
+  { word: "Degraded", tone: "draining", applies: (counts) => counts.down > 0 || counts.kept > 0 },
   { word: "Changing", tone: "starting", applies: (counts) => counts.starting + counts.draining > 0 },
   { word: "Healthy", tone: "up", applies: () => true },
 ];
@@ -42,7 +42,7 @@ const keyOf = ({ namespace, service }) => `${namespace}/${service}`;
 const totalOf = ({ up, starting, draining, down }) => up + starting + draining + down;
 const rankOf = (counts) => HEALTH.findIndex(({ applies }) => applies(counts));
 
-/** Returns the health of a service with the instance counts `{ up, starting, draining, down }`. */
+/** Returns the health of a service with the instance counts `{ up, starting, draining, down, kept }`. */
 export function healthStatus(counts) {
   const { tone, word } = HEALTH[rankOf(counts)];
   return status(tone, word);
@@ -85,7 +85,7 @@ function overview(services) {
     { label: "Services", value: number(services.length), note: `in ${count(namespaces.size, "namespace")}` },
     { label: "Instances", value: number(sum(totalOf)), note: `${number(sum((service) => service.up))} up` },
     problem(0, "no instance up"),
-    problem(1, "some instances down"));
+    problem(1, "some instances down or kept"));
 }
 
 function namespacePicker(services, selected) {
@@ -103,6 +103,7 @@ function nameCell(service) {
   return [
     rowLink(serviceHref(service), service.service),
     service.namespace !== "default" && h("span.tag", { title: "Namespace" }, service.namespace),
+    service.kept > 0 && h("span.tag", { title: "Kept by the expiry guard" }, `${number(service.kept)} kept`),
   ];
 }
 

@@ -35,7 +35,7 @@ export const diffView = remember((before, after) => {
   ];
 });
 
-/** Returns a view that reuses its last result for the same arguments. The page is described several times a second. */
+/** Memoizes the last result of a view, because the page is rendered several times a second. */
 function remember(view) {
   let last = null;
   return (...values) => {
@@ -63,7 +63,7 @@ function hexLines(bytes) {
 
 function listing(label, lines, lineView) {
   const digits = String(lines.reduce((max, line) => Math.max(max, line.before ?? 0, line.after ?? 0), lines.length));
-  // It scrolls, so the keyboard must be able to reach it.
+  // The listing scrolls, so keyboard users must be able to focus it.
   const props = { role: "group", "aria-label": label, tabindex: 0, "--digits": digits.length };
   return [
     lines.length > MAX_ROWS && notice(`Showing the first ${number(MAX_ROWS)} of ${count(lines.length, "line")}.`),

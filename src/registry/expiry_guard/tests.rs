@@ -4,10 +4,10 @@ use super::*;
 use crate::model::{Instance, LeaseMode};
 use crate::registry::{
     BatchRegister, Command, Entry, KeyWrite, PutKey, Register, Rejection, SettingsChange, Txn,
-    fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
+    fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec, ttl},
 };
 
-/// Returns a registry in which each scope has a guard with that percentage, which keeps leases for a minute.
+/// Returns a registry in which each scope has a guard with the given `max_percent` and a `keep_for` of one minute.
 fn guarded(guards: &[(Option<&str>, u32)]) -> RegistryHarness {
     let guards = guards.iter().map(|&(service, max_percent)| {
         let keep_for = ttl(60);
@@ -23,7 +23,7 @@ fn guarded(guards: &[(Option<&str>, u32)]) -> RegistryHarness {
     harness
 }
 
-/// Grants a lease of 1 s with these instances.
+/// Grants a lease with a TTL of 1 s, and registers the named instances under it.
 fn lease_with(harness: &mut RegistryHarness, names: &[&str]) -> LeaseId {
     let id = harness.grant(1);
     for name in names {
@@ -46,15 +46,17 @@ fn put_key(lease_id: LeaseId) -> Command {
 
 fn counts(harness: &RegistryHarness) -> (usize, usize) {
     let state = harness.registry.state();
+    let kept_by_service = state.services(None, None).map(|summary| summary.kept as usize);
+    assert_eq!(kept_by_service.sum::<usize>(), state.kept_instance_count());
     (state.instance_count(), state.kept_instance_count())
 }
 
 #[test]
-fn only_more_than_the_share_is_kept() {
+fn instances_are_kept_only_above_max_percent() {
     for (stopped, total, expected) in [(3, 10, (7, 0)), (4, 10, (10, 4)), (1, 1, (0, 0)), (2, 2, (2, 2))] {
         let mut harness = guarded(&[(None, 30)]);
         for number in 0..total {
-            let lease = own_lease(if number < stopped { 1 } else { 9 });
+            let lease = dedicated_lease(if number < stopped { 1 } else { 9 });
             harness.register(spec(&format!("api/{number}")), lease).unwrap();
         }
         harness.advance_to(1_001);
@@ -66,7 +68,7 @@ fn only_more_than_the_share_is_kept() {
 fn kept_instances_do_not_hide_a_second_mass_expiry() {
     let mut harness = guarded(&[(None, 30)]);
     for number in 0..10 {
-        let lease = own_lease(if number < 7 { 1 } else { 9 });
+        let lease = dedicated_lease(if number < 7 { 1 } else { 9 });
         harness.register(spec(&format!("api/{number}")), lease).unwrap();
     }
     harness.advance_to(1_001);
@@ -79,7 +81,7 @@ fn kept_instances_do_not_hide_a_second_mass_expiry() {
 fn guard_of_a_service_overrides_its_namespace() {
     let mut harness = guarded(&[(None, 30), (Some("batch"), 100)]);
     for name in ["api/1", "api/2", "batch/1", "batch/2", "other/api/1", "other/api/2"] {
-        harness.register(spec(name), own_lease(1)).unwrap();
+        harness.register(spec(name), dedicated_lease(1)).unwrap();
     }
     harness.advance_to(1_001);
     let left: Vec<_> = harness.registry.state().instances().map(Instance::key).collect();
@@ -118,7 +120,7 @@ fn guard_never_prolongs_a_stored_key() {
 fn entry_examines_a_limited_number_of_instances() {
     let mut harness = guarded(&[(None, 30)]);
     for name in ["large/a", "large/b", "other/unguarded/a", "small/a"] {
-        harness.register(spec(name), own_lease(1)).unwrap();
+        harness.register(spec(name), dedicated_lease(1)).unwrap();
     }
     // The harness would check the invariants after each entry, which is slow with this many instances.
     let mut apply = |seconds: u64, requests| {
@@ -133,7 +135,7 @@ fn entry_examines_a_limited_number_of_instances() {
             .changes
             .len()
     };
-    let instances = (1..EXAMINED_INSTANCES_PER_ENTRY)
+    let instances = (1..EXAMINED_INSTANCES_SOFT_LIMIT)
         .map(|number| spec(&format!("large/{number}")))
         .collect();
     let lease_mode = LeaseMode::Permanent;
@@ -150,7 +152,7 @@ fn keeping_and_restoring_are_spread_over_entries() {
     let register = |number| {
         Command::Register(Register {
             instance: spec(&format!("api/{number}")),
-            lease_mode: own_lease(1),
+            lease_mode: dedicated_lease(1),
             expected_mod_revision: None,
         })
     };
@@ -185,7 +187,7 @@ fn restored_lease_is_only_kept_after_the_cooldown() {
 #[test]
 fn large_service_is_judged_by_a_sample() {
     let mut registry = guarded(&[(None, 30)]).registry;
-    let instances = (0..EXAMINED_INSTANCES_PER_ENTRY + 9)
+    let instances = (0..EXAMINED_INSTANCES_SOFT_LIMIT + 9)
         .map(|id| spec(&format!("api/{id}")))
         .collect();
     let lease_mode = LeaseMode::Permanent;
@@ -194,9 +196,9 @@ fn large_service_is_judged_by_a_sample() {
         requests,
         ..Entry::default()
     });
-    let mut verdicts = Verdicts::default();
-    assert!(!verdicts.is_mass_expiry(registry.state(), &key("api/5"), LeaseTime(0)));
-    assert_eq!(verdicts.examined_instances, EXAMINED_INSTANCES_PER_ENTRY);
+    let mut mass_expiries = MassExpiryCache::default();
+    assert!(!mass_expiries.is_mass_expiry(registry.state(), &key("api/5"), LeaseTime(0)));
+    assert_eq!(mass_expiries.examined_instances, EXAMINED_INSTANCES_SOFT_LIMIT);
 }
 
 #[test]
@@ -207,12 +209,12 @@ fn renewal_queues_a_lease_instead_of_its_instances() {
     harness.advance_to(1_001);
     harness.apply(&[id], Vec::new());
     assert_eq!(
-        (counts(&harness), harness.registry.state().to_restore.len()),
+        (counts(&harness), harness.registry.state().leases_to_unmark.len()),
         ((300, 50), 1)
     );
     harness.advance_to(1_002);
     assert_eq!(
-        (counts(&harness), harness.registry.state().to_restore.len()),
+        (counts(&harness), harness.registry.state().leases_to_unmark.len()),
         ((300, 0), 0)
     );
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::{
     model::{LeaseMode, Match, MatchField, MatchOp, Revision},
-    registry::fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec},
+    registry::fixture::{RegistryHarness, dedicated_lease, deregister, key, shared_lease, spec},
 };
 
 const INSTANCE_KEYS: [&str; 9] = [
@@ -175,7 +175,7 @@ fn leases_are_listed_with_their_instances() {
     let lease = harness.grant(9);
     harness.register(spec("api/b"), shared_lease(lease)).unwrap();
     harness.register(spec("api/a"), shared_lease(lease)).unwrap();
-    harness.register(spec("api/c"), own_lease(3)).unwrap();
+    harness.register(spec("api/c"), dedicated_lease(3)).unwrap();
     harness.advance_to(1_000);
     let state = harness.registry.state();
     let leases: Vec<_> = state
@@ -203,8 +203,8 @@ fn state_diff_has_one_change_per_key() {
     let mut changed = spec("a/api/1");
     changed.weight = 3;
     harness.register(changed, LeaseMode::Permanent).unwrap();
-    harness.register(spec("d/new/1"), own_lease(1)).unwrap();
-    harness.register(spec("d/brief/1"), own_lease(1)).unwrap();
+    harness.register(spec("d/new/1"), dedicated_lease(1)).unwrap();
+    harness.register(spec("d/brief/1"), dedicated_lease(1)).unwrap();
     harness
         .run(crate::registry::Command::Deregister(deregister("c/web/3", 0)))
         .unwrap();

@@ -6,7 +6,7 @@ use crate::{
     model::{LeaseMode, RequestId},
     registry::{
         Command, Request,
-        fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec, spec_with_incarnation, ttl},
+        fixture::{RegistryHarness, dedicated_lease, deregister, key, shared_lease, spec, spec_with_incarnation, ttl},
     },
 };
 
@@ -24,10 +24,12 @@ fn valid_items() -> Vec<SnapshotItem> {
             .register(spec_with_incarnation(name, 5), shared_lease(lease))
             .unwrap();
     }
-    harness.register(spec("api/c"), own_lease(3)).unwrap();
+    harness.register(spec("api/c"), dedicated_lease(3)).unwrap();
     harness.register(spec("api/d"), LeaseMode::Permanent).unwrap();
     for name in ["old/a", "old/b"] {
-        harness.register(spec_with_incarnation(name, 5), own_lease(3)).unwrap();
+        harness
+            .register(spec_with_incarnation(name, 5), dedicated_lease(3))
+            .unwrap();
         harness.run(Command::Deregister(deregister(name, 5))).unwrap();
     }
     for id in ["r1", "r2"] {
@@ -141,7 +143,10 @@ fn format_item_comes_first_in_snapshot() {
         vec![first.clone(), first, state.clone()],
         "expected the snapshot header",
     );
-    assert_restore_result(vec![SnapshotItem::Format(Format::default()), state], "2 and higher");
+    assert_restore_result(
+        vec![SnapshotItem::Format(Format::default()), state],
+        "version 2 or higher",
+    );
 }
 
 #[test]
@@ -200,9 +205,9 @@ fn inconsistent_snapshot_items_are_rejected() {
         (Vec::new(), "is empty"),
         (
             replace_item(2, |_| vec![kept_lease(2_000_000_000, 3_000_000_000)]),
-            "kept before its deadline",
+            "invalid kept_until",
         ),
-        (replace_item(2, |_| vec![kept_lease(1, day + 2)]), "or for too long"),
+        (replace_item(2, |_| vec![kept_lease(1, day + 2)]), "invalid kept_until"),
         (replace_item(2, |_| vec![kept_lease(1, 2)]), "isn't marked as kept"),
         (
             replace_item(9, |item| vec![drain("old/a", 1), item]),

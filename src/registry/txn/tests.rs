@@ -1,9 +1,9 @@
-//! Tests of transactions. `tests/registry/properties.rs` also compares random ones with a reference model.
+//! Tests for transactions. `tests/registry/properties.rs` also checks random transactions against a reference model.
 
 use super::*;
 use crate::registry::{
     Command, REMOVALS_PER_ENTRY, SettingsChange,
-    fixture::{RegistryHarness, key, own_lease, shared_lease, spec},
+    fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec},
 };
 
 fn put(key: &str, value: &str, lease_id: Option<LeaseId>) -> KeyWrite {
@@ -104,7 +104,7 @@ fn overlapping_deletes_count_each_key_once() {
 #[test]
 fn rejected_write_undoes_the_whole_transaction() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     let (dedicated, unknown) = (harness.lease_of("api/a"), LeaseId(99));
     let mut run = |second| harness.run(txn(vec![put("a", "", None), second]));
     assert_eq!(run(put("b", "", Some(unknown))), Err(Rejection::LeaseNotFound(unknown)));

@@ -1,4 +1,5 @@
-//! Finds the problems of the registry's contents. Their texts have no counts, so that all nodes report the same ones.
+//! Finds problems with the registry's contents. The messages omit current counts, so that all nodes report identical
+//! alarms.
 
 use super::Problem;
 use crate::{node::AlarmKind, registry::State};
@@ -6,7 +7,7 @@ use crate::{node::AlarmKind, registry::State};
 const THRESHOLD_PERCENT: u64 = 90;
 
 pub(super) fn problems(state: &State) -> impl Iterator<Item = Problem> + use<> {
-    let text = "an expiry guard keeps instances whose leases have run out";
+    let text = "an expiry guard is keeping instances registered even though their leases have run out";
     let kept = (state.kept_instance_count() > 0).then(|| Problem::new(AlarmKind::InstancesKept, None, text));
     kept.into_iter().chain(almost_reached_limits(state))
 }
@@ -29,7 +30,7 @@ fn almost_reached_limits(state: &State) -> Option<Problem> {
         .collect();
     (!settings.is_empty()).then(|| {
         let text = format!(
-            "the cluster uses more than {THRESHOLD_PERCENT} % of {}",
+            "usage exceeds {THRESHOLD_PERCENT} % of the limit set by {}",
             settings.join(" and ")
         );
         Problem::new(AlarmKind::LimitAlmostReached, None, text)

@@ -1,50 +1,68 @@
-//! Finds the problems that a node can see by itself.
+//! Checks for the problems that a node can detect locally.
 
 use std::time::Duration;
 
 use super::{super::disk::DiskStatus, Problem, Sources};
 use crate::{
     node::{AlarmKind, Node},
-    raft::DiskSpace,
+    quota::Quota,
+    raft::{DiskSpace, Role},
     service, telemetry,
     transport::Tls,
     wire::text::format_bytes,
 };
 
-/// Returns the problems of this node. It lacks a quorum if it hasn't heard from one for `silence_max`.
-pub(super) fn problems(node: &Node, sources: &Sources, silence_max: Duration) -> Vec<Problem> {
+/// Returns the problems detected on this node. Reports a lost quorum if the node hasn't heard from a quorum for
+/// `contact_timeout`.
+pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration) -> Vec<Problem> {
     let (disk, tls) = (*sources.storage.disk.lock(), sources.tls.as_ref());
-    let is_silent = node.status().quorum_age() > silence_max;
-    // A node also fails to confirm its state if the quorum responds, but the node can't keep up with it.
+    let is_silent = node.status().quorum_age() > contact_timeout;
+    // `quorum_age` also grows if a quorum is reachable but this node can't apply entries fast enough. Report that case
+    // as lag, not as a lost quorum.
     let is_behind = node.is_behind() && node.leader_id().is_some();
     let text_if = |condition: bool, text: &str| condition.then(|| text.to_owned());
     #[rustfmt::skip] // a table is easiest to read with one row per line
     let texts = [
-        (AlarmKind::NoQuorum, text_if(is_silent && !is_behind, "cannot reach a quorum: writes through it fail")),
+        (AlarmKind::NoQuorum, text_if(is_silent && !is_behind, "cannot reach a quorum: writes sent to it fail")),
         (AlarmKind::MemberLagging, text_if(is_silent && is_behind, "is behind the leader: its reads are stale")),
         (AlarmKind::DiskSpaceLow, describe_disk_space(node.raft().disk_space(), disk)),
         (AlarmKind::DiskSlow, text_if(disk.is_slow, "has waited more than 2 s for a write to its disk")),
         (AlarmKind::Overloaded, text_if(service::is_overloaded(), "is overloaded: it delays or rejects new calls")),
+        (AlarmKind::TooManyConnections, describe_connections(&sources.quotas.connections)),
         (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_expiry)),
         (AlarmKind::CertificateInvalid, tls.and_then(describe_reload_error)),
         (AlarmKind::LogOutputBlocked, text_if(telemetry::is_blocked(), "cannot write its log to standard error")),
     ];
     let name = node.name();
     let problem = |(kind, text): (_, Option<String>)| Some(Problem::new(kind, Some(name), format!("{name} {}", text?)));
-    texts.into_iter().filter_map(problem).collect()
+    texts.into_iter().filter_map(problem).chain(full_disks(node)).collect()
+}
+
+/// Returns a problem if this node is the leader, and rejects the writes that add data.
+fn full_disks(node: &Node) -> Option<Problem> {
+    let status = node.status();
+    // Without a quorum, the followers' reports may be outdated.
+    let is_full = status.role == Role::Leader && status.lease_clock_running && !node.raft().quorum_has_space();
+    let text = "too few voters have free disk space: registrations and other writes that add data fail";
+    is_full.then(|| Problem::new(AlarmKind::DiskFull, None, text))
+}
+
+fn describe_connections(connections: &Quota) -> Option<String> {
+    let limit = connections.limit();
+    (connections.used() * 10 >= limit * 9).then(|| format!("has used 90 % of its {limit} client connections"))
 }
 
 fn describe_disk_space(space: DiskSpace, disk: DiskStatus) -> Option<String> {
     let free = format_bytes(disk.free_bytes.unwrap_or(0));
     let needed = format_bytes(disk.full_threshold_bytes);
     match space {
-        DiskSpace::Exhausted => Some("has no disk space left, and has stopped writing its log".into()),
+        DiskSpace::Exhausted => Some("has no disk space left, and has stopped writing its Raft log".into()),
         DiskSpace::Full => Some(format!(
-            "treats its disk as full: {free} are free, and it reserves {needed} for the next snapshot"
+            "treats its disk as full: it has {free} free, and needs to keep {needed} free for the next snapshot"
         )),
         DiskSpace::Enough | DiskSpace::Low => disk
             .is_filling_up
-            .then(|| format!("has {free} of disk space left, and treats its disk as full below {needed}")),
+            .then(|| format!("has {free} of disk space left; the disk is considered full below {needed}")),
     }
 }
 

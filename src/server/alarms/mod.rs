@@ -1,16 +1,16 @@
 //! Raises and clears a node's alarms (ADR 26).
 //!
-//! An alarm is not stored or replicated. Each check looks for problems anew, so an alarm clears itself when its problem
-//! is gone. Every node checks itself, and the leader also checks the other members.
+//! Alarms are not stored or replicated. Each check re-evaluates its conditions, so an alarm clears automatically once
+//! its problem is resolved. Every node checks itself, and the leader also checks the other members.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `local` | problems of this node: its quorum, disk, load, certificates and log output |
-//! | `contents` | limits that are almost reached, and instances that an expiry guard keeps |
+//! | `local` | problems with this node's quorum, disk, load, connections, certificates and log output |
+//! | `contents` | limits that are almost reached, and instances that an expiry guard is keeping alive |
 //! | `replication` | members that are unreachable, lagging or quarantined |
 //! | `upgrade` | members with different versions, and an outdated format |
 //! | `state_check` | members whose states differ |
-//! | `tracker` | turns lasting problems into alarms, and logs them |
+//! | `tracker` | raises and logs alarms for problems that persist |
 
 mod contents;
 mod local;
@@ -33,10 +33,11 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The shortest silence of a member or a quorum that is a problem. An election takes less time.
-const SILENCE_MIN: Duration = Duration::from_secs(2);
+/// The minimum time that a member or a quorum must be unresponsive before a problem is reported. This is long enough
+/// for an election to complete.
+const CONTACT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// A problem that a check has found. It becomes an alarm if it lasts.
+/// A problem found by a check. If the problem persists, an alarm is raised.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Problem {
     kind: AlarmKind,
@@ -54,14 +55,15 @@ impl Problem {
 
 /// Keeps [`Node::health`] up to date until the future is dropped.
 pub(super) async fn monitor(node: Node, sources: Sources, timings: Timings, state_check_interval: Duration) {
-    // These two checks call other nodes, so they run on their own and report their latest results.
+    // The state check and the version check call other nodes, so they run concurrently with the main loop and publish
+    // their latest results on these channels.
     let (mismatch, versions) = (watch::Sender::new(None), watch::Sender::new(None));
-    let silence_max = SILENCE_MIN.max(timings.election_max * 4);
+    let contact_timeout = CONTACT_TIMEOUT_MIN.max(timings.election_max * 4);
     let check = async {
-        let (mut tracker, mut replication) = (Tracker::default(), ReplicationMonitor::new(silence_max));
+        let (mut tracker, mut replication) = (Tracker::default(), ReplicationMonitor::new(contact_timeout));
         loop {
             let (now, disk) = (Instant::now(), *sources.storage.disk.lock());
-            let mut problems = local::problems(&node, &sources, silence_max);
+            let mut problems = local::problems(&node, &sources, contact_timeout);
             problems.extend(contents::problems(&node.state()));
             problems.extend(replication.problems(&node.raft().status(), &node.raft().configuration(), now));
             problems.extend(
@@ -89,7 +91,8 @@ pub(super) async fn monitor(node: Node, sources: Sources, timings: Timings, stat
     );
 }
 
-/// Runs a check in each term in which this node is the leader, and clears its result afterwards.
+/// Runs `check` whenever this node becomes the leader. Clears `result` when the check ends or the node loses
+/// leadership.
 async fn while_leader<F: Future>(node: &Node, result: &watch::Sender<Option<Problem>>, check: impl Fn() -> F) {
     let mut leadership = node.raft().leadership();
     while let Ok(lead) = leadership

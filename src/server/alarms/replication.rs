@@ -11,22 +11,23 @@ use crate::{
     raft::{Configuration, RaftStatus},
 };
 
-/// A member lags if it lacks an entry that is older than this. A number of entries would depend on the load.
+/// A member is lagging if it lacks an entry that is older than this. The threshold is a duration, because a suitable
+/// number of entries would depend on the load.
 const LAG_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct ReplicationMonitor {
     /// A member is unreachable if it hasn't responded for this long.
-    silence_max: Duration,
-    /// The last index of this node's log at each of the recent checks, the oldest first.
+    contact_timeout: Duration,
+    /// The time of each recent check and this node's last log index at that time, oldest first.
     log_ends: VecDeque<(Instant, LogIndex)>,
-    /// The last index of this node's log [`LAG_MAX`] ago.
+    /// The log index that this node had reached [`LAG_MAX`] before the latest check.
     overdue_index: LogIndex,
 }
 
 impl ReplicationMonitor {
-    pub(super) fn new(silence_max: Duration) -> Self {
+    pub(super) fn new(contact_timeout: Duration) -> Self {
         Self {
-            silence_max,
+            contact_timeout,
             log_ends: VecDeque::new(),
             overdue_index: LogIndex(0),
         }
@@ -51,16 +52,19 @@ impl ReplicationMonitor {
         problems
     }
 
-    /// Returns the worst problem of a member, if this node is the leader.
+    /// Returns a member's most severe problem, if any. Always returns `None` if this node isn't the leader.
     fn check_member(&self, member: &Member, status: &RaftStatus, configuration: &Configuration) -> Option<Problem> {
         let progress = configuration.progress.get(&member.node_id)?;
         let acknowledged = status.last_log_index.0.saturating_sub(progress.lag);
         let (kind, text) = if progress.is_quarantined {
             let text = "has lost log entries that it had acknowledged, and doesn't count towards the quorum";
             (AlarmKind::MemberQuarantined, text.to_owned())
-        } else if progress.since_contact.is_none_or(|silence| silence > self.silence_max) {
+        } else if progress
+            .since_contact
+            .is_none_or(|silence| silence > self.contact_timeout)
+        {
             let text = format!(
-                "doesn't respond to the leader on its peer address {}",
+                "is not responding to the leader on its peer address {}",
                 member.peer_address
             );
             (AlarmKind::MemberUnreachable, text)
@@ -92,7 +96,8 @@ mod tests {
         is_quarantined: false,
     };
 
-    /// Checks a member once per second while the log grows by `rate` entries, and returns the last result.
+    /// Checks a member once per second while the log grows by `rate` entries per second. Returns the alarm from the
+    /// last check, if any.
     fn problem(rate: u64, progress: MemberProgress) -> Option<AlarmKind> {
         let (mut monitor, start) = (ReplicationMonitor::new(Duration::from_secs(2)), Instant::now());
         let configuration = Configuration {

@@ -1,8 +1,8 @@
-//! Compares the hashes of all members' states at one log index, on the leader.
+//! A check, run by the leader, that compares the state hashes of all members at the same log index.
 //!
-//! The check writes nothing to the log. A node can only hash its state at an index that it hasn't passed yet, so the
-//! leader first tries the end of its log, which suits an idle cluster. If a member has already passed that index, the
-//! log is growing, and the leader tries again with an index further ahead.
+//! The check writes nothing to the log. A node can only hash its state at an index if it hasn't applied any later
+//! entries. The leader therefore tries its last log index first, which works if the cluster is idle. If a member is
+//! already past that index, the log is growing, so the leader retries with a higher index.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,30 +17,32 @@ use crate::{
     wire::internal::{ClusterRequest, cluster_request::Request},
 };
 
-/// The longest wait for a check after an election, a mismatch or an inconclusive check. A new leader doesn't know its
-/// predecessor's result, and an operator wants to see that a repair has worked.
+/// The maximum delay before the next check after an election, a mismatch or an inconclusive check. These cases need an
+/// early check: a new leader doesn't know its predecessor's result, and an operator wants to see that a repair has
+/// worked.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The distances from the end of the log to the indexes that one check tries.
-const DISTANCES: [u64; 4] = [0, 8, 64, 512];
-/// The time that a member has to reach the index.
-const REACH_TIMEOUT_MS: u64 = 5_000;
-/// The time that a member has to respond, which includes hashing its whole state.
+/// The offsets from the last log index at which to compare states. A check tries them in order, moving to the next
+/// offset if a member has already applied a later index.
+const INDEX_OFFSETS: [u64; 4] = [0, 8, 64, 512];
+/// The timeout for a member to apply the log up to the requested index.
+const CATCH_UP_TIMEOUT_MS: u64 = 5_000;
+/// The timeout for a member's response, including the time needed to hash its entire state.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The checks that this node has run, by outcome.
+/// The number of state checks that this node has run, by outcome.
 #[derive(Debug, Default)]
 pub(crate) struct StateCheckCounts {
     /// All members have the same state.
     pub(crate) equal: Counter,
     pub(crate) different: Counter,
-    /// Some members couldn't be checked. The others have the same state.
+    /// Some members couldn't be checked, but all checked members have the same state.
     pub(crate) incomplete: Counter,
 }
 
 enum Answer {
     Hash(Vec<u8>),
-    /// The member had already applied a later index.
-    Passed,
+    /// The member had already applied entries beyond the requested index.
+    PastIndex,
     /// The member is unreachable, or didn't reach the index in time.
     Missing,
 }
@@ -49,12 +51,12 @@ enum Answer {
 #[derive(Debug, Default)]
 struct Comparison {
     index: LogIndex,
-    /// The members that have the same state, the largest group first.
+    /// The members, grouped by the hash of their state, with the largest group first.
     groups: Vec<Vec<NodeName>>,
     unchecked: Vec<NodeName>,
 }
 
-/// Checks the states at every `interval`, and keeps `result` up to date. Never returns.
+/// Compares the members' state hashes every `interval`, and publishes any mismatch to `result`. Never returns.
 pub(super) async fn run(
     node: &Node,
     interval: Duration,
@@ -84,10 +86,10 @@ pub(super) async fn run(
 async fn compare(node: &Node) -> Comparison {
     let members = node.raft().members();
     let mut comparison = Comparison::default();
-    for distance in DISTANCES {
+    for distance in INDEX_OFFSETS {
         let index = LogIndex(node.raft().status().last_log_index.0 + distance);
-        let answers = join_all(members.iter().map(|member| ask(node, member, index))).await;
-        let has_passed = answers.iter().any(|answer| matches!(answer, Answer::Passed));
+        let answers = join_all(members.iter().map(|member| fetch_hash(node, member, index))).await;
+        let has_passed = answers.iter().any(|answer| matches!(answer, Answer::PastIndex));
         comparison = Comparison::new(index, members.iter().map(|member| member.name.clone()).zip(answers));
         if !has_passed || comparison.groups.len() > 1 {
             break;
@@ -96,25 +98,25 @@ async fn compare(node: &Node) -> Comparison {
     comparison
 }
 
-async fn ask(node: &Node, member: &Member, index: LogIndex) -> Answer {
+async fn fetch_hash(node: &Node, member: &Member, index: LogIndex) -> Answer {
     if member.node_id == node.node_id() {
-        let deadline = Instant::now() + Duration::from_millis(REACH_TIMEOUT_MS);
+        let deadline = Instant::now() + Duration::from_millis(CATCH_UP_TIMEOUT_MS);
         return match node.state_hash(Some(index), deadline).await {
             Ok(Ok((_, hash))) => Answer::Hash(hash.to_vec()),
-            Ok(Err(_)) => Answer::Passed,
+            Ok(Err(_)) => Answer::PastIndex,
             Err(_) => Answer::Missing,
         };
     }
     let request = ClusterRequest {
         request: Some(Request::StateHashAt(index.0)),
-        timeout_ms: REACH_TIMEOUT_MS,
+        timeout_ms: CATCH_UP_TIMEOUT_MS,
     };
     match node
         .peers()
         .forward_cluster_call(member.node_id, request, RESPONSE_TIMEOUT)
         .await
     {
-        Ok(response) if response.state_hash.is_empty() => Answer::Passed,
+        Ok(response) if response.state_hash.is_empty() => Answer::PastIndex,
         Ok(response) => Answer::Hash(response.state_hash),
         Err(error) => {
             tracing::debug!(node = %member.name, %error, "cannot check a member's state");
@@ -129,7 +131,7 @@ impl Comparison {
         for (name, answer) in answers {
             match answer {
                 Answer::Hash(hash) => by_hash.entry(hash).or_default().push(name),
-                Answer::Passed | Answer::Missing => unchecked.push(name),
+                Answer::PastIndex | Answer::Missing => unchecked.push(name),
             }
         }
         let mut groups: Vec<_> = by_hash.into_values().collect();
@@ -141,8 +143,11 @@ impl Comparison {
         }
     }
 
-    /// Returns the mismatch that stands after this comparison. An earlier one stands while all members with one of its
-    /// states are unchecked, so that stopping a faulty node doesn't clear the alarm.
+    /// Returns the mismatch to report after this comparison, if any.
+    ///
+    /// A mismatch divides the members into groups by state hash. Even if all checked members now agree, the `earlier`
+    /// mismatch remains in effect while one of its groups is unverified: the group still has members in the cluster,
+    /// but none of them could be checked. Stopping a faulty node therefore doesn't clear the alarm.
     fn remaining_mismatch(self, earlier: Option<Self>) -> Option<Self> {
         if self.groups.len() > 1 {
             return Some(self);
@@ -155,9 +160,13 @@ impl Comparison {
     }
 
     fn to_problem(&self) -> Problem {
-        let groups: Vec<_> = self.groups.iter().map(|names| join_names(names)).collect();
-        let (index, groups) = (self.index, groups.join("; another on "));
-        let text = format!("the members differ at log index {index}: one state is on {groups}");
+        let groups: Vec<_> = self
+            .groups
+            .iter()
+            .map(|names| format!("[{}]", join_names(names)))
+            .collect();
+        let (index, groups) = (self.index, groups.join(" vs. "));
+        let text = format!("state hash mismatch at log index {index}: {groups}");
         Problem::new(AlarmKind::StateMismatch, None, text)
     }
 }
@@ -166,7 +175,8 @@ impl Comparison {
 mod tests {
     use super::*;
 
-    /// Compares n1, n2 and so on. Each character is a member's hash, or `-` if it doesn't respond.
+    /// Builds a comparison of the members n1, n2 and so on. Each character of `hashes` is one member's state hash, or
+    /// `-` if that member didn't respond.
     fn comparison(hashes: &str) -> Comparison {
         let answer = |hash| {
             if hash == b'-' {
@@ -182,15 +192,12 @@ mod tests {
     #[test]
     fn mismatch_names_the_majority_first() {
         let text = comparison("abb").remaining_mismatch(None).unwrap().to_problem().text;
-        assert_eq!(
-            text,
-            "the members differ at log index 7: one state is on n2, n3; another on n1"
-        );
+        assert_eq!(text, "state hash mismatch at log index 7: [n2, n3] vs. [n1]");
         assert!(comparison("aa-").remaining_mismatch(None).is_none());
     }
 
     #[test]
-    fn mismatch_stands_until_repaired_or_removed() {
+    fn mismatch_persists_until_repaired_or_removed() {
         let stands = |hashes| comparison(hashes).remaining_mismatch(Some(comparison("aab"))).is_some();
         assert!(stands("aab") && stands("cc-") && stands("---"));
         assert!(!stands("ccc") && !stands("-cc"), "n3 is repaired");

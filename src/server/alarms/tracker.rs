@@ -1,4 +1,4 @@
-//! Turns problems that last into alarms, and logs each alarm when it is raised and when it clears.
+//! Turns persistent problems into alarms, and logs each alarm when it is raised and when it clears.
 
 use std::{
     collections::BTreeMap,
@@ -13,22 +13,22 @@ use crate::{
     node::{Alarm, AlarmKind},
 };
 
-/// Returns the time for which a problem must last before its alarm is raised.
+/// Returns how long a problem must persist before its alarm is raised.
 fn raise_delay(kind: AlarmKind) -> Duration {
     match kind {
         // After an election or a pause of this process, the other members need a moment to respond.
         AlarmKind::NoQuorum | AlarmKind::MemberUnreachable | AlarmKind::MemberLagging => Duration::from_secs(1),
-        // A short burst, such as many clients that reconnect, needs no action.
-        AlarmKind::Overloaded => Duration::from_secs(5),
+        // A short burst of load, such as many clients reconnecting at once, needs no operator action.
+        AlarmKind::Overloaded | AlarmKind::TooManyConnections => Duration::from_secs(5),
         AlarmKind::MembershipChangeStuck => Duration::from_secs(60),
         _ => Duration::ZERO,
     }
 }
 
-/// Returns the time for which a problem must be gone before its alarm clears.
+/// Returns the delay between the end of a problem and the clearing of its alarm.
 fn clear_delay(kind: AlarmKind) -> Duration {
     match kind {
-        // These problems vanish for a moment whenever a slow write finishes, or clients back off.
+        // These conditions clear briefly whenever a slow write finishes or clients back off.
         AlarmKind::DiskSlow | AlarmKind::MemberLagging | AlarmKind::Overloaded => Duration::from_secs(5),
         _ => Duration::ZERO,
     }
@@ -45,7 +45,8 @@ struct Entry {
 }
 
 impl Tracker {
-    /// Takes all current problems, and returns the raised alarms, the most urgent first.
+    /// Updates the alarms from `problems`, which must list all current problems. Returns the raised alarms, most urgent
+    /// first.
     pub(super) fn update(&mut self, problems: Vec<Problem>, now: Instant) -> Vec<Alarm> {
         for problem in problems {
             self.observe(problem, now);
@@ -95,7 +96,8 @@ impl Tracker {
 mod tests {
     use super::{AlarmKind::*, *};
 
-    /// Checks once per second, and returns a `#` for each check after which the alarm is raised.
+    /// Simulates one check per second. Each character of `has_problem` is one check, and `#` means that the problem is
+    /// present. Returns one character per check: `#` if the alarm is raised after that check, or `.` if it isn't.
     fn raised(kind: AlarmKind, has_problem: &str) -> String {
         let (mut tracker, start) = (Tracker::default(), Instant::now());
         let check = |(second, mark)| {

@@ -1,4 +1,4 @@
-//! Finds upgrades that have begun but not finished, on the leader.
+//! Detects unfinished upgrades. Runs on the leader.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -33,7 +33,7 @@ pub(super) async fn run(node: &Node, result: &watch::Sender<Option<Problem>>) {
             }
         }
         let state = node.state();
-        let format = describe_format(
+        let format = describe_outdated_format(
             state.format().number,
             node.raft().newest_format(),
             state.settings().format_max,
@@ -43,7 +43,7 @@ pub(super) async fn run(node: &Node, result: &watch::Sender<Option<Problem>>) {
     }
 }
 
-/// Returns a member's version, or `None` if it doesn't respond. That has an alarm of its own.
+/// Returns a member's version, or `None` if the member doesn't respond. A separate alarm reports unreachable members.
 async fn version_of(node: &Node, member: NodeId) -> Option<String> {
     if member == node.node_id() {
         return Some(env!("CARGO_PKG_VERSION").into());
@@ -66,8 +66,9 @@ fn describe_versions(versions: &BTreeMap<NodeName, String>) -> Option<String> {
     (parts.len() > 1).then(|| format!("the members run different versions: {}", parts.join("; ")))
 }
 
-/// Describes an outdated format, unless the setting `format_max` pins it.
-fn describe_format(active: u32, newest: u32, format_max: u32) -> Option<String> {
+/// Returns a description of the problem if the active log format is older than the newest format that the `format_max`
+/// setting allows.
+fn describe_outdated_format(active: u32, newest: u32, format_max: u32) -> Option<String> {
     let wanted = if format_max == 0 {
         newest
     } else {
@@ -100,7 +101,7 @@ mod tests {
             (1, 3, 2, true),
             (1, 1, 2, false),
         ] {
-            let text = describe_format(active, newest, format_max);
+            let text = describe_outdated_format(active, newest, format_max);
             assert_eq!(text.is_some(), is_problem, "{active}, {newest}, {format_max}");
         }
     }

@@ -1,9 +1,9 @@
 //! Admission control, which keeps floods of calls from delaying renewals (ADR 25).
 //!
-//! [`monitor_load`] measures how late a timer on the API runtime fires, and derives a [`RateLimit`] from that. While
-//! there is a limit, calls wait for it in a [`Lane`], in which connections take turns. Renewals have no lane.
+//! [`monitor_load`] measures how late a timer on the API runtime fires, and derives a [`RateLimit`] from that delay.
+//! While a limit is in effect, calls queue in a [`Lane`], in which connections take turns. Renewals bypass the lanes.
 //!
-//! All nodes of a process share the runtime and the memory, and therefore also this state.
+//! The admission state is process-wide, because all nodes in a process share the same runtime and memory.
 
 mod paced_queue;
 mod rate_limit;
@@ -28,10 +28,10 @@ use tokio::{
 };
 
 pub use self::paced_queue::{PacedQueue, has_backlog};
-use self::rate_limit::{Probe, RateLimit, SEVERE_DELAY};
+use self::rate_limit::{LoadSample, RateLimit, SEVERE_DELAY};
 use super::{
     call_kind::CallKind,
-    connection::{self, Connection, Origin, UNREAD_MAX_BYTES},
+    connection::{self, CHARGED_MAX_BYTES, Connection, Origin},
     status::with_quota,
     time_slice::take_longest_wait,
 };
@@ -42,39 +42,44 @@ use crate::{
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
-/// The interval while no calls arrive, which keeps an idle node from waking up often.
+/// The probe interval while no calls are arriving. It is longer than the normal interval, so that an idle node wakes up
+/// less often.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MS: Range<u64> = 250..1_000;
 /// A large page counts as this many calls.
 const LARGE_PAGE_COST: u32 = 12;
-/// A large page still counts as pending for about this long after it was built, because sending it takes CPU time too.
+/// The approximate time that a large page continues to count as a pending call after the page is built. This accounts
+/// for the CPU time spent sending the page.
 const LARGE_PAGE_LINGER: Duration = Duration::from_millis(200);
-/// The time for which the unread responses may exceed their limit. Clients that read at all need much less.
+/// The time for which connections may exceed their memory limit before eviction starts. A client that keeps reading its
+/// responses drains them well within this time.
 const UNREAD_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// There is no grace period for this long after an eviction, because large pages wait during each one.
-const STRICT_PERIOD: Duration = Duration::from_secs(30);
+/// The period after an eviction during which further evictions skip `UNREAD_GRACE_PERIOD`. Repeated grace periods would
+/// be costly, because all requests for large pages are blocked during a grace period.
+const IMMEDIATE_EVICTION_PERIOD: Duration = Duration::from_secs(30);
 
 static RATE_LIMIT: Mutex<RateLimit> = Mutex::new(RateLimit::new());
-/// Lets calls skip the lock while there is no limit.
+/// True while a rate limit is in effect. When false, calls don't need to lock `RATE_LIMIT`.
 static IS_LIMITED: AtomicBool = AtomicBool::new(false);
-/// The calls that have started since the last probe.
-static STARTED: AtomicU32 = AtomicU32::new(0);
-/// The calls that are waiting or running.
+/// The number of calls that have started since the last load probe, weighted by their cost.
+static STARTED_CALLS: AtomicU32 = AtomicU32::new(0);
+/// The number of calls that are waiting or running, weighted by their cost.
 static PENDING: AtomicU32 = AtomicU32::new(0);
-/// The large pages that have been admitted since the last probe.
+/// The number of requests for large pages that have been admitted since the last load probe.
 static LARGE_PAGES: AtomicU32 = AtomicU32::new(0);
 static PROBE_OVERDUE_AT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 static REJECTIONS: AtomicU64 = AtomicU64::new(0);
 static LANES: [AsyncMutex<()>; Lane::COUNT] = [const { AsyncMutex::const_new(()) }; Lane::COUNT];
-static PAGES: FairQueue = FairQueue::new(1);
+static LARGE_PAGE_QUEUE: FairQueue = FairQueue::new(1);
 
-/// A queue of calls. The lanes share the rate equally, so that a flood of one kind doesn't block the others.
+/// An admission queue for one kind of call. The lanes share the rate limit equally, so that a flood of calls in one
+/// lane doesn't block the other lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     Reads,
     Registrations,
-    /// The calls that will probably be rejected because of their token.
+    /// Calls that will probably be rejected because their token is missing or unknown.
     Unauthenticated,
     /// Health checks and reflection, which need no token.
     Public,
@@ -93,41 +98,43 @@ impl Lane {
         }
     }
 
-    /// Returns true if a call that has waited too long fails. In the other lanes, it ignores the rate limit.
+    /// Returns true if this lane rejects calls that have waited too long. The other lanes admit such calls, even if
+    /// that exceeds the rate limit.
     fn may_reject(self) -> bool {
         !matches!(self, Self::Public | Self::Others)
     }
 }
 
-/// Counts as pending calls until it is dropped.
-pub(super) struct Pending(u32);
+/// A guard that counts a call as pending until the guard is dropped. The call is weighted by its cost.
+pub(super) struct PendingGuard(u32);
 
-impl Pending {
+impl PendingGuard {
     fn new(cost: u32) -> Self {
         PENDING.fetch_add(cost, Relaxed);
         Self(cost)
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingGuard {
     fn drop(&mut self) {
         PENDING.fetch_sub(self.0, Relaxed);
     }
 }
 
-/// Waits until a call may start, for at most half of the time until its `deadline`. Fails if the node is overloaded.
-/// Keep the result until the call has its response.
+/// Waits until a call is admitted. The wait in `lane` is limited to half of the time remaining until `deadline`. Fails
+/// if that wait times out on an overloaded node, unless the lane never rejects calls. Hold the returned guard until the
+/// response is ready.
 pub(super) async fn admit(
     lane: Option<Lane>,
     connection: &Connection,
     deadline: impl FnOnce() -> Instant,
-) -> Result<Option<Pending>, Box<ApiError>> {
-    let pending = lane.map(|_| Pending::new(1));
+) -> Result<Option<PendingGuard>, Box<ApiError>> {
+    let pending = lane.map(|_| PendingGuard::new(1));
     match lane {
         Some(lane) if must_wait(connection) => {
             Box::pin(wait_in_lane(lane, connection, deadline())).await?;
         }
-        _ => drop(STARTED.fetch_add(1, Relaxed)),
+        _ => drop(STARTED_CALLS.fetch_add(1, Relaxed)),
     }
     Ok(pending)
 }
@@ -137,7 +144,8 @@ pub fn must_wait(connection: &Connection) -> bool {
     (is_overloaded() || is_probe_overdue()) && matches!(connection.origin, Origin::Client(_))
 }
 
-/// Returns true during a burst of calls that has begun since the last probe. The next probe waits behind these calls.
+/// Returns true if the next load probe is overdue. A sudden burst of calls delays the probe itself, so this check
+/// detects the burst before the probe can impose a rate limit.
 fn is_probe_overdue() -> bool {
     let overdue_at = PROBE_OVERDUE_AT_MS.load(Relaxed);
     overdue_at != u64::MAX && uptime_ms() > overdue_at
@@ -161,19 +169,20 @@ pub(super) async fn wait_in_lane(lane: Lane, connection: &Connection, deadline: 
         return Ok(());
     }
     if !lane.may_reject() {
-        // Otherwise, a flood of calls with very short timeouts would start all at once.
+        // Pace the calls that bypass the rate limit. Otherwise, a flood of calls with very short timeouts would all
+        // start at once.
         let _first_of_connection = connection.overdue_turn.lock().await;
         OVERDUE.wait(connection.client_key()).await;
-        STARTED.fetch_add(1, Relaxed);
+        STARTED_CALLS.fetch_add(1, Relaxed);
         return Ok(());
     }
     Err(reject(lane).into())
 }
 
-/// Counts a call as rejected, and returns its error.
+/// Increments the rejection counter, and returns the error for the rejected call.
 pub(super) fn reject(lane: Lane) -> ApiError {
     REJECTIONS.fetch_add(1, Relaxed);
-    let message = "this node is overloaded, and serves renewals first; make fewer calls at a time";
+    let message = "this node is overloaded and is prioritizing lease renewals; send fewer concurrent requests";
     let error = ApiError {
         retry_after: Some(Duration::from_millis(rand::rng().random_range(RETRY_DELAY_MS))),
         outcome: (lane != Lane::Reads).then_some(WriteOutcome::NotApplied),
@@ -182,7 +191,7 @@ pub(super) fn reject(lane: Lane) -> ApiError {
     with_quota(error, "node", "CPU time")
 }
 
-/// Waits until the rate limit allows `cost` more calls, and until the runtime has done its other work.
+/// Waits until the rate limit allows `cost` more calls, then yields so that the runtime can run other tasks first.
 async fn wait_for_slot(cost: u32) {
     static SLOTS: AsyncMutex<()> = AsyncMutex::const_new(());
     let turn = SLOTS.lock().await;
@@ -190,20 +199,22 @@ async fn wait_for_slot(cost: u32) {
     if let Some(slot) = slot {
         sleep_until(slot).await;
     }
-    // Only take the slots now, so that canceled calls can't push those of others into the future.
+    // Charge the rate limit only after the sleep, so that a call that is canceled while waiting doesn't consume any
+    // slots.
     RATE_LIMIT.lock().take_slots(cost, Instant::now());
     drop(turn);
     // Let the runtime run other tasks and poll the sockets first.
     yield_now().await;
-    STARTED.fetch_add(cost, Relaxed);
+    STARTED_CALLS.fetch_add(cost, Relaxed);
 }
 
-/// Waits until a large page of instances may be built. They are built one at a time, between other work, and only while
-/// there is memory for them.
+/// Waits until a large page of instances may be built. Large pages are built one at a time, interleaved with other
+/// work, and only while connections are within their memory limit.
 pub(super) async fn admit_large_page() -> fair_queue::Turn<'static> {
-    let (_pending, _stage) = (Pending::new(LARGE_PAGE_COST), Stage::Admission.start());
-    let turn = PAGES.turn().await;
-    // Calls in the lanes get a slot after each step, so that they don't have to wait for a whole page.
+    let (_pending, _stage) = (PendingGuard::new(LARGE_PAGE_COST), Stage::Admission.start());
+    let turn = LARGE_PAGE_QUEUE.turn().await;
+    // A large page consumes several slots of the rate limit. Under overload, acquire them one at a time, so that queued
+    // calls can be admitted in between.
     let steps = if is_overloaded() { LARGE_PAGE_COST } else { 1 };
     for _ in 0..steps {
         with_priority(wait_for_slot(LARGE_PAGE_COST / steps)).await;
@@ -215,8 +226,8 @@ pub(super) async fn admit_large_page() -> fair_queue::Turn<'static> {
     turn
 }
 
-/// Waits until there is memory for a watch's changes. Unlike a page, they don't count towards the rate limit: one write
-/// can wake thousands of watches, and that is no flood of calls.
+/// Waits until memory is available to send a watch's changes. Unlike pages of results, changes don't count towards the
+/// rate limit. A single write can wake thousands of watches, and that burst must not be mistaken for a flood of calls.
 pub(super) async fn wait_for_memory() -> fair_queue::Turn<'static> {
     static WAITERS: FairQueue = FairQueue::new(1);
     let turn = WAITERS.turn().await;
@@ -226,9 +237,10 @@ pub(super) async fn wait_for_memory() -> fair_queue::Turn<'static> {
     turn
 }
 
-/// Returns true while connections hold more memory than they may. Large messages then have to [`wait_for_memory`].
+/// Returns true while the memory charged to connections exceeds the limit. Senders of large messages must then call
+/// [`wait_for_memory`].
 pub(super) fn is_memory_exhausted() -> bool {
-    connection::unread_bytes() > UNREAD_MAX_BYTES
+    connection::charged_bytes() > CHARGED_MAX_BYTES
 }
 
 /// Returns the number of calls that this process has rejected because of overload.
@@ -236,47 +248,49 @@ pub fn overload_rejections() -> u64 {
     REJECTIONS.load(Relaxed)
 }
 
-/// Returns true while there is a rate limit.
+/// Returns true while admission control is rate-limiting calls.
 pub fn is_overloaded() -> bool {
     IS_LIMITED.load(Relaxed)
 }
 
-/// Monitors the runtime that it runs on, and the unread responses. Without this task, all calls are admitted.
+/// Monitors the load of the current runtime and the memory charged to connections. Without this task, all calls are
+/// admitted.
 pub async fn monitor_load() -> Infallible {
     let threads = u32::try_from(Handle::current().metrics().num_workers()).unwrap_or(u32::MAX);
     let (mut evict_at, mut strict_until) = (Instant::now(), Instant::now());
     let (mut started, mut lingering) = (0, 0.0);
     loop {
-        let is_busy = started > 0 || is_overloaded() || connection::unread_bytes() > 0;
+        let is_busy = started > 0 || is_overloaded() || connection::charged_bytes() > 0;
         let interval = if is_busy { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
         let since = Instant::now();
-        let overdue_after_ms = u64::try_from((interval + SEVERE_DELAY).as_millis()).expect("the interval is short");
+        let overdue_after_ms = u64::try_from((interval + SEVERE_DELAY).as_millis()).expect("the interval fits in u64");
         PROBE_OVERDUE_AT_MS.store(uptime_ms() + overdue_after_ms, Relaxed);
         sleep(interval).await;
         let now = Instant::now();
 
-        started = STARTED.swap(0, Relaxed);
+        started = STARTED_CALLS.swap(0, Relaxed);
         lingering *= (-(now - since).div_duration_f64(LARGE_PAGE_LINGER)).exp();
         lingering += f64::from(LARGE_PAGES.swap(0, Relaxed) * LARGE_PAGE_COST);
-        let probe = Probe {
+        let sample = LoadSample {
             now,
-            // The timer doesn't notice a token's backlog, but that token's renewals do.
+            // A client's renewals are also delayed while its tasks wait for a time slice, which the probe's timer
+            // doesn't measure. Use the timer's delay or the longest wait for a time slice, whichever is greater.
             delay: (now - (since + interval)).max(take_longest_wait()),
             calls_per_second: f64::from(started) / (now - since).as_secs_f64(),
             pending_calls: f64::from(PENDING.load(Relaxed)) + lingering,
             threads,
         };
-        IS_LIMITED.store(RATE_LIMIT.lock().update(&probe), Relaxed);
+        IS_LIMITED.store(RATE_LIMIT.lock().update(&sample), Relaxed);
 
-        let unread = connection::unread_bytes();
-        if unread <= UNREAD_MAX_BYTES {
+        let unread = connection::charged_bytes();
+        if unread <= CHARGED_MAX_BYTES {
             evict_at = if now < strict_until {
                 now
             } else {
                 now + UNREAD_GRACE_PERIOD
             };
-        } else if unread > 2 * UNREAD_MAX_BYTES || now >= evict_at {
-            strict_until = now + STRICT_PERIOD;
+        } else if unread > 2 * CHARGED_MAX_BYTES || now >= evict_at {
+            strict_until = now + IMMEDIATE_EVICTION_PERIOD;
             connection::evict_largest();
         }
     }

@@ -1,41 +1,46 @@
 //! Adapts the rate at which an overloaded node starts calls.
 //!
-//! A late timer lowers the limit by a large step, and a punctual one raises it by a small step. During a flood, the
-//! limit therefore settles at a rate at which fewer than 1 % of the timers are late.
+//! The limit drops sharply when a periodic timer fires late, and rises slightly when the timer fires on time. During a
+//! flood, the limit therefore settles at a rate at which the timer is late less than 1% of the time.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// With this many pending calls for each thread, the node is flooded. Fewer can't delay a renewal by much, unless they
-/// are expensive.
-const FLOOD_CALLS: u32 = 256;
-/// During a flood, a timer counts as late after this delay.
+/// The number of pending calls per thread at which the node is considered flooded. Below this threshold, pending calls
+/// can't delay a renewal significantly unless they are expensive.
+const FLOOD_CALLS_PER_THREAD: u32 = 256;
+/// The overload threshold for the scheduling delay that the load probe measures. Applies only while the node is flooded
+/// with calls.
 const FLOOD_DELAY: Duration = Duration::from_millis(2);
-/// After this delay, a timer always counts as late.
+/// The overload threshold for the scheduling delay that the load probe measures. Applies even if the node isn't flooded
+/// with calls.
 pub(super) const SEVERE_DELAY: Duration = Duration::from_millis(200);
-/// The lowest limit for each thread, in calls per second. Delays may have other causes than the calls, such as
-/// watches or other processes, and must not bring the node to a halt.
+/// The minimum rate limit per thread, in calls per second. Watches or other processes can also delay the timer that
+/// measures the load, and such delays must not bring the node to a halt.
 const RATE_MIN: f64 = 600.0;
-const DECREASE: f64 = 0.7;
-const INCREASE: f64 = 1.01;
-const FLOOD_INCREASE: f64 = 1.002;
-/// The weight of one probe in the average rate.
-const PROBE_WEIGHT: f64 = 0.2;
-/// A flood is over once there have been fewer pending calls for this long. The limit is lifted once no timer has been
-/// late for this long, and the callers use less than half of it.
-const HOLD_PERIOD: Duration = Duration::from_secs(2);
-/// A call that has to wait does so for this much longer, and the next ones then start together with it. Evenly spaced
-/// writes would each need their own log entry, which takes several times as much CPU time.
+const DECREASE_FACTOR: f64 = 0.7;
+const INCREASE_FACTOR: f64 = 1.01;
+const FLOOD_INCREASE_FACTOR: f64 = 1.002;
+/// The weight of the latest load probe in the exponential moving average of the call rate.
+const SAMPLE_WEIGHT: f64 = 0.2;
+/// The cooldown period after overload. The node stops being considered flooded once the number of pending calls has
+/// stayed below the flood threshold for this long. The rate limit is lifted once all load probes have measured an
+/// acceptable scheduling delay for this long, provided that the call rate is below half of the limit.
+const COOLDOWN_PERIOD: Duration = Duration::from_secs(2);
+/// The extra delay added to a rate-limited call, so that the calls queued behind it start in the same batch. If writes
+/// were admitted at even intervals, each would need its own log entry, which would use several times as much CPU time.
 const BATCH_DELAY: Duration = Duration::from_millis(8);
-/// Calls may use the slots of this much past time, which includes the inaccuracy of a timer.
-const BURST: Duration = BATCH_DELAY.saturating_add(Duration::from_millis(2));
+/// The burst window: unused rate limit capacity remains available for this long. It equals the batch delay, plus a
+/// margin for timer inaccuracy.
+const BURST_WINDOW: Duration = BATCH_DELAY.saturating_add(Duration::from_millis(2));
 
-/// One measurement of the runtime.
+/// A sample of the load on the async runtime.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Probe {
+pub(super) struct LoadSample {
     pub(super) now: Instant,
-    /// The time by which the timer fired late.
+    /// The scheduling delay: either how late the probe's timer fired or the longest wait for a time slice, whichever is
+    /// greater.
     pub(super) delay: Duration,
     /// The rate at which calls have started since the previous probe.
     pub(super) calls_per_second: f64,
@@ -46,7 +51,8 @@ pub(super) struct Probe {
 #[derive(Debug)]
 pub(super) struct RateLimit {
     average_rate: f64,
-    /// The last time with a flood's number of pending calls. That number drops whenever the callers are slow.
+    /// The last time that the number of pending calls was at or above the flood threshold. The current number isn't
+    /// enough to detect a flood, because it dips whenever the callers are slow.
     flooded_at: Option<Instant>,
     limit: Option<Limit>,
 }
@@ -67,35 +73,40 @@ impl RateLimit {
         }
     }
 
-    /// Adapts the limit to a probe. Returns true if there is a limit.
-    pub(super) fn update(&mut self, probe: &Probe) -> bool {
-        self.average_rate += PROBE_WEIGHT * (probe.calls_per_second - self.average_rate);
-        let is_severe = probe.delay > SEVERE_DELAY;
-        if probe.pending_calls >= f64::from(FLOOD_CALLS * probe.threads) {
-            self.flooded_at = Some(probe.now);
+    /// Adjusts the rate limit based on the result of a load probe. Returns true if a limit is now in effect.
+    pub(super) fn update(&mut self, sample: &LoadSample) -> bool {
+        self.average_rate += SAMPLE_WEIGHT * (sample.calls_per_second - self.average_rate);
+        let is_severe = sample.delay > SEVERE_DELAY;
+        if sample.pending_calls >= f64::from(FLOOD_CALLS_PER_THREAD * sample.threads) {
+            self.flooded_at = Some(sample.now);
         }
-        let is_flooded = self.flooded_at.is_some_and(|time| probe.now - time < HOLD_PERIOD);
-        let is_late = is_severe || (is_flooded && probe.delay > FLOOD_DELAY);
-        let rate_min = RATE_MIN * f64::from(probe.threads);
+        let is_flooded = self.flooded_at.is_some_and(|time| sample.now - time < COOLDOWN_PERIOD);
+        let is_late = is_severe || (is_flooded && sample.delay > FLOOD_DELAY);
+        let rate_min = RATE_MIN * f64::from(sample.threads);
         match &mut self.limit {
             None if is_late => {
-                // A flood has already built up a backlog, which only goes away quickly at a low rate.
+                // During a flood, start at the minimum rate, so that the existing backlog drains quickly.
                 let rate = if is_flooded { 0.0 } else { self.average_rate / 2.0 };
                 self.limit = Some(Limit {
                     calls_per_second: rate.max(rate_min),
-                    next_slot: probe.now,
-                    last_late_at: probe.now,
+                    next_slot: sample.now,
+                    last_late_at: sample.now,
                 });
             }
             None => {}
             Some(limit) if is_late => {
-                // The limit may have grown far beyond the rate that the callers use.
-                let lowered = limit.calls_per_second.min(2.0 * self.average_rate) * DECREASE;
-                (limit.calls_per_second, limit.last_late_at) = (lowered.max(rate_min), probe.now);
+                // Cap the limit before lowering it, because it may have grown far beyond the actual call rate.
+                let lowered = limit.calls_per_second.min(2.0 * self.average_rate) * DECREASE_FACTOR;
+                (limit.calls_per_second, limit.last_late_at) = (lowered.max(rate_min), sample.now);
             }
             Some(limit) => {
-                limit.calls_per_second *= if is_flooded { FLOOD_INCREASE } else { INCREASE };
-                if probe.now - limit.last_late_at > HOLD_PERIOD && self.average_rate < limit.calls_per_second / 2.0 {
+                limit.calls_per_second *= if is_flooded {
+                    FLOOD_INCREASE_FACTOR
+                } else {
+                    INCREASE_FACTOR
+                };
+                if sample.now - limit.last_late_at > COOLDOWN_PERIOD && self.average_rate < limit.calls_per_second / 2.0
+                {
                     self.limit = None;
                 }
             }
@@ -103,17 +114,17 @@ impl RateLimit {
         self.limit.is_some()
     }
 
-    /// Returns the time until which the next call has to wait, if any.
+    /// Returns the time at which the next call may start, or `None` if it may start immediately.
     pub(super) fn next_slot(&self, now: Instant) -> Option<Instant> {
         let slot = self.limit.as_ref()?.next_slot;
         (slot > now).then(|| slot + BATCH_DELAY)
     }
 
-    /// Records that `cost` calls start now.
+    /// Charges the rate limit for a call that starts at `now` and counts as `cost` ordinary calls.
     pub(super) fn take_slots(&mut self, cost: u32, now: Instant) {
         if let Some(limit) = &mut self.limit {
             let duration = Duration::from_secs_f64(f64::from(cost) / limit.calls_per_second);
-            limit.next_slot = limit.next_slot.max(now - BURST) + duration;
+            limit.next_slot = limit.next_slot.max(now - BURST_WINDOW) + duration;
         }
     }
 }
@@ -122,7 +133,7 @@ impl RateLimit {
 mod tests {
     use super::*;
 
-    /// A node with one thread, whose callers would start `demand` calls per second.
+    /// A simulated single-threaded node. Without a rate limit, its clients start `demand` calls per second.
     struct Model {
         limit: RateLimit,
         now: Instant,
@@ -147,12 +158,12 @@ mod tests {
 
         /// Runs probes whose delay depends on the rate of calls. Returns the delays in milliseconds.
         fn run(&mut self, probes: usize, delay_ms: impl Fn(f64) -> u64) -> Vec<u64> {
-            let probe = |_| {
+            let sample = |_| {
                 let calls_per_second = self.demand.min(self.limit().unwrap_or(f64::MAX));
                 let delay = Duration::from_millis(delay_ms(calls_per_second));
                 self.now += Duration::from_millis(10) + delay;
                 let (now, pending_calls) = (self.now, self.pending_calls.into());
-                self.limit.update(&Probe {
+                self.limit.update(&LoadSample {
                     now,
                     delay,
                     calls_per_second,
@@ -161,7 +172,7 @@ mod tests {
                 });
                 delay_ms(calls_per_second)
             };
-            (0..probes).map(probe).collect()
+            (0..probes).map(sample).collect()
         }
     }
 
@@ -182,7 +193,7 @@ mod tests {
         let mut model = Model::new(50_000.0, 0);
         let delay_ms = |rate| if rate > 8_000.0 { 20 } else { 1 };
         for _ in 0..20 {
-            for (pending_calls, probes) in [(FLOOD_CALLS, 10), (100, 100)] {
+            for (pending_calls, probes) in [(FLOOD_CALLS_PER_THREAD, 10), (100, 100)] {
                 model.pending_calls = pending_calls;
                 model.run(probes, delay_ms);
             }
@@ -192,7 +203,7 @@ mod tests {
 
     #[test]
     fn few_callers_may_use_the_whole_node_even_after_a_pause() {
-        let mut model = Model::new(20_000.0, FLOOD_CALLS - 1);
+        let mut model = Model::new(20_000.0, FLOOD_CALLS_PER_THREAD - 1);
         model.run(100, |_| 10);
         assert_eq!(model.limit(), None);
         model.run(1, |_| 5_000);

@@ -1,8 +1,9 @@
-//! Finds the token of a call in the replicated state, and notices when it is revoked.
+//! Looks up a call's token in the replicated state, and detects when the token is revoked.
 //!
-//! A node's state may be outdated. So that this neither locks out a new token nor admits a revoked one, the node
-//! catches up before it rejects a token, and before it passes on a write if it is far behind. A token is checked again
-//! before each write and renewal, when a read completes, and for a stream whenever the rules change.
+//! A node with stale state could reject a new token or accept a revoked one. The node therefore catches up before it
+//! rejects an unknown token. If the node is far behind, it also catches up before it accepts a write. A token is
+//! checked again before each write and renewal, and when a read completes. A stream's token is also checked whenever
+//! the access rules change.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +27,7 @@ use crate::{
 
 /// The metadata key in which etcd's clients send their token.
 const ETCD_TOKEN_KEY: &str = "token";
-/// The maximum age of the access rules that may authorize a write.
+/// The maximum age at which this node's copy of the access rules may still be used to authorize a write.
 const RULES_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// The secret that a call has presented.
@@ -37,8 +38,8 @@ struct Credential {
 }
 
 impl Credential {
-    /// Reads the secret from the metadata. An unknown one without Roster's prefix counts as none, because it may be
-    /// meant for a proxy, or for the etcd that a client used before.
+    /// Reads the secret from the metadata. Ignores an unknown secret without Roster's prefix, because it may be meant
+    /// for a proxy, or for an etcd cluster that the client used before.
     fn find(headers: &HeaderMap, rules: &AccessRules) -> Option<Self> {
         let recognize = |secret: &[u8], is_from_etcd_client| {
             let hash = SecretHash::of(secret);
@@ -55,7 +56,7 @@ impl Credential {
 }
 
 impl Caller {
-    /// Identifies the caller of a request with this node's access rules, which may be outdated.
+    /// Identifies a request's caller using this node's copy of the access rules, which may be stale.
     pub(in crate::service) fn identify(node: &Node, connection: &Arc<Connection>, head: &Parts) -> Self {
         let view = node.hub().view();
         let rules = view.state.access();
@@ -83,25 +84,27 @@ impl Caller {
         caller
     }
 
-    /// Returns false if the caller's token is unknown, or if it lacks a required one.
+    /// Returns false if the caller's token is unknown, or if the cluster requires a token and the caller has none.
     pub(in crate::service) fn is_known(&self) -> bool {
         !matches!(self.0.identity, Identity::Anonymous(None) | Identity::UnknownToken)
     }
 
-    /// Returns true if the rules that identified the caller are recent enough for it to reach other nodes.
+    /// Returns true if this node's copy of the access rules is recent enough that the node may send requests to its
+    /// peers on the caller's behalf.
     pub(in crate::service) fn has_recent_rules(&self) -> bool {
         // A node that has just joined or restarted may not know yet that tokens are required.
-        let is_recent = |age| age <= RULES_MAX_AGE || self.is_cluster_open();
+        let is_recent = |age| age <= RULES_MAX_AGE || self.is_cluster_unsecured();
         matches!(self.0.identity, Identity::Trusted) || self.0.node.age().is_some_and(is_recent)
     }
 
     /// Returns true if the cluster has neither TLS nor tokens, as far as this node knows.
-    pub(in crate::service) fn is_cluster_open(&self) -> bool {
+    pub(in crate::service) fn is_cluster_unsecured(&self) -> bool {
         let node = &self.0.node;
         node.hub().view().state.access().is_unused() && !node.peers().uses_tls()
     }
 
-    /// Identifies the caller again if the access rules were too old for this call. Fails if they can't be updated.
+    /// Catches up with the leader if this node's access rules may be too stale for the call, and then identifies the
+    /// caller again. Fails if the node can't catch up.
     pub(in crate::service) async fn catch_up(
         self,
         kind: CallKind,
@@ -121,7 +124,7 @@ impl Caller {
         Ok(Self::identify(node, &self.0.connection, head))
     }
 
-    /// Rejects a caller that may do nothing at all.
+    /// Rejects the caller if its token is unknown, if a required token is missing, or if it has no permissions.
     pub(in crate::service) fn authenticate(&self) -> Result<(), Denied> {
         let message = match self.0.identity {
             Identity::Anonymous(None) if self.0.has_credential => {
@@ -136,7 +139,7 @@ impl Caller {
         Err(self.deny(Reason::TokenInvalid, message.into()))
     }
 
-    /// Checks the password of an etcd client, which then sends it as its token.
+    /// Checks an etcd client's password. In later calls, the client uses this password as its auth token.
     pub(in crate::service) async fn log_in(&self, password: &str) -> Result<Result<&Node, Status>, NodeError> {
         let (node, hash) = (&self.0.node, SecretHash::of(password.as_bytes()));
         let is_accepted = |rules: &AccessRules| {
@@ -172,7 +175,8 @@ impl Caller {
         Err(self.deny_as_revoked())
     }
 
-    /// Waits until the caller of a stream loses its permissions. The stream counts as open until this is dropped.
+    /// Waits until the caller's access is revoked. The caller's stream is counted as open for as long as this future is
+    /// pending.
     pub(in crate::service) async fn revoked(self) -> Denied {
         let _open = OpenStream::new(&self);
         let hub = self.0.node.hub();
@@ -185,7 +189,7 @@ impl Caller {
             Some(token) => format!("token {} has been revoked", token.name),
             None => "this cluster now requires a token for this call".into(),
         };
-        // Both the task and the response of a stream may notice it, but the audit log has one line for each call.
+        // A stream's task and its response body may both notice the revocation. Write it to the audit log only once.
         if std::mem::replace(&mut self.0.record.lock().is_revocation_audited, true) {
             return self.deny_without_audit(ApiError::new(Reason::TokenInvalid, message));
         }
@@ -201,7 +205,7 @@ impl Caller {
     }
 }
 
-/// Counts a stream in the node's usage until it is dropped.
+/// A guard that counts a stream as open in the node's usage statistics until the guard is dropped.
 struct OpenStream<'a>(&'a Caller);
 
 impl<'a> OpenStream<'a> {

@@ -1,7 +1,10 @@
-//! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole, and never filtered.
+//! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole; its results are never
+//! filtered.
 //!
-//! A lease may be used by any caller whose grants cover all that it holds, and by the token that has granted it. If that
-//! token has chosen the id, it is only allowed while the lease is empty: it may have guessed an id that others use.
+//! A caller may use a non-empty lease if the caller's grants cover all instances and keys attached to the lease. The
+//! lease's owner (the token that was used to create the lease) may also use it. If the owner chose the lease id,
+//! ownership gives access only while the lease is empty, because the owner may have guessed an id that other clients
+//! use.
 
 use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
@@ -27,7 +30,7 @@ use crate::{
     },
 };
 
-/// The caller lacks a permission, or the node has returned an error.
+/// The reason that a call failed: either the caller lacks a permission, or the node returned an error.
 pub(in crate::service) enum CallError {
     Denied(Denied),
     Failed(NodeError),
@@ -54,42 +57,45 @@ impl From<NodeError> for CallError {
     }
 }
 
-// Tests of the grants.
+// Predicates on the caller's grants.
 impl Caller {
     fn has_grant(&self, role: Role, covers: impl Fn(&Grant) -> bool) -> bool {
         let mut grants = self.grants().iter().filter(|grant| grant.role() >= role);
         grants.any(|grant| *grant == Grant::Admin || covers(grant))
     }
 
-    fn has_services(&self, role: Role, covers: impl Fn(&ServicePattern) -> bool) -> bool {
+    fn has_service_grant(&self, role: Role, covers: impl Fn(&ServicePattern) -> bool) -> bool {
         self.has_grant(
             role,
             |grant| matches!(grant, Grant::Services(_, pattern) if covers(pattern)),
         )
     }
 
-    fn has_keys(&self, role: Role, covers: impl Fn(&Pattern) -> bool) -> bool {
+    fn has_key_grant(&self, role: Role, covers: impl Fn(&Pattern) -> bool) -> bool {
         self.has_grant(
             role,
             |grant| matches!(grant, Grant::Keys(_, pattern) if covers(pattern)),
         )
     }
 
-    fn has_service(&self, role: Role, namespace: Option<&Namespace>, service: &ServiceName) -> bool {
-        self.has_services(role, |pattern| pattern.covers_service(namespace, service))
+    fn can_access_service(&self, role: Role, namespace: Option<&Namespace>, service: &ServiceName) -> bool {
+        self.has_service_grant(role, |pattern| pattern.covers_service(namespace, service))
     }
 
-    pub(in crate::service) fn has_everything(&self, role: Role) -> bool {
-        self.has_services(role, |it| *it == ServicePattern::All) && self.has_keys(role, |it| *it == Pattern::ALL)
+    pub(in crate::service) fn has_unrestricted_role(&self, role: Role) -> bool {
+        self.has_service_grant(role, |it| *it == ServicePattern::All)
+            && self.has_key_grant(role, |it| *it == Pattern::ALL)
     }
 
-    /// Returns the holder of this caller's shares, or `None` if it may remove all instances anyway.
+    /// Returns the key under which this caller's usage is counted against its share of each limit. Returns `None` if
+    /// the caller has write access to all services. Such a caller is exempt, because it could remove all instances
+    /// anyway.
     pub(in crate::service) fn holder(&self) -> Option<Holder> {
-        let is_limited = !self.has_services(Role::Write, |it| *it == ServicePattern::All);
+        let is_limited = !self.has_service_grant(Role::Write, |it| *it == ServicePattern::All);
         is_limited.then(|| Holder(self.token().map_or(0, |token| token.as_lease_owner().0)))
     }
 
-    fn has_lease(&self, role: Role, state: &State, id: LeaseId) -> bool {
+    fn can_access_lease(&self, role: Role, state: &State, id: LeaseId) -> bool {
         let owner = state.lease_owner(id);
         let is_owner = self.token().is_some_and(|token| owner == Some(token.as_lease_owner()));
         if is_owner && !id.is_caller_chosen() {
@@ -106,8 +112,8 @@ impl Caller {
     }
 }
 
-/// Returns true if the grants cover all instances of a lease. Each renewal needs this, so it skips the instances that a
-/// grant covers instead of visiting them.
+/// Returns true if the grants cover all instances of a lease. This check runs on renewals, so it seeks past the whole
+/// range that a grant covers instead of visiting each instance.
 fn covers_instances(grants: &[Grant], role: Role, state: &State, id: LeaseId) -> bool {
     let mut next = state.first_lease_instance(id, "", "");
     while let Some(key) = next {
@@ -120,7 +126,8 @@ fn covers_instances(grants: &[Grant], role: Role, state: &State, id: LeaseId) ->
                 }
                 _ => None,
             });
-        // These characters sort before and after all that names may contain.
+        // Seek past the services that the pattern covers. Every character of a valid name sorts after `\0` and before
+        // `\x7f`.
         let end = match pattern {
             None => return false,
             Some(ServicePattern::All) => return true,
@@ -156,7 +163,12 @@ fn covers_keys(grants: &[Grant], role: Role, state: &State, id: LeaseId) -> bool
 
 impl Caller {
     /// Returns the node if `is_allowed`, and otherwise an error that lists the caller's grants.
-    fn decide<S: Display>(&self, is_allowed: bool, role: Role, subject: impl FnOnce() -> S) -> Result<&Node, Denied> {
+    fn allow_or_deny<S: Display>(
+        &self,
+        is_allowed: bool,
+        role: Role,
+        subject: impl FnOnce() -> S,
+    ) -> Result<&Node, Denied> {
         if is_allowed {
             let mut record = self.0.record.lock();
             record.highest_role = record.highest_role.max(Some(role));
@@ -174,14 +186,16 @@ impl Caller {
         Err(self.deny(Reason::NotAllowed, message))
     }
 
-    /// Authorizes a call that needs a role for anything at all, or whose parts are checked later.
+    /// Checks that at least one of the caller's grants includes `role`. Use this for calls that don't refer to a
+    /// service or key, or whose individual operations are authorized later.
     pub(in crate::service) fn authorize_any(&self, role: Role) -> Result<&Node, Denied> {
-        self.decide(self.has_grant(role, |_| true), role, || "anything")
+        self.allow_or_deny(self.has_grant(role, |_| true), role, || "anything")
     }
 
-    /// Authorizes an administrative call. Its description and its result go to the audit log.
+    /// Authorizes an administrative call. `action` describes the call, and is written to the audit log along with the
+    /// call's result.
     pub(in crate::service) fn authorize_admin(&self, action: impl Display) -> Result<&Node, Denied> {
-        let node = self.decide(self.has_grant(Role::Admin, |_| true), Role::Admin, || "the cluster")?;
+        let node = self.allow_or_deny(self.has_grant(Role::Admin, |_| true), Role::Admin, || "the cluster")?;
         self.check_not_revoked()?;
         self.0.record.lock().admin_action = Some(action.to_string());
         Ok(node)
@@ -193,8 +207,8 @@ impl Caller {
         namespace: &Namespace,
         service: &ServiceName,
     ) -> Result<&Node, Denied> {
-        let is_allowed = self.has_service(role, Some(namespace), service);
-        self.decide(is_allowed, role, || format!("{namespace}/{service}"))
+        let is_allowed = self.can_access_service(role, Some(namespace), service);
+        self.allow_or_deny(is_allowed, role, || format!("{namespace}/{service}"))
     }
 
     pub(in crate::service) fn authorize_instance(&self, role: Role, key: &InstanceKey) -> Result<&Node, Denied> {
@@ -211,8 +225,8 @@ impl Caller {
     }
 
     fn authorize_prefix(&self, role: Role, namespace: Option<&Namespace>, prefix: &str) -> Result<&Node, Denied> {
-        let is_allowed = self.has_services(role, |pattern| pattern.covers_prefix(namespace, prefix));
-        self.decide(is_allowed, role, || match namespace {
+        let is_allowed = self.has_service_grant(role, |pattern| pattern.covers_prefix(namespace, prefix));
+        self.allow_or_deny(is_allowed, role, || match namespace {
             Some(namespace) => format!("{namespace}/{}*", truncate(prefix)),
             None => "services of all namespaces".into(),
         })
@@ -224,8 +238,10 @@ impl Caller {
             Scope::All => self.authorize_prefix(role, namespace, ""),
             Scope::Prefix(prefix) => self.authorize_prefix(role, namespace, prefix),
             Scope::Services(names) => {
-                let forbidden = names.iter().find(|name| !self.has_service(role, namespace, name));
-                self.decide(forbidden.is_none(), role, || {
+                let forbidden = names
+                    .iter()
+                    .find(|name| !self.can_access_service(role, namespace, name));
+                self.allow_or_deny(forbidden.is_none(), role, || {
                     let service = forbidden.map_or("", ServiceName::as_str);
                     format!("{}/{service}", namespace.map_or("*", Namespace::as_str))
                 })
@@ -233,10 +249,11 @@ impl Caller {
         }
     }
 
-    /// Authorizes a call on a range of etcd's keys: on its stored keys, and on the services that mounts show in it.
+    /// Authorizes a call on an etcd key range. The caller needs access both to the stored keys in the range and to the
+    /// services that mounts expose in the range.
     pub(in crate::service) fn authorize_range(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
         let mounts = self.0.node.mounts();
-        if self.has_everything(role) {
+        if self.has_unrestricted_role(role) {
             return self.authorize_any(role);
         }
         if !range.is_inside_mount(mounts) {
@@ -249,19 +266,26 @@ impl Caller {
     }
 
     fn authorize_stored_keys(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
-        self.decide(self.has_keys(role, |pattern| pattern.covers_range(range)), role, || {
-            let [start, end] = [&range.start, &range.end].map(|key| truncate(&String::from_utf8_lossy(key)).to_owned());
-            if range.is_single_key() {
-                format!("the key {start:?}")
-            } else {
-                format!("the keys from {start:?} to {end:?}")
-            }
-        })
+        self.allow_or_deny(
+            self.has_key_grant(role, |pattern| pattern.covers_range(range)),
+            role,
+            || {
+                let [start, end] =
+                    [&range.start, &range.end].map(|key| truncate(&String::from_utf8_lossy(key)).to_owned());
+                if range.is_single_key() {
+                    format!("the key {start:?}")
+                } else {
+                    format!("the keys from {start:?} to {end:?}")
+                }
+            },
+        )
     }
 
-    /// Authorizes a call on leases, and returns those that don't exist.
+    /// Authorizes a call that acts on leases, and returns the ids of the leases that don't exist.
     ///
-    /// The handler must answer for these itself. If it passed them on, somebody else could meanwhile get them.
+    /// The handler itself must report the missing leases as not found. If it forwarded their ids to the leader, another
+    /// client could be granted a lease with one of those ids in the meantime, and the call would act on that client's
+    /// lease.
     pub(in crate::service) async fn authorize_leases(
         &self,
         role: Role,
@@ -269,15 +293,16 @@ impl Caller {
         deadline: Instant,
     ) -> Result<BTreeSet<LeaseId>, CallError> {
         let node = self.authorize_any(role)?;
-        if self.has_everything(role) {
+        if self.has_unrestricted_role(role) {
             return Ok(BTreeSet::new());
         }
         let (mut ids, state) = (ids.into_iter().copied().collect::<BTreeSet<_>>(), node.state());
-        ids.retain(|id| !self.has_lease(role, &state, *id));
+        ids.retain(|id| !self.can_access_lease(role, &state, *id));
         if ids.is_empty() {
             return Ok(ids);
         }
-        // The lease may have been granted or filled through another node a moment ago.
+        // The local state may be stale: a recent write through another node may have granted the lease, or attached an
+        // instance or key to it.
         let (state, _) = Box::pin(node.read(ReadOptions::default(), deadline)).await?;
         for id in &ids {
             self.authorize_lease_in(role, &state, *id)?;
@@ -286,25 +311,28 @@ impl Caller {
         Ok(ids)
     }
 
-    /// Authorizes a call on a lease as it is in `state`, if it exists there.
+    /// Authorizes a call on a lease, using the lease's contents in `state`. Succeeds if the lease doesn't exist in
+    /// `state`.
     pub(in crate::service) fn authorize_lease_in(&self, role: Role, state: &State, id: LeaseId) -> Result<(), Denied> {
-        let is_allowed = self.has_everything(role) || state.lease(id).is_none() || self.has_lease(role, state, id);
-        self.decide(is_allowed, role, || format!("lease {id}")).map(drop)
+        let is_allowed =
+            self.has_unrestricted_role(role) || state.lease(id).is_none() || self.can_access_lease(role, state, id);
+        self.allow_or_deny(is_allowed, role, || format!("lease {id}")).map(drop)
     }
 
-    /// Authorizes a page of the instances that a lease holds. It may be from a time when the lease was somebody else's.
+    /// Checks that the caller may read every instance on one page of a lease's instances. The page may come from an
+    /// older state, in which the lease belonged to another client.
     pub(in crate::service) fn authorize_lease_page(&self, id: LeaseId, keys: &[v1::InstanceKey]) -> Result<(), Denied> {
         let is_readable = |key: &v1::InstanceKey| match (key.namespace.parse(), key.service.parse()) {
-            (Ok(namespace), Ok(service)) => self.has_service(Role::Read, Some(&namespace), &service),
+            (Ok(namespace), Ok(service)) => self.can_access_service(Role::Read, Some(&namespace), &service),
             _ => false,
         };
-        self.decide(keys.iter().all(is_readable), Role::Read, || format!("lease {id}"))
+        self.allow_or_deny(keys.iter().all(is_readable), Role::Read, || format!("lease {id}"))
             .map(drop)
     }
 
-    /// Returns the write that grants a lease to this caller.
-    pub(in crate::service) fn grant_request(&self, request: v1::GrantLeaseRequest) -> WriteRequest {
-        match self.token().filter(|_| !self.has_everything(Role::Write)) {
+    /// Builds the write request that grants a lease to this caller.
+    pub(in crate::service) fn lease_grant_request(&self, request: v1::GrantLeaseRequest) -> WriteRequest {
+        match self.token().filter(|_| !self.has_unrestricted_role(Role::Write)) {
             Some(token) => WriteRequest::GrantOwnedLease(GrantOwnedLease {
                 grant: Some(request),
                 owner: token.as_lease_owner().0,
@@ -313,7 +341,7 @@ impl Caller {
         }
     }
 
-    /// Authorizes each part of a write, and passes it to [`Node::write`].
+    /// Authorizes each part of a write, and then passes the write to [`Node::write`].
     pub(in crate::service) async fn write(
         &self,
         write: Write,
@@ -326,9 +354,9 @@ impl Caller {
         let holder = self.holder();
         let shares = match self.token().filter(|_| holder.is_some()) {
             Some(token) => {
-                heavy_writes::check_limited_caller(keys).map_err(|error| self.deny_with(*error))?;
+                heavy_writes::check_txn_key_limit(keys).map_err(|error| self.deny_with(*error))?;
                 let admit = Box::pin(timeout_at(deadline, cluster_shares::admit(token, command, &view.state)));
-                let call_kind = "writes near a limit";
+                let call_kind = "writes waiting for a quota check";
                 let shares = admit.await.map_err(|_| NodeError::Overloaded { call_kind })?;
                 shares.map_err(|error| self.deny_with(*error))?
             }
@@ -338,9 +366,9 @@ impl Caller {
         let permits = heavy_writes::admit(&write, keys, holder, deadline).await?;
         let guard = (!shares.is_empty() || !permits.is_empty()).then(|| Arc::new((shares, permits)) as _);
         if matches!(command, Command::RevokeLease { lease_id } if lease_id.is_caller_chosen())
-            && !self.has_everything(Role::Write)
+            && !self.has_unrestricted_role(Role::Write)
         {
-            // The caller may have given up the id, and somebody else may have chosen it since.
+            // Catch up first: the caller's lease may have ended, and another client may have reused its id since.
             Box::pin(node.read(ReadOptions::default(), deadline)).await?;
         }
         let missing = self.authorize_leases(Role::Write, &leases, deadline).await?;
@@ -348,7 +376,7 @@ impl Caller {
         self.check_not_revoked()?;
         match (missing.first(), command) {
             (None, _) | (_, Command::GrantLease { .. } | Command::GrantOwnedLease { .. }) => {
-                Ok(node.write_with_guard(write, guard, deadline).await?)
+                Ok(node.write(write, guard, deadline).await?)
             }
             (Some(_), Command::RevokeLease { .. }) => {
                 let (existed, removed) = (false, 0);
@@ -361,7 +389,8 @@ impl Caller {
         }
     }
 
-    /// Authorizes a command apart from its leases, and returns these.
+    /// Authorizes a command, except for its use of leases. Returns the ids of those leases, which must be authorized
+    /// separately.
     fn authorize_command(&self, command: &Command) -> Result<Vec<LeaseId>, Denied> {
         let write = |key| self.authorize_instance(Role::Write, key).map(drop);
         let shared = |mode: &LeaseMode| match *mode {
@@ -390,8 +419,8 @@ impl Caller {
             }
             Command::ChangeAccess(AccessChange::RevokeToken(name)) => admin(format!("revoke token {name}")),
             Command::ChangeAccess(AccessChange::SetAnonymous(role)) => {
-                let role = role.map_or_else(|| "do nothing".into(), |role| role.to_string());
-                admin(format!("let callers without a token {role}"))
+                let role = role.map_or_else(|| "none".into(), |role| role.to_string());
+                admin(format!("set anonymous access: {role}"))
             }
         };
         Ok(Vec::from_iter(lease?))
@@ -399,7 +428,7 @@ impl Caller {
 
     fn authorize_txn(&self, txn: &Txn) -> Result<Vec<LeaseId>, Denied> {
         let mut leases = Vec::new();
-        if self.has_everything(Role::Write) {
+        if self.has_unrestricted_role(Role::Write) {
             return Ok(leases);
         }
         for compare in &txn.compares {

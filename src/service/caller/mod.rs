@@ -1,11 +1,11 @@
 //! Authentication and authorization (ADR 25).
 //!
-//! [`Api`](super::Api) finds out who is calling, and attaches a [`Caller`] to the request. The services have no other
-//! way to reach the node than its `authorize` methods, so a handler without a check doesn't compile.
+//! [`Api`](super::Api) identifies the client, and attaches a [`Caller`] to the request. Handlers can only reach the
+//! node through the `Caller`'s `authorize` methods, so a handler that skips authorization doesn't compile.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `authenticate` | finding a call's token, and noticing that it has been revoked |
+//! | `authenticate` | looking up a call's token, and detecting revoked tokens |
 //! | `authorize` | the checks for services, keys, leases and writes |
 //! | `audit` | the audit log |
 
@@ -27,7 +27,8 @@ use crate::{
     wire::{ApiError, Reason, WriteOutcome},
 };
 
-/// The caller of one call. Clones share their state.
+/// The identity and connection of the client that made an RPC. Each RPC has its own `Caller`, whose clones share the
+/// same state.
 #[derive(Clone)]
 pub(super) struct Caller(Arc<Inner>);
 
@@ -36,16 +37,17 @@ struct Inner {
     connection: Arc<Connection>,
     identity: Identity,
     method: Uri,
-    /// True if the token came in the way of etcd's clients, which recognize errors by their texts.
+    /// True if the token was sent in etcd's `token` metadata key. This matters because etcd clients identify errors by
+    /// the message text.
     is_etcd_client: bool,
-    /// True if the call has a value in place of a token, even if that isn't one.
+    /// True if the call has an `Authorization` header, even if that header contains no Roster token.
     has_credential: bool,
-    record: Mutex<Record>,
+    record: Mutex<AuditState>,
 }
 
 #[derive(Debug)]
 enum Identity {
-    /// The admin socket, or a node.
+    /// A caller on the admin socket, or a cluster node.
     Trusted,
     /// A caller without a token, and its role when the call arrived.
     Anonymous(Option<Role>),
@@ -53,16 +55,16 @@ enum Identity {
     UnknownToken,
 }
 
-/// The authorizations that a call has received so far.
+/// The authorization and audit state of a call, including the highest role that it has been authorized for so far.
 #[derive(Default)]
-struct Record {
+struct AuditState {
     highest_role: Option<Role>,
     is_revocation_audited: bool,
     /// The description of an administrative call that hasn't been written to the audit log yet.
     admin_action: Option<String>,
 }
 
-/// The rejection of a caller. The call has had no effect.
+/// An error indicating that the caller was denied access. The call had no effect.
 #[derive(Debug)]
 pub(super) struct Denied {
     error: Box<ApiError>,
@@ -75,7 +77,7 @@ impl Caller {
         caller.expect("`Api` attaches a caller to each request").clone()
     }
 
-    /// Returns the caller of a request that another node has authorized and forwarded.
+    /// Creates a trusted caller for a request that another node has already authorized and forwarded.
     pub(super) fn forwarded(node: Node) -> Self {
         Self(Arc::new(Inner {
             node,

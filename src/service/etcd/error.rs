@@ -1,4 +1,4 @@
-//! etcd's errors. Clients compare their texts, so these are the ones in etcd's `rpctypes`.
+//! etcd's errors. Clients match on the error messages, so the messages must equal those in etcd's `rpctypes`.
 
 use tonic::Status;
 
@@ -89,6 +89,6 @@ pub(super) fn too_many_operations() -> Status {
 
 pub(super) fn response_too_large(limit: usize) -> Status {
     Status::resource_exhausted(format!(
-        "the response has more than {limit} bytes: read a smaller range, or set a limit"
+        "the response exceeds {limit} bytes: read a smaller range, or set a limit"
     ))
 }

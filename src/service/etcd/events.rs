@@ -5,58 +5,70 @@ use std::sync::Arc;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{INLINE_KEYS_MAX, encoded_events::EncodedEvents, error, range::RESPONSE_MAX_BYTES};
+use super::{INLINE_KEYS_MAX, encoded_events::EncodedEvents, error};
 use crate::{
     blocking::SerialQueue,
     model::{KeyRange, Revision},
     mount::etcd::revision_of,
     node::{Node, NodeError},
+    registry::KeyChange,
     service::{
-        admission::{admit_large_page, is_memory_exhausted, wait_for_memory},
+        admission::{is_memory_exhausted, wait_for_memory},
         watch::UNTHROTTLED_MESSAGE_MAX_BYTES,
     },
     watch::KeyCursor,
     wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
 
-/// The size of a response, unless a single revision is larger.
+/// The target size of a response. This is a soft limit, because a revision is never split across responses.
 const RESPONSE_TARGET_BYTES: usize = 256 << 10;
-/// A larger response waits for its turn.
+/// A revision whose events exceed this size is sent as a `LargeRevision`.
 const SMALL_RESPONSE_MAX_BYTES: usize = 1 << 20;
-/// An estimate of the bytes that an event needs besides its record.
+/// The estimated overhead of an event in bytes, in addition to the size of its record.
 const EVENT_OVERHEAD_BYTES: usize = 512;
-/// A watch that is more changes behind than this is replaying the history.
+/// A watch that lags by more than this many changes is treated as a history replay rather than a live watch.
 const LIVE_CHANGES_MAX: usize = 4_096;
 
-/// The events for one response, and the revision that they lead to.
-pub(super) type Step<E = EncodedEvents> = Result<(E, Revision), StepError>;
+// The queues on which watch events are built. Instance events are never built on the async threads, because even a
+// single revision may change many instances. Replays, and revisions that change many instances, use the separate
+// `BULK_QUEUE` so that they can't delay live watches. The stored-key events of a large revision are built in chunks on
+// `LIVE_QUEUE`, even during a replay.
+pub(super) static LIVE_QUEUE: SerialQueue = SerialQueue::new();
+pub(super) static BULK_QUEUE: SerialQueue = SerialQueue::new();
 
-/// The reason why a watch can't be sent all events up to a revision.
-pub(super) enum StepError {
-    Compacted { until: Revision },
-    TooLarge { until: Revision },
+/// The revisions that a watch has yet to send.
+#[derive(Clone, Copy)]
+pub(super) struct RevisionRange {
+    pub(super) after: Revision,
+    /// The last revision in the range. It must already have been published to the watch hub.
+    pub(super) end: Revision,
+    /// The revision after which the watched instances may have changed, or `None` if they haven't.
+    pub(super) instances_changed_after: Option<Revision>,
 }
 
-impl StepError {
+/// The events for one response, and the revision that the watch reaches once they are sent.
+pub(super) type EventBatch<E = EncodedEvents> = Result<(E, Revision), BatchError>;
+
+/// An error that prevents a watch from receiving all events up to a revision.
+pub(super) enum BatchError {
+    Compacted { until: Revision },
+    TooLarge { revision: Revision },
+}
+
+impl BatchError {
     fn compacted(until: Revision) -> Self {
         Self::Compacted { until }
     }
-
-    /// Returns the first revision from which a new watch can start.
-    pub(super) fn first_available(&self) -> Revision {
-        let (Self::Compacted { until } | Self::TooLarge { until }) = self;
-        until.next()
-    }
 }
 
-/// The events that a watch has asked for.
+/// A filter that selects the events to send to a watch.
 pub(super) struct EventFilter {
     pub(super) range: KeyRange,
     /// False if the range is inside a mount.
     pub(super) may_have_stored_keys: bool,
-    /// False if the range can only have stored keys.
+    /// True if the range overlaps a mount. If false, the range can contain only stored keys.
     pub(super) overlaps_mount: bool,
-    with_previous: bool,
+    pub(super) with_previous: bool,
     with_puts: bool,
     with_deletes: bool,
 }
@@ -74,76 +86,69 @@ impl EventFilter {
         }
     }
 
-    /// Returns the next events after a revision, usually up to `end`. `mounted_after` is the revision after which the
-    /// instances in the range may have changed, if they have.
-    pub(super) async fn next_step(
+    /// Returns the events of the first revision in `revisions`, and possibly of subsequent revisions. Fails with
+    /// `TooLarge` only if the first revision is too large. If a later revision is too large, the result ends before
+    /// that revision.
+    pub(super) async fn next_batch(
         self: &Arc<Self>,
         node: &Node,
-        after: Revision,
-        end: Revision,
-        mounted_after: Option<Revision>,
-    ) -> Result<Step, Status> {
-        // Encoding copies the values, so a large response must wait for its turn before that.
-        let step_within = |max_bytes| self.limited_step(node, after, end, mounted_after, max_bytes);
-        let fits = |step: &Step| !matches!(step, Err(StepError::TooLarge { .. }));
+        mut revisions: RevisionRange,
+    ) -> Result<EventBatch, Status> {
         if is_memory_exhausted() {
-            let step = step_within(UNTHROTTLED_MESSAGE_MAX_BYTES).await?;
-            if fits(&step) {
-                return Ok(step);
+            let batch = self
+                .limited_batch(node, revisions, UNTHROTTLED_MESSAGE_MAX_BYTES)
+                .await?;
+            if !matches!(batch, Err(BatchError::TooLarge { .. })) {
+                return Ok(batch);
             }
-            // A replay must not keep its turn, because it would delay live watches.
+            // Drop the guard returned by `wait_for_memory` immediately. Holding it during a replay would delay live
+            // watches that are also waiting for memory.
             drop(wait_for_memory().await);
         }
-        let step = step_within(SMALL_RESPONSE_MAX_BYTES).await?;
-        if fits(&step) {
-            return Ok(step);
+        loop {
+            match self.limited_batch(node, revisions, SMALL_RESPONSE_MAX_BYTES).await? {
+                Err(BatchError::TooLarge { revision }) if revision > revisions.after.next() => {
+                    revisions.end = Revision(revision.0 - 1);
+                }
+                batch => return Ok(batch),
+            }
         }
-        let _turn = admit_large_page().await;
-        step_within(RESPONSE_MAX_BYTES).await
     }
 
-    async fn limited_step(
+    async fn limited_batch(
         self: &Arc<Self>,
         node: &Node,
-        after: Revision,
-        end: Revision,
-        mounted_after: Option<Revision>,
+        revisions: RevisionRange,
         max_bytes: usize,
-    ) -> Result<Step, Status> {
-        // Even one revision may have many instances, so their events are never built on the async threads. Replays have
-        // their own queue, so that they can't delay live watches.
-        static LIVE: SerialQueue = SerialQueue::new();
-        static REPLAYS: SerialQueue = SerialQueue::new();
+    ) -> Result<EventBatch, Status> {
         let history = node.hub().key_history();
         let has_more_key_changes_than = |count| {
-            let changes = history.candidate_changes(KeyCursor::after(after), &self.range);
+            let changes = history.candidate_changes(KeyCursor::after(revisions.after), &self.range);
             self.may_have_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
         };
-        let queue = match mounted_after {
+        let queue = match revisions.instances_changed_after {
             None if !has_more_key_changes_than(INLINE_KEYS_MAX) => {
-                return Ok(self.merged_events(node, after, end, None, max_bytes));
+                return Ok(self.merged_events(node, revisions, max_bytes));
             }
-            Some(after) if node.hub().history_len_after(after) > LIVE_CHANGES_MAX => &REPLAYS,
-            _ if has_more_key_changes_than(LIVE_CHANGES_MAX) => &REPLAYS,
-            _ => &LIVE,
+            Some(after) if node.hub().history_len_after(after) > LIVE_CHANGES_MAX => &BULK_QUEUE,
+            _ if has_more_key_changes_than(LIVE_CHANGES_MAX) => &BULK_QUEUE,
+            _ => &LIVE_QUEUE,
         };
         drop(history);
         let (filter, node) = (Arc::clone(self), node.clone());
-        let step = queue.run(move || filter.merged_events(&node, after, end, mounted_after, max_bytes));
-        step.await.map_err(|_| error::from_node(NodeError::ShuttingDown))
+        let batch = queue.run(move || filter.merged_events(&node, revisions, max_bytes));
+        batch.await.map_err(|_| error::from_node(NodeError::ShuttingDown))
     }
 
-    fn merged_events(
-        &self,
-        node: &Node,
-        after: Revision,
-        end: Revision,
-        mounted_after: Option<Revision>,
-        max_bytes: usize,
-    ) -> Step {
-        let (mounted, mut reached) = match mounted_after {
-            Some(after) => self.mounted_events(node, after, max_bytes)?,
-            None => (Vec::new(), end),
+    fn merged_events(&self, node: &Node, revisions: RevisionRange, max_bytes: usize) -> EventBatch {
+        let RevisionRange {
+            after,
+            end,
+            instances_changed_after,
+        } = revisions;
+        let (mounted, mut reached) = match instances_changed_after {
+            Some(after) if after < end => self.mounted_events(node, after, end, max_bytes)?,
+            _ => (Vec::new(), end),
         };
         let (mut mounted, mut events) = (mounted.iter().peekable(), EncodedEvents::default());
         let mut push_mounted_until = |events: &mut EncodedEvents, revision: Revision| {
@@ -154,7 +159,7 @@ impl EventFilter {
         if self.may_have_stored_keys {
             let (history, mut last) = (node.hub().key_history(), after);
             let changes = history.candidate_changes(KeyCursor::after(after), &self.range);
-            for change in changes.map_err(StepError::compacted)? {
+            for change in changes.map_err(BatchError::compacted)? {
                 if change.revision > reached {
                     break;
                 }
@@ -164,19 +169,20 @@ impl EventFilter {
                 }
                 last = change.revision;
                 push_mounted_until(&mut events, last);
-                if self.wants(change.after.is_some()) && self.has_stored_key(node, change.key()) {
-                    // Check this first, because each watch would otherwise copy a large value in vain.
+                if self.wants_change(node, change) {
+                    // Check the size before encoding. Otherwise, each watch would copy a large value only to discard
+                    // it.
                     let versions = change
                         .after
                         .iter()
                         .chain(change.before.iter().filter(|_| self.with_previous));
                     if versions.map(|version| version.value.len()).sum::<usize>() > max_bytes {
-                        return Err(StepError::TooLarge { until: last });
+                        return Err(BatchError::TooLarge { revision: last });
                     }
                     events.push_change(change, self.with_previous);
                 }
                 if events.as_bytes().len() > max_bytes {
-                    return Err(StepError::TooLarge { until: last });
+                    return Err(BatchError::TooLarge { revision: last });
                 }
             }
         }
@@ -188,18 +194,27 @@ impl EventFilter {
         if is_put { self.with_puts } else { self.with_deletes }
     }
 
-    fn has_stored_key(&self, node: &Node, key: &[u8]) -> bool {
-        // A key may have been stored before its mount was configured.
-        self.range.contains(key) && !(self.overlaps_mount && node.mounts().is_mounted_key(key))
+    pub(super) fn wants_event(&self, event: &Event) -> bool {
+        self.wants(event.r#type() == EventType::Put)
     }
 
-    fn mounted_events(&self, node: &Node, after: Revision, max_bytes: usize) -> Step<Vec<Event>> {
+    pub(super) fn wants_change(&self, node: &Node, change: &KeyChange) -> bool {
+        let key = change.key();
+        // Skip stored keys that are hidden by a mount. Such keys can exist if they were written before the mount was
+        // configured.
+        self.wants(change.after.is_some())
+            && self.range.contains(key)
+            && !(self.overlaps_mount && node.mounts().is_mounted_key(key))
+    }
+
+    fn mounted_events(&self, node: &Node, after: Revision, end: Revision, max_bytes: usize) -> EventBatch<Vec<Event>> {
         let range = &self.range;
         let history = node.hub().changes_after(after, &range.selector(node.mounts()));
-        let (changes, state) = history.map_err(StepError::compacted)?;
+        let (changes, state) = history.map_err(BatchError::compacted)?;
         let has_key = range.key_filter(node.mounts());
         let (mut count, mut bytes) = (0, 0);
-        for revision in changes.chunk_by(|a, b| a.revision == b.revision) {
+        let due = &changes[..changes.partition_point(|change| change.revision <= end)];
+        for revision in due.chunk_by(|a, b| a.revision == b.revision) {
             let records = revision
                 .iter()
                 .flat_map(|change| [&change.before, &change.after])
@@ -213,17 +228,21 @@ impl EventFilter {
             }
             count += revision.len();
         }
-        let reached = if count < changes.len() {
+        let reached = if count < due.len() {
             changes[count - 1].revision
         } else {
-            state.revision()
+            end
         };
         let (mut events, mut bytes) = (Vec::new(), 0);
         let candidates = range.events(node.mounts(), &state, &changes, count, self.with_previous);
-        for event in candidates.filter(|event| self.wants(event.r#type() == EventType::Put)) {
+        for event in candidates
+            .map(|render| render())
+            .filter(|event| self.wants_event(event))
+        {
             bytes += event.encoded_len();
             if bytes > max_bytes {
-                return Err(StepError::TooLarge { until: reached });
+                let revision = Revision::from_i64(revision_of(&event));
+                return Err(BatchError::TooLarge { revision });
             }
             events.push(event);
         }

@@ -1,4 +1,4 @@
-//! etcd's KV service. It treats each write as a transaction, and decides whether that is on stored keys or on mounts.
+//! etcd's KV service. Each write runs as a transaction, either on stored keys or on mounts.
 
 use std::sync::atomic::Ordering;
 
@@ -31,7 +31,8 @@ use crate::{
     },
 };
 
-/// The maximum number of ranges in a transaction that could have both stored keys and instances. Each needs a scan.
+/// The per-transaction limit on wide ranges, which are ranges that may contain both stored keys and instances. Each
+/// wide range requires a scan.
 const WIDE_RANGES_MAX: usize = 8;
 
 #[tonic::async_trait]
@@ -88,7 +89,8 @@ impl Kv for EtcdApi {
         Ok(Response::new(response))
     }
 
-    /// Hides older revisions from the clients of this node. It frees nothing, because the histories limit themselves.
+    /// Hides older revisions from the clients of this node. Frees no memory, because the histories are compacted
+    /// automatically.
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         let all_keys = KeyRange::with_prefix(b"");
         let call = self.authorize(&request, |caller| caller.authorize_range(Role::Write, &all_keys))?;
@@ -105,8 +107,8 @@ impl Kv for EtcdApi {
     }
 }
 
-/// Makes the checks that etcd has errors for. Returns the ranges of all comparisons and operations, each with the role
-/// that it needs.
+/// Validates a transaction, using etcd's errors where they exist. Returns the ranges of all comparisons and operations,
+/// each with the role that it requires.
 fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
     if lengths.iter().any(|length| *length > TXN_OPERATIONS_MAX) {
@@ -152,8 +154,9 @@ fn key_values(operation: &ResponseOp) -> &[KeyValue] {
     }
 }
 
-/// Returns the memory that pairs take, and the size of the values that they share with the state.
-fn measure<'a>(kvs: impl Iterator<Item = &'a KeyValue>) -> (usize, usize) {
+/// Returns the memory usage of `kvs` as `(copied_bytes, shared_bytes)`. Values whose buffers are shared with the state
+/// count as shared, and everything else counts as copied.
+fn memory_usage<'a>(kvs: impl Iterator<Item = &'a KeyValue>) -> (usize, usize) {
     let (mut copied_bytes, mut shared_bytes) = (0, 0);
     for kv in kvs {
         copied_bytes += size_of::<KeyValue>() + kv.key.len();
@@ -190,24 +193,24 @@ enum TxnTarget {
 }
 
 impl AuthorizedCall {
-    /// Makes a large response wait for its turn. The values of stored keys are only copied once it is encoded, so a
-    /// burst of small requests could otherwise take any amount of memory.
+    /// Waits for admission if the response is large. Encoding a response copies the values of its stored keys, so
+    /// without admission control, a burst of small requests could allocate an unbounded amount of memory.
     async fn admit_response(&self, kvs: impl Iterator<Item = &KeyValue>) {
-        let (copied_bytes, shared_bytes) = measure(kvs);
+        let (copied_bytes, shared_bytes) = memory_usage(kvs);
         if copied_bytes + shared_bytes > SMALL_PAGE_MAX_BYTES {
             let _charge = self.caller.connection().charge(copied_bytes);
             drop(admit_large_page().await);
         }
     }
 
-    /// Charges the connection for a part of a transaction's response, while the other parts are built.
-    pub(super) fn charge_part(&self, part: &ResponseOp) -> Charge {
-        let (copied_bytes, _) = measure(key_values(part).iter());
+    /// Counts one `ResponseOp` towards the connection's memory usage while the rest of the response is built.
+    pub(super) fn charge_response_op(&self, part: &ResponseOp) -> Charge {
+        let (copied_bytes, _) = memory_usage(key_values(part).iter());
         self.caller.connection().charge(copied_bytes)
     }
 
-    /// Classifies a transaction by its ranges, and fails if they cover both kinds of keys. A range that is wider than a
-    /// mount is classified by its current contents, which takes a linearizable read.
+    /// Classifies a transaction by its ranges, and fails if they cover both stored and mounted keys. A range that
+    /// extends beyond a mount is classified by the keys that it currently contains, which requires a linearizable read.
     async fn classify_txn(
         &self,
         ranges: Vec<KeyRange>,
@@ -220,7 +223,7 @@ impl AuthorizedCall {
         let (mut uses_mounts, mut uses_stored) = (!inside.is_empty(), !stored.is_empty());
         if wide.len() > WIDE_RANGES_MAX {
             let message =
-                format!("too many ranges overlap a mount: at most {WIDE_RANGES_MAX} may; use longer prefixes");
+                format!("too many ranges overlap a mount: the limit is {WIDE_RANGES_MAX}; use longer prefixes");
             return Err(Status::invalid_argument(message));
         }
         if !wide.is_empty() {
@@ -236,10 +239,11 @@ impl AuthorizedCall {
                 (wide.iter().any(has_records), wide.iter().any(has_keys))
             };
             let (has_records, has_keys) = scan(find).await?;
-            // Somebody who deletes the prefix `/` to remove stored keys doesn't mean to deregister all instances.
+            // A user who deletes the prefix `/` to remove stored keys doesn't intend to deregister all instances too.
             if has_records && has_delete {
                 return Err(Status::invalid_argument(
-                    "cannot delete a range that is wider than a mount and has instances: use a longer prefix",
+                    "cannot delete a range that contains service instances and extends outside their mount: use a \
+                     longer prefix",
                 ));
             }
             uses_mounts |= has_records;

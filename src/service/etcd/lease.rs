@@ -1,4 +1,4 @@
-//! etcd's Lease service, on Roster's shared leases.
+//! Implements etcd's Lease service on top of Roster's shared leases.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::{
         keep_alive::{charge_renewal, renew_valid_ids},
         registry::unexpected_outcome,
         stream::spawn_stream,
-        stream_body::{Streamed, respond},
+        stream_body::{PlaceholderStream, respond},
     },
     wire::{
         command::WriteRequest,
@@ -36,7 +36,7 @@ use crate::{
     },
 };
 
-/// The number of renewals of one stream that are in flight at a time. Go's client renews all leases on one stream.
+/// The maximum number of in-flight renewals per stream. etcd's Go client renews all of its leases over a single stream.
 const RENEWALS_IN_FLIGHT_MAX: usize = 256;
 
 fn to_seconds(duration: Duration) -> i64 {
@@ -50,8 +50,12 @@ impl Lease for EtcdApi {
         let (deadline, LeaseGrantRequest { ttl, id }) = (deadline(request.metadata()), request.into_inner());
         let chosen = lease_from_etcd(id).filter(|id| id.is_caller_chosen());
         match chosen {
-            None if id != 0 => return Err(Status::invalid_argument("invalid lease id: expected 1 to 2^62 - 1")),
-            // Roster would renew the lease, but etcd's clients expect an error.
+            None if id != 0 => {
+                return Err(Status::invalid_argument(
+                    "invalid lease id: expected 1 to 2^62 - 1, or 0 to let the server choose",
+                ));
+            }
+            // In Roster's API, granting an existing lease renews it, but etcd clients expect an error.
             Some(id) if call.linearizable_state(deadline).await?.lease(id).is_some() => {
                 return Err(error::lease_exists());
             }
@@ -66,7 +70,7 @@ impl Lease for EtcdApi {
             ttl: Some(duration_to_proto(Duration::from_millis(ttl_ms))),
             request_id: roster_client::request_id(),
         };
-        let result = call.write(call.caller.grant_request(request), deadline).await?;
+        let result = call.write(call.caller.lease_grant_request(request), deadline).await?;
         let (revision, Outcome::Granted(lease)) = result.map_err(error::from_node)? else {
             return Err(unexpected_outcome());
         };
@@ -99,7 +103,7 @@ impl Lease for EtcdApi {
         }
     }
 
-    type LeaseKeepAliveStream = Streamed<LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = PlaceholderStream<LeaseKeepAliveResponse>;
 
     async fn lease_keep_alive(
         &self,
@@ -190,7 +194,8 @@ impl Lease for EtcdApi {
 }
 
 impl AuthorizedCall {
-    /// Renews a lease. The TTL of an unknown lease is 0. An error ends the stream, so that the client asks another node.
+    /// Renews a lease. Responds with a TTL of 0 if the lease doesn't exist. An error ends the stream, so that the
+    /// client retries on another node.
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let mut ids = [lease_from_etcd(id)];
         let result = renew_valid_ids(&self.caller, &mut ids).await;

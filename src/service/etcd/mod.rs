@@ -1,11 +1,12 @@
-//! etcd's API (version 3), on the stored keys and the keys of the node's mounts.
+//! Implements the etcd v3 API for stored keys and for the keys in the node's mounts.
 //!
-//! `docs/coordination.md` and `docs/mounts.md` are the guides for users.
+//! See `docs/coordination.md` and `docs/mounts.md` for the user guides.
 
 mod encoded_events;
 mod error;
 mod events;
 mod kv;
+mod large_revision;
 mod lease;
 mod mounted_txn;
 mod mounted_write;
@@ -48,16 +49,17 @@ use crate::{
     },
 };
 
-/// The start of the names of all services.
+/// The common prefix of etcd's gRPC service names.
 pub(super) const PACKAGE: &str = "etcdserverpb.";
-/// The only method that callers without a token may always call.
+/// The path of the only etcd method that never requires a token.
 pub(super) const LOGIN_PATH: &str = "/etcdserverpb.Auth/Authenticate";
-/// The version that nodes report. Some clients refuse to work with an old one.
+/// The etcd version that nodes report. Some clients refuse to work with old versions.
 const VERSION: &str = "3.5.0";
-/// Work on more instances than this runs outside the async threads.
+/// The maximum number of instances to process inline. Requests that cover more instances are processed off the async
+/// threads.
 const INLINE_INSTANCES_MAX: usize = 32;
 const INLINE_RECORD_MAX_BYTES: usize = 1 << 10;
-/// Work on more stored keys or changes than this runs outside the async threads.
+/// The maximum number of stored keys or changes to process inline. Larger workloads are moved off the async threads.
 const INLINE_KEYS_MAX: usize = 256;
 
 /// Implements etcd's gRPC services. Each handler starts by creating an [`AuthorizedCall`].
@@ -70,7 +72,7 @@ pub(super) struct EtcdApi {
 struct AuthorizedCall {
     node: Node,
     caller: Caller,
-    /// The revision of the last `Compact` on this node. Reads and new watches before it fail.
+    /// The revision of the last `Compact` on this node. Reads and new watches at earlier revisions fail.
     compact_revision: Arc<AtomicU64>,
 }
 
@@ -102,12 +104,14 @@ impl EtcdApi {
         check: impl for<'a> FnOnce(&'a Caller) -> Result<&'a Node, Denied>,
     ) -> Result<AuthorizedCall, Denied> {
         let caller = Caller::of(request);
-        // A client can hold back the body of a request until after its token has been revoked.
+        // Check the token again, because a client can delay sending the request body until after the token has been
+        // revoked.
         caller.check_not_revoked()?;
         Ok(self.start_call(check(&caller)?.clone(), caller))
     }
 
-    /// Authorizes a call that needs a role for anything at all, or whose parts are checked later.
+    /// Checks that at least one of the caller's grants includes `role`. Use this for calls that don't refer to a key,
+    /// or whose individual operations are authorized later.
     fn authorize_any<T>(&self, request: &Request<T>, role: Role) -> Result<AuthorizedCall, Denied> {
         self.authorize(request, |caller| caller.authorize_any(role))
     }
@@ -136,7 +140,8 @@ impl AuthorizedCall {
         result.map(|(state, _)| state).map_err(error::from_node)
     }
 
-    /// Validates, authorizes and runs a write. The inner error is the node's, so that the caller can handle rejections.
+    /// Validates, authorizes and runs a write. A `NodeError` is returned unconverted in the inner result, so that the
+    /// caller can handle rejections.
     async fn write(
         &self,
         request: WriteRequest,
@@ -150,8 +155,8 @@ impl AuthorizedCall {
     }
 }
 
-/// Runs work that builds a response. etcd's responses have no pages, so all but small ones are built where they can't
-/// delay writes and renewals.
+/// Builds a small response inline, or submits the work to the scan queue if the response is large. etcd's responses
+/// aren't paginated, so building a large response inline would delay writes and renewals.
 async fn run_inline_or_scan<T>(is_small: bool, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status>
 where
     T: Send + 'static,
@@ -194,7 +199,7 @@ impl Cluster for EtcdApi {
 
 #[tonic::async_trait]
 impl Maintenance for EtcdApi {
-    /// Lists no alarms, because Roster has none of etcd's. `etcdctl endpoint health` asks for them.
+    /// Returns an empty list, because Roster never raises etcd's alarms. `etcdctl endpoint health` calls this method.
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         let call = self.authorize_any(&request, Role::Read)?;
         if request.get_ref().action != 0 {
@@ -204,7 +209,7 @@ impl Maintenance for EtcdApi {
         Ok(Response::new(AlarmResponse { header }))
     }
 
-    /// Returns the start of the hash of this node's state. Equal states have equal hashes.
+    /// Returns the first four bytes of the hash of this node's state. Equal states have equal hashes.
     async fn hash(&self, request: Request<HashRequest>) -> RpcResult<HashResponse> {
         let call = self.authorize_any(&request, Role::Admin)?;
         let state = call.node.state();
@@ -236,7 +241,8 @@ impl Maintenance for EtcdApi {
 
 #[tonic::async_trait]
 impl Auth for EtcdApi {
-    /// Returns the password as the token, which clients send with each call. The user name doesn't matter.
+    /// Checks the password and returns it as the auth token, which the client then sends with each call. The user name
+    /// is ignored.
     async fn authenticate(&self, request: Request<AuthenticateRequest>) -> RpcResult<AuthenticateResponse> {
         let caller = Caller::of(&request);
         let node = caller

@@ -1,7 +1,8 @@
-//! Transactions on the keys of mounts.
+//! Transactions on mounted keys.
 //!
-//! Each one writes at most one key or range. The node reads the current state, evaluates the comparisons, and sends a
-//! write that expects the revisions of the records that it saw. If they have changed by then, it starts again.
+//! A transaction writes at most one key or range. The node reads the current state, evaluates the comparisons, and
+//! sends a write that is conditional on the revisions of the records that it read. On a conflict, the node retries the
+//! transaction.
 
 use std::cmp::Ordering;
 
@@ -9,7 +10,7 @@ use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{AuthorizedCall, error, mounted_write::Abort, range::RESPONSE_MAX_BYTES};
+use super::{AuthorizedCall, error, mounted_write::AttemptError, range::RESPONSE_MAX_BYTES};
 use crate::{
     model::{KeyRange, Revision},
     registry::State,
@@ -21,10 +22,10 @@ use crate::{
     },
 };
 
-/// The maximum number of comparisons, and of operations in each branch of a transaction.
+/// The maximum number of comparisons, and of operations per branch, in a transaction on mounted keys.
 const OPERATIONS_MAX: usize = 8;
 
-/// Checks that one conditional write can carry out a transaction.
+/// Checks that a transaction can be executed as a single conditional write.
 fn validate(request: &TxnRequest) -> Result<(), Status> {
     let unsupported = |reason: &str| {
         Err(Status::unimplemented(format!(
@@ -52,7 +53,8 @@ fn validate(request: &TxnRequest) -> Result<(), Status> {
                 Operation::RequestTxn(_) => {}
             }
         }
-        // The write only fails if its own key has changed, so nothing else may be read.
+        // The conditional write only detects conflicts on its own key, so a branch that writes must not depend on any
+        // other key.
         reads.extend(request.compare.iter().map(|compare| (&compare.key, true)));
         let is_only_key = |range: &KeyRange| {
             reads
@@ -72,14 +74,14 @@ impl AuthorizedCall {
         while Instant::now() < deadline {
             match self.attempt(request, deadline).await {
                 Ok(response) => return Ok(response),
-                Err(Abort::Failed(status)) => return Err(status),
-                Err(Abort::Conflict) => {}
+                Err(AttemptError::Failed(status)) => return Err(status),
+                Err(AttemptError::Conflict) => {}
             }
         }
         Err(error::timed_out())
     }
 
-    async fn attempt(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, Abort> {
+    async fn attempt(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, AttemptError> {
         let state = self.linearizable_state(deadline).await?;
         let mut succeeded = true;
         for compare in &request.compare {
@@ -90,7 +92,7 @@ impl AuthorizedCall {
         let is_conditional = !request.compare.is_empty();
         let mut charges = Vec::new();
         for operation in branch.iter().filter_map(|operation| operation.request.as_ref()) {
-            charges.extend(responses.last().map(|part| self.charge_part(part)));
+            charges.extend(responses.last().map(|part| self.charge_response_op(part)));
             let response = match operation {
                 Operation::RequestRange(request) => {
                     OpResponse::ResponseRange(self.read_in_txn(&state, revision, request.clone(), deadline).await?)
@@ -123,7 +125,7 @@ impl AuthorizedCall {
         })
     }
 
-    /// Reads at the revision that a transaction has reached, as if nothing had happened since.
+    /// Reads at the revision that the transaction has reached, so that later writes by other clients aren't visible.
     async fn read_in_txn(
         &self,
         start: &State,
@@ -141,7 +143,8 @@ impl AuthorizedCall {
         } else {
             start.clone()
         };
-        // After a write, a definite error would be wrong.
+        // If the read fails after the transaction has applied a write, report a timeout. A definite error would tell
+        // the client that nothing was written.
         let result = self.read_range(state, request).await;
         result.map_err(|status| {
             if reached > start.revision() {
@@ -153,7 +156,8 @@ impl AuthorizedCall {
     }
 }
 
-/// Evaluates a comparison. For a missing key, all numbers are 0, and no comparison of the value holds.
+/// Evaluates a comparison. If the key is missing, its version, revisions and lease id are treated as 0, and any value
+/// comparison fails.
 fn evaluate(compare: &Compare, current: Option<KeyValue>) -> bool {
     if compare.target() == CompareTarget::Value && current.is_none() {
         return false;

@@ -1,4 +1,4 @@
-//! Puts and deletes in mounts, as conditional writes of records.
+//! Translates puts and deletes of mounted keys into conditional writes of instance records.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -29,20 +29,20 @@ use crate::{
     },
 };
 
-/// The reason why an attempt has ended without a response.
-pub(super) enum Abort {
+/// The reason why a write attempt was aborted.
+pub(super) enum AttemptError {
     /// A record has changed since it was read.
     Conflict,
     Failed(Status),
 }
 
-impl From<Status> for Abort {
+impl From<Status> for AttemptError {
     fn from(status: Status) -> Self {
         Self::Failed(status)
     }
 }
 
-impl From<NodeError> for Abort {
+impl From<NodeError> for AttemptError {
     fn from(error: NodeError) -> Self {
         match error {
             NodeError::Rejected {
@@ -56,21 +56,22 @@ impl From<NodeError> for Abort {
 }
 
 impl AuthorizedCall {
-    /// Returns the revision after the write, and the response.
+    /// Executes a put on a mounted key. Returns the resulting revision and the response.
     pub(super) async fn write_put(
         &self,
         state: &State,
         request: &PutRequest,
         is_conditional: bool,
         deadline: Instant,
-    ) -> Result<(Revision, PutResponse), Abort> {
+    ) -> Result<(Revision, PutResponse), AttemptError> {
         let key = str::from_utf8(&request.key).map_err(|_| Status::invalid_argument("the key is not UTF-8"))?;
         let mounts = self.node.mounts();
         let mount = mounts.find(Adapter::Etcd, key).map_err(Status::invalid_argument)?;
         if is_conditional && !mount.path_determines_id() {
-            // Concurrent writes could be guarded by different records, and all succeed.
-            let reason = "its mount takes the instance's id from the value: put {id} into the path";
-            return Err(Status::failed_precondition(format!("cannot swap {key:?}: {reason}")).into());
+            // Concurrent puts to this key could map to different instances. Each would check only its own record's
+            // revision, so all could succeed.
+            let reason = "its mount derives the instance id from the value; add {id} to the mount's path";
+            return Err(Status::failed_precondition(format!("cannot compare-and-swap {key:?}: {reason}")).into());
         }
         let previous = match is_conditional || request.prev_kv || request.ignore_value || request.ignore_lease {
             true => self.read_key(state, &request.key).await?,
@@ -104,9 +105,10 @@ impl AuthorizedCall {
             })
         };
         if is_conditional && !previous.as_ref().is_none_or(is_shown) {
-            // The write would be guarded by another record than the one that was compared.
-            let reason = "it shows an instance that was registered under another id: use a put without a comparison";
-            return Err(Status::failed_precondition(format!("cannot swap {key:?}: {reason}")).into());
+            // The comparison was evaluated against the record that is visible at this key, but the put targets a
+            // different record, so the write would be conditional on the wrong record's revision.
+            let reason = "it belongs to an instance with a different id: use a put without a comparison";
+            return Err(Status::failed_precondition(format!("cannot compare-and-swap {key:?}: {reason}")).into());
         }
         let put = |incarnation| {
             let mut request = requests::put(&spec, lease, current, incarnation);
@@ -114,7 +116,8 @@ impl AuthorizedCall {
             self.write(WriteRequest::Register(request), deadline)
         };
         let (revision, _) = match put(new_incarnation()).await? {
-            // The last owner of a removed record had a clock that was ahead of this one.
+            // Incarnations are timestamps, so this rejection means that the record was removed and its last owner's
+            // clock was ahead of this node's clock. Retry with a higher incarnation.
             Err(NodeError::Rejected {
                 rejection: Rejection::Fenced { current, .. },
                 ..
@@ -125,25 +128,25 @@ impl AuthorizedCall {
         Ok((revision, PutResponse { header, prev_kv }))
     }
 
-    /// Removes all records of a range in one revision. Returns the revision after the write, and the response.
+    /// Deletes all records in a key range, in a single revision. Returns the resulting revision and the response.
     pub(super) async fn write_delete(
         &self,
         state: &State,
         request: &DeleteRangeRequest,
         deadline: Instant,
-    ) -> Result<(Revision, DeleteRangeResponse), Abort> {
+    ) -> Result<(Revision, DeleteRangeResponse), AttemptError> {
         let range = KeyRange::new(&request.key, &request.range_end);
         let selector = range.selector(self.node.mounts());
         let (mounts, scanned) = (self.node.mounts().clone(), state.clone());
         let with_values = request.prev_kv;
-        let find = move || find_deleted(&range, &mounts, &scanned, with_values);
+        let find = move || plan_deletion(&range, &mounts, &scanned, with_values);
         let (instances, previous) = run_inline_or_scan(has_few_instances(state, &selector), find).await??;
         let mut revision = state.revision();
         if !instances.is_empty() {
             let request = WriteRequest::BatchDeregister(BatchDeregister { instances });
             revision = match self.write(request, deadline).await?? {
-                // Another client has deleted all of them.
-                (_, Outcome::Deregistered { existed: false }) => return Err(Abort::Conflict),
+                // Another client has deleted all of these records since they were read.
+                (_, Outcome::Deregistered { existed: false }) => return Err(AttemptError::Conflict),
                 (revision, _) => revision,
             };
         }
@@ -156,8 +159,9 @@ impl AuthorizedCall {
     }
 }
 
-/// Returns the requests that remove the records in a range, and the key-value pairs that clients see there.
-fn find_deleted(
+/// Returns the Deregister requests for the records in `range`, along with the key-value pairs that are visible to
+/// clients in that range.
+fn plan_deletion(
     range: &KeyRange,
     mounts: &Mounts,
     state: &State,
@@ -167,7 +171,9 @@ fn find_deleted(
     // A record may have keys in several mounts.
     let mut records = BTreeMap::new();
     for (key, (mount, found)) in &entries {
-        // Some record of a large range is always changing. That only matters if the change could move it out.
+        // In a large range, some record is always changing, so checking every record's `mod_revision` would cause
+        // endless conflicts. A range delete therefore checks the revision only if a concurrent update could move the
+        // record out of the range.
         let needs_guard = range.is_single_key() || !range.confines(mount, key);
         for record in found.all() {
             let mut request = requests::delete(record);

@@ -1,4 +1,4 @@
-//! Reads of keys and of ranges of keys. A range has both the stored keys and the keys of mounts.
+//! Reads single keys and key ranges. A range read returns both stored keys and keys in mounts.
 
 use std::{
     collections::BTreeMap,
@@ -47,7 +47,8 @@ impl AuthorizedCall {
             .filter(|revision| *revision < current);
         let range = KeyRange::new(&request.key, &request.range_end);
         let (overlaps_mount, may_have_stored_keys) = (range.overlaps_mount(mounts), !range.is_inside_mount(mounts));
-        // The revision also advances with instances and leases, which don't affect stored keys.
+        // The revision also advances with changes that don't affect stored keys. If no stored key has changed since the
+        // requested revision, a range outside the mounts can be read from the current state.
         let past =
             past.filter(|revision| overlaps_mount || !self.node.hub().key_history().is_unchanged_after(*revision));
         let is_small = past.is_none()
@@ -55,7 +56,7 @@ impl AuthorizedCall {
             && (!may_have_stored_keys || has_few_keys(&state, &range))
             && (!overlaps_mount || has_few_instances(&state, &range.selector(mounts)));
         if overlaps_mount {
-            // Rendering records is slow enough that the reads of a transaction must not run back to back.
+            // Rendering records is slow, so yield to let other tasks run between the reads of a transaction.
             tokio::task::yield_now().await;
         }
         let call = self.clone();
@@ -99,7 +100,8 @@ impl AuthorizedCall {
         run_inline_or_scan(is_small, read).await?
     }
 
-    /// Reads stored keys for a transaction that has reached `cursor`, and whose result has `revision`.
+    /// Reads stored keys within a transaction. `cursor` is the position of this read in the key history, and `revision`
+    /// is the revision of the transaction's result.
     pub(super) async fn read_stored_in_txn(
         &self,
         request: RangeRequest,
@@ -117,7 +119,7 @@ impl AuthorizedCall {
             self.node.hub().key_history(),
             KeyRange::new(&request.key, &request.range_end),
         );
-        let is_small = !sorts_by_value(&request) && history.is_short(cursor, &range, INLINE_KEYS_MAX);
+        let is_small = !sorts_by_value(&request) && history.is_cheap_to_scan(cursor, &range, INLINE_KEYS_MAX);
         let call = self.clone();
         let read = move || {
             let stored = history.range_at(cursor, &range).map_err(|_| missing_history())?;
@@ -127,7 +129,7 @@ impl AuthorizedCall {
         run_inline_or_scan(is_small, read).await?
     }
 
-    /// Returns the revision that a read names, if any.
+    /// Returns the revision that a Range request specifies, if any.
     pub(super) fn requested_revision(
         &self,
         request: &RangeRequest,
@@ -152,7 +154,7 @@ impl AuthorizedCall {
         stored: &[Arc<StoredKey>],
         mounted: &MountedEntries<'_>,
     ) -> Result<RangeResponse, Status> {
-        // A key may have been stored before its mount was configured.
+        // Hide keys that now belong to a mount. They may have been stored before the mount was configured.
         let visible = stored.iter().filter(|it| !self.node.mounts().is_mounted_key(&it.key));
         let mut rows: Vec<_> = visible
             .map(|it| Row::Stored(it))
@@ -177,7 +179,8 @@ fn limit(request: &RangeRequest) -> usize {
     limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX)
 }
 
-/// Returns the number of keys at the start of the range that determine the response, apart from its `count`.
+/// Returns the number of keys that must be read from the start of the range to build the response. This doesn't include
+/// keys that are needed only to compute the response's `count` field.
 fn leading_rows_needed(request: &RangeRequest) -> usize {
     let filters = [
         request.min_mod_revision,
@@ -195,7 +198,7 @@ fn leading_rows_needed(request: &RangeRequest) -> usize {
     }
 }
 
-/// Returns true if a read compares values, which is slow even for a few large ones.
+/// Returns true if the request sorts by value. Comparing large values is slow, even if there are only a few.
 fn sorts_by_value(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Value
 }
@@ -227,7 +230,7 @@ impl<'a> Row<'a> {
     }
 
     /// Returns all fields except the key and the value.
-    fn numbers(&self) -> KeyValue {
+    fn metadata(&self) -> KeyValue {
         match self {
             Self::Stored(stored) => KeyValue {
                 create_revision: stored.create_revision.as_i64(),
@@ -244,7 +247,7 @@ impl<'a> Row<'a> {
         KeyValue {
             key: self.key().into(),
             value: if with_value { self.value() } else { Bytes::new() },
-            ..self.numbers()
+            ..self.metadata()
         }
     }
 }
@@ -253,12 +256,12 @@ pub(super) fn stored_key_value(stored: &StoredKey) -> KeyValue {
     Row::Stored(stored).to_key_value(true)
 }
 
-/// Filters, sorts and limits the keys of a range, which must be in ascending order.
+/// Builds a Range response by filtering, sorting and limiting `rows`. The input must be in ascending key order.
 pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> Result<RangeResponse, Status> {
     let count = count_to_i64(rows.len());
     let is_within = |revision: i64, min, max| revision >= min && (max == 0 || revision <= max);
     rows.retain(|row| {
-        let kv = row.numbers();
+        let kv = row.metadata();
         !request.count_only
             && is_within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
             && is_within(
@@ -269,9 +272,9 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
     });
     match request.sort_target() {
         SortTarget::Key => {}
-        SortTarget::Version => rows.sort_by_cached_key(|row| row.numbers().version),
-        SortTarget::Create => rows.sort_by_cached_key(|row| row.numbers().create_revision),
-        SortTarget::Mod => rows.sort_by_cached_key(|row| row.numbers().mod_revision),
+        SortTarget::Version => rows.sort_by_cached_key(|row| row.metadata().version),
+        SortTarget::Create => rows.sort_by_cached_key(|row| row.metadata().create_revision),
+        SortTarget::Mod => rows.sort_by_cached_key(|row| row.metadata().mod_revision),
         SortTarget::Value => rows = sort_by_value(rows)?,
     }
     if request.sort_order() == SortOrder::Descend {
@@ -295,7 +298,8 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
     })
 }
 
-/// Sorts rows by their values. Fails if the values that it has to render for this wouldn't fit into a response.
+/// Sorts rows by value. This requires rendering the values of mounted keys, and fails if their total size exceeds the
+/// response size limit.
 fn sort_by_value(rows: Vec<Row<'_>>) -> Result<Vec<Row<'_>>, Status> {
     let (mut with_values, mut rendered_bytes) = (Vec::new(), 0);
     for row in rows {

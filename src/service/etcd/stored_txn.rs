@@ -1,7 +1,7 @@
 //! Transactions on stored keys.
 //!
-//! The log only has a transaction's comparisons and writes. This node answers its reads and `prev_kv` from the history,
-//! once it has applied the transaction.
+//! The log contains only a transaction's comparisons and writes. After applying the transaction, this node serves the
+//! transaction's reads and `prev_kv` from the history.
 
 use std::mem;
 
@@ -34,8 +34,8 @@ use crate::{
     },
 };
 
-/// A number that no version, revision or lease id reaches.
-const UNREACHABLE: u64 = u64::MAX;
+/// A sentinel that is greater than any actual version, revision or lease id.
+const OUT_OF_RANGE: u64 = u64::MAX;
 
 /// The result of a transaction's comparisons and writes.
 struct TxnOutcome {
@@ -82,7 +82,8 @@ impl AuthorizedCall {
         let has_changes = has_put || outcome.deleted.iter().any(|count| *count > 0);
         let responses = timeout_at(deadline, self.respond(branch, &outcome, has_changes)).await;
         let responses = responses.map_err(|_| error::timed_out())?.map_err(|status| {
-            // A definite error would tell the client that nothing was written.
+            // If writes were applied, don't return an error that the client would take to mean that nothing was
+            // written.
             if !has_changes || status.code() == tonic::Code::Unavailable {
                 return status;
             }
@@ -98,8 +99,8 @@ impl AuthorizedCall {
         })
     }
 
-    /// Fails if a read names a revision that this node can't serve. This runs before the write, because an
-    /// error after it would be ambiguous.
+    /// Fails if a read in the transaction requests a revision that this node can't serve. This check runs before the
+    /// write, because a later error would leave the client unsure whether the write was applied.
     async fn check_read_revisions(&self, request: &TxnRequest, deadline: Instant) -> Result<(), Status> {
         let failure = request.failure.iter().filter(|_| !request.compare.is_empty());
         for operation in request.success.iter().chain(failure) {
@@ -124,7 +125,7 @@ impl AuthorizedCall {
         Ok(())
     }
 
-    /// Evaluates the comparisons of a transaction without writes, which needs no log entry.
+    /// Evaluates the comparisons of a read-only transaction. Such a transaction needs no log entry.
     async fn evaluate(&self, txn: Txn, deadline: Instant) -> Result<TxnOutcome, Status> {
         let state = self.linearizable_state(deadline).await?;
         let revision = state.revision();
@@ -153,7 +154,7 @@ impl AuthorizedCall {
         let (mut responses, mut bytes, mut deleted) = (Vec::new(), 0, outcome.deleted.iter().copied());
         let mut charges = Vec::new();
         for operation in branch {
-            charges.extend(responses.last().map(|part| self.charge_part(part)));
+            charges.extend(responses.last().map(|part| self.charge_response_op(part)));
             let response = match operation {
                 Operation::RequestPut(put) => {
                     deleted.next();
@@ -186,7 +187,8 @@ impl AuthorizedCall {
         Ok(responses)
     }
 
-    /// Moves the cursor past the changes of one write. If `with_previous` is set, returns the keys that they replaced.
+    /// Advances the cursor past the `count` changes made by one write. If `with_previous` is set, returns the previous
+    /// key-value pairs of the changed keys.
     async fn advance_cursor(
         &self,
         cursor: &mut KeyCursor,
@@ -211,14 +213,15 @@ impl AuthorizedCall {
     }
 }
 
-/// Moves the comparisons and writes out of a request, and validates them. The request keeps what its response needs.
+/// Moves the comparisons and writes out of `request`, and validates them. The fields needed to build the response stay
+/// in `request`.
 fn take_write(request: &mut TxnRequest) -> Result<Write, Status> {
     let txn = internal::Txn {
         compares: request.compare.drain(..).map(compare_to_proto).collect(),
         success: take_branch(&mut request.success),
         failure: take_branch(&mut request.failure),
     };
-    let no_id = || unreachable!("a transaction has no instances");
+    let no_id = || unreachable!("a transaction on stored keys never generates an instance id");
     Write::new(WriteRequest::Txn(txn), no_id).map_err(|errors| {
         if has_duplicate_key(&errors) {
             return error::invalid("duplicate key given in txn request");
@@ -249,13 +252,13 @@ fn lease_id_for_log(id: i64) -> u64 {
     match lease_from_etcd(id) {
         Some(id) => id.0,
         None if id == 0 => 0,
-        None => UNREACHABLE,
+        None => OUT_OF_RANGE,
     }
 }
 
 fn compare_to_proto(compare: Compare) -> internal::Compare {
     let result = compare.result();
-    let unsigned = |number: i64| u64::try_from(number).unwrap_or(UNREACHABLE);
+    let unsigned = |number: i64| u64::try_from(number).unwrap_or(OUT_OF_RANGE);
     let (operand, target) = match compare.target() {
         CompareTarget::Version => (compare.version, Target::Version(unsigned(compare.version))),
         CompareTarget::Create => (
@@ -269,7 +272,8 @@ fn compare_to_proto(compare: Compare) -> internal::Compare {
         CompareTarget::Lease => (compare.lease, Target::LeaseId(lease_id_for_log(compare.lease))),
         CompareTarget::Value => (0, Target::Value(compare.value)),
     };
-    // The log is unsigned, so a negative operand has become `UNREACHABLE`. Swapping < and > preserves the result.
+    // The log stores unsigned operands, so a negative operand was replaced with `OUT_OF_RANGE`. A negative operand is
+    // less than every actual value, whereas `OUT_OF_RANGE` is greater, so swap < and > to preserve the result.
     let relation = match (result, operand < 0) {
         (CompareResult::Equal, _) => Relation::Equal,
         (CompareResult::NotEqual, _) => Relation::NotEqual,

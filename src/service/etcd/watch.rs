@@ -1,8 +1,8 @@
 //! etcd's Watch service.
 //!
-//! A watch is a position in the node's histories. The hub only signals that there are new revisions. If a history no
-//! longer has them, the watch is canceled as compacted, and the client reads the keys again. The same happens if the
-//! events of one revision are too large for a response.
+//! Each watch tracks a position in the node's instance and key histories. The hub only signals that there are new
+//! revisions. If a history no longer contains those revisions, the watch is canceled as compacted, and the client reads
+//! the keys again.
 
 use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 
@@ -13,7 +13,13 @@ use tokio::{
 };
 use tonic::{Request, Status, Streaming};
 
-use super::{AuthorizedCall, EtcdApi, encoded_events::EncodedEvents, error, events::EventFilter};
+use super::{
+    AuthorizedCall, EtcdApi,
+    encoded_events::EncodedEvents,
+    error,
+    events::{BatchError, EventFilter, RevisionRange},
+    large_revision::{LargeRevision, Measurement},
+};
 use crate::{
     model::{
         KeyRange, Revision, Role,
@@ -24,7 +30,7 @@ use crate::{
         call::RpcResult,
         shares::Share,
         stream::{Sender, spawn_stream},
-        stream_body::{Streamed, append, respond_with},
+        stream_body::{PlaceholderStream, append_start, respond_with},
         stream_limits::reserve_watch,
         watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
     },
@@ -32,21 +38,23 @@ use crate::{
     wire::etcd::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch},
 };
 
-/// The time for which a new watch waits for a quorum before it starts from the last known state.
+/// The maximum time that a new watch waits for a quorum. After this timeout, the watch starts from the node's last
+/// known state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// etcd's interval for watches with `progress_notify`.
+/// The interval between progress notifications for watches that set `progress_notify`. The value matches etcd's
+/// default.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
-/// A stream that requires a leader ends once the node has had no contact with a quorum for this long.
-const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+/// If the node has had no contact with a quorum for this long, it closes the streams that require a leader.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A stream lets other tasks run after it has built a response of this size.
+/// The response size above which a stream yields to other tasks after sending the response.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
-/// The id in a response that belongs to no single watch.
-const NO_WATCH: i64 = -1;
+/// The watch id for responses that aren't associated with a specific watch.
+const INVALID_WATCH_ID: i64 = -1;
 
 #[tonic::async_trait]
 impl Watch for EtcdApi {
-    type WatchStream = Streamed<WatchResponse>;
+    type WatchStream = PlaceholderStream<WatchResponse>;
 
     async fn watch(&self, requests: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
         let requires_leader = requests
@@ -56,13 +64,14 @@ impl Watch for EtcdApi {
         let call = self.authorize_any(&requests, Role::Read)?;
         let (caller, stop) = (call.caller.clone(), call.node.stopping());
         let responses = spawn_stream(caller.clone(), STREAM_BUFFER_LEN, |tx| async move {
-            let stream = WatchStream {
+            let stream = WatchSession {
                 call,
                 tx,
                 watches: BTreeMap::new(),
                 next_id: 0,
                 delivered_at: Instant::now(),
-                most_events: 0,
+                max_events_per_response: 0,
+                has_backlog: false,
             };
             let result = stop
                 .run_until_cancelled(stream.serve(requests.into_inner(), requires_leader))
@@ -76,74 +85,95 @@ impl Watch for EtcdApi {
 struct Watcher {
     filter: Arc<EventFilter>,
     wants_progress: bool,
-    /// Signals changes of the instances in the range, and counts towards the node's limit of watches.
-    mount_signals: watch::Watch,
+    /// An internal watch that reports changes to the instances in the key range. It also counts towards the node's
+    /// watch limit.
+    instance_watch: watch::Watch,
     _share: Share,
-    /// The revision up to which the client has all events.
+    /// The revision up to which all events have been sent to the client.
     position: Revision,
-    /// The changes of instances that have been signalled are after this revision.
+    /// The exclusive lower bound of the revision range in which `instance_watch` has reported instance changes.
     signalled_after: Revision,
-    /// The revision of the last such change.
+    /// The revision of the latest instance change that has been signalled to this watcher.
     signalled_until: Revision,
 }
 
 impl Watcher {
-    /// Records which revisions a delivery has changes in.
+    /// Extends the revision range between `signalled_after` and `signalled_until` so that it covers the changes in
+    /// `delivery`.
     fn record_delivery(&mut self, delivery: &Delivery) {
         let (after, until) = match delivery {
             Delivery::Changes { changes, revision } => {
                 let first = changes.first().map_or(0, |change| change.revision.0);
                 (Revision(first.saturating_sub(1)), *revision)
             }
-            // On a quiet mount, `position` may be older than the history, although the client has missed nothing.
-            Delivery::Snapshot { state, .. } => (self.mount_signals.lagged_after(), state.revision()),
+            // Use `lagged_after` rather than `position`. If a mount rarely changes, `position` may already have been
+            // compacted even though the client has missed no events.
+            Delivery::Snapshot { state, .. } => (self.instance_watch.lagged_after(), state.revision()),
         };
-        self.signalled_after = self.mounted_after().map_or(after, |earlier| earlier.min(after));
+        self.signalled_after = self
+            .instances_changed_after()
+            .map_or(after, |earlier| earlier.min(after));
         self.signalled_until = until.max(self.signalled_until);
     }
 
-    /// Reads the signals for all revisions up to `end`.
-    fn drain_mount_signals(&mut self, end: Revision) {
-        if self.mounted_after().is_none() {
-            self.mount_signals.mark_sent();
+    /// Consumes the pending notifications of instance changes from `instance_watch`, for all revisions up to `end`.
+    fn drain_instance_watch(&mut self, end: Revision) {
+        if self.instances_changed_after().is_none() {
+            self.instance_watch.mark_sent();
         }
         while self.filter.overlaps_mount
             && self.signalled_until <= end
-            && let Some(delivery) = self.mount_signals.try_next()
+            && let Some(delivery) = self.instance_watch.try_next()
         {
             self.record_delivery(&delivery);
         }
     }
 
-    /// Returns the revision after which the instances have changes that the client lacks, if there are any.
-    fn mounted_after(&self) -> Option<Revision> {
+    /// Returns an exclusive lower bound on the revisions of unsent instance changes, or `None` if all signalled changes
+    /// have been sent to the client.
+    fn instances_changed_after(&self) -> Option<Revision> {
         let (after, until) = (self.signalled_after, self.signalled_until);
         (self.filter.overlaps_mount && until > self.position).then_some(after.max(self.position))
     }
 }
 
-struct QueuedResponse {
-    without_events: WatchResponse,
-    events: EncodedEvents,
+enum QueuedResponse {
+    /// The first part of a response. `remaining_bytes` is the size of the events that follow in chunks, or 0 if the
+    /// response is complete.
+    Start {
+        without_events: WatchResponse,
+        events: EncodedEvents,
+        remaining_bytes: usize,
+    },
+    Chunk(EncodedEvents),
 }
 
 impl QueuedResponse {
     fn encode(self, frame: &mut Vec<u8>) {
-        append(&self.without_events, self.events.as_bytes(), frame);
+        match self {
+            Self::Start {
+                without_events,
+                events,
+                remaining_bytes,
+            } => append_start(&without_events, events.as_bytes(), remaining_bytes, frame),
+            Self::Chunk(events) => frame.extend_from_slice(events.as_bytes()),
+        }
     }
 }
 
-struct WatchStream {
+struct WatchSession {
     call: AuthorizedCall,
     tx: Sender<QueuedResponse>,
     watches: BTreeMap<i64, Watcher>,
     next_id: i64,
     delivered_at: Instant,
-    /// The greatest number of events in one response of the current delivery.
-    most_events: usize,
+    /// The highest event count of any response sent during the current call to `deliver`.
+    max_events_per_response: usize,
+    /// True if a watch has yielded after sending a large revision, and may have more events to send.
+    has_backlog: bool,
 }
 
-impl WatchStream {
+impl WatchSession {
     async fn serve(mut self, mut requests: Streaming<WatchRequest>, requires_leader: bool) -> Result<(), Status> {
         let node = self.call.node.clone();
         let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
@@ -151,7 +181,7 @@ impl WatchStream {
         let mut key_changes = node.hub().subscribe_to_keys();
         let mut is_open = true;
         while is_open || !self.watches.is_empty() {
-            // Buffered requests are always ready, so a client could otherwise occupy the thread.
+            // Yield, because reading a buffered request never waits. A client could otherwise monopolize the thread.
             yield_now().await;
             let may_have_stored_keys = self.watches.values().any(|watch| watch.filter.may_have_stored_keys);
             tokio::select! {
@@ -160,17 +190,12 @@ impl WatchStream {
                     Some(request) => self.handle(request).await?,
                     None => is_open = false,
                 },
-                _ = progress.tick() => {
-                    let revision = self.catch_up_all().await?;
-                    let ids = self.watches.iter().filter(|(_, watch)| watch.wants_progress && watch.position <= revision);
-                    for id in ids.map(|(id, _)| *id).collect::<Vec<_>>() {
-                        self.send(revision, id, WatchResponse::default()).await?;
-                    }
-                }
+                _ = progress.tick() => self.notify_progress().await?,
                 _ = leader_checks.tick(), if requires_leader => {
-                    let result = ensure_recent(&node, Some(LEADERLESS_MAX), Instant::now() + CATCH_UP_TIMEOUT).await;
+                    let result = ensure_recent(&node, Some(NO_LEADER_TIMEOUT), Instant::now() + CATCH_UP_TIMEOUT).await;
                     result.map_err(|_| error::no_leader())?;
                 }
+                () = future::ready(()), if self.has_backlog => self.deliver().await?,
                 () = next_mount_change(&mut self.watches) => self.deliver().await?,
                 Ok(()) = key_changes.changed(), if may_have_stored_keys => self.deliver().await?,
             }
@@ -178,15 +203,27 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Sends all new events. On a node with many watches, it then waits, so that later events are sent in batches.
+    /// Sends new events. If the node has many watches, sleeps afterwards so that later events are batched.
     async fn deliver(&mut self) -> Result<(), Status> {
-        self.most_events = 0;
-        self.catch_up_all().await?;
-        let busy = is_busy(self.most_events, self.delivered_at.elapsed());
+        self.max_events_per_response = 0;
+        self.catch_up_each(self.call.node.revision()).await?;
+        let busy = is_busy(self.max_events_per_response, self.delivered_at.elapsed());
         self.delivered_at = Instant::now();
         let window = batching_window(self.call.node.hub().watch_count(), busy);
-        if window >= MIN_BATCH_WINDOW {
+        if window >= MIN_BATCH_WINDOW && !self.has_backlog {
             sleep(window).await;
+        }
+        Ok(())
+    }
+
+    /// Sends the periodic progress notifications. Like etcd, it skips the watches that are behind.
+    async fn notify_progress(&mut self) -> Result<(), Status> {
+        let revision = self.call.node.revision();
+        self.catch_up_each(revision).await?;
+        for (id, watch) in &self.watches {
+            if watch.wants_progress && watch.position == revision {
+                self.send(revision, *id, WatchResponse::default()).await?;
+            }
         }
         Ok(())
     }
@@ -202,10 +239,11 @@ impl WatchStream {
                 self.send(self.call.node.revision(), request.watch_id, response).await
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                let revision = self.catch_up_all().await?;
-                // Clients resume from the revision of this response, so it must not precede an event that they have.
+                let revision = self.drain_backlog().await?;
+                // Clients resume from the revision in this response, so that revision must not be lower than the
+                // revision of any event they have already received.
                 if self.watches.values().all(|watch| watch.position <= revision) {
-                    self.send(revision, NO_WATCH, WatchResponse::default()).await?;
+                    self.send(revision, INVALID_WATCH_ID, WatchResponse::default()).await?;
                 }
                 Ok(())
             }
@@ -216,7 +254,8 @@ impl WatchStream {
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
         let node = self.call.node.clone();
         if request.start_revision <= 0 {
-            // "From now" must not repeat changes that the client has already seen through another node.
+            // Catch up first, so that a watch without a start revision doesn't deliver changes that the client has
+            // already seen on another node.
             node.refresh_age(Instant::now() + CATCH_UP_TIMEOUT).await;
         }
         let filter = Arc::new(EventFilter::new(&node, &request));
@@ -226,11 +265,11 @@ impl WatchStream {
             created: true,
             ..Default::default()
         };
-        let (id, mount_signals, _share) = match opened {
+        let (id, instance_watch, _share) = match opened {
             Ok(opened) => opened,
             Err(reason) => {
                 (response.canceled, response.cancel_reason) = (true, reason);
-                return self.send(revision, NO_WATCH, response).await;
+                return self.send(revision, INVALID_WATCH_ID, response).await;
             }
         };
         let position = match request.start_revision {
@@ -240,14 +279,15 @@ impl WatchStream {
         let watch = Watcher {
             filter,
             wants_progress: request.progress_notify,
-            mount_signals,
+            instance_watch,
             _share,
             position,
             signalled_after: position,
             signalled_until: revision,
         };
         self.watches.insert(id, watch);
-        // Clients resume from this revision, inclusive. They would take the 0 of a new cluster to mean "from now".
+        // Clients resume from this revision, inclusive. A new cluster is at revision 0, which clients would interpret
+        // as "from now", so send at least 1.
         self.send(revision.max(Revision(1)), id, response).await?;
         let oldest = self.call.compact_revision();
         if position.next() < oldest {
@@ -256,9 +296,9 @@ impl WatchStream {
         self.catch_up(id, node.revision()).await
     }
 
-    /// Chooses the id of a watch, and opens it on the hub.
-    fn open(&mut self, chosen_id: i64, range: &KeyRange) -> Result<(i64, watch::Watch, Share), String> {
-        if chosen_id > 0 && self.watches.contains_key(&chosen_id) {
+    /// Opens a watch on the hub. The watch id is `requested_id` if positive, and otherwise the next unused id.
+    fn open(&mut self, requested_id: i64, range: &KeyRange) -> Result<(i64, watch::Watch, Share), String> {
+        if requested_id > 0 && self.watches.contains_key(&requested_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
         if self.watches.len() >= WATCHES_PER_STREAM_MAX {
@@ -271,48 +311,69 @@ impl WatchStream {
         let node = allowed.map_err(|denied| Status::from(denied).message().to_owned())?;
         let share = reserve_watch(self.call.caller.holder()).map_err(|error| error.message)?;
         let selector = range.selector(node.mounts());
-        let mount_signals = node.watch_from_now(selector).map_err(|error| error.to_string())?;
-        if chosen_id > 0 {
-            return Ok((chosen_id, mount_signals, share));
+        let instance_watch = node.watch_from_now(selector).map_err(|error| error.to_string())?;
+        if requested_id > 0 {
+            return Ok((requested_id, instance_watch, share));
         }
         while self.watches.contains_key(&self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
-        Ok((self.next_id - 1, mount_signals, share))
+        Ok((self.next_id - 1, instance_watch, share))
     }
 
     /// Sends the events of all watches up to the current revision, and returns that revision.
-    async fn catch_up_all(&mut self) -> Result<Revision, Status> {
+    async fn drain_backlog(&mut self) -> Result<Revision, Status> {
         let revision = self.call.node.revision();
-        for id in self.watches.keys().copied().collect::<Vec<_>>() {
-            self.catch_up(id, revision).await?;
+        loop {
+            self.catch_up_each(revision).await?;
+            if !self.has_backlog {
+                return Ok(revision);
+            }
         }
-        Ok(revision)
     }
 
-    /// Sends the events of a watch up to a published revision, and possibly beyond it.
+    /// Calls [`Self::catch_up`] once for each watch.
+    async fn catch_up_each(&mut self, end: Revision) -> Result<(), Status> {
+        self.has_backlog = false;
+        for id in self.watches.keys().copied().collect::<Vec<_>>() {
+            self.catch_up(id, end).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a watch's events up to the published revision `end`. Returns early after sending a large revision, so that
+    /// a series of large revisions doesn't block the stream's requests and its other watches.
     async fn catch_up(&mut self, id: i64, end: Revision) -> Result<(), Status> {
         while let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.position < end) {
-            watch.drain_mount_signals(end);
-            let step = watch
-                .filter
-                .next_step(&self.call.node, watch.position, end, watch.mounted_after());
-            let (events, reached) = match step.await? {
-                Ok(step) => step,
-                Err(error) => return self.cancel_compacted(id, error.first_available()).await,
+            watch.drain_instance_watch(end);
+            let revisions = RevisionRange {
+                after: watch.position,
+                end,
+                instances_changed_after: watch.instances_changed_after(),
             };
+            let (events, reached) = match watch.filter.next_batch(&self.call.node, revisions).await? {
+                Ok(batch) => batch,
+                Err(BatchError::Compacted { until }) => return self.cancel_compacted(id, until.next()).await,
+                Err(BatchError::TooLarge { .. }) => {
+                    watch.position = revisions.after.next();
+                    self.has_backlog |= watch.position < end;
+                    let filter = Arc::clone(&watch.filter);
+                    // Large revisions are rare, so box this future to keep it from increasing the size of every
+                    // stream's future.
+                    return Box::pin(self.send_large_revision(id, &filter, revisions)).await;
+                }
+            };
+            watch.position = reached;
             if events.count() == 0 {
-                watch.position = reached;
                 consume_budget().await;
                 continue;
             }
             let bytes = events.as_bytes().len();
-            watch.position = reached;
-            self.most_events = self.most_events.max(events.count());
-            self.send_with_events(reached, id, WatchResponse::default(), events)
+            self.max_events_per_response = self.max_events_per_response.max(events.count());
+            self.send_with_events(reached, id, WatchResponse::default(), events, 0)
                 .await?;
-            // A stream may have many watches, and the thread also serves renewals.
+            // Yield, so that a stream with many watches doesn't delay the renewals that run on the same thread.
             if bytes > YIELD_AFTER_BYTES {
                 yield_now().await;
             }
@@ -320,7 +381,32 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Cancels a watch. `oldest` is the first revision from which a watch can start.
+    /// Sends the events of the first revision in `revisions`, in chunks if necessary. Cancels the watch if that
+    /// revision has been compacted, or if its events exceed the maximum message size.
+    async fn send_large_revision(
+        &mut self,
+        id: i64,
+        filter: &Arc<EventFilter>,
+        revisions: RevisionRange,
+    ) -> Result<(), Status> {
+        let (revision, response) = (revisions.after.next(), WatchResponse::default());
+        let mut rest = match LargeRevision::measure(&self.call.node, filter, revisions).await? {
+            Measurement::Whole(events) => return self.send_with_events(revision, id, response, events, 0).await,
+            Measurement::Chunked(rest) => rest,
+            Measurement::Unavailable { until } => return self.cancel_compacted(id, until.next()).await,
+        };
+        self.send_with_events(revision, id, response, EncodedEvents::default(), rest.remaining_bytes())
+            .await?;
+        while let Some(events) = rest.next_chunk().await? {
+            let bytes = events.as_bytes().len();
+            self.tx.send("watch", bytes, QueuedResponse::Chunk(events)).await?;
+            self.tx.wait_until_empty("watch").await?;
+        }
+        Ok(())
+    }
+
+    /// Cancels a watch, and reports it to the client as compacted. `oldest` is the oldest revision from which a new
+    /// watch can start.
     async fn cancel_compacted(&mut self, id: i64, oldest: Revision) -> Result<(), Status> {
         self.watches.remove(&id);
         let response = WatchResponse {
@@ -332,7 +418,7 @@ impl WatchStream {
     }
 
     async fn send(&self, revision: Revision, watch_id: i64, response: WatchResponse) -> Result<(), Status> {
-        self.send_with_events(revision, watch_id, response, EncodedEvents::default())
+        self.send_with_events(revision, watch_id, response, EncodedEvents::default(), 0)
             .await
     }
 
@@ -342,6 +428,7 @@ impl WatchStream {
         watch_id: i64,
         response: WatchResponse,
         events: EncodedEvents,
+        remaining_bytes: usize,
     ) -> Result<(), Status> {
         let header = self.call.header(revision);
         let without_events = WatchResponse {
@@ -350,29 +437,33 @@ impl WatchStream {
             ..response
         };
         let bytes = events.as_bytes().len();
-        self.tx
-            .send("watch", bytes, QueuedResponse { without_events, events })
-            .await
+        let start = QueuedResponse::Start {
+            without_events,
+            events,
+            remaining_bytes,
+        };
+        self.tx.send("watch", bytes, start).await
     }
 }
 
-/// Waits until the instances of any watch have changed. Cancel-safe.
+/// Waits until any of the watches has pending instance changes. Cancel-safe.
 async fn next_mount_change(watches: &mut BTreeMap<i64, Watcher>) {
-    let mount_signals = watches
+    let changes = watches
         .values_mut()
         .filter(|watch| watch.filter.overlaps_mount)
         .map(|watch| {
             Box::pin(async move {
-                // An earlier call may have read the signal for a revision that it didn't reach.
-                if watch.mounted_after().is_none() {
-                    let delivery = watch.mount_signals.next().await;
+                // Don't wait if changes are already pending: an earlier call may have received a delivery whose
+                // events haven't been sent yet.
+                if watch.instances_changed_after().is_none() {
+                    let delivery = watch.instance_watch.next().await;
                     watch.record_delivery(&delivery);
                 }
             })
         });
-    let mount_signals: Vec<_> = mount_signals.collect();
-    if mount_signals.is_empty() {
+    let changes: Vec<_> = changes.collect();
+    if changes.is_empty() {
         return future::pending().await;
     }
-    select_all(mount_signals).await;
+    select_all(changes).await;
 }

@@ -15,24 +15,24 @@ mod tests;
 
 use std::{collections::BTreeSet, future, iter, time::Duration};
 
-use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
-use self::session::{Changed, Session};
+use self::session::{ChangedServices, Session};
 use super::{
     call::RpcResult,
     caller::{Caller, Denied},
     status::{map_stream_error, read_error},
     stream::{Sender, spawn_stream},
-    stream_body::{Streamed, respond},
+    stream_body::{PlaceholderStream, respond},
     stream_limits::{self, Reservation},
 };
 use crate::{
     blocking::SerialQueue,
     model::{InstanceKey, Role},
     node::{Node, NodeError},
+    throttle::Throttle,
     watch::{ChangeKind, Delivery, Watch},
     wire::{
         request::ReadOptions,
@@ -41,21 +41,21 @@ use crate::{
     },
 };
 
-/// The time for which a new stream waits for a quorum before it serves the last known state.
+/// The maximum time that a new stream waits for a quorum before serving the last known state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after an update, so that a burst of changes results in few responses.
 const UPDATE_PAUSE: Duration = Duration::from_millis(10);
 /// The minimum interval between two warnings of the same kind, so that clients can't flood the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The queue in which all streams build their resources.
+/// The queue of jobs that build xDS resources, shared by all streams.
 static BUILDS: SerialQueue = SerialQueue::new();
 
 pub(super) struct XdsService;
 
 #[tonic::async_trait]
 impl AggregatedDiscoveryService for XdsService {
-    type StreamAggregatedResourcesStream = Streamed<DiscoveryResponse>;
+    type StreamAggregatedResourcesStream = PlaceholderStream<DiscoveryResponse>;
 
     async fn stream_aggregated_resources(
         &self,
@@ -75,9 +75,9 @@ impl AggregatedDiscoveryService for XdsService {
         ))
     }
 
-    type DeltaAggregatedResourcesStream = Streamed<()>;
+    type DeltaAggregatedResourcesStream = PlaceholderStream<()>;
 
-    async fn delta_aggregated_resources(&self, _: Request<Streaming<()>>) -> RpcResult<Streamed<()>> {
+    async fn delta_aggregated_resources(&self, _: Request<Streaming<()>>) -> RpcResult<PlaceholderStream<()>> {
         Err(Status::unimplemented(
             "incremental xDS is not supported: use api_type GRPC instead of DELTA_GRPC",
         ))
@@ -90,7 +90,8 @@ async fn serve(
     mut requests: Streaming<DiscoveryRequest>,
     tx: &Sender<DiscoveryResponse>,
 ) -> Result<(), Status> {
-    // Catch up first, so that a client that comes from another node doesn't receive an older state.
+    // Catch up with the leader first, so that a client that fails over from another node doesn't receive an older state
+    // than it has already seen.
     let is_caught_up = node
         .read(ReadOptions::default(), Instant::now() + CATCH_UP_TIMEOUT)
         .await
@@ -101,7 +102,7 @@ async fn serve(
     loop {
         let has_backlog = session.has_backlog();
         let changed = tokio::select! {
-            () = future::ready(()), if has_backlog => Changed::Services(BTreeSet::new()),
+            () = future::ready(()), if has_backlog => ChangedServices::Services(BTreeSet::new()),
             request = requests.message(), if !has_backlog => {
                 let Some(request) = request.map_err(map_stream_error)? else { return Ok(()) };
                 if !is_caught_up && request.version_info.parse().is_ok_and(|seen: u64| seen > node.revision().0) {
@@ -115,10 +116,10 @@ async fn serve(
                 // Open the new watch before draining the old one, so that no change is missed.
                 let opened = session.selector().map(|selector| node.watch_from_now(selector));
                 let mut old = std::mem::replace(&mut watch, opened.transpose().map_err(read_error)?);
-                changed_services(unread(&mut old))
+                changed_services(take_deliveries(&mut old))
             }
             delivery = next_delivery(&mut watch), if !has_backlog => {
-                changed_services(iter::once(delivery).chain(unread(&mut watch)))
+                changed_services(iter::once(delivery).chain(take_deliveries(&mut watch)))
             }
         };
         let node = node.clone();
@@ -147,7 +148,7 @@ fn reserve_memory(memory: &mut Option<Reservation>, caller: &Caller, bytes: usiz
     Ok(())
 }
 
-/// Checks that the caller may read all that the session has subscribed to.
+/// Checks that the caller may read every service that the session has subscribed to.
 fn authorize(caller: &Caller, session: &Session) -> Result<(), Denied> {
     if session.wants_all_services() {
         caller.authorize_namespace(Role::Read, None)?;
@@ -158,10 +159,11 @@ fn authorize(caller: &Caller, session: &Session) -> Result<(), Denied> {
     Ok(())
 }
 
-/// Passes a request to the session, and logs its problems. Returns true if it changed a subscription.
+/// Passes a request to the session. Logs a warning if the client rejected a response or requested an invalid resource
+/// name. Returns true if the request changed a subscription.
 fn handle_request(session: &mut Session, mut request: DiscoveryRequest) -> Result<bool, Status> {
-    static REJECTIONS: WarningLimiter = WarningLimiter(Mutex::new(None));
-    static INVALID_NAMES: WarningLimiter = WarningLimiter(Mutex::new(None));
+    static REJECTIONS: Throttle = Throttle::new(WARNING_INTERVAL);
+    static INVALID_NAMES: Throttle = Throttle::new(WARNING_INTERVAL);
     let rejection = request
         .error_detail
         .take()
@@ -169,31 +171,17 @@ fn handle_request(session: &mut Session, mut request: DiscoveryRequest) -> Resul
     let is_changed = session.subscribe(request).map_err(read_error)?;
     let client = truncate(session.client_id());
     if let Some((type_url, reason)) = rejection
-        && REJECTIONS.allows()
+        && REJECTIONS.allow()
     {
         tracing::warn!(?client, type_url, reason = ?truncate(&reason), "xDS client rejected a response");
     }
     if is_changed
         && let Some((name, reason)) = session.invalid_name()
-        && INVALID_NAMES.allows()
+        && INVALID_NAMES.allow()
     {
         tracing::warn!(?client, name = ?truncate(name), ?reason, "xDS client requested an invalid name");
     }
     Ok(is_changed)
-}
-
-/// A rate limit for one kind of warning. Holds the time of the last one.
-struct WarningLimiter(Mutex<Option<Instant>>);
-
-impl WarningLimiter {
-    fn allows(&self) -> bool {
-        let mut warned_at = self.0.lock();
-        let is_due = warned_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL);
-        if is_due {
-            *warned_at = Some(Instant::now());
-        }
-        is_due
-    }
 }
 
 async fn next_delivery(watch: &mut Option<Watch>) -> Delivery {
@@ -203,15 +191,15 @@ async fn next_delivery(watch: &mut Option<Watch>) -> Delivery {
     }
 }
 
-fn unread(watch: &mut Option<Watch>) -> impl Iterator<Item = Delivery> {
+fn take_deliveries(watch: &mut Option<Watch>) -> impl Iterator<Item = Delivery> {
     iter::from_fn(|| watch.as_mut()?.try_next())
 }
 
-fn changed_services(deliveries: impl Iterator<Item = Delivery>) -> Changed {
+fn changed_services(deliveries: impl Iterator<Item = Delivery>) -> ChangedServices {
     let mut services = BTreeSet::new();
     for delivery in deliveries {
         let Delivery::Changes { changes, .. } = delivery else {
-            return Changed::All;
+            return ChangedServices::All;
         };
         let keys = changes.iter().map(|change| match &change.kind {
             ChangeKind::Put(record) => record.key(),
@@ -219,5 +207,5 @@ fn changed_services(deliveries: impl Iterator<Item = Delivery>) -> Changed {
         });
         services.extend(keys.map(InstanceKey::service_key));
     }
-    Changed::Services(services)
+    ChangedServices::Services(services)
 }

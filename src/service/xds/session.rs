@@ -1,7 +1,8 @@
 //! The protocol state of one xDS stream: the client's subscriptions, and the resources that it has received.
 //!
-//! A request always lists all names that the client wants, and requests arrive in order. So nonces and versions don't
-//! matter here: a request is answered if it adds a name, and an ACK or NACK changes nothing.
+//! Each request lists all resource names that the client subscribes to, and requests arrive in order, so the session
+//! can ignore nonces and versions. The session responds to a request that subscribes to a new name. An ACK or NACK has
+//! no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,20 +22,21 @@ use crate::{
 
 /// The maximum number of names in a subscription.
 const NAMES_MAX: usize = 10_000;
-/// The maximum number of names that refer to one service. Each name costs as much work and memory as the service.
+/// The maximum number of names that refer to one service. Resources are built separately for each name.
 const NAMES_PER_SERVICE_MAX: usize = 32;
 /// Endpoints and routes are split into responses of about this size. gRPC clients accept up to 4 MiB.
 const RESPONSE_TARGET_BYTES: usize = 1 << 20;
-/// Endpoints are built in portions of about this size, so that a client that doesn't read can't make many pile up.
-const PORTION_TARGET_BYTES: usize = 2 << 20;
+/// The target size of each batch of endpoint resources. Building them in batches bounds the memory held for a client
+/// that isn't reading its responses.
+const BUILD_BATCH_TARGET_BYTES: usize = 2 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 const WILDCARD: &str = "*";
-/// The key in `node.metadata` with which a client asks for endpoints in its own zone.
+/// The `node.metadata` key that a client sets to prefer endpoints in its own zone.
 const PREFER_ZONE_KEY: &str = "roster_prefer_zone";
 
 /// The services whose resources may have changed.
 #[derive(Debug)]
-pub(super) enum Changed {
+pub(super) enum ChangedServices {
     All,
     Services(BTreeSet<ServiceKey>),
 }
@@ -49,23 +51,26 @@ pub(super) struct Session {
 
 #[derive(Debug, Default)]
 struct Subscription {
-    /// The requested names, with their targets or the reason why they are invalid.
+    /// Maps each requested resource name to its target, or to an error message if the name is invalid.
     names: BTreeMap<String, Result<Target, String>>,
-    /// True if the client wants all resources. That means one cluster for each service, and nothing for other types.
+    /// True if the client has subscribed to all resources of this type. For clusters, the wildcard matches one cluster
+    /// per service. For other resource types, it matches nothing.
     is_wildcard: bool,
-    /// True once a request has had names. Until then, an empty list is a wildcard.
-    has_had_names: bool,
-    /// The resources that the client has: encoded if responses must be complete, and otherwise only as a hash.
+    /// True once the client has requested at least one resource by name. Until then, an empty list of names is a
+    /// wildcard.
+    has_subscribed_by_name: bool,
+    /// The resources that have been sent to the client, keyed by name. For resource types whose responses must contain
+    /// all subscribed resources, the value is the encoded resource. For other types, it is the resource's hash.
     sent: BTreeMap<String, Vec<u8>>,
-    /// The resources that are left for the next portion.
+    /// The resources that remain to be built in later batches.
     backlog: BTreeMap<String, Target>,
     /// True if the client is waiting for a response, even if no resource has changed.
     needs_response: bool,
 }
 
 impl Session {
-    /// Applies a request. Returns true if it changed a subscription, after which the caller must call
-    /// [`Session::responses`]. After an error, the stream must end.
+    /// Applies a discovery request. Returns true if a subscription changed, in which case the caller must call
+    /// [`Session::responses`]. On error, the caller must close the stream.
     pub(super) fn subscribe(&mut self, request: DiscoveryRequest) -> Result<bool, FieldErrors> {
         let invalid = |field, description: String| FieldErrors::single(&Path::Root.field(field), description);
         let Some(kind) = ResourceType::ALL
@@ -81,7 +86,7 @@ impl Session {
                 format!("must have at most {NAMES_MAX} elements"),
             ));
         }
-        // Only the first request of a stream has to describe the client.
+        // A client is only required to identify itself in the first request of a stream.
         if self.subscriptions.is_empty()
             && let Some(node) = request.node
         {
@@ -92,14 +97,14 @@ impl Session {
         let subscription = self.subscriptions.entry(kind).or_default();
         subscription.needs_response |= is_new;
         let is_changed = subscription.set_names(request.resource_names.into_iter().collect());
-        if is_changed && subscription.most_names_per_service() > NAMES_PER_SERVICE_MAX {
+        if is_changed && subscription.max_names_per_service() > NAMES_PER_SERVICE_MAX {
             let description = format!("must have at most {NAMES_PER_SERVICE_MAX} names per service");
             return Err(invalid("resource_names", description));
         }
         Ok(is_changed || is_new)
     }
 
-    /// Returns a selector that covers all subscriptions, or `None` if they name no service.
+    /// Returns a selector that covers all subscriptions, or `None` if no subscription refers to a service.
     pub(super) fn selector(&self) -> Option<Selector> {
         if self.wants_all_services() {
             return Some(Selector::new(None, Scope::All));
@@ -119,10 +124,11 @@ impl Session {
         targets.map(|target| &target.service)
     }
 
-    /// Estimates the memory that the session takes.
+    /// Estimates the session's memory usage.
     pub(super) fn estimated_bytes(&self) -> usize {
         let subscriptions = || self.subscriptions.values();
-        // A name is stored with its target, and in the selector of the stream's watch.
+        // Each name is stored three times: as a map key, in its parsed target, and in the selector of the stream's
+        // watch.
         let names = subscriptions()
             .flat_map(|it| it.names.keys())
             .map(|name| 3 * name.len());
@@ -137,19 +143,21 @@ impl Session {
         &self.client_id
     }
 
-    /// Returns one of the invalid names in the subscriptions and the reason, if there are any.
+    /// Returns the first invalid resource name in the subscriptions, if any, along with the reason why it is invalid.
     pub(super) fn invalid_name(&self) -> Option<(&String, &String)> {
         let mut names = self.subscriptions.values().flat_map(|subscription| &subscription.names);
         names.find_map(|(name, target)| Some((name, target.as_ref().err()?)))
     }
 
-    /// Returns true if [`Session::responses`] must be called again, before the next request is applied.
+    /// Returns true if some resources haven't been built yet. In that case, the caller must call [`Session::responses`]
+    /// again before applying the next request.
     pub(super) fn has_backlog(&self) -> bool {
         self.subscriptions.values().any(|it| !it.backlog.is_empty())
     }
 
-    /// Returns the responses that bring the client up to date with `state`, or a first portion of them.
-    pub(super) fn responses(&mut self, state: &State, changed: &Changed) -> Vec<DiscoveryResponse> {
+    /// Returns the responses that bring the client up to date with `state`. If the endpoint resources don't fit in one
+    /// batch, the remaining resources stay in the backlog for the next call.
+    pub(super) fn responses(&mut self, state: &State, changed: &ChangedServices) -> Vec<DiscoveryResponse> {
         let mut responses = Vec::new();
         let mut changed_clusters = Vec::new();
         for (&kind, subscription) in &mut self.subscriptions {
@@ -192,10 +200,10 @@ impl Session {
 }
 
 impl Subscription {
-    /// Replaces the requested names. Returns true if they differ.
+    /// Replaces the requested names. Returns true if the subscription changed.
     fn set_names(&mut self, mut names: BTreeSet<String>) -> bool {
-        self.has_had_names |= !names.is_empty();
-        let is_wildcard = names.remove(WILDCARD) || !self.has_had_names;
+        self.has_subscribed_by_name |= !names.is_empty();
+        let is_wildcard = names.remove(WILDCARD) || !self.has_subscribed_by_name;
         if is_wildcard == self.is_wildcard && names.iter().eq(self.names.keys()) {
             return false;
         }
@@ -210,7 +218,7 @@ impl Subscription {
         true
     }
 
-    fn most_names_per_service(&self) -> usize {
+    fn max_names_per_service(&self) -> usize {
         let mut counts: BTreeMap<_, usize> = BTreeMap::new();
         for target in self.names.values().flatten() {
             *counts.entry(&target.service).or_default() += 1;
@@ -218,18 +226,18 @@ impl Subscription {
         counts.into_values().max().unwrap_or_default()
     }
 
-    /// Rebuilds the resources that may have changed, and records them as sent. Returns those that did change, with
-    /// `None` for a deleted one.
+    /// Rebuilds the resources that may have changed, and records them as sent. Returns the name and contents of each
+    /// resource that did change. The contents are `None` if the resource was deleted.
     fn update(
         &mut self,
         kind: ResourceType,
         state: &State,
-        changed: &Changed,
+        changed: &ChangedServices,
         preferred_zone: Option<&str>,
     ) -> Vec<(String, Option<Vec<u8>>)> {
         let (mut updates, mut bytes) = (Vec::new(), 0);
         self.backlog.extend(self.candidates(kind, state, changed));
-        while (kind != ResourceType::Endpoints || bytes < PORTION_TARGET_BYTES)
+        while (kind != ResourceType::Endpoints || bytes < BUILD_BATCH_TARGET_BYTES)
             && let Some((name, target)) = self.backlog.pop_first()
         {
             if !self.names.contains_key(&name) && target.instances(state).next().is_none() {
@@ -252,10 +260,10 @@ impl Subscription {
     }
 
     /// Returns the resources that are affected by the changes, or that the client doesn't have yet.
-    fn candidates(&self, kind: ResourceType, state: &State, changed: &Changed) -> BTreeMap<String, Target> {
+    fn candidates(&self, kind: ResourceType, state: &State, changed: &ChangedServices) -> BTreeMap<String, Target> {
         let is_affected = |target: &Target| match changed {
-            Changed::All => true,
-            Changed::Services(services) => services.contains(&target.service),
+            ChangedServices::All => true,
+            ChangedServices::Services(services) => services.contains(&target.service),
         };
         let named = self
             .names
@@ -265,10 +273,10 @@ impl Subscription {
         let mut candidates: BTreeMap<_, _> = named.map(|(name, target)| (name.clone(), target.clone())).collect();
         match changed {
             _ if !self.is_wildcard || kind != ResourceType::Cluster => {}
-            Changed::Services(services) if !self.needs_response => {
+            ChangedServices::Services(services) if !self.needs_response => {
                 candidates.extend(services.iter().cloned().map(Target::of_service));
             }
-            Changed::All | Changed::Services(_) => {
+            ChangedServices::All | ChangedServices::Services(_) => {
                 let services = state.services(None, None);
                 candidates.extend(services.map(|summary| Target::of_service((summary.namespace, summary.service))));
                 candidates.extend(

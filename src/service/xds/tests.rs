@@ -9,9 +9,9 @@ use prost_types::{Struct, value::Kind};
 use super::{
     changed_services,
     resources::ResourceType::{self, Cluster, Endpoints, Listener},
-    session::{Changed, Session},
+    session::{ChangedServices, Session},
+    take_deliveries,
     target::Target,
-    unread,
 };
 use crate::{
     model::{LeaseTime, LogIndex, Scope, Selector, ServiceKey},
@@ -90,7 +90,7 @@ impl Fixture {
     }
 
     fn responses(&mut self) -> Vec<DiscoveryResponse> {
-        let changed = Changed::Services(std::mem::take(&mut self.changed));
+        let changed = ChangedServices::Services(std::mem::take(&mut self.changed));
         self.session.responses(self.registry.state(), &changed)
     }
 
@@ -135,7 +135,7 @@ fn request(kind: ResourceType, names: &[&str]) -> DiscoveryRequest {
     }
 }
 
-/// Returns each response as its type and the names of its resources.
+/// Summarizes each response as a string that contains its resource type and resource names.
 fn summary(responses: &[DiscoveryResponse]) -> Vec<String> {
     let describe = |response: &DiscoveryResponse| {
         // The name is field 1 in all resources.
@@ -253,20 +253,20 @@ fn listeners_are_complete_and_endpoints_incremental() {
 }
 
 #[test]
-fn large_endpoints_are_built_in_portions() {
+fn large_endpoints_are_built_in_batches() {
     let mut fixture = Fixture::new();
     for number in 0..4_000_u32 {
         let address = std::net::Ipv4Addr::from(number);
         fixture.put(&format!("web/{number} {address} grpc up 1 zone-{number}"));
     }
     let aliases = Vec::from_iter((0..32).map(|zeros| format!("web:{}80", "0".repeat(zeros))));
-    let mut portions = vec![fixture.request(Endpoints, &Vec::from_iter(aliases.iter().map(String::as_str)))];
+    let mut batches = vec![fixture.request(Endpoints, &Vec::from_iter(aliases.iter().map(String::as_str)))];
     while fixture.session.has_backlog() {
-        portions.push(fixture.responses());
+        batches.push(fixture.responses());
     }
     let bytes = |portion: &Vec<DiscoveryResponse>| portion.iter().map(Message::encoded_len).sum::<usize>();
-    assert!(portions.len() > 2 && portions.iter().all(|portion| bytes(portion) < 3 << 20));
-    let resources = portions.iter().flatten().map(|response| response.resources.len());
+    assert!(batches.len() > 2 && batches.iter().all(|portion| bytes(portion) < 3 << 20));
+    let resources = batches.iter().flatten().map(|response| response.resources.len());
     assert_eq!(resources.sum::<usize>(), aliases.len());
 }
 
@@ -341,12 +341,12 @@ fn lagged_stream_notices_a_short_lived_instance() {
     hub.publish(fixture.registry.state().clone(), LogIndex(2), fixture.history, &[]);
     let responses = fixture
         .session
-        .responses(fixture.registry.state(), &changed_services(unread(&mut watch)));
+        .responses(fixture.registry.state(), &changed_services(take_deliveries(&mut watch)));
     assert_eq!(summary(&responses), ["Endpoints: web"]);
 }
 
 proptest! {
-    /// Whatever the client requested earlier, its clusters are those that a new client would receive.
+    /// Regardless of its earlier requests, a client ends up with the same clusters that a new client would receive.
     #[test]
     fn client_converges_to_the_current_clusters(steps in prop::collection::vec((0..3, 0..16_usize), 1..30)) {
         let mut fixture = Fixture::new();
@@ -365,11 +365,11 @@ proptest! {
             }
             let mut fresh = Session::default();
             fresh.subscribe(request(Cluster, &names)).unwrap();
-            let expected = fresh.responses(fixture.registry.state(), &Changed::All).remove(0).resources;
+            let expected = fresh.responses(fixture.registry.state(), &ChangedServices::All).remove(0).resources;
             if names.contains(&"*") {
                 prop_assert_eq!(&received, &expected);
             } else if !names.is_empty() {
-                // A client drops the resources from which it unsubscribes, so it gets no response for that.
+                // Unsubscribing doesn't trigger a response, because the client drops those resources itself.
                 prop_assert!(expected.iter().all(|resource| received.contains(resource)));
             }
         }

@@ -9,6 +9,7 @@ use crate::{
         InstanceId, InstanceKey, LeaseId, LogIndex, Namespace, Revision, Selector, ServiceKey, ServiceName,
         limits::{EVENTS_DEFAULT, EVENTS_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
     },
+    registry::DrainScope,
     wire::{
         FieldErrors,
         field::{Path, Validator},
@@ -93,13 +94,22 @@ pub fn list_services(request: &v1::ListServicesRequest) -> Result<(Option<Namesp
     })
 }
 
-/// Validates a ListDrains request. The namespace is `None` if the request is for all namespaces.
-pub fn list_drains(request: &v1::ListDrainsRequest) -> Result<(Option<Namespace>, PageRequest<InstanceKey>)> {
+pub fn list_drains(request: &v1::ListDrainsRequest) -> Result<(DrainScope, PageRequest<InstanceKey>)> {
     Validator::run(|validator| {
         let namespace = validator.namespaces(&Path::Root, &request.namespace, request.all_namespaces);
         let name = namespace.iter().flatten().next().map_or("", Namespace::as_str);
-        let hash = request_hash("drains", name.as_bytes());
-        namespace.zip(validator.page(request.read, request.page_size, &request.page_token, hash))
+        let hash = request_hash("drains", format!("{name}/{}", request.service).as_bytes());
+        let path = Path::Root.field("service");
+        let scope = namespace.and_then(|namespace| match (namespace, request.service.as_str()) {
+            (None, "") => Some(DrainScope::All),
+            (None, _) => validator.reject(&path, "must not be set together with `all_namespaces`"),
+            (Some(namespace), "") => Some(DrainScope::Namespace(namespace)),
+            (Some(namespace), service) => {
+                let service = validator.ok_or_reject(&path, ServiceName::parse(service))?;
+                Some(DrainScope::Service((namespace, service)))
+            }
+        });
+        scope.zip(validator.page(request.read, request.page_size, &request.page_token, hash))
     })
 }
 
@@ -206,7 +216,8 @@ impl Validator {
         request_hash: u32,
     ) -> Option<PageRequest<C>> {
         let read = self.read_options(read);
-        // Later pages are only as fresh as the first one, so a token is valid only with the same read options.
+        // Later pages are only as fresh as the first page, so a page token is valid only with the first request's read
+        // options.
         let request_hash = read.map_or(request_hash, |read| read.append_to_hash(request_hash));
         let size = self.count("page_size", size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX);
         let path = Path::Root.field("page_token");

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import socket
 import time
@@ -141,6 +142,21 @@ def restart_does_not_revive_an_expired_check(harness):
         assert_equal(call(agent, "GET", "agent/checks").ok()["service:lapsed"]["Status"], "critical", "status")
 
 
+@check("restart-with-host-check")
+def host_check_keeps_its_status_only_during_a_short_outage(harness):
+    cluster = harness.healthy_cluster()
+    with own_agent(harness, cluster, name="host13") as agent:
+        register(agent, "hosted", ID="a")
+        register(agent, "hosted", ID="b")
+        put(agent, "agent/check/register", {"Name": "host", "TTL": "1h", "Status": "passing"})
+        for ended, expected in [("a", "UP"), ("ab", "DOWN")]:
+            agent.close()
+            for id in ended:
+                api(cluster, "DELETE", f"leases/{instances(cluster, 'hosted')[f'{id}:host13']['leaseId']}")
+            agent.start()
+            wait_for_statuses(cluster, "hosted", {"a:host13": expected, "b:host13": expected})
+
+
 @check("restart-during-write", expected_logs={**AGENT_OUTAGE_LOGS, **NO_QUORUM_LOGS})
 def restart_completes_the_end_of_maintenance(harness):
     with closing(harness.new_cluster("interrupted", size=1).start()) as cluster, own_agent(harness, cluster) as agent:
@@ -169,6 +185,28 @@ def agent_keeps_its_services_without_a_disk(harness):
         # This waits for a rewrite of the record, if the failed registration has left one pending.
         put(agent, "agent/service/maintenance/unsaved?enable=false")
         assert_equal(statuses(cluster, "unsaved"), {"unsaved:host9": "DRAINING"}, "statuses")
+
+
+@check("registration-saves-once")
+def new_registration_saves_the_state_once(harness):
+    cluster = harness.healthy_cluster()
+    with own_agent(harness, cluster, name="host12") as agent, watch_renames(agent.data_dir) as events:
+        register(agent, "saved-once")
+        assert_equal(events.read().count(b"services.json\0"), 1, "saves")
+        api(cluster, "PATCH", "services/saved-once/saved-once:host12", {"status": "DRAINING"})
+        agent.close()
+        agent.start()
+        # This waits for a rewrite of the record, if the saved state has one pending.
+        put(agent, "agent/service/maintenance/saved-once?enable=false")
+        assert_equal(statuses(cluster, "saved-once"), {"saved-once:host12": "DRAINING"}, "statuses")
+
+
+def watch_renames(directory):
+    """Returns a file with the inotify events for renames in a directory."""
+    libc, in_move = ctypes.CDLL(None), 0xC0
+    events = open(libc.inotify_init1(os.O_NONBLOCK), "rb", buffering=0)
+    require(libc.inotify_add_watch(events.fileno(), bytes(directory), in_move) >= 0, f"cannot watch {directory}")
+    return events
 
 
 @check("undone-registration", expected_logs={"cannot save the registrations": "the check blocks the file"})

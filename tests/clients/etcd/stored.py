@@ -110,10 +110,10 @@ def watch_deletes(client, **fields) -> WatchStream:
 def unread_events_close_only_their_connection(harness):
     cluster = start_cluster(harness, "unread", size=1)
     server = cluster["n1"]
-    client, negligent = large_client(server), large_client(server)
+    client, stalled_client = large_client(server), large_client(server)
     with ExitStack() as stack:
-        # Together, these are owed 360 MiB.
-        unread = [stack.enter_context(watch_deletes(negligent)) for _ in range(24)]
+        # The node buffers 3 to 4 MiB for each of these watches, which exceeds its limit of 256 MiB.
+        unread = [stack.enter_context(watch_deletes(stalled_client)) for _ in range(120)]
         healthy = stack.enter_context(watch_deletes(client))
         fill_and_delete(client)
         assert_equal(len(healthy.next().events), 30, "events of the watch that reads")

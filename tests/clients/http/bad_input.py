@@ -1,6 +1,6 @@
 """Sends invalid input to every URL. Each request must get a clear error, and none may change the registry.
 
-The short URLs and their parameters come from the OpenAPI document, and the Connect paths from `proto/`, so that new
+The REST endpoints and their parameters come from the OpenAPI document, and the Connect paths from `proto/`, so that new
 ones are covered automatically.
 """
 
@@ -45,7 +45,7 @@ RAW_REQUESTS = 500
 
 
 def find_problem(response: Response) -> str | None:
-    """Returns what is wrong, unless the response is a client error with a code and a short message."""
+    """Returns None if the response is a 4xx error with a code and a short message. Otherwise, describes the problem."""
     if not 400 <= response.status < 500:
         return "want 4xx"
     error = response.json()
@@ -67,7 +67,7 @@ def invalid_bodies(rng, valid: dict):
         yield body[:position] + b"\x01" + body[position:]
 
 
-def short_url_requests(rng, document: dict, existing: dict):
+def rest_endpoint_requests(rng, document: dict, existing: dict):
     """Yields the arguments of requests that are each invalid in one place. `existing` has the path parameters."""
     for template, operations in document["paths"].items():
         if not template.startswith("/v1/"):
@@ -132,7 +132,7 @@ def invalid_requests_change_nothing(harness):
         document = request(server, "GET", "/v1/openapi.json").ok()
         before = registry_state(cluster)
 
-        requests = [*short_url_requests(harness.rng, document, existing), *connect_requests(harness.rng)]
+        requests = [*rest_endpoint_requests(harness.rng, document, existing), *connect_requests(harness.rng)]
         responses = [request(server, method, path, body, JSON) for method, path, body in requests]
         for header, (method, path, body, headers) in REQUESTS_BY_HEADER.items():
             for value in ("\xff\xfe", "9" * 10_000):

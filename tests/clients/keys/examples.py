@@ -9,7 +9,7 @@ from contextlib import closing
 from prove.checks import assert_equal, check, poll, require
 
 from ..support import example
-from .support import OLD_PYTHON, TIMEOUT_S, Holder, environment, kv, put, run, start, wait_for_line
+from .support import OLD_PYTHON, TIMEOUT_S, Holder, environment, kv, put, run, start, wait_for_contenders
 
 PAGE = "docs/coordination.md"
 
@@ -78,7 +78,7 @@ def programs_work_under_contention(harness):
     leader = Holder(harness, cluster, "billing", verb="elect")
     leader.wait_for_start()
     candidates = [start_program(harness, cluster, "election") for _ in range(2)]
-    wait_for_line(cluster, "billing", 3)
+    wait_for_contenders(cluster, "billing", 3)
     assert_equal(kv(cluster, "get", "--prefix", "invoices/")["keys"], [], "writes of candidates that don't lead")
     leader.finish()
     assert_equal([output_of(candidate) for candidate in candidates], ["led and wrote\n"] * 2, "output")

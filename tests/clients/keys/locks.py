@@ -10,7 +10,6 @@ import select
 import signal
 import subprocess
 import sys
-import termios
 from contextlib import closing
 
 from prove.checks import assert_equal, check, poll, require
@@ -27,7 +26,7 @@ from .support import (
     line,
     run,
     start,
-    wait_for_line,
+    wait_for_contenders,
     wait_for_text,
 )
 
@@ -91,7 +90,7 @@ def leadership_passes_between_roster_and_etcdctl(harness):
     wait_for_text(observer, "first")
     second = Holder(harness, cluster, "mixed", "--value", "second", verb="elect").wait_until_waiting()
     third = start(harness, cluster, "etcdctl", "elect", "mixed", "third")
-    wait_for_line(cluster, "mixed", 3)
+    wait_for_contenders(cluster, "mixed", 3)
     assert_equal(second.starts(), [], "starts before the leader has resigned")
     first.signal(signal.SIGINT)
     second.wait_for_start()
@@ -173,7 +172,7 @@ def command_of_paused_roster_dies_before_expiry(harness):
     expired = Holder(harness, cluster, "paused", *SHORT_TTL).wait_until_waiting()
     waiter = Holder(harness, cluster, "paused").wait_until_waiting()
     expired.process.signal(signal.SIGSTOP)
-    wait_for_line(cluster, "paused", 2)
+    wait_for_contenders(cluster, "paused", 2)
     require(holder.running, "the command didn't outlast its first TTL")
     holder.process.signal(signal.SIGSTOP)
     waiter.take_over_from(token)
@@ -195,18 +194,13 @@ def deposed_leader_rejoins(harness):
     leader.finish()
 
 
-def converse(cluster, script: str, *steps: tuple[bytes, bytes]) -> None:
+def run_on_terminal(cluster, script: str, *steps: tuple[bytes, bytes]) -> None:
     """Runs a shell script on a terminal. Each step types some keys, and waits until the terminal shows a text."""
     terminal, device = pty.openpty()
-    shell = subprocess.Popen(
-        ["bash", "-c", script],
-        stdin=device,
-        stdout=device,
-        stderr=device,
-        env=environment(cluster),
-        start_new_session=True,
-        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
-    )
+    # Don't use `preexec_fn`: it makes Python call fork(), after which grpcio restarts its threads in the child, and
+    # sometimes aborts.
+    command = ["setsid", "--ctty", "bash", "-c", script]
+    shell = subprocess.Popen(command, stdin=device, stdout=device, stderr=device, env=environment(cluster))
     output = bytearray()
 
     def shows(text: bytes) -> bool:
@@ -227,7 +221,7 @@ def converse(cluster, script: str, *steps: tuple[bytes, bytes]) -> None:
 @check("lock-terminal")
 def command_can_use_the_terminal(harness):
     command = "echo ready; read a; echo got $a; read b; echo got $b; exec sleep 300"
-    converse(
+    run_on_terminal(
         harness.healthy_cluster(),
         f"roster lock terminal -- sh -c '{command}'; echo code $?; read c; echo got $c",
         (b"", b"ready"),
@@ -242,11 +236,11 @@ def command_can_use_the_terminal(harness):
 def terminal_survives_stops_and_kills(harness):
     cluster = harness.healthy_cluster()
     stops_late = 'trap "sleep 0.05; kill -STOP $$; echo resumed; exit" TSTP; echo ready; while :; do sleep 0.1; done'
-    converse(cluster, f"roster lock late -- sh -c '{stops_late}'; read", (b"", b"ready"), (CTRL_Z, b"resumed"))
+    run_on_terminal(cluster, f"roster lock late -- sh -c '{stops_late}'; read", (b"", b"ready"), (CTRL_Z, b"resumed"))
     dies_in_raw_mode = "stty raw -echo; kill -TERM $$"
-    converse(cluster, f"roster lock raw -- sh -c '{dies_in_raw_mode}'; stty -a; read", (b"", b" echo "))
+    run_on_terminal(cluster, f"roster lock raw -- sh -c '{dies_in_raw_mode}'; stty -a; read", (b"", b" echo "))
     in_background = "roster lock fg -- sh -c 'echo ready; read a; echo got $a' &"
-    converse(cluster, f"set -m; {in_background} read; fg; read", (b"", b"ready"), (b"\n1\n", b"got 1"))
+    run_on_terminal(cluster, f"set -m; {in_background} read; fg; read", (b"", b"ready"), (b"\n1\n", b"got 1"))
 
 
 @check("lock-blocked-output")
@@ -257,7 +251,7 @@ def waiter_with_full_pipe_takes_its_turn(harness):
     holder.wait_for_start()
     waiter = subprocess.Popen(["roster", "lock", "blocked", "--", "true"], stderr=writer, env=environment(cluster))
     try:
-        wait_for_line(cluster, "blocked", 2)
+        wait_for_contenders(cluster, "blocked", 2)
         holder.finish()
         assert_equal(waiter.wait(TIMEOUT_S), 0, "exit code")
     finally:
@@ -278,7 +272,7 @@ def command_can_write_its_own_key(harness):
     cluster, lock = harness.healthy_cluster(), ["lock", "own", "--", "sh", "-c"]
     (key,) = json.loads(run(cluster, "roster", *lock, script).stdout)["keys"]
     require(key["value"] == "ready" and key["leaseId"], f"want the new value and a lease: {key}")
-    fails(cluster, 2, "must keep its lease", *lock, 'roster kv put "$ROSTER_LOCK_KEY" ready --ttl 1s')
+    fails(cluster, 2, "change the lease", *lock, 'roster kv put "$ROSTER_LOCK_KEY" ready --ttl 1s')
 
 
 @check("lock-own-group")
@@ -304,11 +298,11 @@ def command_with_its_own_group_is_stopped(harness):
 def next_holder_finds_nothing_left(harness):
     cluster = harness.healthy_cluster()
     lock, file = ["roster", "lock", "left", "--no-wait", "--ttl", "5m", "--"], harness.new_dir("left") / "file"
-    # A process with much memory takes a while to exit, and keeps its file lock until then.
+    # A process that uses a lot of memory takes a while to exit, and keeps its file lock until then.
     large = "import os, time; data = b'x' * (300 << 20); os.fork() and os._exit(0); time.sleep(300)"
     run(cluster, *lock, "flock", file, sys.executable, "-c", large)
     run(cluster, *lock, "flock", "--nonblock", file, "true")
-    # This takes the key away from its lease.
+    # A put without a lease detaches the lock's key from its lease.
     run(cluster, *lock, "sh", "-c", 'etcdctl put "$ROSTER_LOCK_KEY" ready')
     # systemd sends SIGTERM to all processes of a unit.
     for _ in range(5):
@@ -327,7 +321,7 @@ def token_of_another_cluster_is_rejected(harness):
     for name in ("old", "new"):
         with closing(harness.new_cluster(name, size=1).start()) as cluster:
             holder = start(harness, cluster, "roster", "lock", "a", "--", "sleep", "300")
-            (key,) = wait_for_line(cluster, "a", 1)
+            (key,) = wait_for_contenders(cluster, "a", 1)
             variables = variables or [f"ROSTER_LOCK_KEY={key['key']}", f"ROSTER_FENCING_TOKEN={key['createRevision']}"]
             run(cluster, "env", *variables, "roster", "kv", "put", "b", "", "--fenced", code=int(name == "new"))
             holder.kill()

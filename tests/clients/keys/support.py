@@ -73,7 +73,7 @@ def line(cluster: Cluster, name: str) -> list[dict]:
     return sorted(kv(cluster, "get", "--prefix", f"{name}/")["keys"], key=lambda key: int(key["createRevision"]))
 
 
-def wait_for_line(cluster: Cluster, name: str, length: int) -> list[dict]:
+def wait_for_contenders(cluster: Cluster, name: str, length: int) -> list[dict]:
     """Waits until a lock has `length` keys, which must be at least 1, and returns them."""
     return poll(f"{name} has {length} keys", lambda: len(keys := line(cluster, name)) == length and keys, TIMEOUT_S)
 
@@ -87,8 +87,9 @@ def is_running(pid: int) -> bool:
 
 
 class Holder:
-    """`roster lock` or `roster elect`, with a command that is hard to stop: it only notes SIGTERM, and has a child that
-    ignores it. When the command starts, it also notes if the previous one for the same name is still running."""
+    """Runs `roster lock` or `roster elect` with a command that is hard to stop. The command prints a message on SIGTERM
+    but keeps running, and its child ignores the signal. At startup, the command prints `overlap` if the previous
+    holder's command is still running."""
 
     SCRIPT = """
         for pid in $(cat "$2" 2>/dev/null); do grep -qs '^State:.[^Z]' /proc/$pid/status && echo overlap; done

@@ -110,8 +110,9 @@ def nothing_is_lost_and_nothing_goes_back(harness):
 
 
 @check("faults-outdated-node", expected_logs=OUTAGE_LOGS)
-def outdated_node_does_not_turn_time_back(harness):
-    """Leaves only a node that has missed many writes, first to a running agent, and then to a restarted one."""
+def agent_never_serves_older_state(harness):
+    """The only running node has missed many writes. The agent must not serve that node's older state, even after the
+    agent restarts."""
     with ExitStack() as stack:
         cluster = start_cluster(harness, "outdated")
         stack.callback(cluster.close)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import socket
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
+import dns.exception
 import dns.message
+import dns.query
 from kazoo.protocol.serialization import Exists, GetChildren, Sync
-from prove.checks import check, require
+from prove.checks import check, poll, require
 from prove.client import batch_register, new_instance, register
 
 from ..agent import Agent, start_cluster
@@ -20,6 +22,7 @@ CHANGES = 40
 WATCHERS = 100
 # The factor by which a change may cost more in the large service than in one with a single instance.
 FACTOR_MAX = 3
+DROPPED_QUERIES = "dropping DNS queries"
 
 
 def cpu_seconds_for_changes(cluster, agent: Agent, changed: str) -> float:
@@ -108,7 +111,7 @@ def sessions_do_not_scan_instances_without_a_path(harness):
     return summary
 
 
-@check("large-dns-scans", timeout_s=240)
+@check("large-dns-scans", timeout_s=240, expected_logs={DROPPED_QUERIES: "the check fills the queue"})
 def scans_do_not_delay_the_queries_for_other_services(harness):
     tags = [f"tag{number:02}" for number in range(64)]
     with closing(start_cluster(harness, "scans", size=1)) as cluster, ExitStack() as stack:
@@ -124,6 +127,20 @@ def scans_do_not_delay_the_queries_for_other_services(harness):
         for query in queries:
             client.send(query.to_wire())
         position = [bool(dns.message.from_wire(client.recv(512)).answer) for _ in queries].index(True)
+
+        def is_queue_full() -> bool:
+            for query in queries[:-1]:
+                client.send(query.to_wire())
+            return DROPPED_QUERIES in agent.process.output()
+
+        def is_small_service_resolved() -> bool:
+            # The flood may also have filled the socket's buffer, in which case the kernel drops the query.
+            with suppress(dns.exception.Timeout):
+                return bool(dns.query.udp(queries[-1], "127.0.0.1", 1, agent.ports["dns"]).answer)
+            return False
+
+        poll("the agent drops queries for the large service", is_queue_full, TIMEOUT_S)
+        poll("the agent still resolves the small service", is_small_service_resolved, TIMEOUT_S)
     summary = f"the query for the small service waited for {position} of 100 scans"
     require(position < 50, summary)
     return summary

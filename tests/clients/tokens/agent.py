@@ -82,7 +82,7 @@ def agent_explains_why_zookeeper_clients_cannot_connect(harness, cluster):
         wait_for_log(agent, "rejecting a ZooKeeper session")
 
 
-@token_check("agent-ambiguous-names", {"a DNS name fits two services": "the check registers such services"})
+@token_check("agent-ambiguous-names", {"a DNS name matches two services": "the check registers such services"})
 def team_cannot_take_over_the_names_of_another(harness, cluster):
     def add(service: str, id: str, address: str, **fields) -> None:
         instance = new_instance(service, id, address=address, **fields)
@@ -122,7 +122,8 @@ def agent_and_sessions_survive_a_new_token(harness, cluster):
             poll("the agent sees a later change", lambda: consul.passing(agent, "timer"), TIMEOUT_S)
             poll("more than a session timeout passes", lambda: not records(cluster, "timer"), TIMEOUT_S)
             assert_equal((records(cluster, "app-kept"), writer.client_id), (before, session), "instances and session")
-            # The lease of this session was empty, so it belonged to the old token alone. The client gets a new one.
+            # The reader's session has no instances, so only the old token could renew its lease. The reader therefore
+            # gets a new session.
             assert_equal(len(reader.retry(reader.get_children, "/services/app-kept")), 2, "children for a reader")
 
 

@@ -35,7 +35,7 @@ def kv_and_lock_need_grants_for_keys(harness, cluster):
 
 @token_check("commands-cluster")
 def cluster_commands_explain_mistakes(harness, cluster):
-    expect(cluster, None, 1, "The nodes reject this call", "cluster", "status")
+    expect(cluster, None, 1, "The nodes rejected the request", "cluster", "status")
     expect(cluster, None, 2, "prod:instances=N", "-n", "prod", "cluster", "settings", "instances=10")
     expect(cluster, None, 2, "--token-file: no such file; to pass the token", "list", "--token-file", "roster_a_9f")
 
@@ -53,7 +53,7 @@ def run_and_lock_survive_the_replacement_of_their_token(harness, cluster):
         poll("the lock is held", lambda: "held" in lock.output(), TIMEOUT_S)
         token_file(cluster, "rotated-2", *grants, replacing=file)
         revoke(cluster, "rotated-1")
-        # A lease that nobody renews would expire before this one does.
+        # This instance is a timer. If the commands stopped renewing, their leases would expire before it does.
         register(cluster.nodes[0], new_instance("timer", "a"), ttl=5)
         poll("more than a TTL passes", lambda: not records(cluster, "timer"), TIMEOUT_S)
         assert_equal(records(cluster, "rotated"), {"a": before}, "instances")
@@ -82,6 +82,26 @@ def run_recovers_from_a_successor_without_the_grant(harness, cluster):
         poll("the instance is registered again", lambda: records(cluster, "typo"), TIMEOUT_S)
     finally:
         kill_group(run)
+
+
+@token_check("commands-brief-wrong-token")
+def brief_loss_of_the_grant_keeps_the_operators_changes(harness, cluster):
+    file, holder = token_file(cluster, "brief-1", "--write", "brief"), harness.new_process("holder")
+    flags = ["--address", "10.0.0.1", "--endpoints", cluster.endpoints, "--token-file", file, "--ttl", "20s"]
+    try:
+        holder.spawn([harness.binary, "register", "brief", "--id", "a", "--hold", *flags])
+        poll("the instance is registered", lambda: records(cluster, "brief"), TIMEOUT_S)
+        operator = cluster.create_token("brief-operator", "--write", "brief")
+        expect(cluster, operator, 0, "", "update", "brief/a", "--weight", "1")
+        edited = records(cluster, "brief")
+        token_file(cluster, "brief-2", "--write", "other", replacing=file)
+        revoke(cluster, "brief-1")
+        poll("a renewal is rejected", lambda: "token brief-2 may not write" in holder.output(), TIMEOUT_S)
+        token_file(cluster, "brief-3", "--write", "brief", replacing=file)
+        poll("the holder recovers", lambda: "is registered" in holder.output().split("may not write")[-1], TIMEOUT_S)
+        assert_equal(records(cluster, "brief"), edited, "instances")
+    finally:
+        kill_group(holder)
 
 
 @token_check("commands-run")

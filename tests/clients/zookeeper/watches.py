@@ -134,7 +134,7 @@ def persistent_watches_fire_repeatedly(harness):
         assert_equal(events_so_far(recursive), [("DELETED", f"{parent}/{A}")], "later recursive events")
 
 
-@check("watches-after-lag", expected_logs={"the view is outdated": "the check pauses the agent, possibly for 10 s"})
+@check("watches-after-lag", expected_logs={"local data is stale": "the check pauses the agent, possibly for 10 s"})
 def recreated_node_is_reported_as_deleted(harness):
     cluster, parent, events = harness.healthy_cluster(), "/services/recreated", []
     add_instance(cluster, "recreated", "a", A)

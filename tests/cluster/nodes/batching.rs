@@ -16,7 +16,7 @@ fn write_queue_is_limited_by_total_size() {
         let mut large = instance(1);
         large.metadata = (0..15).map(|key| (key.to_string(), "x".repeat(4_000))).collect();
         let large = register(large, "");
-        let write = || cluster.nodes[0].write(large.clone(), deadline_in(TIMEOUT));
+        let write = || cluster.nodes[0].write(large.clone(), None, deadline_in(TIMEOUT));
         let results = tokio::task::unconstrained(join_all((0..600).map(|_| write()))).await;
         let overloaded = results
             .iter()

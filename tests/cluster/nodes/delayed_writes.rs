@@ -63,7 +63,9 @@ fn failed_write_without_id_is_not_proposed_later() {
     run_test(3, HubLimits::default(), 2, async |cluster| {
         let (leader, interceptor, follower) = cluster.leader_and_follower().await;
         interceptor.delay_writes();
-        let result = follower.write(register(instance(0), ""), deadline_in(TIMEOUT)).await;
+        let result = follower
+            .write(register(instance(0), ""), None, deadline_in(TIMEOUT))
+            .await;
         assert_eq!(result.unwrap_err(), NodeError::LeaderChanged);
         assert_eq!(interceptor.release_writes().await, 1);
         assert_eq!(

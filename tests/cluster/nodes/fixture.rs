@@ -162,14 +162,14 @@ pub(crate) async fn deregister(node: &Node, number: u64) -> Revision {
 }
 
 pub(crate) async fn grant_lease(node: &Node) -> LeaseId {
-    match node.write(grant(0), deadline_in(TIMEOUT)).await.unwrap() {
+    match node.write(grant(0), None, deadline_in(TIMEOUT)).await.unwrap() {
         (_, Outcome::Granted(lease)) => lease.lease_id,
         other => panic!("{other:?}"),
     }
 }
 
 async fn write(node: &Node, write: Write) -> Revision {
-    let (revision, _outcome) = node.write(write, deadline_in(TIMEOUT)).await.unwrap();
+    let (revision, _outcome) = node.write(write, None, deadline_in(TIMEOUT)).await.unwrap();
     revision
 }
 

@@ -34,7 +34,10 @@ fn retried_write_is_rejected_while_disks_are_full() {
     run_test(3, HubLimits::default(), 2, async |cluster| {
         let (leader, _, follower) = cluster.leader_and_follower().await;
         let request = |id, number| register(instance(number), id);
-        let first = leader.write(request("r1", 1), deadline_in(TIMEOUT)).await.unwrap();
+        let first = leader
+            .write(request("r1", 1), None, deadline_in(TIMEOUT))
+            .await
+            .unwrap();
         for node in &cluster.nodes {
             node.raft().set_disk_space(DiskSpace::Full);
         }
@@ -43,16 +46,16 @@ fn retried_write_is_rejected_while_disks_are_full() {
         })
         .await;
         for node in [leader, follower] {
-            let new = node.write(request("r2", 2), deadline_in(TIMEOUT)).await;
+            let new = node.write(request("r2", 2), None, deadline_in(TIMEOUT)).await;
             assert_eq!(new, Err(NodeError::DiskFull));
-            let retry = node.write(request("r1", 1), deadline_in(TIMEOUT)).await;
+            let retry = node.write(request("r1", 1), None, deadline_in(TIMEOUT)).await;
             assert_eq!(retry, Err(NodeError::DiskFull));
         }
         for node in &cluster.nodes {
             node.raft().set_disk_space(DiskSpace::Enough);
         }
         let retry = eventually("the write is accepted", async || {
-            follower.write(request("r1", 1), deadline_in(TIMEOUT)).await.ok()
+            follower.write(request("r1", 1), None, deadline_in(TIMEOUT)).await.ok()
         });
         assert_eq!(retry.await, first);
     });
@@ -68,7 +71,9 @@ fn isolated_leader_with_full_disk_reports_no_quorum() {
         }
         leader.raft().set_disk_space(DiskSpace::Full);
         eventually("the leader reports the missing quorum", async || {
-            let result = leader.write(register(instance(1), ""), deadline_in(TIMEOUT)).await;
+            let result = leader
+                .write(register(instance(1), ""), None, deadline_in(TIMEOUT))
+                .await;
             matches!(result, Err(NodeError::NoQuorum { .. })).then_some(())
         })
         .await;

@@ -1,13 +1,14 @@
-//! Calls and watches on keys, which clients send through etcd's API. All lease ids are Roster's.
+//! Key-value calls and watches, which clients send through etcd's API. Lease ids are recorded as they appear in
+//! Roster's own API, not in etcd's.
 //!
-//! A write on keys has no request id. Clients send each one once and keep its contents unique, so that it can be found
-//! in the log. Their calls on leases are recorded as ordinary [`Call`](super::Call)s.
+//! Key-value writes have no request id. To make each write identifiable in the log, clients give it unique contents and
+//! never retry it. Calls to etcd's lease API are recorded as ordinary [`Call`](super::Call)s.
 
 use serde::{Deserialize, Serialize};
 
 use super::RunNanos;
 
-/// One call on keys.
+/// A recorded call to the etcd KV API.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct KeyCall {
     pub client: u32,
@@ -19,10 +20,10 @@ pub struct KeyCall {
     pub ended: RunNanos,
     /// The request. A Range, Put or DeleteRange is recorded as a transaction with one operation.
     pub txn: Txn,
-    /// True if the writes ask for the pairs that they replace or delete.
+    /// True if puts and deletes request the previous key-value pairs (`prev_kv`).
     #[serde(default)]
     pub with_previous: bool,
-    /// The meaning of the call for a lock or a queue.
+    /// The call's role in the lock or queue protocol, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purpose: Option<Purpose>,
     pub answer: KeyAnswer,
@@ -47,9 +48,10 @@ impl Txn {
         }
     }
 
-    /// Returns the transaction as the log stores it, without its reads. Returns `None` if it has no writes.
+    /// Returns the transaction in the form stored in the log, which omits read operations. Returns `None` if the
+    /// transaction has no writes.
     #[must_use]
-    pub fn logged(&self) -> Option<Self> {
+    pub fn without_reads(&self) -> Option<Self> {
         let is_write = |operation: &&Operation| !matches!(operation, Operation::Get { .. });
         let writes = |branch: &[Operation]| branch.iter().filter(is_write).cloned().collect::<Vec<_>>();
         let (success, failure) = (writes(&self.success), writes(&self.failure));
@@ -61,7 +63,7 @@ impl Txn {
     }
 }
 
-/// The keys from `start` up to but excluding `end`. Without an end, the single key `start`.
+/// The keys from `start` (inclusive) to `end` (exclusive). If `end` is empty, the range contains only `start`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
     pub start: String,
@@ -84,7 +86,7 @@ impl KeyRange {
         Self::new(key, "")
     }
 
-    /// Returns the range of the keys that start with `directory` and a slash.
+    /// Returns the range of all keys with the prefix `{directory}/`.
     #[must_use]
     pub fn directory(directory: &str) -> Self {
         Self::new(format!("{directory}/"), format!("{directory}0"))
@@ -92,7 +94,7 @@ impl KeyRange {
 
     /// Returns the range of all keys that test clients store. It excludes the default mount, `/roster/`.
     #[must_use]
-    pub fn stored() -> Self {
+    pub fn all_stored_keys() -> Self {
         Self::new("a", Self::UNBOUNDED)
     }
 
@@ -169,15 +171,15 @@ impl Operation {
     }
 }
 
-/// The meaning of a call for the checkers of locks and queues. A write has this meaning if its comparisons hold.
+/// A call's role in the lock or queue protocol. A write has the described effect only if its comparisons hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
     /// A write to the resource that a lock protects, with the writer's fencing token.
     FencedWrite { lock: String, token: i64 },
-    /// The addition of the item with this key to the queue.
+    /// A write that enqueues the item with this key.
     Enqueue(String),
-    /// A worker's claim of an item.
+    /// A worker's attempt to claim a queue item.
     Claim(String),
     /// The completion of an item.
     Complete(String),
@@ -185,13 +187,13 @@ pub enum Purpose {
     ListQueue,
 }
 
-/// The result of a call on keys.
+/// The result of a key-value call.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyAnswer {
     /// A success, with the revision in the response's header.
     Done { revision: i64, reply: TxnReply },
-    /// A rejection by the state machine, whose etcd error has no revision.
+    /// A rejection by the state machine. It has no revision, because etcd's errors don't include one.
     Rejected(KeyRejection),
     /// A definite failure, with its reason. All failed reads are in this category.
     Failed(String),
@@ -205,9 +207,9 @@ pub enum KeyAnswer {
 pub enum KeyRejection {
     /// A put names a lease that doesn't exist.
     LeaseNotFound,
-    /// A put names an instance's dedicated lease.
+    /// A put tries to attach a key to an instance's dedicated lease.
     LeaseNotShared,
-    /// A put keeps the value or the lease of a key that doesn't exist.
+    /// A put asks to keep the key's current value or lease, but the key doesn't exist.
     KeyNotFound,
 }
 
@@ -221,7 +223,7 @@ pub struct TxnReply {
 }
 
 impl TxnReply {
-    /// Returns the pairs of all results.
+    /// Returns the key-value pairs from the results of all operations.
     pub fn pairs(&self) -> impl Iterator<Item = &KeyValue> {
         self.results.iter().flat_map(|result| &result.pairs)
     }
@@ -231,9 +233,9 @@ impl TxnReply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OperationResult {
-    /// The number of keys that were read or deleted. It is 0 for a put.
+    /// The number of keys read or deleted, or 0 for a put.
     pub count: usize,
-    /// The pairs that were read, or the previous pairs if a write asked for them.
+    /// The key-value pairs that were read. For a write, holds the previous key-value pairs if they were requested.
     pub pairs: Vec<KeyValue>,
 }
 
@@ -255,7 +257,7 @@ pub struct KeyValue {
 pub struct KeyChange {
     pub revision: i64,
     pub key: String,
-    /// The pair before the change, or `None` if the key is new.
+    /// The key-value pair before the change, or `None` if the key is new.
     #[serde(default)]
     pub before: Option<KeyValue>,
     /// The pair after the change, or `None` if the key was deleted.
@@ -263,7 +265,7 @@ pub struct KeyChange {
     pub after: Option<KeyValue>,
 }
 
-/// A watch of keys on one node. It always asks for the previous pairs.
+/// A watch on a key range, served by one node. The watch always requests the previous key-value pairs (`prev_kv`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct KeyWatch {
     pub client: u32,
@@ -284,14 +286,15 @@ pub struct KeyWatch {
 pub struct KeyWatchResponse {
     /// A timestamp taken just after the message was read.
     pub at: RunNanos,
-    /// The revision after which a client resumes: that of the last event, or that of a progress notification.
+    /// The revision after which the client would resume the watch. It comes from the last event in the message, or from
+    /// the progress notification.
     pub revision: i64,
-    /// The events of stored keys.
+    /// The events for stored keys. Events for keys that represent instances are omitted.
     #[serde(default)]
     pub changes: Vec<KeyChange>,
 }
 
-/// A period in which a client was entitled to act as the holder of a lock.
+/// A period during which a client could safely assume that it held a lock.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LockHeldPeriod {
     pub client: u32,

@@ -86,7 +86,7 @@ fn recovered_snapshot_size(data: &Path) -> Result<u64, SetupError> {
         .latest()
         .filter(|latest| latest.index == SNAPSHOT_INDEX)
         .ok_or("snapshot not found")?;
-    Ok(std::io::copy(&mut latest.read(), &mut std::io::sink())?)
+    Ok(std::io::copy(&mut latest.body_reader(), &mut std::io::sink())?)
 }
 
 /// Writes and commits a snapshot. Runs in the child process, which exits right afterwards.

@@ -38,7 +38,7 @@ const LIBFAKETIME_PATHS: [&str; 3] = [
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
-/// The number of servers in a random run that changes the members.
+/// The number of servers, including spares, in a random run with membership changes.
 const SERVERS_WITH_SPARES: usize = 5;
 const REPORT_FILE: &str = "report.txt";
 /// A marker file that exists in a run's directory while the run is in progress. If `scripts/faults` finds a leftover
@@ -57,7 +57,7 @@ pub(crate) struct Arguments {
     /// Inject random faults for this many minutes, instead of running each scenario once
     #[arg(long)]
     minutes: Option<f64>,
-    /// Also add, remove, wipe and move nodes among the random faults
+    /// Also add, remove, wipe and move nodes while injecting random faults
     #[arg(long, requires = "minutes")]
     members: bool,
     /// Names of the scenarios to run [default: all]
@@ -83,13 +83,17 @@ pub(crate) struct Arguments {
     binary: PathBuf,
 }
 
+/// The exit code that `scripts/test` reports as a skipped stage.
+const EXIT_SKIPPED: u8 = 77;
+
 /// Prints a line. Ignores write errors, because stdout may be a closed pipe.
 pub(crate) fn print_line(line: impl AsRef<str>) {
     let mut out = io::stdout().lock();
     let _written = writeln!(out, "{}", line.as_ref()).and_then(|()| out.flush());
 }
 
-/// Runs the command. The exit code is 1 if there was a violation, and 2 if the tool itself failed.
+/// Runs the command. The exit code is 1 if there was a violation, 2 if the tool itself failed, and 77 if all
+/// scenarios were skipped.
 pub(crate) fn run(arguments: &Arguments) -> ExitCode {
     if arguments.list {
         for scenario in SCENARIOS {
@@ -120,8 +124,9 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
         }
     });
     match outcome {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+        Ok(total) if !total.violations.is_empty() => ExitCode::FAILURE,
+        Ok(total) if total.skipped_scenarios.len() as u64 == total.runs => ExitCode::from(EXIT_SKIPPED),
+        Ok(_) => ExitCode::SUCCESS,
         Err(error) => report_error(&error),
     }
 }
@@ -147,8 +152,8 @@ struct Campaign<'a> {
     binary: PathBuf,
 }
 
-/// Runs the requested fault tests and prints the summary. Returns true if there were no violations.
-async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
+/// Runs the requested fault tests and prints the summary.
+async fn run_campaign(arguments: &Arguments) -> io::Result<RunResults> {
     let started_at = Instant::now();
     let seed = arguments
         .seed
@@ -201,7 +206,7 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     }
     // Remove the parent directory of the runs. This succeeds only if it is empty, that is, if no run's files were kept.
     let _removed = fs::remove_dir(&campaign.dir);
-    Ok(total.violations.is_empty())
+    Ok(total)
 }
 
 fn select_scenarios(only: &[String]) -> io::Result<Vec<&'static Scenario>> {

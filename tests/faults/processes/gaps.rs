@@ -13,11 +13,11 @@ use crate::{
 const ATTRIBUTION_WINDOW_NS: RunNanos = 12_000_000_000;
 /// The longest allowed gap after a node is killed. Roster guarantees 1.5 s; the limit is doubled because the nodes,
 /// proxies and clients may all share two cores.
-const DOWNTIME_AFTER_KILL_MAX: Duration = Duration::from_secs(3);
+const KILL_GAP_MAX: Duration = Duration::from_secs(3);
 /// The longest allowed gap after a node is paused or partitioned: twice the guaranteed 2.5 s. Failover is slower than
 /// after a kill, because the other nodes detect the failure only through a timeout.
 const UNREACHABLE_GAP_MAX: Duration = Duration::from_secs(5);
-/// The longest allowed gap after the leader's disk freezes: twice the guaranteed 5 s.
+/// The longest allowed gap after the leader's disk freezes. It is twice the 5 s limit that Roster guarantees.
 const FROZEN_DISK_GAP_MAX: Duration = Duration::from_secs(10);
 /// The longest allowed gap while the leader's log output is blocked. No gap is expected, so this is just slack for slow
 /// machines.
@@ -55,7 +55,7 @@ impl GapCause {
     /// Returns the longest acceptable gap between acknowledged writes. Not enforced on a busy machine.
     fn limit(self) -> Duration {
         match self {
-            Self::LeaderKilled | Self::FollowerKilled | Self::MembershipChange => DOWNTIME_AFTER_KILL_MAX,
+            Self::LeaderKilled | Self::FollowerKilled | Self::MembershipChange => KILL_GAP_MAX,
             Self::LeaderOutputBlocked => BLOCKED_OUTPUT_GAP_MAX,
             Self::LeaderPaused | Self::LeaderIsolated | Self::Partition | Self::PartitionHealed => UNREACHABLE_GAP_MAX,
             Self::LeaderDiskFrozen => FROZEN_DISK_GAP_MAX,
@@ -75,15 +75,22 @@ impl AvailabilityGaps {
     /// Measures the gaps of one run.
     pub(crate) fn from_history(history: &History) -> Self {
         let (writes, renewals) = (
-            ack_times(history, is_write, is_done),
+            ack_times(history, is_write, is_success),
             ack_times(history, is_renewal, renewed_any_lease),
         );
         let mut gaps = Self::default();
         for (index, fault) in history.faults.iter().enumerate() {
             // Skip faults that overlap with others, because a gap can't be attributed to just one of them.
             let harmless = |kind: &str| kind.ends_with(RECOVERY_SUFFIX) || kind == "snapshot_installed";
-            let is_independent =
-                |other: (usize, &Fault)| other.0 == index || harmless(&other.1.kind) || !faults_overlap(fault, other.1);
+            // A promotion immediately follows the node's join, so don't treat the two as overlapping. The code below
+            // ends the join's measurement period when the promotion starts.
+            let is_addition = |fault: &Fault| matches!(fault.kind.as_str(), "join" | "promote");
+            let is_independent = |(other_index, other): (usize, &Fault)| {
+                other_index == index
+                    || harmless(&other.kind)
+                    || (is_addition(fault) && is_addition(other))
+                    || !faults_overlap(fault, other)
+            };
             let minority = 2 * fault.nodes.len() < history.run.nodes as usize;
             if !minority || !fault.majority_left || !history.faults.iter().enumerate().all(is_independent) {
                 continue;
@@ -101,7 +108,8 @@ impl AvailabilityGaps {
             };
             let mut end = fault.until.unwrap_or(fault.from + ATTRIBUTION_WINDOW_NS);
             if cause == GapCause::MembershipChange {
-                // A change takes only milliseconds, so a gap would mostly come after it.
+                // A membership change takes only milliseconds, so most of the gap that it causes comes afterwards.
+                // Extend the period, but not past the start of the next fault.
                 let next_faults = history
                     .faults
                     .iter()
@@ -246,7 +254,7 @@ fn is_write(request: &Request) -> bool {
     )
 }
 
-fn is_done(answer: &Answer) -> bool {
+fn is_success(answer: &Answer) -> bool {
     matches!(answer, Answer::Done { .. })
 }
 

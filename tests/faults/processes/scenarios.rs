@@ -42,12 +42,12 @@ pub(crate) struct Scenario {
     pub(crate) spares: usize,
     /// True if a member is unreachable while the cluster forms.
     pub(crate) late_member: bool,
-    /// True if followers must install snapshots. If so, the harness pauses nodes to copy their Raft logs before a
-    /// purge.
+    /// True if the scenario requires followers to install snapshots. If so, the harness pauses nodes and copies their
+    /// Raft logs before the entries are purged.
     pub(crate) installs_snapshots: bool,
     /// True if the clients keep running during the faults. If false, the history isn't required to contain a resumed
     /// watch.
-    has_traffic: bool,
+    has_traffic_during_faults: bool,
     /// Extra command-line flags for the nodes.
     pub(crate) flags: &'static [&'static str],
     pub(crate) script: Script,
@@ -64,7 +64,7 @@ impl Scenario {
             spares: 0,
             late_member: false,
             installs_snapshots: false,
-            has_traffic: true,
+            has_traffic_during_faults: true,
             flags: &[],
             script: Script::Steps(steps),
             custom_expectations: (&[], 0),
@@ -85,7 +85,7 @@ impl Scenario {
 
     const fn without_traffic(self) -> Self {
         Self {
-            has_traffic: false,
+            has_traffic_during_faults: false,
             ..self
         }
     }
@@ -117,7 +117,7 @@ impl Scenario {
             spares: 0,
             late_member: false,
             installs_snapshots: false,
-            has_traffic: true,
+            has_traffic_during_faults: true,
             flags: &[],
             script: Script::Custom(script),
             custom_expectations,
@@ -180,8 +180,9 @@ impl Scenario {
     pub(crate) fn required_coverage(&self) -> RequiredCoverage {
         let any = |predicate: fn(FaultKind) -> bool| self.fault_steps().iter().any(|step| predicate(step.0));
         RequiredCoverage {
-            // Without traffic during the faults, the clients only run for a moment before and after them.
-            completed_calls: if self.has_traffic { 200 } else { 50 },
+            // Require fewer calls if the clients are stopped during the faults, because they then run only briefly
+            // before and after the faults.
+            completed_calls: if self.has_traffic_during_faults { 200 } else { 50 },
             leader_hit: any(|fault| {
                 let all = matches!(
                     fault,
@@ -208,7 +209,7 @@ impl Scenario {
                 disables_nodes && matches!(fault.targets(), Targets::Quorum | Targets::All)
             }),
             snapshot_installed: self.installs_snapshots,
-            watch_resume: self.has_traffic,
+            watch_resume: self.has_traffic_during_faults,
             ..RequiredCoverage::default()
         }
     }

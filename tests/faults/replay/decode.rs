@@ -13,7 +13,7 @@ use roster::{
 };
 
 use super::decode_txn::txn_to_command;
-use crate::history::{self, MARK, Mark, Request};
+use crate::history::{self, MARK_KEY, Mark, Request};
 
 /// Decodes an entry from either its protobuf or its hand-written form.
 ///
@@ -132,7 +132,7 @@ fn to_revision(revision: i64) -> Revision {
 }
 
 fn metadata_with_mark(mark: &str) -> BTreeMap<String, String> {
-    BTreeMap::from([(MARK.to_owned(), mark.to_owned())])
+    BTreeMap::from([(MARK_KEY.to_owned(), mark.to_owned())])
 }
 
 fn parse_ttl(ms: u64) -> Result<Ttl, String> {
@@ -184,7 +184,7 @@ pub(super) fn parse_key(text: &str) -> Result<InstanceKey, String> {
 /// that test clients never send.
 #[must_use]
 pub fn command_to_request(command: &Command) -> Option<Request> {
-    let mark = |spec: &InstanceSpec| -> Mark { spec.metadata.get(MARK).map(Text::to_string).unwrap_or_default() };
+    let mark = |spec: &InstanceSpec| -> Mark { spec.metadata.get(MARK_KEY).map(Text::to_string).unwrap_or_default() };
     let expected = |revision: Option<Revision>| revision.map(Revision::as_i64);
     Some(match command {
         Command::Register(register) => Request::Register {
@@ -203,7 +203,7 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         Command::Update(update) => Request::Update {
             key: update.key.to_string(),
             incarnation: update.incarnation.as_i64(),
-            mark: update.set_metadata.get(MARK).cloned().unwrap_or_default(),
+            mark: update.set_metadata.get(MARK_KEY).cloned().unwrap_or_default(),
             expected: expected(update.expected_mod_revision),
         },
         Command::Deregister(deregister) => Request::Deregister {

@@ -1,5 +1,5 @@
-//! A reference model of keys, which implements the documented rules independently of the registry and keeps every past
-//! state. It doesn't model the size limits, because test clients stay far below them.
+//! A reference model of the key-value store. It implements the documented rules independently of the registry and keeps
+//! every past state. It doesn't model the size limits, because test clients stay far below them.
 
 use std::cmp::Ordering;
 
@@ -11,13 +11,13 @@ use crate::history::keys::{
 };
 
 /// All keys at one revision.
-type KeyState = OrdMap<String, KeyValue>;
+type Keyspace = OrdMap<String, KeyValue>;
 
 /// The history of all keys.
 #[derive(Debug, Default)]
 pub struct Keys {
     /// The state after each revision that changed a key, oldest first.
-    states: Vec<(i64, KeyState)>,
+    states: Vec<(i64, Keyspace)>,
     /// All changes, sorted by revision and key.
     changes: Vec<KeyChange>,
 }
@@ -30,14 +30,14 @@ impl Keys {
         &later[..later.partition_point(|change| change.revision <= through)]
     }
 
-    /// Returns the reply that a transaction gets if it runs on the state at `revision`.
+    /// Evaluates a transaction against the state at `revision` without applying it, and returns the reply.
     #[must_use]
     pub fn reply_at(&self, txn: &Txn, revision: i64, with_previous: bool) -> TxnReply {
         self.run(txn, revision, with_previous).0
     }
 
-    /// Applies a transaction to the state at `revision`, which must be the latest. `check_lease` returns the reason why
-    /// a put can't use a lease, if there is one. Returns true if all comparisons held.
+    /// Applies a transaction to the state at `revision`, which must be the latest revision. `check_lease` returns an
+    /// error if a put can't use the given lease. Returns true if all comparisons succeeded.
     pub(super) fn apply(
         &mut self,
         txn: &Txn,
@@ -58,26 +58,26 @@ impl Keys {
         Ok(reply.succeeded)
     }
 
-    /// Returns the number of keys that a lease holds in the latest state.
+    /// Returns the number of keys attached to a lease in the latest state.
     pub(super) fn count_for_lease(&self, lease: i64) -> usize {
         let state = self.state_at(i64::MAX);
         state.values().filter(|pair| pair.lease == lease).count()
     }
 
-    /// Deletes the keys of a lease that ends at `revision`.
+    /// Deletes the keys attached to a lease that expires or is revoked at `revision`.
     pub(super) fn end_lease(&mut self, lease: i64, revision: i64) {
         let state = self.state_at(revision).into_iter();
         self.push_state(revision, state.filter(|(_, pair)| pair.lease != lease).collect());
     }
 
-    fn state_at(&self, revision: i64) -> KeyState {
+    fn state_at(&self, revision: i64) -> Keyspace {
         let count = self.states.partition_point(|(since, _)| *since <= revision);
         let last = self.states[..count].last();
         last.map(|(_, state)| state.clone()).unwrap_or_default()
     }
 
     /// Records a new state, unless it equals the latest one.
-    fn push_state(&mut self, revision: i64, after: KeyState) {
+    fn push_state(&mut self, revision: i64, after: Keyspace) {
         let before = self.state_at(revision);
         let mut keys: Vec<&String> = before.keys().chain(after.keys()).collect();
         keys.retain(|key| before.get(*key) != after.get(*key));
@@ -96,7 +96,7 @@ impl Keys {
     }
 
     /// Runs a transaction on the state at `revision`. Returns its reply and the resulting state.
-    fn run(&self, txn: &Txn, revision: i64, with_previous: bool) -> (TxnReply, KeyState) {
+    fn run(&self, txn: &Txn, revision: i64, with_previous: bool) -> (TxnReply, Keyspace) {
         let mut state = self.state_at(revision);
         let (succeeded, operations) = branch(txn, &state);
         let mut results = Vec::new();
@@ -123,20 +123,22 @@ impl Keys {
     }
 }
 
-/// Returns whether all comparisons hold, and the operations that therefore run.
-fn branch<'t>(txn: &'t Txn, state: &KeyState) -> (bool, &'t [Operation]) {
+/// Evaluates the transaction's comparisons. Returns whether they all succeeded, and the operations of the selected
+/// branch.
+fn branch<'t>(txn: &'t Txn, state: &Keyspace) -> (bool, &'t [Operation]) {
     let succeeded = txn.compares.iter().all(|compare| {
         let pairs = select(state, &compare.range);
         if pairs.is_empty() {
-            return holds(compare, None);
+            return evaluate_compare(compare, None);
         }
-        pairs.iter().all(|pair| holds(compare, Some(pair)))
+        pairs.iter().all(|pair| evaluate_compare(compare, Some(pair)))
     });
     (succeeded, if succeeded { &txn.success } else { &txn.failure })
 }
 
-/// Evaluates a comparison for one key. All numbers of a missing key are 0, and no comparison of its value holds.
-fn holds(compare: &Compare, pair: Option<&KeyValue>) -> bool {
+/// Evaluates a comparison for one key. If the key doesn't exist, its numeric fields count as 0, and every comparison of
+/// its value fails.
+fn evaluate_compare(compare: &Compare, pair: Option<&KeyValue>) -> bool {
     let number = |field: fn(&KeyValue) -> i64| pair.map_or(0, field);
     let ordering = match (&compare.target, pair) {
         (CompareTarget::Version(version), _) => number(|pair| pair.version).cmp(version),
@@ -154,13 +156,13 @@ fn holds(compare: &Compare, pair: Option<&KeyValue>) -> bool {
     }
 }
 
-fn select(state: &KeyState, range: &KeyRange) -> Vec<KeyValue> {
+fn select(state: &Keyspace, range: &KeyRange) -> Vec<KeyValue> {
     let selected = state.values().filter(|pair| range.contains(&pair.key));
     selected.cloned().collect()
 }
 
-/// Writes a key at `revision`, and returns the previous pair.
-fn put(state: &mut KeyState, key: &str, value: Option<String>, lease: Option<i64>, revision: i64) -> Option<KeyValue> {
+/// Writes a key at `revision`, and returns the previous key-value pair, if any.
+fn put(state: &mut Keyspace, key: &str, value: Option<String>, lease: Option<i64>, revision: i64) -> Option<KeyValue> {
     let before = state.get(key);
     let pair = KeyValue {
         key: key.to_owned(),

@@ -10,7 +10,7 @@ use roster::{
     registry::RemoveReason,
 };
 
-use crate::history::{Key, MARK, Record, Selector, digest};
+use crate::history::{Key, MARK_KEY, Record, Selector, digest};
 
 /// An instance in the registry, paired with the record that clients should receive for it.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl ExpectedRecord {
             key: spec.key.to_string(),
             incarnation: spec.incarnation.as_i64(),
             lease: instance.lease_id().map_or(0, roster::model::LeaseId::as_i64),
-            mark: spec.metadata.get(MARK).map(Text::to_string).unwrap_or_default(),
+            mark: spec.metadata.get(MARK_KEY).map(Text::to_string).unwrap_or_default(),
             create_revision: instance.create_revision.as_i64(),
             mod_revision: instance.mod_revision.as_i64(),
             digest: digest(instance),

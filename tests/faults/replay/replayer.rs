@@ -175,7 +175,7 @@ impl Replayer<'_> {
         }
     }
 
-    /// Checks that an entry made the same changes in the registry and in the model of keys.
+    /// Checks that an entry produced the same key changes in the registry as in the key-value reference model.
     fn compare_key_changes(&mut self, index: u64, revision_before: i64, applied: &ApplyResult) {
         let mut changes: Vec<_> = applied.key_changes.iter().map(change_from_registry).collect();
         changes.sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
@@ -186,7 +186,8 @@ impl Replayer<'_> {
         }
     }
 
-    /// Applies a transaction to the model of keys, which alone decides its outcome and its revision.
+    /// Applies a transaction to the key-value reference model, and checks the registry's reply against the model.
+    /// Records an event with the outcome and revision that the model computed.
     fn replay_txn(&mut self, progress: &mut EntryProgress, txn: &registry::Txn, reply: &CommandReply) {
         let txn = Box::new(txn_from_command(txn));
         let check_lease = |id: i64| match id.unsigned_abs() {
@@ -217,7 +218,8 @@ impl Replayer<'_> {
         batch: &[registry::Deregister],
         reply: &CommandReply,
     ) {
-        // A deduplicated retry has the revision of its first attempt.
+        // The reply to a deduplicated retry reports the first attempt's revision, so the retry doesn't count as
+        // applied.
         let is_applied = reply.result.is_ok() && reply.revision.as_i64() > progress.revision;
         if is_applied {
             for deregister in batch {
@@ -362,7 +364,7 @@ impl Replayer<'_> {
                 Outcome::FormatSet { .. }
                 | Outcome::SettingsChanged(_)
                 | Outcome::AccessChanged { .. }
-                | Outcome::DrainSet { .. }
+                | Outcome::DrainChanged { .. }
                 | Outcome::Txn { .. },
             ) => {}
         }

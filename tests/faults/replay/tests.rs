@@ -18,7 +18,7 @@ use crate::history::{
     keys::{KeyRejection, Operation, Txn},
 };
 
-const SHARED: i64 = LeaseId::FIRST_CALLER_CHOSEN.0.cast_signed();
+const SHARED_LEASE_ID: i64 = LeaseId::FIRST_CALLER_CHOSEN.0.cast_signed();
 const TTL_MS: u64 = 1_000;
 
 /// Replays entries, and asserts that the registry agrees with all models.
@@ -67,11 +67,12 @@ fn put(key: &str, lease: i64) -> Txn {
 
 #[test]
 fn keys_count_towards_the_expiry_budget() {
-    let grants = [SHARED, SHARED + 1].map(|lease| Request::Grant { lease, ttl_ms: TTL_MS });
-    let puts = (0..REMOVALS_PER_ENTRY).map(|number| put(&number.to_string(), SHARED));
+    let grants = [SHARED_LEASE_ID, SHARED_LEASE_ID + 1].map(|lease| Request::Grant { lease, ttl_ms: TTL_MS });
+    let puts = (0..REMOVALS_PER_ENTRY).map(|number| put(&number.to_string(), SHARED_LEASE_ID));
     let overdue = || entry(2 * TTL_MS * 1_000_000, vec![], vec![]);
     let replay = replay([entry(0, grants.into(), puts.collect()), overdue(), overdue()]);
-    let ends = [SHARED, SHARED + 1].map(|id| replay.event(replay.leases.get(id).unwrap().end.unwrap().0));
+    let ends =
+        [SHARED_LEASE_ID, SHARED_LEASE_ID + 1].map(|id| replay.event(replay.leases.get(id).unwrap().end.unwrap().0));
     assert_eq!(ends.map(|end| end.index), [2, 3]);
     let deleted = replay.keys.changes(ends[0].revision, ends[0].revision);
     assert_eq!(deleted.len(), REMOVALS_PER_ENTRY as usize);
@@ -79,7 +80,11 @@ fn keys_count_towards_the_expiry_budget() {
 
 #[test]
 fn puts_need_a_shared_lease() {
-    let replay = replay([entry(0, vec![register("a/b/c")], vec![put("a", 1), put("a", SHARED)])]);
+    let replay = replay([entry(
+        0,
+        vec![register("a/b/c")],
+        vec![put("a", 1), put("a", SHARED_LEASE_ID)],
+    )]);
     let results = replay.events.iter().filter_map(|event| match event.kind {
         EventKind::Txn { result, .. } => result.err(),
         _ => None,

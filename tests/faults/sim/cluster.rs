@@ -36,7 +36,7 @@ const LATENCY_MIN: Duration = Duration::from_millis(2);
 pub(super) const LATENCY_MAX: Duration = Duration::from_millis(8);
 /// The maximum number of in-flight segments per simulated TCP stream.
 const STREAM_CAPACITY: usize = 65_536;
-/// The number of steps between two checks of the invariants.
+/// The interval between invariant checks, in simulation steps.
 const CHECK_INTERVAL_STEPS: u32 = 5;
 /// The number of simulation steps between two samples of the nodes' state.
 const SAMPLE_INTERVAL_STEPS: u32 = 200;
@@ -45,7 +45,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The range from which each node's snapshot threshold is drawn. The values are low, so that logs are purged often and
 /// followers need snapshots.
 const SNAPSHOT_AFTER_BYTES: std::ops::Range<u64> = 1_000..20_000;
-/// The number of additional machines in a run that changes the members.
+/// The number of spare machines in a run with membership changes.
 const SPARE_MACHINES: usize = 2;
 
 /// The simulated machines, clients and network.
@@ -63,10 +63,10 @@ pub(super) struct SimCluster {
     pub(super) invariants: InvariantChecker,
     /// The indices of the nodes that aren't running.
     pub(super) down: BTreeSet<usize>,
-    /// The machines that have no data and aren't to run a node. They are also in `down`.
+    /// The unused machines, which have no data and run no node. They are also in `down`.
     pub(super) spares: BTreeSet<usize>,
     changes_members: bool,
-    /// Nodes that exited with an error, and their scheduled restart times.
+    /// Nodes that exited on their own or whose disk hung, and their scheduled restart times.
     exited: Vec<(usize, Duration)>,
     recorder: Recorder,
     steps: u32,
@@ -158,7 +158,8 @@ impl SimCluster {
         Ok(cluster)
     }
 
-    /// Gives each node that starts from now on the current addresses of all machines, if the members can change.
+    /// Sets every machine's seed addresses (`--join`) to the current peer addresses of all machines. Does nothing if
+    /// membership changes are disabled.
     pub(super) fn update_seeds(&self) {
         if self.changes_members {
             let addresses: Vec<String> = self.machines.iter().map(Machine::peer_address).collect();
@@ -178,7 +179,7 @@ impl SimCluster {
     }
 
     /// Starts a node on a spare machine, so that it joins the cluster. Does nothing on other machines.
-    pub(super) fn put_into_service(&mut self, node: usize) {
+    pub(super) fn start_spare(&mut self, node: usize) {
         if self.spares.remove(&node) {
             self.start(node);
         }
@@ -191,15 +192,16 @@ impl SimCluster {
             .collect()
     }
 
-    /// Returns the machines that hold a voter of the committed configuration.
+    /// Returns the machines whose nodes are voters in the committed configuration.
     pub(super) fn voters(&self) -> Vec<usize> {
         let current = &self.invariants.configurations.current().configuration;
         let is_voter = |node: &usize| self.machines[*node].id().is_some_and(|id| current.is_voter(id));
         (0..self.machines.len()).filter(is_voter).collect()
     }
 
-    /// Returns true if the last step has checked the invariants, and so has updated the known configurations.
-    pub(super) fn has_just_checked(&self) -> bool {
+    /// Returns true if the invariants were checked in the last simulation step. That check also updates the tracked
+    /// membership configurations.
+    pub(super) fn is_check_step(&self) -> bool {
         self.steps.is_multiple_of(CHECK_INTERVAL_STEPS)
     }
 
@@ -219,7 +221,7 @@ impl SimCluster {
     pub(super) fn step(&mut self) -> Result<bool, String> {
         let finished = self.sim.step().map_err(|error| error.to_string())?;
         self.steps += 1;
-        if self.has_just_checked() {
+        if self.is_check_step() {
             self.invariants.check(&self.machines, self.now(), &self.trace)?;
             if let Some(violation) = self.violation.get() {
                 return Err(violation);
@@ -351,8 +353,8 @@ impl SimCluster {
         members(largest.unwrap_or(0)).collect()
     }
 
-    /// Returns true if a running node can reach a quorum. Nodes with frozen disks count, because they
-    /// can still confirm the leader for linearizable reads.
+    /// Returns true if any running node can reach a quorum. Nodes with frozen disks count towards the quorum, because
+    /// they can still confirm leadership for linearizable reads.
     pub(super) fn has_majority(&self) -> bool {
         let is_running = |node: &usize| !self.down.contains(node);
         let all = 0..self.machines.len();
@@ -360,10 +362,10 @@ impl SimCluster {
         all.clone().filter(is_running).any(|a| self.is_quorum(reached(a)))
     }
 
-    /// Returns true if the nodes are a quorum in one of the configurations that a leader may be using.
+    /// Returns true if `nodes` form a quorum in at least one configuration that a leader may be using.
     pub(super) fn is_quorum(&self, nodes: impl Iterator<Item = usize>) -> bool {
         let ids = nodes.filter_map(|node| self.machines[node].id()).collect();
-        let mut candidates = self.invariants.configurations.candidates();
+        let mut candidates = self.invariants.configurations.current_and_pending();
         candidates.any(|configuration| is_quorum(&configuration.voters, &ids))
     }
 
@@ -413,7 +415,7 @@ impl SimCluster {
         self.rng.random_ratio(numerator, denominator)
     }
 
-    /// Returns the number of voters that form a majority. The configuration must be uniform.
+    /// Returns the number of voters that form a majority. The cluster must not be in a joint configuration.
     pub(super) fn quorum(&self) -> usize {
         self.voters().len() / 2 + 1
     }

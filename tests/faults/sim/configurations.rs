@@ -1,8 +1,9 @@
-//! Follows the configurations in the leaders' logs, and compares them with what the disks have synced.
+//! Tracks the membership configurations in the leaders' logs, and checks them against the entries that each node has
+//! synced to disk.
 //!
-//! - M1: an id belongs to one data directory, and never returns after its removal.
+//! - M1: a node id belongs to one data directory, and is never reused after the node's removal.
 //! - M2: a configuration is only appended once a quorum has synced the previous one.
-//! - M3: a learner only gets a vote once it has synced the configuration that added it.
+//! - M3: a learner is only promoted once it has synced the configuration that added it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,13 +39,13 @@ impl ConfigurationEntry {
     }
 
     /// Returns the ids of the nodes that have synced this entry.
-    fn holders(&self, machines: &[Machine]) -> BTreeSet<u64> {
-        holders(machines, self.index, |record| *record == self.record)
+    fn synced_node_ids(&self, machines: &[Machine]) -> BTreeSet<u64> {
+        synced_node_ids(machines, self.index, |record| *record == self.record)
     }
 }
 
 /// Returns the ids of the nodes that have synced a matching entry at `index`, even if they have lost their disk since.
-pub(super) fn holders(machines: &[Machine], index: u64, matches: impl Fn(&[u8]) -> bool) -> BTreeSet<u64> {
+pub(super) fn synced_node_ids(machines: &[Machine], index: u64, matches: impl Fn(&[u8]) -> bool) -> BTreeSet<u64> {
     let mut ids = BTreeSet::new();
     for machine in machines {
         let replicas = machine.replicas();
@@ -54,17 +55,19 @@ pub(super) fn holders(machines: &[Machine], index: u64, matches: impl Fn(&[u8]) 
     ids
 }
 
-/// The configurations of a cluster.
+/// The committed and pending membership configurations of a cluster.
 pub(super) struct Configurations {
     /// The committed configurations in log order. The first is the initial one.
     committed: Vec<ConfigurationEntry>,
-    /// The later configurations that leaders have appended. They may or may not get committed.
+    /// The configurations that leaders have appended since the last committed configuration. They may never be
+    /// committed.
     pending: Vec<ConfigurationEntry>,
     /// The index of the first entry that isn't known to be committed.
     pub(super) next_index: u64,
     /// The index of the configuration that removed each former member.
     pub(super) removed_at: BTreeMap<u64, u64>,
-    /// Records the committed entries. This is necessary if all nodes that have an entry may get wiped.
+    /// Records entries in the history as they commit. Reading the logs at the end of the run isn't enough if nodes can
+    /// be wiped, because every copy of an entry may be gone by then.
     recorder: Option<Recorder>,
     /// The number of checks performed by each checker.
     pub(super) checked: BTreeMap<&'static str, u64>,
@@ -92,17 +95,19 @@ impl Configurations {
     }
 
     /// Returns the configurations that a leader may be using.
-    pub(super) fn candidates(&self) -> impl Iterator<Item = &Configuration> {
+    pub(super) fn current_and_pending(&self) -> impl Iterator<Item = &Configuration> {
         let entries = [self.current()].into_iter().chain(&self.pending);
         entries.map(|entry| &entry.configuration)
     }
 
-    /// Returns the sets of voters of which a majority must have synced the committed entry at `index`.
+    /// Returns the voter sets that were required to commit the entry at `index`. A majority of each set must have
+    /// synced the entry.
     pub(super) fn voters_at(&self, index: u64) -> &[BTreeSet<u64>] {
         let entry = self.in_force_at(index);
         let voters = &entry.configuration.voters;
-        // An entry after a joint configuration may commit once the leader has appended the final one. From then on,
-        // only the new voters count.
+        // An entry that follows a joint configuration might still be uncommitted when the leader appends the final
+        // configuration. From then on, the leader counts only the new voters, so don't require a majority of the old
+        // voters.
         let first = if entry.index == index { 0 } else { voters.len() - 1 };
         &voters[first..]
     }
@@ -112,7 +117,12 @@ impl Configurations {
     }
 
     /// Reads the new entries of a leader's log, and checks the configurations among them.
-    pub(super) fn follow(&mut self, machines: &[Machine], leader: &Machine, status: &RaftStatus) -> Result<(), String> {
+    pub(super) fn scan_leader_log(
+        &mut self,
+        machines: &[Machine],
+        leader: &Machine,
+        status: &RaftStatus,
+    ) -> Result<(), String> {
         let committed_index = status.committed_index.0;
         for index in self.next_index..=committed_index {
             if let (Some(recorder), Some(record)) = (&self.recorder, leader.disk.archived_record(index)) {
@@ -169,7 +179,7 @@ impl Configurations {
             }
         }
         *self.checked.entry("M2").or_default() += 1;
-        let holders = previous.holders(machines);
+        let holders = previous.synced_node_ids(machines);
         if !is_quorum(&previous.configuration.voters, &holders) {
             return Err(format!(
                 "M2: a configuration was appended at index {index}, but only nodes {holders:?} have synced the one at \
@@ -181,7 +191,7 @@ impl Configurations {
             *self.checked.entry("M3").or_default() += 1;
             let mut earlier = self.committed.iter().chain([previous]);
             let added = earlier.find(|entry| entry.configuration.members.contains_key(&id));
-            if !added.is_some_and(|added| added.holders(machines).contains(&id)) {
+            if !added.is_some_and(|added| added.synced_node_ids(machines).contains(&id)) {
                 return Err(format!(
                     "M3: node {id} gets a vote at index {index}, but hasn't synced the configuration that made it a \
                      learner: {configuration:?}"

@@ -48,7 +48,7 @@ pub(super) enum FaultKind {
 }
 
 impl FaultKind {
-    /// The kinds that the nemesis chooses from. The operator injects the others.
+    /// The fault kinds that the nemesis chooses from. Kinds that aren't listed here are injected by the operator.
     pub(super) const ALL: [Self; 25] = [
         Self::Kill,
         Self::KillSeveral,
@@ -157,7 +157,7 @@ impl FaultKind {
                 let clients = cluster.clients.clone();
                 delay_streams(cluster, clients)?
             }
-            Self::Stragglers => inject_late_messages(cluster)?,
+            Self::Stragglers => inject_stragglers(cluster)?,
             Self::ResetStreams => reset_streams(cluster),
             Self::ClientPartition => partition_client(cluster),
             Self::SlowDisk => slow_disk(cluster),
@@ -327,7 +327,7 @@ fn crash_random_nodes(cluster: &mut SimCluster, count: usize, crash_kind: CrashK
     (!hit.is_empty()).then(|| (hit.clone(), crash(cluster, hit, crash_kind), String::new()))
 }
 
-/// Moves one node, or sometimes all that are running.
+/// Kills one node, or sometimes all running nodes, and changes their peer addresses.
 fn move_nodes(cluster: &mut SimCluster) -> Option<InjectedFault> {
     let count = if cluster.random_ratio(1, 4) {
         cluster.machines.len()
@@ -451,7 +451,7 @@ fn delay_streams(cluster: &mut SimCluster, mut hosts: Vec<String>) -> Option<Inj
     (!halves.is_empty()).then(|| (vec![node], UndoAction::ReleaseStreams(overrides), details))
 }
 
-fn inject_late_messages(cluster: &mut SimCluster) -> Option<InjectedFault> {
+fn inject_stragglers(cluster: &mut SimCluster) -> Option<InjectedFault> {
     let delays = cluster.streams.delays()?;
     let node = cluster.leader()?;
     let name = cluster.name(node);

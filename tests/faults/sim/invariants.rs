@@ -13,7 +13,7 @@ use roster::{
 };
 
 use super::{
-    configurations::{Configurations, check_unique_ids, holders},
+    configurations::{Configurations, check_unique_ids, synced_node_ids},
     disk::{Disk, WRITE_DELAY_MAX},
     machine::Machine,
     trace::{Trace, digest},
@@ -132,7 +132,7 @@ impl InvariantChecker {
                     self.leaders += 1;
                     trace.record(format_args!("{} leads term {}", machine.name, status.term.0));
                 }
-                self.configurations.follow(machines, machine, &status)?;
+                self.configurations.scan_leader_log(machines, machine, &status)?;
                 self.check_quorum_synced(machines, machine, status.committed_index.0)?;
             }
             self.nodes[node] = NodeObservation {
@@ -172,7 +172,7 @@ impl InvariantChecker {
         let Some(&record) = self.committed.get(&index) else {
             return Ok(());
         };
-        let holders = holders(machines, index, |bytes| digest(bytes) == record);
+        let holders = synced_node_ids(machines, index, |bytes| digest(bytes) == record);
         let voters = self.configurations.voters_at(index);
         if is_quorum(voters, &holders) {
             return Ok(());

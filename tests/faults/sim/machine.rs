@@ -17,7 +17,7 @@ use hyper_util::{
 };
 use roster::{
     model::{ClusterId, Member, NodeId, NodeName},
-    node::{Departure, FORMAT_UPGRADE_DELAY, Node},
+    node::{FORMAT_UPGRADE_DELAY, Node, StopReason},
     peer::{self, Addresses, BootstrapHandler, PeerHandlers, PeerService, Peers, ResponseFuture},
     raft::{DiskSpace, StartError},
     service::Api,
@@ -40,16 +40,17 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The port for other nodes, until the node moves.
+/// The initial peer port.
 pub(super) const PEER_PORT: u16 = 7401;
-/// The distance between the peer ports of a node before and after a move.
+/// The amount by which a node's peer port increases each time the node changes its address.
 const MOVE_PORT_STEP: u16 = 10;
 /// The port for clients.
 pub(super) const CLIENT_PORT: u16 = 7402;
 /// The maximum number of HTTP/2 streams on a client's connection.
 const STREAMS_MAX: u32 = 1_024;
-/// The time after which the operator gives a waiting node the members' current addresses. All of them may have moved.
-const JOIN_PATIENCE: std::time::Duration = std::time::Duration::from_secs(15);
+/// The timeout for one attempt to join the cluster. After a timeout, the node refreshes its list of seed addresses and
+/// retries, because all members may have changed their addresses in the meantime.
+const JOIN_ATTEMPT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// A shared handle to a simulated host, which outlives crashes of the node that runs on it.
 #[derive(Clone)]
@@ -75,10 +76,11 @@ pub(super) struct MachineState {
     running: Mutex<Option<RunningNode>>,
     starts: AtomicU64,
     exited: AtomicBool,
-    /// The data directories that this machine has had. The last is the current one.
+    /// All data directories that this machine has used, oldest first. The last entry is the current directory.
     replicas: Mutex<Vec<Replica>>,
     peer_port: AtomicU16,
-    /// The value of `--join` for the next start. If it is empty, the members are fixed and the node doesn't check in.
+    /// The value of `--join` for the next start. If it is empty, membership is static: the node doesn't announce its
+    /// addresses to its peers or ask them whether it has been removed.
     seeds: Mutex<Vec<String>>,
     knows_of_removal: AtomicBool,
 }
@@ -148,7 +150,7 @@ impl Machine {
         machine
     }
 
-    /// Returns the id in the current data directory, if there is one.
+    /// Returns the node id of the current data directory, or `None` if the node hasn't joined yet.
     pub(super) fn id(&self) -> Option<u64> {
         self.with_replica(|replica| replica.id)
     }
@@ -172,14 +174,15 @@ impl Machine {
         });
     }
 
-    /// Gives the stopped node an empty data directory.
+    /// Replaces the stopped node's data directory with an empty directory.
     pub(super) fn wipe(&self) {
         self.with_replica(|replica| replica.disk = self.disk.take_contents());
         self.add_replica(None);
         self.knows_of_removal.store(false, Ordering::Relaxed);
     }
 
-    /// Returns true if the node has exited because it was removed. It then no longer starts on this data directory.
+    /// Returns true if the node has exited because it was removed. Such a node can't restart with the same data
+    /// directory.
     pub(super) fn knows_of_removal(&self) -> bool {
         self.knows_of_removal.load(Ordering::Relaxed)
     }
@@ -199,26 +202,26 @@ impl Machine {
 
     /// Limits the disk space. Returns an id for [`Machine::remove_disk_limit`].
     pub(super) fn limit_disk(&self, space: DiskSpace) -> u64 {
-        let id = self.space().begin(space);
+        let id = self.lock_disk_limits().begin(space);
         self.update_disk_space();
         id
     }
 
     /// Undoes one call to [`Machine::limit_disk`].
     pub(super) fn remove_disk_limit(&self, id: u64) {
-        self.space().end(id);
+        self.lock_disk_limits().end(id);
         self.update_disk_space();
     }
 
     /// Tells the running node how much disk space it has, as the disk monitor does in `server`.
     fn update_disk_space(&self) {
         if let Some(running) = self.running() {
-            let space = self.space().current().copied().unwrap_or_default();
+            let space = self.lock_disk_limits().current().copied().unwrap_or_default();
             running.node.raft().set_disk_space(space);
         }
     }
 
-    fn space(&self) -> MutexGuard<'_, OverlappingFaults<DiskSpace>> {
+    fn lock_disk_limits(&self) -> MutexGuard<'_, OverlappingFaults<DiskSpace>> {
         self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -227,7 +230,7 @@ impl Machine {
         self.running_slot().clone()
     }
 
-    /// Returns true if the node has exited because of an error.
+    /// Returns true if the node has exited on its own, because of an error or because it was removed.
     pub(super) fn has_exited(&self) -> bool {
         self.exited.load(Ordering::Relaxed)
     }
@@ -249,7 +252,7 @@ impl Machine {
         std::future::pending().await
     }
 
-    /// Returns the reason for the node's exit, or a violation.
+    /// Runs the node until it exits, and returns the reason for the exit. An error describes a violation.
     async fn run_process(&self, restart_count: u64) -> Result<String, String> {
         let peers = Peers::new(self.node_name(), Handle::current(), self.streams.connector(&self.name));
         let service = self.serve_peers(peers.nonce()).await.map_err(error_text)?;
@@ -259,7 +262,7 @@ impl Machine {
             client: format!("{}:{CLIENT_PORT}", self.name),
         };
         while self.id().is_none() {
-            match tokio::time::timeout(JOIN_PATIENCE, peers.join(&seeds, &own, self.settings.format)).await {
+            match tokio::time::timeout(JOIN_ATTEMPT_TIMEOUT, peers.join(&seeds, &own, self.settings.format)).await {
                 Ok(Ok((_, id))) => self.with_replica(|replica| replica.id = Some(id.0)),
                 Ok(Err(error)) => return Ok(format!("cannot join: {error}")),
                 Err(_) => seeds = self.seeds().as_slice().into(),
@@ -290,12 +293,12 @@ impl Machine {
         tokio::select! {
             biased;
             exit_reason = failure => Ok(exit_reason),
-            departure = node.maintain_membership(&own, &seeds), if !seeds.is_empty() => match departure {
-                Departure::Removed => {
+            stop_reason = node.maintain_membership(&own, &seeds), if !seeds.is_empty() => match stop_reason {
+                StopReason::Removed => {
                     self.knows_of_removal.store(true, Ordering::Relaxed);
                     Ok("it was removed".to_owned())
                 }
-                Departure::Duplicate(reason) => Err(format!("M1: {} was mistaken for a copy: {reason}", self.name)),
+                StopReason::Duplicate(reason) => Err(format!("M1: {} was mistaken for a copy: {reason}", self.name)),
             },
         }
     }
@@ -373,7 +376,8 @@ impl Machine {
     }
 }
 
-/// Responds to Hello with the identity of one process. The initial members get their identity without Bootstrap.
+/// Responds to Hello with the node's identity. Rejects Bootstrap, because the simulation assigns the identities of the
+/// initial members directly.
 struct HelloHandler {
     machine: Machine,
     nonce: u64,
@@ -401,7 +405,7 @@ fn error_text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Serves the client port like `server`, but without its limits on connections.
+/// Serves the client port as the real server does, but without connection limits.
 async fn serve_clients(node: Node) -> io::Result<()> {
     let api = Api::default();
     api.start(node);

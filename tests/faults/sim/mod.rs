@@ -12,8 +12,8 @@
 //! A run has these phases:
 //!
 //! 1. In some runs, the cluster forms while one member is unreachable.
-//! 2. In the *safety phase*, random faults overlap. With `--members`, an operator changes the members meanwhile, and
-//!    completes its changes once the faults have ended.
+//! 2. In the *safety phase*, random faults overlap. With `--members`, a simulated operator makes membership changes at
+//!    the same time, and completes any pending changes once the faults have ended.
 //! 3. In some runs, messages are then delayed without any other fault.
 //! 4. In some runs, a *long phase* follows with a single fault. It lasts long enough to check the guarantees for
 //!    sustained faults.
@@ -71,7 +71,7 @@ use crate::{
 
 /// The number of hosts on which clients run.
 const CLIENT_HOSTS: usize = 3;
-/// The default number of rounds in the message delay phase. That phase runs only if per-stream delays are enabled.
+/// The minimum number of rounds in the message delay phase. That phase runs only if per-stream delays are enabled.
 const DELAY_ROUNDS: u32 = 3;
 const PAUSE_AFTER_DELAY: Duration = Duration::from_millis(500);
 /// The durations of the two kinds of long fault. The checkers for sustained faults (A1, A2 and W11 in
@@ -81,15 +81,15 @@ const QUORUM_LOSS_DURATION: Duration = Duration::from_secs(9);
 const ISOLATED_MINORITY_DURATION: Duration = Duration::from_secs(14);
 /// The pause before the long fault, which lets the cluster recover from earlier faults.
 const PAUSE_BEFORE_LONG_FAULT: Duration = Duration::from_millis(500);
-/// The timeout for a healthy majority to commit a command. A stricter limit applies to the 99th percentile over all
-/// seeds.
+/// The timeout for a healthy majority to commit a command. The p99 of this recovery time across all seeds must meet a
+/// stricter limit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients keep running this long after the last fault.
 const COOLDOWN: Duration = Duration::from_millis(1_500);
 /// Replaces [`COOLDOWN`] in runs that test steady-state behaviour. It is longer because the checkers allow
 /// several seconds for recovery after a fault.
 const STEADY_STATE_DURATION: Duration = Duration::from_secs(7);
-/// The timeout for the clients to stop.
+/// The maximum time to wait for the clients to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for a healed cluster to converge on the same applied index.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +103,7 @@ pub(crate) struct SimulationConfig {
     pub(crate) seed: u64,
     /// The number of nodes.
     pub(crate) nodes: usize,
-    /// True if the members change during the run.
+    /// True if the run includes membership changes.
     pub(crate) members: bool,
     /// The number of clients.
     pub(crate) clients: usize,
@@ -139,7 +139,7 @@ pub(crate) struct SimulationResult {
     pub(crate) syncs: u64,
     /// The time it took a healthy majority to commit a command after the faults.
     pub(crate) recovery_time: Option<Duration>,
-    /// The number of membership changes of each kind. Empty if the members are fixed.
+    /// The number of membership changes of each kind. Empty if the run uses static membership.
     pub(crate) membership: BTreeMap<&'static str, u64>,
     /// The number of membership checks that each checker has performed during the run.
     pub(crate) checked: BTreeMap<&'static str, u64>,
@@ -216,8 +216,8 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
         },
         || u64::try_from(turmoil::sim_elapsed()?.as_nanos()).ok(),
     );
-    // Record a hash that depends on the random seed of `HashMap`. If that seed isn't deterministic, two runs of the
-    // same simulation then produce different traces.
+    // Record a hash that depends on the random seed of `HashMap`, so that a nondeterministic seed shows up as a
+    // difference between the traces of two runs of the same simulation.
     trace.record(format_args!("keys {:016x}", RandomState::new().hash_one(config.seed)));
     let mut cluster = SimCluster::new(config, &config.dir, trace.clone(), &recorder)?;
     let mut nemesis = Nemesis::new(&mut cluster, recorder.clone());
@@ -234,7 +234,7 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
         .err();
     let mut membership = operator.as_ref().map(Operator::counts).unwrap_or_default();
     let mut checked = std::mem::take(&mut cluster.invariants.configurations.checked);
-    checked.extend(operator.iter().flat_map(Operator::checked));
+    checked.extend(operator.iter().flat_map(Operator::check_counts));
     nemesis.record_active_faults();
     committed_log::record_logs(&cluster.machines, &recorder);
     let (simulated_time, committed, leaders) = (
@@ -483,7 +483,7 @@ fn final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &R
             let endpoint = uri.to_string().parse::<roster_client::Endpoint>()?;
             let options = roster_client::Options {
                 connector: target.connector.clone(),
-                // The hash must come from this node.
+                // Disable member discovery, so that the client can only request the state hash from this node.
                 discover_members: false,
                 ..roster_client::Options::default()
             };

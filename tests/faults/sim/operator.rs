@@ -1,9 +1,9 @@
 //! Changes the members of the simulated cluster while the nemesis injects faults.
 //!
-//! The operator picks a random [`Goal`] for a machine, and retries the necessary calls until the committed
-//! configuration matches it. The calls for several goals overlap. The operator is impatient: it promotes learners that
-//! haven't started yet, and forces removals. It never destroys the quorum for good, though. At most one voter has lost
-//! its disk at a time, and no other voter is removed meanwhile.
+//! The operator picks a random [`DesiredRole`] for a machine, and retries the necessary calls until the committed
+//! configuration reflects that role. It works on several machines concurrently, and takes risks: it tries to promote
+//! learners that haven't started yet, and sometimes forces removals. However, it never causes a permanent loss of
+//! quorum: it wipes at most one voter at a time, and removes no other voter until the wiped voter has been removed.
 
 mod calls;
 
@@ -25,13 +25,15 @@ use crate::{
 
 const FIRST_PLAN_AT: Duration = Duration::from_secs(1);
 const CONCURRENT_CALLS_MAX: usize = 3;
-/// The timeout for reaching all goals once the faults have ended. A lost response to Join alone costs 5 s.
+/// The timeout for every machine to reach its desired role once the faults have ended. A single lost Join response
+/// causes a delay of 5 s.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A removed node that can't find the cluster is wiped after this time. It exceeds the limit of M5.
-const ORPHAN_TIMEOUT: Duration = REMOVED_EXIT_TIMEOUT.saturating_add(Duration::from_secs(8));
+/// The time after which a removed node is wiped if it still hasn't learned of its removal. This is longer than
+/// `REMOVED_EXIT_TIMEOUT`, so that a removed node that fails to exit is reported before it is wiped.
+const WIPE_DELAY_MAX: Duration = REMOVED_EXIT_TIMEOUT.saturating_add(Duration::from_secs(8));
 /// The later phases of a run need this many voters, so that a minority can fail.
 const FINAL_VOTERS_MIN: usize = 3;
-/// The faults that are aimed at a joint configuration.
+/// The faults to choose from when interrupting a joint configuration.
 const JOINT_FAULTS: [FaultKind; 5] = [
     FaultKind::KillLeader,
     FaultKind::KillLeader,
@@ -39,14 +41,15 @@ const JOINT_FAULTS: [FaultKind; 5] = [
     FaultKind::PowerCutSeveral,
     FaultKind::Partition,
 ];
-// The next two count the state of a node when its removal is planned. Every planned removal is completed.
+// The two removal counters reflect the node's state when its removal is planned, not when the removal commits. Every
+// planned removal is eventually completed.
 const LEADER_REMOVALS: &str = "leader removals";
 const STOPPED_NODE_REMOVALS: &str = "removals of stopped nodes";
 const LOST_DISKS: &str = "lost disks";
 
-/// The role that a machine is to have.
+/// The desired role of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Goal {
+enum DesiredRole {
     Voter,
     Learner,
     Spare,
@@ -54,17 +57,18 @@ enum Goal {
 
 /// Plans and makes membership changes.
 pub(super) struct Operator {
-    goals: Vec<Goal>,
+    goals: Vec<DesiredRole>,
     voters_min: usize,
     pause_ms: u64,
     next_plan_at: Duration,
     next_call_at: Duration,
     calls: Calls,
-    /// The index of the last joint configuration that was noticed, and the time of a pending fault against it.
+    /// The log index of the last joint configuration that the operator saw, and the time at which to interrupt it with
+    /// a fault, if one is scheduled.
     joint: (u64, Option<Duration>),
-    /// The number of configurations that were in force after the faults had ended.
+    /// The number of configurations that were checked for M4 after the faults had ended.
     joint_checks: u64,
-    /// The time at which each removal was noticed.
+    /// The time at which the operator first saw each removal, by node id.
     removed_since: BTreeMap<u64, Duration>,
     removals: RemovalChecker,
     view: MembershipView,
@@ -75,8 +79,8 @@ pub(super) struct Operator {
 impl Operator {
     /// Creates an operator whose first change is to add a voter.
     pub(super) fn new(cluster: &mut SimCluster, recorder: Recorder) -> Self {
-        let mut goals = vec![Goal::Spare; cluster.machines.len()];
-        goals[..=cluster.nodes().len()].fill(Goal::Voter);
+        let mut goals = vec![DesiredRole::Spare; cluster.machines.len()];
+        goals[..=cluster.nodes().len()].fill(DesiredRole::Voter);
         Self {
             goals,
             voters_min: *[1, 2, 3, 3].choose(&mut cluster.rng).expect("never empty"),
@@ -96,7 +100,7 @@ impl Operator {
         }
     }
 
-    /// Returns the number of events of each kind that the committed log doesn't show.
+    /// Returns the counts of the events that can't be derived from the committed log, by kind.
     pub(super) fn counts(&self) -> BTreeMap<&'static str, u64> {
         let transfers = self.calls.state().succeeded.get("transfer").copied();
         let mut counts = self.counts.clone();
@@ -106,11 +110,12 @@ impl Operator {
     }
 
     /// Returns the number of checks that each checker has performed.
-    pub(super) fn checked(&self) -> [(&'static str, u64); 2] {
+    pub(super) fn check_counts(&self) -> [(&'static str, u64); 2] {
         [("M4", self.joint_checks), ("M5", self.removals.exits.len() as u64)]
     }
 
-    /// Plans new changes and pursues the earlier ones. Call this before each step of the phase with random faults.
+    /// Plans new membership changes and advances those in progress. Call this before each simulation step while random
+    /// faults are being injected.
     pub(super) fn update_and_plan(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis) -> Result<(), String> {
         self.update(cluster)?;
         if cluster.now() >= self.next_plan_at {
@@ -121,11 +126,12 @@ impl Operator {
         Ok(())
     }
 
-    /// Runs the healed cluster until all goals are reached. Checks that no joint configuration lasts (M4).
+    /// Runs the healed cluster until every machine is in its desired role. Checks that the cluster leaves each joint
+    /// configuration within `JOINT_TIMEOUT` (M4).
     pub(super) fn settle(&mut self, cluster: &mut SimCluster) -> Result<(), String> {
-        while self.voter_goals() < FINAL_VOTERS_MIN {
-            let goal = self.goals.iter_mut().find(|goal| **goal != Goal::Voter);
-            *goal.expect("there are at least three machines") = Goal::Voter;
+        while self.desired_voter_count() < FINAL_VOTERS_MIN {
+            let goal = self.goals.iter_mut().find(|goal| **goal != DesiredRole::Voter);
+            *goal.expect("there are at least three machines") = DesiredRole::Voter;
         }
         let healed_at = cluster.now();
         let mut unchanged = (0, healed_at);
@@ -137,8 +143,8 @@ impl Operator {
                 self.joint_checks += 1;
             }
             let is_joint = current.configuration.is_joint();
-            let is_at_goal = (0..self.goals.len()).all(|node| self.is_at_goal(cluster, node));
-            if is_at_goal && !is_joint && self.calls.state().in_flight == 0 {
+            let is_in_desired_state = (0..self.goals.len()).all(|node| self.is_in_desired_state(cluster, node));
+            if is_in_desired_state && !is_joint && self.calls.state().in_flight == 0 {
                 self.record_view(cluster);
                 return Ok(());
             }
@@ -161,7 +167,7 @@ impl Operator {
     }
 
     fn update(&mut self, cluster: &mut SimCluster) -> Result<(), String> {
-        if cluster.has_just_checked() {
+        if cluster.is_check_step() {
             self.removals.check(cluster)?;
             self.record_view(cluster);
             if cluster.now() >= self.next_call_at {
@@ -182,7 +188,10 @@ impl Operator {
             .filter_map(|it| Some((it.name.clone(), it.id()?)));
         let view = MembershipView {
             at: self.view.at,
-            voters: configurations.candidates().flat_map(|it| it.voters.clone()).collect(),
+            voters: configurations
+                .current_and_pending()
+                .flat_map(|it| it.voters.clone())
+                .collect(),
             nodes: ids.filter(|(_, id)| members.contains_key(id)).collect(),
         };
         if view != self.view {
@@ -192,30 +201,37 @@ impl Operator {
         }
     }
 
-    /// Makes one random decision. Does nothing if that decision isn't safe now.
+    /// Picks a random action: add, promote, remove, wipe or move a node, or transfer the leadership. Does nothing if
+    /// the action isn't safe now.
     fn plan(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis) {
         let node = cluster.leader_or_random_node();
-        let is_at_goal = self.is_at_goal(cluster, node);
+        let is_in_desired_state = self.is_in_desired_state(cluster, node);
         match cluster.rng.random_range(0..12) {
             0..4 => {
-                let is_candidate = |node: &usize| self.goals[*node] != Goal::Voter && self.is_at_goal(cluster, *node);
+                let is_candidate =
+                    |node: &usize| self.goals[*node] != DesiredRole::Voter && self.is_in_desired_state(cluster, *node);
                 let candidates: Vec<usize> = (0..self.goals.len()).filter(is_candidate).collect();
                 if let Some(&node) = candidates.choose(&mut cluster.rng) {
-                    let stays_learner = self.goals[node] == Goal::Spare && cluster.random_ratio(1, 3);
-                    self.goals[node] = if stays_learner { Goal::Learner } else { Goal::Voter };
+                    let stays_learner = self.goals[node] == DesiredRole::Spare && cluster.random_ratio(1, 3);
+                    self.goals[node] = if stays_learner {
+                        DesiredRole::Learner
+                    } else {
+                        DesiredRole::Voter
+                    };
                 }
             }
-            4..7 if is_at_goal && self.may_remove(cluster, node) => {
-                self.goals[node] = Goal::Spare;
-                self.count(LEADER_REMOVALS, cluster.leader() == Some(node));
-                self.count(STOPPED_NODE_REMOVALS, cluster.down.contains(&node));
+            4..7 if is_in_desired_state && self.may_remove(cluster, node) => {
+                self.goals[node] = DesiredRole::Spare;
+                self.increment_if(LEADER_REMOVALS, cluster.leader() == Some(node));
+                self.increment_if(STOPPED_NODE_REMOVALS, cluster.down.contains(&node));
             }
-            7..9 if is_at_goal && self.may_wipe(cluster, node) => {
-                self.count(LOST_DISKS, true);
+            7..9 if is_in_desired_state && self.may_wipe(cluster, node) => {
+                self.increment_if(LOST_DISKS, true);
                 cluster.wipe(node);
-                // Sometimes the node starts too early, and is rejected until its predecessor has been removed.
+                // Sometimes restart the node right away. If it was a voter, it can't join until its old id has been
+                // removed.
                 if cluster.random_ratio(1, 3) {
-                    cluster.put_into_service(node);
+                    cluster.start_spare(node);
                 }
             }
             9 => {
@@ -230,64 +246,66 @@ impl Operator {
         }
     }
 
-    fn count(&mut self, name: &'static str, has_happened: bool) {
+    fn increment_if(&mut self, name: &'static str, has_happened: bool) {
         *self.counts.entry(name).or_default() += u64::from(has_happened);
     }
 
-    fn voter_goals(&self) -> usize {
-        self.goals.iter().filter(|goal| **goal == Goal::Voter).count()
+    fn desired_voter_count(&self) -> usize {
+        self.goals.iter().filter(|goal| **goal == DesiredRole::Voter).count()
     }
 
-    /// Returns the number of machines that are voters and are to stay so, and the number of all other voters.
+    /// Returns two counts: the voters that are already in their desired state, and all other voters, such as those that
+    /// are being removed or have been wiped.
     fn count_voters(&self, cluster: &SimCluster) -> (usize, usize) {
         let current = &cluster.invariants.configurations.current().configuration;
         let voters = current.members.keys().filter(|id| current.is_voter(**id)).count();
-        let stays = |node: &usize| self.goals[*node] == Goal::Voter && self.is_at_goal(cluster, *node);
+        let stays = |node: &usize| self.goals[*node] == DesiredRole::Voter && self.is_in_desired_state(cluster, *node);
         let staying = (0..self.goals.len()).filter(stays).count();
         (staying, voters - staying)
     }
 
     fn may_remove(&self, cluster: &SimCluster, node: usize) -> bool {
         let has_lost_voter = (0..self.goals.len()).any(|node| is_lost_voter(cluster, node));
-        self.goals[node] == Goal::Learner || !has_lost_voter && self.count_voters(cluster).0 > self.voters_min
+        self.goals[node] == DesiredRole::Learner || !has_lost_voter && self.count_voters(cluster).0 > self.voters_min
     }
 
     fn may_wipe(&self, cluster: &SimCluster, node: usize) -> bool {
         let is_joint = cluster.invariants.configurations.current().configuration.is_joint();
-        self.goals[node] == Goal::Learner || !is_joint && matches!(self.count_voters(cluster), (3.., 0))
+        self.goals[node] == DesiredRole::Learner || !is_joint && matches!(self.count_voters(cluster), (3.., 0))
     }
 
-    fn is_at_goal(&self, cluster: &SimCluster, node: usize) -> bool {
+    fn is_in_desired_state(&self, cluster: &SimCluster, node: usize) -> bool {
         let current = &cluster.invariants.configurations.current().configuration;
         let machine = &cluster.machines[node];
         let Some(id) = current.id_of(&machine.name) else {
-            return self.goals[node] == Goal::Spare && cluster.spares.contains(&node);
+            return self.goals[node] == DesiredRole::Spare && cluster.spares.contains(&node);
         };
         let role = if current.is_voter(id) {
-            Goal::Voter
+            DesiredRole::Voter
         } else {
-            Goal::Learner
+            DesiredRole::Learner
         };
         self.goals[node] == role
             && machine.id() == Some(id)
             && current.members[&id].peer_address == machine.peer_address()
     }
 
-    /// Wipes a machine whose node has been removed, and starts one whose node is to join.
+    /// Wipes the machine once its removed node has exited or `WIPE_DELAY_MAX` has passed. Starts a node on the machine
+    /// if it is a spare that should join the cluster.
     fn prepare_machine(&mut self, cluster: &mut SimCluster, node: usize) {
         let (machine, now) = (&cluster.machines[node], cluster.now());
         let removed_at = &cluster.invariants.configurations.removed_at;
         if let Some(id) = machine.id().filter(|id| removed_at.contains_key(id)) {
             let since = *self.removed_since.entry(id).or_insert(now);
-            if machine.knows_of_removal() || now - since > ORPHAN_TIMEOUT {
+            if machine.knows_of_removal() || now - since > WIPE_DELAY_MAX {
                 cluster.wipe(node);
             }
-        } else if self.goals[node] != Goal::Spare && !is_lost_voter(cluster, node) {
-            cluster.put_into_service(node);
+        } else if self.goals[node] != DesiredRole::Spare && !is_lost_voter(cluster, node) {
+            cluster.start_spare(node);
         }
     }
 
-    /// Makes one of the calls that the goals require.
+    /// Sends one of the membership change requests needed to move the machines into their desired roles.
     fn make_next_call(&mut self, cluster: &mut SimCluster) {
         let current = cluster.invariants.configurations.current().configuration.clone();
         let (mut changes, mut learners) = (Vec::new(), BTreeMap::new());
@@ -295,10 +313,10 @@ impl Operator {
             let Some(id) = current.id_of(&cluster.machines[node].name) else {
                 continue;
             };
-            if *goal == Goal::Spare || is_lost_voter(cluster, node) {
+            if *goal == DesiredRole::Spare || is_lost_voter(cluster, node) {
                 let force = cluster.random_ratio(1, 4);
                 changes.push((MemberChange::Remove { id, force }, vec![node]));
-            } else if *goal == Goal::Voter && !current.is_voter(id) {
+            } else if *goal == DesiredRole::Voter && !current.is_voter(id) {
                 changes.push((MemberChange::Promote(vec![id]), vec![node]));
                 learners.insert(id, node);
             }
@@ -323,7 +341,8 @@ impl Operator {
         }
     }
 
-    /// Injects a fault into half of the joint configurations. They last only milliseconds, so random faults miss them.
+    /// Interrupts half of the joint configurations with a fault. A joint configuration lasts only milliseconds, so
+    /// randomly timed faults would rarely hit one.
     fn interrupt_joint_configuration(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis) {
         let now = cluster.now();
         if self.joint.1.take_if(|at| *at <= now).is_some() {

@@ -1,16 +1,18 @@
-//! Checks that a node exits if, and only if, it has been removed (M5).
+//! Checks that a removed node exits, and that no node exits because it wrongly believes it was removed (M5).
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::cluster::SimCluster;
 use crate::check::REMOVED_EXIT_TIMEOUT;
 
-/// Watches the removed nodes.
+/// Checks that removed nodes exit in time, and that no node exits because it wrongly believes it was removed.
 #[derive(Default)]
 pub(super) struct RemovalChecker {
-    /// For each removed process, identified by node id and restart count, the time since which it can reach a member.
+    /// The time at which each removed node most recently became able to reach a member, keyed by node id and restart
+    /// count.
     reachable_since: BTreeMap<(u64, u64), Duration>,
-    /// For each node that has exited as removed, the highest index in any log at that time.
+    /// The nodes that exited because they were removed. Maps each node id to the highest log index in the cluster at
+    /// the time the exit was detected.
     pub(super) exits: BTreeMap<u64, u64>,
 }
 
@@ -30,7 +32,7 @@ impl RemovalChecker {
                 }
             } else if let (Some(removed_at), Some(running)) = (removed_at, machine.running()) {
                 let process = (id, running.restart_count);
-                if !can_ask_member(cluster, node, &running.seeds, removed_at) {
+                if !can_learn_of_removal(cluster, node, &running.seeds, removed_at) {
                     self.reachable_since.remove(&process);
                     continue;
                 }
@@ -49,8 +51,8 @@ impl RemovalChecker {
     }
 }
 
-/// Returns true if a node knows the address of a member that has applied its removal, and can reach that member.
-fn can_ask_member(cluster: &SimCluster, node: usize, seeds: &[String], removed_at: u64) -> bool {
+/// Returns true if `node` can learn of its removal: one of its seeds is reachable and has applied the removal.
+fn can_learn_of_removal(cluster: &SimCluster, node: usize, seeds: &[String], removed_at: u64) -> bool {
     cluster.machines.iter().enumerate().any(|(other, machine)| {
         let applied = machine.running().map(|it| it.node.raft().status().applied_index.0);
         other != node

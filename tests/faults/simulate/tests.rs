@@ -13,7 +13,7 @@ fn simulation_binary() -> PathBuf {
     path
 }
 
-fn simulation_config(seeds: Vec<Seed>, seconds: u64, scratch: &ScratchSpace) -> Campaign {
+fn new_campaign(seeds: Vec<Seed>, seconds: u64, scratch: &ScratchSpace) -> Campaign {
     Campaign {
         program: simulation_binary(),
         seeds,
@@ -24,7 +24,8 @@ fn simulation_config(seeds: Vec<Seed>, seconds: u64, scratch: &ScratchSpace) -> 
     }
 }
 
-/// Reads `seeds.txt`: a seed, the number of nodes, optionally `--members`, and the reason on each line.
+/// Reads `seeds.txt`. Each line contains a seed, the number of nodes, an optional `--members` flag, and the reason why
+/// the seed is listed.
 fn regression_seeds() -> Vec<Seed> {
     let lines = include_str!("../sim/seeds.txt").lines();
     let lines = lines.filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
@@ -46,7 +47,7 @@ fn regression_seeds() -> Vec<Seed> {
 fn regression_seeds_pass() {
     let seeds = regression_seeds();
     let scratch = ScratchSpace::new().unwrap();
-    let summary = run(&simulation_config(seeds.clone(), 12, &scratch), |_| {});
+    let summary = run(&new_campaign(seeds.clone(), 12, &scratch), |_| {});
     assert_eq!(summary.seeds, seeds.len());
     assert!(summary.failed.is_empty(), "{}", summary.full_report());
     assert!(
@@ -67,8 +68,9 @@ fn same_seed_gives_identical_membership_changes() {
     assert!(report.membership["joins"] > 0 && report.membership["promotions"] > 0);
 }
 
-/// Each run is a separate process, so this also fails if random hash keys make `HashMap` iteration order differ between
-/// runs and affect the trace.
+/// Asserts that two runs of one seed have the same trace, and that another seed has a different trace. Returns the
+/// report of the other seed. Each run is a separate process, so the assertion also fails if random hash keys affect the
+/// trace through the iteration order of a `HashMap`.
 fn assert_deterministic(members: bool) -> Report {
     let scratch = ScratchSpace::new().unwrap();
     let simulate = |number| {
@@ -77,7 +79,7 @@ fn assert_deterministic(members: bool) -> Report {
             nodes: 3,
             members,
         };
-        run(&simulation_config(vec![seed], 6, &scratch), |_| {}).total
+        run(&new_campaign(vec![seed], 6, &scratch), |_| {}).total
     };
     let reports = [simulate(3), simulate(3)];
     let fingerprint = |report: &Report| {

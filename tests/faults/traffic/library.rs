@@ -1,9 +1,10 @@
 //! An application that uses the client library: it registers an instance, and watches and looks up other instances.
 //!
 //! The library retries internally, so the test can't see individual attempts. Instead, each Register is recorded as one
-//! attempt with an unknown outcome, which lasts for as long as the library might send it. Each response that the
-//! library exposes is recorded as a further, completed attempt. Reads and the final Deregister are recorded as one call
-//! each. The periods in which the library reports the instance as registered are recorded as [`LeaseHeldPeriod`]s.
+//! attempt with an unknown outcome. That attempt stays open for as long as the library might still send the request.
+//! Each response that the library exposes is recorded as an additional, completed attempt. Reads and the final
+//! Deregister are recorded as one call each. The periods in which the library reports the instance as registered are
+//! recorded as [`LeaseHeldPeriod`]s.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +21,7 @@ use super::{
     steps::{AssemblyResult, StepAssembler, WatchRecording},
     test_data::{contended_key, key, key_to_wire, random_selector, random_service, record_from_wire, selector_to_wire},
 };
-use crate::history::{Answer, Event, Hold, LeaseHeldPeriod, MARK, Reply, Request, RunNanos, Selector, Start};
+use crate::history::{Answer, Event, Hold, LeaseHeldPeriod, MARK_KEY, Reply, Request, RunNanos, Selector, Start};
 
 /// The interval for polling the registration's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -76,7 +77,7 @@ async fn register_repeatedly(mut session: Session, client: Client) {
     }
 }
 
-/// A registration through the library.
+/// An instance registration that the client library maintains.
 struct LibraryRegistration {
     key: String,
     incarnation: i64,
@@ -145,7 +146,7 @@ impl LibraryRegistration {
     /// Records a Register response that the client library has reported.
     fn record_response(&mut self, session: &Session, response: &v1::RegisterResponse) {
         let instance = response.instance.clone().unwrap_or_default();
-        let mark = instance.metadata.get(MARK).cloned().unwrap_or_default();
+        let mark = instance.metadata.get(MARK_KEY).cloned().unwrap_or_default();
         let header = response.header.clone().unwrap_or_default();
         let matching = self
             .registers

@@ -19,7 +19,7 @@ use crate::history::{Overview, Record, Reply, Request, Row};
 const LIST_PAGES_MAX: usize = 10_000;
 /// The maximum number of pages to fetch for a list of leases, services or namespaces. A run can have 100,000 leases,
 /// and checking the first pages is enough.
-const SUMMARY_LIST_PAGES_MAX: usize = 20;
+const OVERVIEW_PAGES_MAX: usize = 20;
 
 /// A page of a response.
 struct Page {
@@ -122,13 +122,14 @@ pub(super) async fn read(
                 let read = Some(read_options(*stale, *max_age_ns, *min_revision));
                 overview_page(registry, leases, *kind, read, page_size, page_token, timeout)
             };
-            read_all_pages(page, SUMMARY_LIST_PAGES_MAX).await
+            read_all_pages(page, OVERVIEW_PAGES_MAX).await
         }
         _ => Err(Status::internal("expected a read request")),
     }
 }
 
-/// Fetches and merges up to `pages_max` pages. If they disagree on the revision, the result has [`INVALID_REVISION`].
+/// Fetches and merges up to `pages_max` pages. If the pages disagree on the revision or the lease's details, the
+/// result's revision is set to [`INVALID_REVISION`].
 async fn read_all_pages<F>(mut page: impl FnMut(String) -> F, pages_max: usize) -> Result<ApiResponse, Status>
 where
     F: Future<Output = Result<Page, Status>>,

@@ -9,7 +9,7 @@ use roster::wire::{
 };
 
 use super::Options;
-use crate::history::{Key, MARK, Record, RequestField, Selector, digest};
+use crate::history::{Key, MARK_KEY, Record, RequestField, Selector, digest};
 
 /// The prefixes of the service names.
 const SERVICE_PREFIXES: [&str; 2] = ["web", "db"];
@@ -162,7 +162,7 @@ fn metadata_digest_fields(metadata: &BTreeMap<String, String>) -> impl Iterator<
 }
 
 fn metadata_with_mark(mark: &str) -> BTreeMap<String, String> {
-    BTreeMap::from([(MARK.to_owned(), mark.to_owned())])
+    BTreeMap::from([(MARK_KEY.to_owned(), mark.to_owned())])
 }
 
 /// Converts a history key to protobuf.
@@ -187,7 +187,7 @@ pub(super) fn record_from_wire(instance: v1::Instance) -> Record {
         key: instance.key.as_ref().map(key_from_wire).unwrap_or_default(),
         incarnation: instance.incarnation,
         lease: instance.lease_id,
-        mark: instance.metadata.get(MARK).cloned().unwrap_or_default(),
+        mark: instance.metadata.get(MARK_KEY).cloned().unwrap_or_default(),
         create_revision: instance.create_revision,
         mod_revision: instance.mod_revision,
         digest: instance_from_proto(instance).map_or(INVALID_DIGEST, |instance| digest(&instance)),

@@ -25,7 +25,7 @@ mod selector;
 mod snapshot_body;
 mod storage;
 
-use roster::registry::{InvalidSnapshot, State};
+use roster::registry::{DrainScope, InvalidSnapshot, State};
 
 /// Indicates whether the code under test accepted an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,8 +19,8 @@ fn parse_mounts(text: &str) -> Option<Mounts> {
     Mounts::new(file.into_values().flatten().collect()).ok()
 }
 
-/// Runs the target on a path, a value and a TOML file, each starting on a new line. Whatever a mount accepts must be
-/// found under its path, and under each prefix of it.
+/// Runs the target on a path, a value and a TOML file, separated by newlines. If a mount parses the path and value as a
+/// record, the mount's selectors for that path and for each of its prefixes must cover the record.
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let text = String::from_utf8_lossy(bytes);
     let [path, value, toml] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else {
@@ -88,8 +88,8 @@ mounts = [{ adapter = "redis-zset", path = "s:{service}", value = "{host}:{port}
     seeds.map(Vec::from).into()
 }
 
-/// Runs the target on the start and the end of a range, each ended by a line break, and the input of the entry
-/// generator. The events of the range must lead from its keys before the last entries to its keys after them.
+/// Checks that applying a key range's watch events to its earlier contents yields its current contents. The input has
+/// three parts, separated by newlines: the start of the range, its end, and the bytes for the entry generator.
 pub(crate) fn run_etcd(bytes: &[u8]) -> Verdict {
     static MOUNTS: LazyLock<Mounts> = LazyLock::new(|| {
         let mounts = r#"mounts = [{ adapter = "etcd", path = "/s/{service}/{host}:{port}", value = "{id} {weight}" }]"#;
@@ -113,8 +113,16 @@ pub(crate) fn run_etcd(bytes: &[u8]) -> Verdict {
     assert_eq!(keys(registry.state(), &changes), view);
     // Build the events in two batches.
     let half = changes.partition_point(|change| change.revision < changes[changes.len() / 2].revision);
-    let mut events = Vec::from_iter(range.events(&MOUNTS, registry.state(), &changes, half, true));
-    events.extend(range.events(&MOUNTS, registry.state(), &changes[half..], changes.len() - half, true));
+    let mut events = Vec::from_iter(
+        range
+            .events(&MOUNTS, registry.state(), &changes, half, true)
+            .map(|render| render()),
+    );
+    events.extend(
+        range
+            .events(&MOUNTS, registry.state(), &changes[half..], changes.len() - half, true)
+            .map(|render| render()),
+    );
     assert!(events.is_sorted_by_key(revision_of));
     for event in events {
         let (kind, kv) = (event.r#type(), event.kv.expect("an event has a key"));

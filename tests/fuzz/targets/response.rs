@@ -8,9 +8,9 @@ use roster::{
     model::{ClusterId, LogIndex, Member, NodeId, NodeName, Position, Revision, Ttl},
     registry::{CommandReply, InvalidFieldReason, Outcome, RegisterEffect, Rejection, RenewalOutcome},
     wire::{
-        ApiError, Path, Reason, WriteOutcome, command, instance, lease,
+        ApiError, Path, Reason, WriteOutcome, instance, lease,
         member::{initial_members_from_proto, member_to_node_info, position_to_proto},
-        request, v1,
+        reply, request, v1,
     },
 };
 
@@ -39,9 +39,9 @@ fn with_decoded<M: Message + Default>(bytes: &[u8], check: impl FnOnce(M) -> Ver
 
 fn fuzz_reply(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message| {
-        let result = command::reply_from_proto(message);
+        let result = reply::reply_from_proto(message);
         if let Ok((index, command_reply)) = &result {
-            let round_tripped = command::reply_from_proto(command::reply_to_proto(*index, command_reply))
+            let round_tripped = reply::reply_from_proto(reply::reply_to_proto(*index, command_reply))
                 .expect("an encoded reply is valid");
             assert_eq!(round_tripped, (*index, command_reply.clone()));
         }
@@ -211,7 +211,7 @@ fn reply_seeds() -> Vec<Vec<u8>> {
                 revision: Revision(9),
                 result,
             };
-            command::reply_to_proto(LogIndex(12), &command_reply).encode_to_vec()
+            reply::reply_to_proto(LogIndex(12), &command_reply).encode_to_vec()
         })
         .collect()
 }

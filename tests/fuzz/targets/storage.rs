@@ -123,7 +123,7 @@ pub(crate) fn run_snapshot_file(bytes: &[u8]) -> Verdict {
         file: Arc::new(file),
     };
     let mut contents = Vec::new();
-    match snapshot.read().read_to_end(&mut contents) {
+    match snapshot.body_reader().read_to_end(&mut contents) {
         Ok(_) => {
             assert!(
                 footer.matches(crc32c::crc32c(body)) && contents == body,

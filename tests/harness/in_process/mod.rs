@@ -93,7 +93,8 @@ impl RaftNode {
         Self::start_with_peers(identity, settings, log, snapshots, peers, runtime).await
     }
 
-    /// Like [`RaftNode::start`], for a node that already has its `Peers`, for example because it has just joined.
+    /// Like [`RaftNode::start`], but reuses an existing `Peers`, such as the one that the node used to join the
+    /// cluster.
     pub(crate) async fn start_with_peers(
         identity: Identity,
         settings: Settings,
@@ -132,7 +133,7 @@ impl RaftNode {
             clock,
             quorum_timeout: self.settings.timings.election_max,
             format_delay,
-            mounts: roster::mount::Mounts::built_in_only(),
+            mounts: roster::mount::Mounts::new(Vec::new()).expect("the built-in mount is valid"),
         })
     }
 

@@ -12,7 +12,10 @@ use roster::wire::v1::{
     GetNodeStatusRequest, GetNodeStatusResponse, GetStateHashRequest, GrantLeaseRequest, ListNamespacesRequest,
     cluster_client::ClusterClient, leases_client::LeasesClient, registry_client::RegistryClient,
 };
-use rustix::process::Signal;
+use rustix::{
+    io::retry_on_intr,
+    process::{Signal, WaitId, WaitIdOptions, waitid},
+};
 use tempfile::TempDir;
 use tokio::time::Instant;
 use tonic::{Status, transport::Channel};
@@ -75,7 +78,7 @@ impl Cluster {
         self.nodes.push_mut(node)
     }
 
-    /// Returns the client addresses of all nodes, as for `--endpoints`.
+    /// Returns the client addresses of all nodes in the format of `--endpoints`.
     pub(crate) fn endpoints(&self) -> String {
         let addresses: Vec<_> = self
             .nodes
@@ -189,9 +192,14 @@ impl Node {
         }
     }
 
-    /// Suspends the process with SIGSTOP. The kernel keeps buffering data sent to its sockets.
+    /// Suspends the process with SIGSTOP, and waits until all of its threads have stopped. The kernel keeps buffering
+    /// data sent to its sockets.
     pub(crate) fn pause(&self) {
         assert!(self.signal(Signal::STOP), "{} is not running", self.name);
+        // Only one thread receives the signal. Until that thread is scheduled, the others can still answer a call.
+        let process = WaitId::Pid(self.try_pid().expect("the process is running"));
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        retry_on_intr(|| waitid(process.clone(), options)).expect("the process is a child of this one");
     }
 
     /// Resumes the process with SIGCONT.
@@ -202,11 +210,11 @@ impl Node {
     /// Stops the process with SIGTERM and returns its exit code.
     pub(crate) async fn terminate(&mut self) -> Option<i32> {
         assert!(self.signal(Signal::TERM), "{} is not running", self.name);
-        self.exit_code().await
+        self.wait_for_exit_code().await
     }
 
     /// Waits until the process exits, and returns its exit code.
-    pub(crate) async fn exit_code(&mut self) -> Option<i32> {
+    pub(crate) async fn wait_for_exit_code(&mut self) -> Option<i32> {
         let status = poll(TIMEOUT, Duration::from_millis(20), async || self.exit_status()).await;
         self.kill();
         status

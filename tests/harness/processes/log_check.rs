@@ -2,13 +2,17 @@
 //! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const ALLOWED_WARNINGS: [(&str, &str); 16] = [
+const ALLOWED_WARNINGS: [(&str, &str); 17] = [
     ("slow call", "a call waits for an election, or for a busy machine"),
     ("alarm raised kind=NO_QUORUM", "a test takes the quorum away"),
     ("alarm raised kind=MEMBER_UNREACHABLE", "a test stops a node"),
     ("alarm raised kind=MEMBER_LAGGING", "a test restarts a node"),
     ("alarm raised kind=LIMIT_ALMOST_REACHED", "a test uses small limits"),
     ("alarm raised kind=OVERLOADED", "a test floods a node"),
+    (
+        "alarm raised kind=TOO_MANY_CONNECTIONS",
+        "a test opens too many connections",
+    ),
     ("alarm raised kind=INSTANCES_KEPT", "a test uses an expiry guard"),
     (
         "alarm raised kind=DISK_SLOW",
@@ -24,11 +28,14 @@ const ALLOWED_WARNINGS: [(&str, &str); 16] = [
         "rejected invalid append",
         "a test impersonates a node and sends invalid messages",
     ),
-    ("only the leader may set the format", "a test forges a forwarded call"),
+    (
+        "only the leader may set the log format",
+        "a test forges a forwarded call",
+    ),
     ("file descriptor limit is low", "a test starts nodes with a low limit"),
     ("client limit reached", "a test opens too many connections"),
     (
-        "callers without a token control the cluster",
+        "callers without a token have admin access",
         "a test opens a cluster with TLS to anonymous callers",
     ),
 ];

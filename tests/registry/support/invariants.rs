@@ -1,6 +1,6 @@
 //! Checks the invariants of a registry's state. The unit tests and the fuzz targets include this file, too.
 
-use super::{InvalidSnapshot, State};
+use super::{DrainScope, InvalidSnapshot, State};
 
 /// Panics unless the state is valid, and its indexes and counts match its records.
 ///
@@ -14,7 +14,10 @@ pub(crate) fn assert_invariants(state: &State) {
     assert_same(state.services(None, None), rebuilt.services(None, None));
     assert_same(state.namespaces(None), rebuilt.namespaces(None));
     assert_same(state.leases(None), rebuilt.leases(None));
-    assert_same(state.drains(None, None), rebuilt.drains(None, None));
+    assert_same(
+        state.drains(&DrainScope::All, None),
+        rebuilt.drains(&DrainScope::All, None),
+    );
     let kept = state.instances().filter(|record| record.marks.kept);
     assert_eq!(state.kept_instance_count(), kept.count());
     assert_eq!(state.lease_count(), rebuilt.lease_count());

@@ -10,7 +10,7 @@ pub mod naive;
 use roster::model::{
     Incarnation, InstanceId, InstanceKey, InstanceSpec, Metadata, Namespace, ServiceName, Status, Tags, Ttl,
 };
-use roster::registry::{InvalidSnapshot, State};
+use roster::registry::{DrainScope, InvalidSnapshot, State};
 
 /// Parses `service/id` in the default namespace, or `namespace/service/id`.
 pub fn key(text: &str) -> InstanceKey {

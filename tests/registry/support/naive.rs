@@ -21,7 +21,8 @@ use roster::{
 
 const HOUR_NS: u64 = 60 * 60 * 1_000_000_000;
 const DAY_NS: u64 = 24 * HOUR_NS;
-/// The time for which a request stays in the deduplication table, measured on the replicated clock that expires leases.
+/// The retention period for requests in the deduplication table, measured on the replicated clock used for lease
+/// expiry.
 const DEDUP_RETENTION_NS: u64 = 65 * 1_000_000_000;
 
 type StoredKeys = BTreeMap<Arc<[u8]>, Arc<StoredKey>>;
@@ -52,7 +53,7 @@ pub struct NaiveModel {
     /// For each key, the highest incarnation that is rejected as outdated, and the time at which this tombstone
     /// expires.
     tombstones: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
-    /// The drains of removed instances, with the time after which each is forgotten.
+    /// The removed instances that are still remembered as drained, and the time at which each entry expires.
     remembered_drains: BTreeMap<InstanceKey, LeaseTime>,
     /// The deduplication table, oldest first. Each request is stored with its apply time and reply.
     dedup_table: Vec<(LeaseTime, Request, CommandReply)>,
@@ -74,7 +75,8 @@ fn total_bytes(keys: &StoredKeys) -> usize {
         .sum()
 }
 
-/// Removes the writes that validation would reject: those that affect a key that an earlier one puts, or the reverse.
+/// Removes each write that conflicts with an earlier one, so that the transaction passes validation. Two writes
+/// conflict if one puts a key that the other puts or deletes.
 pub fn without_duplicate_keys(writes: Vec<KeyWrite>) -> Vec<KeyWrite> {
     let conflicts = |a: &KeyWrite, b: &KeyWrite| match (a, b) {
         (KeyWrite::Put(a), KeyWrite::Put(b)) => a.key == b.key,
@@ -192,18 +194,18 @@ impl NaiveModel {
         }
     }
 
-    fn guard(&self, key: &InstanceKey) -> Option<ExpiryGuard> {
+    fn expiry_guard_for(&self, key: &InstanceKey) -> Option<ExpiryGuard> {
         let scopes = [Some(key.service.clone()), None].map(|service| (key.namespace.clone(), service));
         scopes
             .iter()
             .find_map(|scope| self.settings.expiry_guards.get(scope).copied())
     }
 
-    fn keep_limit(&self, id: LeaseId) -> Option<LeaseTime> {
+    fn max_kept_until(&self, id: LeaseId) -> Option<LeaseTime> {
         let guards: Option<Vec<_>> = self
             .attached_keys(id)
             .iter()
-            .map(|key| self.guard(key).filter(|guard| guard.max_percent < 100))
+            .map(|key| self.expiry_guard_for(key).filter(|guard| guard.max_percent < 100))
             .collect();
         let keep_for = guards?.iter().map(|guard| guard.keep_for).min()?;
         Some(self.leases[&id].deadline.after(keep_for.as_duration()))
@@ -217,10 +219,11 @@ impl NaiveModel {
         let leases = service.iter().filter_map(|record| self.leases.get(&record.lease_id()?));
         let is_near = |lease: &&Lease| lease.deadline.0.abs_diff(deadline.0) <= lease.ttl.as_ms() * 500_000;
         let count = leases.filter(is_near).count();
-        count >= 2 && count * 100 > service.len() * self.guard(key).unwrap().max_percent as usize
+        count >= 2 && count * 100 > service.len() * self.expiry_guard_for(key).unwrap().max_percent as usize
     }
 
-    /// `verdicts` holds the results of `is_mass_expiry` in this entry, by service.
+    /// Returns true, and marks the lease as `kept`, if the expiry guard keeps the lease alive past its deadline.
+    /// `verdicts` caches the result of `is_mass_expiry` for each service while the current entry is applied.
     fn keep_lease(&mut self, id: LeaseId, verdicts: &mut BTreeMap<roster::model::ServiceKey, bool>) -> bool {
         let (keys, lease) = (self.attached_keys(id), &self.leases[&id]);
         let is_too_soon = lease
@@ -228,7 +231,7 @@ impl NaiveModel {
             .is_some_and(|time| lease.deadline.since(time).as_secs() < 5);
         let may_keep =
             !is_too_soon && lease.kept_until.is_none() && self.lease_size(id, &self.stored_keys) == keys.len();
-        let Some(until) = self.keep_limit(id).filter(|_| may_keep) else {
+        let Some(until) = self.max_kept_until(id).filter(|_| may_keep) else {
             return false;
         };
         let is_mass_expiry = |key: &InstanceKey| {
@@ -240,7 +243,7 @@ impl NaiveModel {
             return false;
         }
         self.leases.get_mut(&id).unwrap().kept_until = Some(until);
-        self.mark(&keys, |marks| marks.kept = true);
+        self.update_marks(&keys, |marks| marks.kept = true);
         true
     }
 
@@ -252,7 +255,7 @@ impl NaiveModel {
         let mut keys: Vec<_> = renewed.iter().map(|record| record.key().clone()).collect();
         keys.sort();
         if !keys.is_empty() {
-            self.mark(&keys, |marks| marks.kept = false);
+            self.update_marks(&keys, |marks| marks.kept = false);
         }
     }
 
@@ -260,8 +263,8 @@ impl NaiveModel {
         self.leases.get(&id).is_some_and(|lease| lease.kept_until.is_some())
     }
 
-    /// Changes the marks of records in a new revision.
-    fn mark(&mut self, keys: &[InstanceKey], change: impl Fn(&mut Marks)) {
+    /// Applies `change` to the marks (`drained` and `kept`) of the given records, all in one new revision.
+    fn update_marks(&mut self, keys: &[InstanceKey], change: impl Fn(&mut Marks)) {
         self.revision = self.revision.next();
         for key in keys {
             let record = Arc::clone(&self.records[key]);
@@ -275,7 +278,7 @@ impl NaiveModel {
         let changed = match self.records.get(key) {
             Some(record) if record.marks.drained == drained => false,
             Some(_) => {
-                self.mark(std::slice::from_ref(key), |marks| marks.drained = drained);
+                self.update_marks(std::slice::from_ref(key), |marks| marks.drained = drained);
                 true
             }
             None if self.remembered_drains.remove(key).is_none() => {
@@ -290,7 +293,7 @@ impl NaiveModel {
                 true
             }
         };
-        Ok(Outcome::DrainSet { changed })
+        Ok(Outcome::DrainChanged { changed })
     }
 
     fn remember_drain(&mut self, key: &InstanceKey) {
@@ -499,7 +502,9 @@ impl NaiveModel {
             self.revision = self.revision.next();
         }
         for id in Vec::from_iter(self.leases.keys().copied().filter(|_| changes_guards)) {
-            let limit = self.keep_limit(id).map_or(self.clock, |limit| limit.max(self.clock));
+            let limit = self
+                .max_kept_until(id)
+                .map_or(self.clock, |limit| limit.max(self.clock));
             if let Some(until) = &mut self.leases.get_mut(&id).unwrap().kept_until {
                 *until = limit.min(*until);
             }
@@ -827,9 +832,10 @@ impl NaiveModel {
         })
     }
 
-    /// Runs the writes one after another on a copy of the keys. Ignores the limit on examined keys.
+    /// Executes a transaction by applying its writes in order to a copy of the stored keys. Doesn't enforce the limit
+    /// on the number of keys that a transaction may examine.
     fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let succeeded = txn.compares.iter().all(|compare| self.holds(compare));
+        let succeeded = txn.compares.iter().all(|compare| self.evaluate_compare(compare));
         let (revision, mut keys) = (self.revision.next(), self.stored_keys.clone());
         let (mut changes, mut deleted) = (Vec::new(), Vec::new());
         for write in if succeeded { &txn.success } else { &txn.failure } {
@@ -866,7 +872,7 @@ impl NaiveModel {
             deleted.push(0);
             changes.push((before, Some(after)));
         }
-        // The limits apply as if nothing had been deleted.
+        // The transaction's deletes don't free up space for its puts, so count the deleted keys towards the limits too.
         let mut undeleted = self.stored_keys.clone();
         undeleted.extend(keys.clone());
         if total_bytes(&undeleted) as u64 > self.settings.max_total_key_bytes {
@@ -895,7 +901,7 @@ impl NaiveModel {
         Ok(Outcome::Txn { succeeded, deleted })
     }
 
-    fn holds(&self, compare: &Compare) -> bool {
+    fn evaluate_compare(&self, compare: &Compare) -> bool {
         let in_range = self
             .stored_keys
             .values()

@@ -334,6 +334,23 @@ fn installed_snapshot_is_delivered_atomically() {
 }
 
 #[test]
+fn second_installed_snapshot_releases_the_older_state() {
+    // With the smaller limit, the first diff overflows the watcher's queue.
+    for queue_changes in [100, 1] {
+        let mut fixture = fixture_with_instances(limits_with(100, queue_changes), 2);
+        let mut watcher = fixture.open(select_all(), Start::Snapshot).unwrap();
+        watcher.drain();
+        let oldest = Arc::downgrade(&fixture.hub.view());
+        for (zone, is_retained) in [("z2", true), ("z3", false)] {
+            fixture.apply_unpublished(0, vec![put("web", "i1", zone), put("web", "i2", zone)]);
+            fixture.install_snapshot();
+            assert_eq!(oldest.upgrade().is_some(), is_retained);
+        }
+        assert_eq!(watcher.drain(), [PollResult::Snapshot(Some(ResetReason::Lagged))]);
+    }
+}
+
+#[test]
 fn queued_changes_precede_installed_snapshot() {
     let mut fixture = fixture_with_instances(one_revision_per_step(), 2);
     let mut watcher = fixture.open(select_all(), Start::Snapshot).unwrap();

@@ -17,7 +17,7 @@ use crate::{
         processes::{Cluster, Node, TIMEOUT},
     },
     support::list_all_request,
-    tokens::Secured,
+    tokens::SecuredCluster,
 };
 
 /// The file descriptor limit: enough for the database, peer connections and a few clients.
@@ -144,8 +144,8 @@ async fn one_token_cannot_take_all_event_streams_or_connections() {
     let mut cluster = Cluster::stopped(1);
     cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
     cluster.nodes[0].wait_ready().await;
-    let secured = Secured::new(cluster).await;
-    let [greedy, other] = ["greedy", "other"].map(|name| secured.token(name, &["--read=web"]));
+    let secured = SecuredCluster::new(cluster).await;
+    let [greedy, other] = ["greedy", "other"].map(|name| secured.create_token(name, &["--read=web"]));
     let (address, mut connections) = (secured.cluster.nodes[0].addresses.client, Vec::new());
     open_event_streams(address, &greedy, &mut connections).await;
     assert_eq!(connections.len(), CONNECTIONS_MAX / 4);
@@ -154,7 +154,7 @@ async fn one_token_cannot_take_all_event_streams_or_connections() {
     while connections.len() < CONNECTIONS_MAX - 2 {
         connections.push(http_get(address, "/v1/services/web", "*/*", &greedy).await.1);
     }
-    // The node itself would close the idle connections after 10 s.
+    // Stay below 10 s, after which the node would close the idle connections anyway.
     let (deadline, mut clients) = (Instant::now() + Duration::from_secs(8), Vec::new());
     while clients.len() < 8 {
         let client = secured.client(&other);
@@ -195,14 +195,15 @@ async fn connections_without_calls_make_room_for_clients() {
     let (status, mut client) = http_get(address, "/v1/services/web", "text/event-stream", "").await;
     assert_eq!(status, "HTTP/1.1 200 OK");
 
-    let mut strangers = Vec::new();
+    let mut unused_connections = Vec::new();
     for _ in 0..2 * CONNECTIONS_MAX {
-        strangers.extend(RawConnection::open_http2(address).await);
+        unused_connections.extend(RawConnection::open_http2(address).await);
     }
     cluster.nodes[0].wait_for_log("client limit reached").await;
-    // The node itself would close the strangers after 15 s, because they don't answer its pings.
+    // Keep the timeout under 15 s. After that, the node would close the unused connections anyway, because they don't
+    // respond to pings.
     wait_for_new_client(&cluster.nodes[0], Duration::from_secs(8)).await;
-    // The node would have closed this connection first, because it is the oldest.
+    // This connection is the oldest, so it would have been closed first if the node evicted connections by age alone.
     let is_open = tokio::time::timeout(Duration::from_millis(200), client.read_to_end(&mut Vec::new())).await;
     assert!(is_open.is_err(), "the node has closed an authenticated connection");
 }

@@ -5,7 +5,7 @@ use crate::{
     model::{LeaseId, Revision},
     registry::{
         Command, RegisterEffect,
-        fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec, spec_with_incarnation},
+        fixture::{RegistryHarness, dedicated_lease, deregister, key, shared_lease, spec, spec_with_incarnation},
     },
 };
 
@@ -19,7 +19,7 @@ fn run(harness: &mut RegistryHarness, command: Deregister) -> Result<bool, Rejec
 #[test]
 fn deregister_removes_record_and_own_lease() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     assert_eq!(run(&mut harness, deregister("api/a", 0)), Ok(true));
     assert_eq!(harness.revision(), Revision(2));
     assert_eq!(harness.registry.state().lease_count(), 0);
@@ -41,7 +41,7 @@ fn deregister_keeps_the_shared_lease() {
 fn stale_deregister_cannot_remove_newer_incarnation() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 8), own_lease(5))
+        .register(spec_with_incarnation("api/a", 8), dedicated_lease(5))
         .unwrap();
     assert!(matches!(
         run(&mut harness, deregister("api/a", 7)),
@@ -53,7 +53,7 @@ fn stale_deregister_cannot_remove_newer_incarnation() {
 #[test]
 fn deregister_with_wrong_lease_id_is_noop() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     let with_lease = |lease| Deregister {
         lease_id: Some(LeaseId(lease)),
         ..deregister("api/a", 0)
@@ -65,7 +65,7 @@ fn deregister_with_wrong_lease_id_is_noop() {
 #[test]
 fn unexpected_revision_is_rejected() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     let with_revision = |revision| Deregister {
         expected_mod_revision: Some(Revision(revision)),
         ..deregister("api/a", 0)
@@ -84,16 +84,16 @@ fn unexpected_revision_is_rejected() {
 fn deregister_after_expiry_fences_the_incarnation() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
         .unwrap();
     assert_eq!(harness.advance_to(5_001), [key("api/a")]);
     assert_eq!(run(&mut harness, deregister("api/a", 7)), Ok(false));
     assert!(matches!(
-        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 7), dedicated_lease(5)),
         Err(Rejection::Fenced { .. })
     ));
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 8), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }
@@ -103,7 +103,7 @@ fn deregister_of_unknown_instance_leaves_no_tombstone() {
     let mut harness = RegistryHarness::default();
     assert_eq!(run(&mut harness, deregister("api/a", 7)), Ok(false));
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 7), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }

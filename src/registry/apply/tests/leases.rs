@@ -5,7 +5,7 @@ use crate::{
     model::Revision,
     registry::{
         Command, RenewalOutcome,
-        fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
+        fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec, ttl},
     },
 };
 
@@ -61,7 +61,7 @@ fn grant_with_different_ttl_is_rejected() {
 #[test]
 fn grant_with_reserved_lease_id_is_rejected() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     for id in [0, 1, 2, LeaseId::FIRST_CALLER_CHOSEN.0 - 1, 1 << 63, u64::MAX] {
         let result = grant(&mut harness, LeaseId(id), 5);
         assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));

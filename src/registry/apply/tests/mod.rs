@@ -11,14 +11,14 @@ use crate::{
     model::{LeaseId, LeaseMode, Revision},
     registry::{
         Command, Register, RenewalOutcome,
-        fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
+        fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec, ttl},
     },
 };
 
 #[test]
 fn lease_expires_after_its_deadline() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(5_000_000_000)));
     assert!(harness.advance_to(5_000).is_empty());
     assert_eq!(harness.advance_to(5_001), [key("api/a")]);
@@ -28,7 +28,7 @@ fn lease_expires_after_its_deadline() {
 #[test]
 fn renewals_apply_before_expiry_within_an_entry() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     harness.now_ms = 7_000;
     let renewed = RenewalOutcome::Renewed {
         ttl: ttl(5),
@@ -46,7 +46,7 @@ fn renewals_apply_before_expiry_within_an_entry() {
 #[test]
 fn older_timestamp_never_moves_lease_time_back() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     harness.advance_to(4_000);
     harness.now_ms = 1_000;
     harness.renew(LeaseId(1));
@@ -58,9 +58,9 @@ fn older_timestamp_never_moves_lease_time_back() {
 #[test]
 fn leases_expire_by_deadline_then_id() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/c"), own_lease(3)).unwrap();
-    harness.register(spec("api/b"), own_lease(2)).unwrap();
-    harness.register(spec("api/a"), own_lease(3)).unwrap();
+    harness.register(spec("api/c"), dedicated_lease(3)).unwrap();
+    harness.register(spec("api/b"), dedicated_lease(2)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(3)).unwrap();
     assert_eq!(harness.advance_to(9_000), [key("api/b"), key("api/c"), key("api/a")]);
     let revisions: Vec<u64> = harness.changes.iter().map(|change| change.revision.0).collect();
     assert_eq!(revisions, [4, 5, 6]);
@@ -73,7 +73,7 @@ fn expiry_beyond_per_entry_limit_is_deferred() {
     let register = |n: u64| {
         Command::Register(Register {
             instance: spec(&format!("api/i{n:05}")),
-            lease_mode: own_lease(2),
+            lease_mode: dedicated_lease(2),
             expected_mod_revision: None,
         })
     };
@@ -107,7 +107,7 @@ fn large_lease_expires_in_one_revision() {
         })
     };
     harness.apply(&[], (0..count).map(register).collect());
-    harness.register(spec("web/a"), own_lease(2)).unwrap();
+    harness.register(spec("web/a"), dedicated_lease(2)).unwrap();
     assert_eq!(harness.advance_to(3_000).len(), count);
     assert!(
         harness
@@ -147,7 +147,7 @@ fn commands_in_an_entry_apply_in_order() {
     let applied = harness.apply(
         &[LeaseId(1)],
         vec![
-            register(own_lease(5)),
+            register(dedicated_lease(5)),
             Command::RevokeLease { lease_id: LeaseId(1) },
             register(LeaseMode::Permanent),
         ],
@@ -165,7 +165,7 @@ fn commands_in_an_entry_apply_in_order() {
 #[test]
 fn restored_registry_keeps_lease_deadlines() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     harness.now_ms = 3_000;
     harness.renew(LeaseId(1));
     let mut restored = RegistryHarness {

@@ -5,7 +5,7 @@ use crate::{
     model::{Incarnation, InstanceKey, Status},
     registry::{
         Command, Deregister, RemoveReason, RenewalOutcome, Settings,
-        fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec, spec_with_incarnation, ttl},
+        fixture::{RegistryHarness, dedicated_lease, deregister, key, shared_lease, spec, spec_with_incarnation, ttl},
     },
 };
 
@@ -41,7 +41,7 @@ fn with_settings(change: impl FnOnce(&mut Settings)) -> RegistryHarness {
 fn new_instance_gets_its_own_lease() {
     let mut harness = RegistryHarness::default();
     assert_eq!(
-        harness.register(spec("api/a"), own_lease(5)),
+        harness.register(spec("api/a"), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
     assert_eq!(harness.revision(), Revision(1));
@@ -56,10 +56,10 @@ fn new_instance_gets_its_own_lease() {
 #[test]
 fn repeated_register_renews_without_new_revision() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     harness.now_ms = 4_000;
     assert_eq!(
-        harness.register(spec("api/a"), own_lease(5)),
+        harness.register(spec("api/a"), dedicated_lease(5)),
         Ok(RegisterEffect::Unchanged)
     );
     assert_eq!(harness.revision(), Revision(1));
@@ -75,11 +75,11 @@ fn repeated_register_renews_without_new_revision() {
 #[test]
 fn reregistering_with_changed_fields_keeps_the_lease() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     let mut other = spec("api/a");
     other.status = Status::Draining;
     harness.now_ms = 10;
-    assert_eq!(harness.register(other, own_lease(5)), Ok(RegisterEffect::Changed));
+    assert_eq!(harness.register(other, dedicated_lease(5)), Ok(RegisterEffect::Changed));
     let instance = harness.instance("api/a").unwrap();
     assert_eq!(instance.lease_id(), Some(LeaseId(1)));
     assert_eq!(
@@ -92,9 +92,9 @@ fn reregistering_with_changed_fields_keeps_the_lease() {
 #[test]
 fn new_ttl_applies_immediately() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(60)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(60)).unwrap();
     assert_eq!(
-        harness.register(spec("api/a"), own_lease(2)),
+        harness.register(spec("api/a"), dedicated_lease(2)),
         Ok(RegisterEffect::Changed)
     );
     assert_eq!(harness.instance("api/a").unwrap().lease, Some((LeaseId(1), ttl(2))));
@@ -105,7 +105,7 @@ fn new_ttl_applies_immediately() {
 #[test]
 fn switching_leases_removes_old_lease_in_same_revision() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     let lease = harness.grant(5);
     assert_eq!(
         harness.register(spec("api/a"), shared_lease(lease)),
@@ -133,10 +133,10 @@ fn switching_leases_removes_old_lease_in_same_revision() {
 fn newer_incarnation_gets_new_lease() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
         .unwrap();
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 8), dedicated_lease(5)),
         Ok(RegisterEffect::TookOver)
     );
     assert_eq!(harness.lease_of("api/a"), LeaseId(2));
@@ -146,7 +146,7 @@ fn newer_incarnation_gets_new_lease() {
         "the old process can't renew the lease any more"
     );
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 8), dedicated_lease(5)),
         Ok(RegisterEffect::Unchanged)
     );
 }
@@ -155,7 +155,7 @@ fn newer_incarnation_gets_new_lease() {
 fn older_incarnation_is_rejected() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
         .unwrap();
     for stale_incarnation in [6, 0] {
         harness.now_ms += 1;
@@ -164,7 +164,7 @@ fn older_incarnation_is_rejected() {
             current: Incarnation(7),
         };
         assert_eq!(
-            harness.register(spec_with_incarnation("api/a", stale_incarnation), own_lease(5)),
+            harness.register(spec_with_incarnation("api/a", stale_incarnation), dedicated_lease(5)),
             Err(rejection)
         );
     }
@@ -180,15 +180,15 @@ fn older_incarnation_is_rejected() {
 fn deregistered_incarnation_cannot_register_again() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
         .unwrap();
     harness.run(Command::Deregister(deregister("api/a", 7))).unwrap();
     assert!(matches!(
-        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 7), dedicated_lease(5)),
         Err(Rejection::Fenced { .. })
     ));
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 8), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }
@@ -197,19 +197,19 @@ fn deregistered_incarnation_cannot_register_again() {
 fn expired_incarnation_can_register_again() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
         .unwrap();
     assert_eq!(harness.advance_to(5_001), [key("api/a")]);
     assert!(matches!(
-        harness.register(spec_with_incarnation("api/a", 6), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 6), dedicated_lease(5)),
         Err(Rejection::Fenced { .. })
     ));
     assert!(matches!(
-        harness.register(spec_with_incarnation("api/a", 0), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 0), dedicated_lease(5)),
         Err(Rejection::Fenced { .. })
     ));
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 7), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }
@@ -217,10 +217,10 @@ fn expired_incarnation_can_register_again() {
 #[test]
 fn instance_without_incarnation_leaves_no_tombstone() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
     assert_eq!(
-        harness.register(spec("api/a"), own_lease(5)),
+        harness.register(spec("api/a"), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
     assert_eq!(harness.registry.state().tombstones.len(), 0);
@@ -236,12 +236,12 @@ fn tombstone_expires_after_a_day() {
     harness.now_ms = 24 * 60 * 60 * 1_000;
     assert!(
         harness
-            .register(spec_with_incarnation("api/a", 7), own_lease(5))
+            .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
             .is_err()
     );
     harness.now_ms += 1;
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 7), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }
@@ -270,7 +270,7 @@ fn register_requires_an_existing_shared_lease() {
     let mut harness = RegistryHarness::default();
     let missing = harness.register(spec("api/a"), shared_lease(LeaseId(9)));
     assert_eq!(missing, Err(Rejection::LeaseNotFound(LeaseId(9))));
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
     for name in ["api/a", "api/b"] {
         let result = harness.register(spec(name), shared_lease(LeaseId(1)));
         assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
@@ -295,11 +295,11 @@ fn replicated_limits_are_enforced() {
         settings.max_leases = 1;
         settings.max_instances_per_lease = 1;
     });
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
-    let second = harness.register(spec("api/b"), own_lease(5));
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
+    let second = harness.register(spec("api/b"), dedicated_lease(5));
     assert_eq!(second, Err(Rejection::TooManyLeases { limit: 1 }));
     harness
-        .register(spec_with_incarnation("api/a", 1), own_lease(5))
+        .register(spec_with_incarnation("api/a", 1), dedicated_lease(5))
         .expect("the new lease replaces the old one");
     harness.register(spec("api/b"), LeaseMode::Permanent).unwrap();
     let third = harness.register(spec("api/c"), LeaseMode::Permanent);
@@ -360,7 +360,7 @@ fn invalid_batch_is_rejected_atomically() {
     let duplicates = vec![spec("web/c"), spec("web/a"), spec("web/c"), spec("web/a")];
     let result = batch(&mut harness, duplicates, LeaseMode::Permanent);
     assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "instances[2].key"));
-    let result = batch(&mut harness, vec![spec("web/a")], own_lease(5));
+    let result = batch(&mut harness, vec![spec("web/a")], dedicated_lease(5));
     assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "hold"));
     assert_eq!(harness.revision(), Revision(1));
     assert_eq!(harness.registry.state().instance_count(), 1);
@@ -370,8 +370,8 @@ fn invalid_batch_is_rejected_atomically() {
 #[test]
 fn service_names_are_interned() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own_lease(5)).unwrap();
-    harness.register(spec("api/b"), own_lease(5)).unwrap();
+    harness.register(spec("api/a"), dedicated_lease(5)).unwrap();
+    harness.register(spec("api/b"), dedicated_lease(5)).unwrap();
     let name_ptr = |name| harness.instance(name).unwrap().key().service.as_str().as_ptr();
     assert_eq!(name_ptr("api/a"), name_ptr("api/b"));
 }
@@ -380,7 +380,7 @@ fn service_names_are_interned() {
 fn deregister_fences_earlier_incarnations() {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
         .unwrap();
     let command = Deregister {
         incarnation: Incarnation(9),
@@ -389,11 +389,11 @@ fn deregister_fences_earlier_incarnations() {
     harness.run(Command::Deregister(command)).unwrap();
     assert!(
         harness
-            .register(spec_with_incarnation("api/a", 9), own_lease(5))
+            .register(spec_with_incarnation("api/a", 9), dedicated_lease(5))
             .is_err()
     );
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 10), own_lease(5)),
+        harness.register(spec_with_incarnation("api/a", 10), dedicated_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }

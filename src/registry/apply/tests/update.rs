@@ -7,7 +7,7 @@ use crate::{
     model::{Incarnation, Revision, Status, limits::METADATA_VALUE_MAX_BYTES},
     registry::{
         Command,
-        fixture::{RegistryHarness, key, own_lease, spec_with_incarnation, update},
+        fixture::{RegistryHarness, dedicated_lease, key, spec_with_incarnation, update},
     },
 };
 
@@ -21,7 +21,7 @@ fn run(harness: &mut RegistryHarness, command: Update) -> Result<bool, Rejection
 fn harness() -> RegistryHarness {
     let mut harness = RegistryHarness::default();
     harness
-        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .register(spec_with_incarnation("api/a", 7), dedicated_lease(5))
         .unwrap();
     harness
 }

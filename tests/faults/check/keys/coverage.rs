@@ -1,8 +1,8 @@
-//! Counts the events without which the checkers of keys, locks and queues would pass vacuously.
+//! Counts the events that a run must contain. Without them, the key, lock and queue checkers would pass vacuously.
 
 use std::{collections::BTreeSet, fmt};
 
-use super::{super::CheckInput, Executed};
+use super::{super::CheckInput, ExecutedTxn};
 use crate::{history::keys::Purpose, replay::EventKind};
 
 /// The number of occurrences of each of [`KeyCoverage::EVENTS`].
@@ -27,7 +27,7 @@ impl KeyCoverage {
         counters.map(|((name, error), count)| (name, error, count))
     }
 
-    pub(super) fn measure(input: &CheckInput<'_>, executed: &[Executed<'_>]) -> Self {
+    pub(super) fn measure(input: &CheckInput<'_>, executed: &[ExecutedTxn<'_>]) -> Self {
         let (mut accepted, mut rejected, mut completed, mut reclaimed) = (0, 0, 0, 0);
         let mut claimed = BTreeSet::new();
         for it in executed {

@@ -1,28 +1,29 @@
-//! Checks locks. These checkers don't use the reference model, so they also cover the recipe that clients follow.
+//! Checks locks. These checkers don't use the reference model, so they also catch errors in the clients' lock protocol.
 //!
-//! - K5: a resource accepts no fencing token after a higher one, and accepts each token from only one client.
-//! - K6: the periods in which clients are entitled to act as a lock's holder don't overlap, and their tokens increase.
-//!   A resource outside the cluster can therefore reject an earlier holder by its token.
+//! - K5: once a resource has accepted a fencing token, it never accepts a lower token, or the same token from a
+//!   different client.
+//! - K6: no two clients are entitled to act as a lock's holder at the same time, and each holder's token is higher than
+//!   the previous holder's. A resource outside the cluster can therefore use the token to reject a former holder.
 
 use std::collections::BTreeMap;
 
 use super::{
     super::{CheckInput, Findings, leases::early_expiry_tolerance},
-    Executed,
+    ExecutedTxn,
 };
 use crate::{
     description::{Description, format_time},
     history::keys::{KeyCall, LockHeldPeriod, Purpose},
 };
 
-pub(super) fn check(input: &CheckInput<'_>, executed: &[Executed<'_>], findings: &mut Findings<'_>) {
+pub(super) fn check(input: &CheckInput<'_>, executed: &[ExecutedTxn<'_>], findings: &mut Findings<'_>) {
     check_fencing(executed, findings);
     check_mutual_exclusion(input, findings);
 }
 
-fn check_fencing(executed: &[Executed<'_>], findings: &mut Findings<'_>) {
+fn check_fencing(executed: &[ExecutedTxn<'_>], findings: &mut Findings<'_>) {
     let mut highest: BTreeMap<&str, (i64, &KeyCall)> = BTreeMap::new();
-    for Executed { call, .. } in executed.iter().filter(|it| it.succeeded) {
+    for ExecutedTxn { call, .. } in executed.iter().filter(|it| it.succeeded) {
         let Some(Purpose::FencedWrite { lock, token }) = &call.purpose else {
             continue;
         };

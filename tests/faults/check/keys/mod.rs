@@ -1,12 +1,12 @@
-//! Checks keys, and the locks and queues that clients build from them.
+//! Checks key-value calls, and the locks and queues that clients build on top of them.
 //!
 //! - K1: a write that changed a key is in the log exactly once. The log contains no transaction that was reported as
 //!   not applied, or that no client sent.
-//! - K2: every response equals the reply of the reference model at the response's revision.
-//! - K3: the revisions of the calls are consistent with their real-time order, and with that of all other calls.
+//! - K2: every response matches the reference model's reply at the response's revision.
+//! - K3: the revisions of key-value calls respect real-time order, relative to each other and to all other calls.
 //!
-//! `watches` checks K4, `locks` K5 and K6, and `queues` K7 and K8. The availability and the latency of calls on keys
-//! aren't checked.
+//! K4 is checked in `watches`, K5 and K6 in `locks`, and K7 and K8 in `queues`. The availability and latency of
+//! key-value calls aren't checked.
 
 mod coverage;
 mod locks;
@@ -24,8 +24,9 @@ use crate::{
 
 pub use coverage::KeyCoverage;
 
-/// A call whose comparisons were evaluated, according to its response or else to the log.
-struct Executed<'a> {
+/// An executed transaction. Its outcome is taken from the response, or from the log if the client didn't receive a
+/// successful response.
+struct ExecutedTxn<'a> {
     call: &'a KeyCall,
     /// The revision after the call.
     revision: i64,
@@ -35,28 +36,28 @@ struct Executed<'a> {
 
 /// A transaction in the log.
 #[derive(Clone, Copy)]
-struct Logged {
+struct LoggedTxn {
     position: Position,
-    /// True if all comparisons held, or the reason for the rejection.
+    /// `Ok(true)` if all comparisons held, `Ok(false)` if any failed, or an error if the transaction was rejected.
     result: Result<bool, KeyRejection>,
 }
 
-/// Runs K1 to K8, and returns the coverage of the calls on keys.
+/// Runs checkers K1 to K8, and returns the coverage counts for key-value calls.
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) -> KeyCoverage {
     let mut unmatched = logged_transactions(input, findings);
     let mut executed = Vec::new();
     for call in &input.history.key_calls {
-        let logged = call.txn.logged().and_then(|txn| unmatched.remove(&txn));
+        let logged = call.txn.without_reads().and_then(|txn| unmatched.remove(&txn));
         check_response(input, call, logged, findings);
         check_order(input, call, logged, findings);
         let outcome = match (&call.answer, logged) {
             (KeyAnswer::Done { revision, reply }, _) => Some((*revision, reply.succeeded)),
-            (_, Some(Logged { position, result })) => {
+            (_, Some(LoggedTxn { position, result })) => {
                 result.ok().map(|held| (input.replay.revision_at(position), held))
             }
             (_, None) => None,
         };
-        executed.extend(outcome.map(|(revision, succeeded)| Executed {
+        executed.extend(outcome.map(|(revision, succeeded)| ExecutedTxn {
             call,
             revision,
             succeeded,
@@ -68,23 +69,23 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) -> KeyC
             findings.add_violation("K1", description.event(input.replay, logged.position));
         }
     }
-    // A write precedes the reads at its revision.
-    executed.sort_by_key(|it| (it.revision, it.call.txn.logged().is_none()));
+    // Sort by revision. Within a revision, writes sort before reads.
+    executed.sort_by_key(|it| (it.revision, it.call.txn.without_reads().is_none()));
     watches::check(input, findings);
     locks::check(input, &executed, findings);
     queues::check(input, &executed, findings);
     KeyCoverage::measure(input, &executed)
 }
 
-/// Returns the transactions in the log by their contents, and reports those that occur twice.
-fn logged_transactions<'a>(input: &CheckInput<'a>, findings: &mut Findings<'_>) -> BTreeMap<&'a Txn, Logged> {
+/// Returns the transactions in the log, keyed by their contents. Reports duplicates as violations.
+fn logged_transactions<'a>(input: &CheckInput<'a>, findings: &mut Findings<'_>) -> BTreeMap<&'a Txn, LoggedTxn> {
     let mut transactions = BTreeMap::new();
     for (position, event) in (1..).zip(&input.replay.events) {
         let EventKind::Txn { txn, result } = &event.kind else {
             continue;
         };
         let result = *result;
-        let first = transactions.entry(&**txn).or_insert(Logged { position, result });
+        let first = transactions.entry(&**txn).or_insert(LoggedTxn { position, result });
         if first.position != position {
             let description = Description::new("a transaction that was sent once is in the log twice");
             let description = description.event(input.replay, first.position);
@@ -95,8 +96,8 @@ fn logged_transactions<'a>(input: &CheckInput<'a>, findings: &mut Findings<'_>) 
 }
 
 /// Checks K1 and K2 for one call.
-fn check_response(input: &CheckInput<'_>, call: &KeyCall, logged: Option<Logged>, findings: &mut Findings<'_>) {
-    let is_write = call.txn.logged().is_some();
+fn check_response(input: &CheckInput<'_>, call: &KeyCall, logged: Option<LoggedTxn>, findings: &mut Findings<'_>) {
+    let is_write = call.txn.without_reads().is_some();
     findings.count_checked("K1", usize::from(is_write));
     findings.count_checked("K2", usize::from(matches!(call.answer, KeyAnswer::Done { .. })));
     let replay = input.replay;
@@ -106,7 +107,7 @@ fn check_response(input: &CheckInput<'_>, call: &KeyCall, logged: Option<Logged>
         (KeyAnswer::Rejected(reason), _) if logged.is_none_or(|it| it.result != Err(*reason)) => {
             ("K2", "a write was rejected, but not in the log".into())
         }
-        (KeyAnswer::Done { revision, .. }, Some(Logged { position, result }))
+        (KeyAnswer::Done { revision, .. }, Some(LoggedTxn { position, result }))
             if result.is_err() || *revision != replay.revision_at(position) =>
         {
             ("K2", "the response to a write does not match the log".into())
@@ -126,8 +127,8 @@ fn check_response(input: &CheckInput<'_>, call: &KeyCall, logged: Option<Logged>
 }
 
 /// Checks that a call took effect after everything that clients had observed when it was sent (K3).
-fn check_order(input: &CheckInput<'_>, call: &KeyCall, logged: Option<Logged>, findings: &mut Findings<'_>) {
-    // The last position that may have been observed before the call took effect.
+fn check_order(input: &CheckInput<'_>, call: &KeyCall, logged: Option<LoggedTxn>, findings: &mut Findings<'_>) {
+    // The highest log position that clients could have observed before the call took effect.
     let preceding = match (&call.answer, logged) {
         (_, Some(logged)) => logged.position - 1,
         (KeyAnswer::Done { revision, .. }, None) => input.replay.last_position_at(*revision),

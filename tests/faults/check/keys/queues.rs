@@ -1,29 +1,31 @@
-//! Checks the queue. These checkers don't use the reference model, so they also cover the recipe that clients follow.
+//! Checks the queue. These checkers don't use the reference model, so they also catch errors in the clients' queue
+//! protocol.
 //!
 //! - K7: an item is completed at most once.
-//! - K8: an item that was added is in every read of the queue until it is completed. The final reads of a run include
-//!   the queue.
+//! - K8: once enqueued, an item appears in every read of the queue until the item is completed. The final reads of a
+//!   run also cover the queue.
 
 use std::collections::BTreeMap;
 
 use super::{
     super::{CheckInput, Findings},
-    Executed,
+    ExecutedTxn,
 };
 use crate::{
     description::Description,
     history::keys::{KeyAnswer, KeyCall, Purpose},
 };
 
-pub(super) fn check(input: &CheckInput<'_>, executed: &[Executed<'_>], findings: &mut Findings<'_>) {
+pub(super) fn check(input: &CheckInput<'_>, executed: &[ExecutedTxn<'_>], findings: &mut Findings<'_>) {
     if input.history.truncated {
         findings.note("K7 and K8 were not checked: calls that changed the queue may be missing".to_owned());
         return;
     }
-    // The calls that added the pending items, and the calls that completed the others.
+    // `pending` maps each pending item to the call that enqueued it. `completed` maps each completed item to the call
+    // that completed it.
     let mut pending: BTreeMap<&str, &KeyCall> = BTreeMap::new();
     let mut completed: BTreeMap<&str, &KeyCall> = BTreeMap::new();
-    for Executed { call, .. } in executed.iter().filter(|it| it.succeeded) {
+    for ExecutedTxn { call, .. } in executed.iter().filter(|it| it.succeeded) {
         match (&call.purpose, &call.answer) {
             (Some(Purpose::Enqueue(item)), _) => drop(pending.insert(item, call)),
             (Some(Purpose::Complete(item)), _) => {

@@ -29,7 +29,8 @@ const KEYS: [&str; 6] = [
 /// The maximum number of open watches.
 const MAX_WATCHES: usize = 8;
 const NANOS_PER_MS: u64 = 1_000_000;
-/// The interval at which an idle log gets an empty entry, which advances the clock that expires leases.
+/// The interval at which an empty entry is appended to an idle log. These entries advance the clock that drives lease
+/// expiry.
 const TICK_INTERVAL_NS: u64 = 200 * NANOS_PER_MS;
 
 /// A change that the model reported.
@@ -683,7 +684,7 @@ fn answer_for_write(applied: &ApplyResult) -> Answer {
         | Outcome::AccessChanged { .. }
         | Outcome::FormatSet { .. }
         | Outcome::SettingsChanged(_)
-        | Outcome::DrainSet { .. }
+        | Outcome::DrainChanged { .. }
         | Outcome::Txn { .. } => {
             panic!("no request has the outcome {outcome:?}")
         }

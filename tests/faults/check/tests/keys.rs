@@ -1,4 +1,4 @@
-//! Tests the checkers of keys with further defects, each of which is added to one of the good hand-written histories.
+//! Tests the key checkers by adding one defect at a time to a correct hand-written history.
 
 use super::fixtures::read_fixture;
 use crate::{
@@ -9,7 +9,8 @@ use crate::{
     },
 };
 
-/// A defect: its description, the checker that must report it in its own good history, and the mutation.
+/// A defect: its description, the checker that must report it, and the mutation to apply to that checker's
+/// `NAME.good.jsonl` history.
 type Defect = (&'static str, &'static str, fn(&mut History));
 
 const DEFECTS: &[Defect] = &[
@@ -19,9 +20,11 @@ const DEFECTS: &[Defect] = &[
         it.logs.push(it.logs[3].clone());
         it.logs[4].index = 4;
     }),
-    ("a write reports another revision", "K2", |it| *done(it, 1).0 = 1),
+    ("a write reports another revision", "K2", |it| {
+        *txn_response_mut(it, 1).0 = 1;
+    }),
     ("a write reports the wrong branch", "K2", |it| {
-        done(it, 1).1.succeeded = false;
+        txn_response_mut(it, 1).1.succeeded = false;
     }),
     ("a previous pair is missing", "K2", |it| {
         it.key_calls[1].with_previous = true;
@@ -33,14 +36,20 @@ const DEFECTS: &[Defect] = &[
         (it.key_calls[0].sent, it.key_calls[0].ended) = (50_000_000, 60_000_000);
     }),
     ("a change is repeated", "K4", |it| {
-        responses(it)[1] = responses(it)[0].clone();
+        watch_responses_mut(it)[1] = watch_responses_mut(it)[0].clone();
     }),
-    ("changes are reordered", "K4", |it| responses(it)[0].changes.reverse()),
+    ("changes are reordered", "K4", |it| {
+        watch_responses_mut(it)[0].changes.reverse();
+    }),
     ("a change has no previous pair", "K4", |it| {
-        responses(it)[0].changes[1].before = None;
+        watch_responses_mut(it)[0].changes[1].before = None;
     }),
-    ("progress skips changes", "K4", |it| responses(it)[0].changes.clear()),
-    ("progress moves backwards", "K4", |it| responses(it)[1].revision = 1),
+    ("progress skips changes", "K4", |it| {
+        watch_responses_mut(it)[0].changes.clear();
+    }),
+    ("progress moves backwards", "K4", |it| {
+        watch_responses_mut(it)[1].revision = 1;
+    }),
     ("a change precedes the start", "K4", |it| {
         it.key_watches[0].start_revision = 2;
     }),
@@ -57,14 +66,14 @@ const DEFECTS: &[Defect] = &[
     }),
 ];
 
-fn done(history: &mut History, call: usize) -> (&mut i64, &mut TxnReply) {
+fn txn_response_mut(history: &mut History, call: usize) -> (&mut i64, &mut TxnReply) {
     match &mut history.key_calls[call].answer {
         KeyAnswer::Done { revision, reply } => (revision, reply),
         other => panic!("the call didn't succeed: {other:?}"),
     }
 }
 
-fn responses(history: &mut History) -> &mut [KeyWatchResponse] {
+fn watch_responses_mut(history: &mut History) -> &mut [KeyWatchResponse] {
     &mut history.key_watches[0].responses
 }
 

@@ -57,7 +57,7 @@ const MUTATIONS: &[Mutation] = &[
         name: "an overview counts one instance too many",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
-            mutate_listing_row(history, rng, |row| match row {
+            mutate_overview_row(history, rng, |row| match row {
                 Row::Lease { instances, .. }
                 | Row::Namespace { instances, .. }
                 | Row::Service {
@@ -76,7 +76,7 @@ const MUTATIONS: &[Mutation] = &[
         name: "a lease has more time left than its TTL",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
-            mutate_listing_row(history, rng, |row| match row {
+            mutate_overview_row(history, rng, |row| match row {
                 Row::Lease {
                     ttl_ms, remaining_ns, ..
                 } => {
@@ -92,9 +92,9 @@ const MUTATIONS: &[Mutation] = &[
         name: "a lease has almost no time left",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
-            mutate_listing_row(history, rng, |row| match row {
-                // Pick a lease with most of its TTL left, so that 1 ns is unlikely to be a valid remaining time at this
-                // revision.
+            mutate_overview_row(history, rng, |row| match row {
+                // Pick a lease with most of its TTL left, so that the mutated value of 1 ns is unlikely to be valid at
+                // this revision.
                 Row::Lease { remaining_ns, .. } if *remaining_ns > 900_000_000 => {
                     *remaining_ns = 1;
                     true
@@ -107,7 +107,7 @@ const MUTATIONS: &[Mutation] = &[
     Mutation {
         name: "an overview is missing its last row",
         caught_by: &["I4a", "I6"],
-        apply: |history, rng| mutate_summary_rows(history, rng, |rows| rows.pop().is_some()),
+        apply: |history, rng| mutate_overview_rows(history, rng, |rows| rows.pop().is_some()),
         may_go_undetected: false,
     },
     Mutation {
@@ -400,7 +400,7 @@ fn drop_list_record(history: &mut History, rng: &mut StdRng) -> bool {
 
 /// Applies `change` to the rows of a random response that lists leases, services or namespaces. Returns false if there
 /// is no suitable response.
-fn mutate_summary_rows(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
+fn mutate_overview_rows(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
     let rows = |call: &mut Call| match &mut call.answer {
         Answer::Done {
             reply: Reply::Read { rows, .. },
@@ -411,8 +411,8 @@ fn mutate_summary_rows(history: &mut History, rng: &mut StdRng, change: impl Fn(
     pick_random(&mut history.calls, rng, |call| rows(&mut call.clone())).is_some_and(rows)
 }
 
-fn mutate_listing_row(history: &mut History, rng: &mut StdRng, change: fn(&mut Row) -> bool) -> bool {
-    mutate_summary_rows(history, rng, |rows| rows.iter_mut().any(change))
+fn mutate_overview_row(history: &mut History, rng: &mut StdRng, change: fn(&mut Row) -> bool) -> bool {
+    mutate_overview_rows(history, rng, |rows| rows.iter_mut().any(change))
 }
 
 /// Replaces the response to the last linearizable list with a much earlier response.
@@ -436,8 +436,8 @@ fn is_successful_register(call: &Call) -> bool {
     matches!(call.request, Request::Register { .. }) && matches!(call.answer, Answer::Done { .. })
 }
 
-/// Simulates the loss of the Register call whose unique tag (mark) is `lost`. Changes the mark in the logged commands
-/// and clears their request ids, so that the commands no longer match the call.
+/// Simulates the loss of the Register call whose unique tag (mark) equals `lost`. Alters the mark in each matching
+/// logged command and clears the request ids of its log entry, so that the command no longer matches the call.
 fn simulate_lost_register(history: &mut History, lost: &str) {
     for record in &mut history.logs {
         if let Payload::Entry(Entry {

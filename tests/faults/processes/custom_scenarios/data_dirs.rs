@@ -21,7 +21,7 @@ pub(crate) async fn wipe_data_dir(test: &mut TestRun) -> io::Result<()> {
     fs::rename(&data, &backup)?;
     // Kill the leader too, so that electing a new one would need the wiped node's vote.
     let leader_kill = kill_nodes(test, "kill", &[leader]).await;
-    let patterns = ["and this node has no data"];
+    let patterns = ["but this node has no data"];
     if let Some(line) = expect_startup_failure(test, wiped, &data, &patterns, "started without its data").await? {
         print_detail(&line);
     }
@@ -61,7 +61,8 @@ pub(crate) async fn wipe_data_dir(test: &mut TestRun) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks that a node exits when started on another node's data directory, and recovers when restarted on its own.
+/// Checks that a node exits when started with another node's data directory, and recovers when restarted with the
+/// correct directory.
 pub(crate) async fn swap_data_dirs(test: &mut TestRun) -> io::Result<()> {
     for _ in 0..2 {
         let (_, follower, other) = leader_and_followers(test).await;
@@ -121,7 +122,8 @@ pub(crate) async fn roll_back_data_dir(test: &mut TestRun) -> io::Result<()> {
         fs::rename(&old, &data)?;
         let logs: Vec<u64> = test.cluster.servers.iter().map(|server| server.log_bytes()).collect();
         let exit_output = start_and_wait(test, node, &data).await?;
-        // Only a current or former leader knows what the node acknowledged. Give it time to detect the loss.
+        // Only a current or former leader knows which entries the node acknowledged. Give that leader time to detect
+        // that the node has lost them.
         test.wait(Duration::from_secs(4)).await;
         if round == 1 {
             // Kill the leader, so that a quorum would need the rolled-back node.

@@ -9,7 +9,7 @@ use crate::processes::{cluster::LATE_MEMBER, test_run::TestRun};
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Checks that a member can vote even if it hasn't received any log entries since joining the cluster. The test kills
-/// so many other nodes that no election can succeed without this member's vote.
+/// enough other nodes that no election can succeed without this member's vote.
 pub(crate) async fn late_member(test: &mut TestRun) -> io::Result<()> {
     let Some(fault) = test.late_member.take() else {
         return Err(io::Error::other("no member was unreachable while the cluster formed"));
@@ -21,7 +21,7 @@ pub(crate) async fn late_member(test: &mut TestRun) -> io::Result<()> {
             "the member had already received the log up to index {}",
             status.log_index
         );
-        test.discard_fault(&fault, &reason);
+        test.mark_fault_ineffective(&fault, &reason);
         return Ok(());
     }
     let leader = test.cluster.wait_for_leader(RECOVERY_TIMEOUT).await.unwrap_or(0);

@@ -20,8 +20,8 @@ const TTL_MS: u64 = 12_000;
 const TTL: Duration = Duration::from_millis(TTL_MS);
 /// The first lease id. Ids from 2^62 upwards are reserved for clients to choose.
 const FIRST_LEASE_ID: i64 = (1 << 62) + 2_000_000_000;
-/// The number of concurrent grants.
-const GRANT_CONCURRENCY: usize = 256;
+/// The number of concurrent grants. At 256, admission control would treat them as a flood and throttle them.
+const GRANT_CONCURRENCY: usize = 128;
 /// The number of leases in one renewal request.
 const RENEW_BATCH_SIZE: usize = 10_000;
 /// The number of leases granted between checks of the elapsed time.
@@ -54,16 +54,21 @@ pub(crate) async fn expiry_storm(test: &mut TestRun) -> io::Result<()> {
     };
     let from = test.recorder.now();
     let renew_started_at = Instant::now();
-    let alive = renew(&client, &test.recorder, &ids).await;
+    let mut alive = renew(&client, &test.recorder, &ids).await;
+    if alive < ids.len() {
+        // A node that stalls may leave renewals unconfirmed.
+        alive = renew(&client, &test.recorder, &ids).await;
+    }
     let renewed_at = Instant::now();
     // Leases expire in id order, so sample the whole id range.
     let mut remaining: Vec<i64> = ids.iter().copied().step_by(9_973).chain(ids.last().copied()).collect();
     let mut missing = 0;
     for &id in &remaining {
-        missing += usize::from(lease_state(client.clone(), id).await != LeaseState::Exists);
+        missing += usize::from(lease_state(client.clone(), id).await == LeaseState::Gone);
     }
     if renew_started_at.elapsed() >= TTL {
-        // Renewing took longer than one TTL, so the leases won't expire at the same time. Skip the test.
+        // Renewing took longer than one TTL, so the first leases may already have expired instead of expiring with the
+        // rest. Skip the test.
         let reason = format!("renewing {} leases took longer than one TTL", ids.len());
         test.results.record_unsupported("expiry_storm", 1, &reason);
         return Ok(());

@@ -1,4 +1,4 @@
-//! Adds, removes and moves the nodes of a running cluster, and verifies each change.
+//! Adds nodes to a running cluster, removes them or moves them to new addresses, and verifies each change.
 
 use std::{collections::BTreeSet, fs, io, time::Duration};
 
@@ -19,13 +19,13 @@ use crate::{
     traffic::{MemberChange, change_members},
 };
 
-/// The timeout for a change, including retries. It is generous to allow for a busy machine.
+/// The timeout for a membership change, including retries. It is generous to allow for a busy machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const INTERRUPTION_DURATION: Duration = Duration::from_secs(2);
 
-/// The fault that accompanies a change of the voters.
+/// The fault to inject while voters are being added or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interruption {
     None,
@@ -64,7 +64,7 @@ pub(super) async fn remove_voter(test: &mut TestRun, node: usize, interruption: 
     test.cluster.servers[node].may_exit = true;
     test.update_view(|view| view.nodes.retain(|other, _| *other != name));
     let log_offset = test.cluster.servers[node].log_bytes();
-    remove_id(test, node, id, interruption).await?;
+    remove_member(test, node, id, interruption).await?;
     expect_exit_as_removed(test, node, "its removal", log_offset).await;
     let log_offset = test.cluster.servers[node].log_bytes();
     test.cluster.start(node)?;
@@ -86,7 +86,7 @@ pub(super) async fn replace_disk(test: &mut TestRun, node: usize) -> io::Result<
     let reason = "started with --join while its name belonged to a voter";
     expect_startup_failure(test, node, &data, &["is already a voter"], reason).await?;
     test.cluster.kill(&[node]);
-    remove_id(test, node, id, Interruption::None).await?;
+    remove_member(test, node, id, Interruption::None).await?;
     test.end_fault(fault);
     add_voters(test, &[node], Interruption::None).await
 }
@@ -125,7 +125,7 @@ fn make_spare(test: &mut TestRun, node: usize) -> io::Result<()> {
     fs::remove_dir_all(test.cluster.servers[node].disk.data_dir())
 }
 
-async fn remove_id(test: &mut TestRun, node: usize, id: u64, interruption: Interruption) -> io::Result<()> {
+async fn remove_member(test: &mut TestRun, node: usize, id: u64, interruption: Interruption) -> io::Result<()> {
     let voters = test.view.voters.iter().flatten().copied();
     let voters = voters.filter(|voter| *voter != id).collect();
     change_voters(
@@ -138,7 +138,7 @@ async fn remove_id(test: &mut TestRun, node: usize, id: u64, interruption: Inter
     .await
 }
 
-/// Makes a change that is about `nodes`, and checks that it results in `voters`.
+/// Promotes or removes `nodes` by sending `change`, and waits until the cluster's voters equal `voters`.
 async fn change_voters(
     test: &mut TestRun,
     change: MemberChange,
@@ -170,14 +170,16 @@ async fn change_voters(
     Ok(())
 }
 
-/// Sends a call to the leader, and makes the leader fail while it may be serving the call.
+/// Sends a membership change to the leader, then kills or isolates the leader while the request may still be in
+/// progress.
 async fn interrupt(test: &mut TestRun, change: &MemberChange, leader: usize, is_leaving: bool) -> io::Result<()> {
     let (target, change) = (test.target(0), change.clone());
     let call = async move { change_members(&target, leader, &change, CALL_TIMEOUT).await };
     let _call = AbortOnDropHandle::new(tokio::spawn(call));
     tokio::time::sleep(Duration::from_millis(test.rng.random_range(0..25))).await;
     let targets = Targets::Node(leader);
-    // A killed node must respond after its restart, which a removed one may not do.
+    // Don't kill a leader that is being removed. Reverting a kill waits for the restarted node to respond, but a
+    // removed node may exit instead.
     let kind = if is_leaving || test.rng.random() {
         FaultKind::Isolate {
             targets,
@@ -231,8 +233,8 @@ async fn wait_for_members(
     Err(io::Error::other(format!("timed out waiting until {expectation}")))
 }
 
-/// Checks that a removed node exits successfully, and soon after `event` (M5). It must log the reason after
-/// `log_offset`.
+/// Checks that a removed node exits with code 0 within `REMOVED_EXIT_TIMEOUT` (M5), and that its log output after
+/// `log_offset` mentions the removal. `event` names the cause of the expected exit in the violation message.
 async fn expect_exit_as_removed(test: &mut TestRun, node: usize, event: &str, log_offset: u64) {
     test.cluster.servers[node].may_exit = true;
     let deadline = Instant::now() + REMOVED_EXIT_TIMEOUT;

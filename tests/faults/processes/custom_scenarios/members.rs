@@ -1,4 +1,4 @@
-//! Changes the members of a cluster under traffic.
+//! Scenarios that change the cluster's membership while clients are sending requests.
 
 use std::io;
 
@@ -18,7 +18,7 @@ pub(crate) async fn replace_disks(test: &mut TestRun) -> io::Result<()> {
         replace_disk(test, node).await?;
         test.wait(FAULT_INTERVAL).await;
     }
-    survive_loss_of(test, &[other]).await
+    check_quorum_without(test, &[other]).await
 }
 
 /// Grows from three voters to five, which must then tolerate the loss of two of the original three.
@@ -26,7 +26,7 @@ pub(crate) async fn grow(test: &mut TestRun) -> io::Result<()> {
     let spares: Vec<usize> = test.cluster.spares.iter().copied().collect();
     add_voters(test, &spares, Interruption::None).await?;
     test.wait(FAULT_INTERVAL).await;
-    survive_loss_of(test, &[0, 1]).await
+    check_quorum_without(test, &[0, 1]).await
 }
 
 /// Shrinks from five voters to three, which must then tolerate the loss of one.
@@ -37,10 +37,10 @@ pub(crate) async fn shrink(test: &mut TestRun) -> io::Result<()> {
         test.wait(FAULT_INTERVAL).await;
     }
     let (leader, ..) = leader_and_followers(test).await;
-    survive_loss_of(test, &[leader]).await
+    check_quorum_without(test, &[leader]).await
 }
 
-/// Moves a follower, the leader, and then all nodes at once.
+/// Changes the peer address of a follower, then of the leader, and then of all nodes at once.
 pub(crate) async fn move_all(test: &mut TestRun) -> io::Result<()> {
     let (leader, follower, _) = leader_and_followers(test).await;
     for nodes in [vec![follower], vec![leader], test.cluster.all_nodes()] {
@@ -50,7 +50,7 @@ pub(crate) async fn move_all(test: &mut TestRun) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the leader twice, and adds its server again each time.
+/// Removes the current leader from the cluster and then adds that server back as a voter. Does this twice.
 pub(crate) async fn remove_leader(test: &mut TestRun) -> io::Result<()> {
     for _ in 0..2 {
         let (leader, ..) = leader_and_followers(test).await;
@@ -62,7 +62,8 @@ pub(crate) async fn remove_leader(test: &mut TestRun) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes one random change, after which there are three to five voters. No fault may be active.
+/// Makes one random membership change or leadership transfer, leaving the cluster with three to five voters. Must not
+/// be called while a fault is active.
 pub(crate) async fn change_members_randomly(test: &mut TestRun, rng: &mut StdRng) -> io::Result<()> {
     let (leader, follower, _) = leader_and_followers(test).await;
     let node = if rng.random() { leader } else { follower };
@@ -81,8 +82,8 @@ pub(crate) async fn change_members_randomly(test: &mut TestRun, rng: &mut StdRng
     }
 }
 
-/// Kills nodes, checks that the others still have a quorum, and restarts them.
-async fn survive_loss_of(test: &mut TestRun, nodes: &[usize]) -> io::Result<()> {
+/// Kills `nodes`, checks that the remaining nodes still have a quorum, and restarts the killed nodes.
+async fn check_quorum_without(test: &mut TestRun, nodes: &[usize]) -> io::Result<()> {
     let fault = kill_nodes(test, "kill", nodes).await;
     let mut survivors = test.cluster.all_nodes();
     survivors.retain(|node| !nodes.contains(node));

@@ -25,8 +25,8 @@ const LINES_DROPPED_METRIC: &str = "roster_log_lines_dropped_total";
 /// The time to wait for the dropped-lines metric to increase while a node's output isn't being read.
 const METRIC_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum time that a disk must stay full after the node has detected the condition. Shorter faults aren't
-/// checked, because they span too few client calls.
+/// A disk-full fault is only verified if it lasts at least this long after the node detects it. Shorter faults overlap
+/// too few client calls.
 const OBSERVATION_TIME_MIN: Duration = Duration::from_millis(1_500);
 
 impl ActiveFault {
@@ -48,7 +48,7 @@ impl ActiveFault {
                 format!("{name} exited ({status}) although no fsync had failed: {output}")
             }
             (false, None) => {
-                test.discard_fault(&self.fault, "the node made no fsync calls during the fault");
+                test.mark_fault_ineffective(&self.fault, "the node made no fsync calls during the fault");
                 return;
             }
         };
@@ -60,7 +60,7 @@ impl ActiveFault {
         let server = &mut test.cluster.servers[node];
         server.detach_strace();
         if !server.injection_had_effect() {
-            test.discard_fault(&self.fault, "the node made no fsync calls during the fault");
+            test.mark_fault_ineffective(&self.fault, "the node made no fsync calls during the fault");
         }
     }
 
@@ -77,7 +77,7 @@ impl ActiveFault {
             // report, so don't mark the fault as ineffective.
             while dropped.is_some() && test.cluster.counter(node, LINES_DROPPED_METRIC).await == dropped {
                 if Instant::now() > deadline {
-                    return test.discard_fault(&self.fault, "no log lines were dropped");
+                    return test.mark_fault_ineffective(&self.fault, "no log lines were dropped");
                 }
                 test.wait(POLL_INTERVAL).await;
             }
@@ -116,7 +116,7 @@ impl ActiveFault {
             return;
         }
         let nodes_with_space = test.cluster.all_nodes().len() - self.nodes.len();
-        let quorum_is_full = nodes_with_space < test.cluster.quorum();
+        let quorum_lacks_disk_space = nodes_with_space < test.cluster.quorum();
         let detected_at = self.from + u64::try_from(full_after.as_nanos()).unwrap_or(u64::MAX);
         let (rejected, accepted) = test.recorder.with_history(|history| {
             (
@@ -127,10 +127,10 @@ impl ActiveFault {
                 history
                     .calls
                     .iter()
-                    .any(|call| shows_progress(call, detected_at, quorum_is_full)),
+                    .any(|call| shows_progress(call, detected_at, quorum_lacks_disk_space)),
             )
         });
-        if quorum_is_full && !rejected {
+        if quorum_lacks_disk_space && !rejected {
             let description = format!(
                 "{}: no registration was rejected, although no quorum of nodes has free disk space",
                 self.fault_kind
@@ -139,7 +139,7 @@ impl ActiveFault {
                 .add_violation("full-disk-refuses-registrations", description);
         }
         if !accepted {
-            let operation = if quorum_is_full {
+            let operation = if quorum_lacks_disk_space {
                 "renewal or removal"
             } else {
                 "registration"
@@ -158,12 +158,13 @@ fn failed_with_disk_full(call: &Call, from: RunNanos) -> bool {
     call.sent >= from && matches!(&call.answer, Answer::Failed { reason } if reason == DISK_FULL_REASON)
 }
 
-/// Returns true if a call shows that the cluster is still serving: a successful registration or, if `quorum_is_full`, a
-/// successful renewal or removal. Ignores calls sent before `from`.
-fn shows_progress(call: &Call, from: RunNanos, quorum_is_full: bool) -> bool {
+/// Returns true if a call shows that the cluster is still serving. Normally that requires a successful registration. If
+/// too few nodes have free disk space to form a quorum (`quorum_lacks_disk_space`), it requires a successful renewal or
+/// removal instead. Ignores calls sent before `from`.
+fn shows_progress(call: &Call, from: RunNanos, quorum_lacks_disk_space: bool) -> bool {
     let renews = matches!(call.request, Request::Renew { .. });
     let allowed_when_full = renews || matches!(call.request, Request::Revoke { .. } | Request::Deregister { .. });
-    let is_relevant = if quorum_is_full {
+    let is_relevant = if quorum_lacks_disk_space {
         allowed_when_full
     } else {
         matches!(call.request, Request::Register { .. })

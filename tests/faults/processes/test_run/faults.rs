@@ -103,8 +103,8 @@ impl TestRun {
         }
     }
 
-    /// Records the period during which a fault was being injected as a separate fault in the history. The period
-    /// starts at `from` and ends now. Returns the current time.
+    /// Adds a separate fault to the history to cover the time spent injecting the actual fault. That period starts at
+    /// `from` and ends now. Returns the current time.
     pub(crate) fn record_injection_period(&mut self, kind: &str, nodes: &[usize], from: RunNanos) -> RunNanos {
         let now = self.recorder.now();
         self.recorder.record(Event::Fault(Fault {
@@ -143,7 +143,7 @@ impl TestRun {
     }
 
     /// Marks an active fault as having had no effect, and counts it as skipped instead of injected.
-    pub(crate) fn discard_fault(&mut self, fault: &FaultHandle, reason: &str) {
+    pub(crate) fn mark_fault_ineffective(&mut self, fault: &FaultHandle, reason: &str) {
         let Some(fault) = self.active_faults.get_mut(&fault.id) else {
             return;
         };

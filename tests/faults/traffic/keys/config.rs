@@ -1,4 +1,4 @@
-//! A task that reads, puts, deletes and conditionally changes a few keys, for which all clients contend.
+//! A task that reads, puts, deletes and conditionally updates keys. All clients contend for the same few keys.
 
 use rand::{Rng as _, seq::IndexedRandom as _};
 
@@ -11,7 +11,7 @@ const KEY_COUNT: u32 = 3;
 
 /// Runs the task until the client is stopped.
 pub(super) async fn run(mut session: Session) {
-    // The most recent pair that a response contained, and the revision of the last response.
+    // The last key-value pair seen in a response, and the revision of the last response.
     let (mut seen, mut last_revision): (Option<KeyValue>, i64) = (None, 0);
     while session.is_running() {
         let txn = random_txn(&mut session, seen.as_ref(), last_revision);
@@ -19,7 +19,7 @@ pub(super) async fn run(mut session: Session) {
             seen = reply.pairs().max_by_key(|pair| pair.mod_revision).cloned().or(seen);
             last_revision = revision;
         }
-        // A different node is more likely to lag behind the last response.
+        // Switch nodes to expose stale reads: another node may not have applied the last response's revision yet.
         session.switch_node();
         think(&mut session).await;
     }
@@ -30,10 +30,11 @@ fn random_txn(session: &mut Session, seen: Option<&KeyValue>, last_revision: i64
     match (session.rng.random_range(0..12), seen) {
         (0..2, _) => Txn::single(Operation::get(random_range(session, &key))),
         (2, _) => Txn::single(Operation::Get {
-            range: KeyRange::stored(),
+            range: KeyRange::all_stored_keys(),
             revision: (last_revision - session.rng.random_range(0..100)).max(0),
         }),
-        // The end of the range makes the request unique, and adds no other key to it.
+        // The range end contains `value` only to make the request unique. No key other than `key` can exist in this
+        // range.
         (3, _) => Txn::single(Operation::Delete(KeyRange::new(&key, format!("{key}!{value}")))),
         (4, _) => Txn::single(Operation::Put {
             key,
@@ -45,7 +46,8 @@ fn random_txn(session: &mut Session, seen: Option<&KeyValue>, last_revision: i64
     }
 }
 
-/// Returns a transaction that compares with a field of `seen`. One in five only reads.
+/// Returns a random transaction that usually compares against a field of `seen`. The transaction is read-only 20% of
+/// the time.
 fn conditional_txn(session: &mut Session, seen: &KeyValue, value: String) -> Txn {
     let targets = [
         CompareTarget::Version(seen.version),
@@ -55,7 +57,7 @@ fn conditional_txn(session: &mut Session, seen: &KeyValue, value: String) -> Txn
         CompareTarget::Lease(0),
     ];
     let target = targets[session.rng.random_range(0..targets.len())].clone();
-    // The order of lease ids differs between the two APIs, so the model can't predict it.
+    // Lease ids sort differently in etcd's API than in Roster's, so the model can't predict `Greater` or `Less`.
     let relations: &[Relation] = match target {
         CompareTarget::Lease(_) => &[Relation::NotEqual],
         _ => &[Relation::Equal, Relation::NotEqual, Relation::Greater, Relation::Less],
@@ -93,7 +95,7 @@ fn random_key(session: &mut Session) -> String {
     format!("{DIRECTORY}/{}", session.rng.random_range(0..KEY_COUNT))
 }
 
-/// Returns either `key` or all keys of the task.
+/// Returns a range that covers either just `key` or all keys under `DIRECTORY`, at random.
 fn random_range(session: &mut Session, key: &str) -> KeyRange {
     if session.rng.random_bool(0.7) {
         return KeyRange::key(key);

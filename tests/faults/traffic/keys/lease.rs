@@ -1,6 +1,8 @@
-//! A lease that is granted, renewed and revoked through etcd's API. The calls are recorded like those of Roster's own
-//! API, so that the checkers of leases cover them. They have no recorded node, because the node adds a request id that
-//! the client doesn't know, and may retry.
+//! A lease that is granted, renewed and revoked through etcd's API. The calls are recorded as their equivalents in
+//! Roster's own API, so that the lease checkers cover them.
+//!
+//! The serving node adds its own request id to each call and may retry it. The calls are therefore recorded without a
+//! node name, as calls through the client library are. This tells the checkers to allow for hidden retries.
 
 use std::time::Duration;
 
@@ -13,14 +15,14 @@ use super::{
         send::{into_message, with_timeout},
         session::Session,
     },
-    send::{classify, revision_of, within},
+    send::{await_response, classify, revision_of},
     wire::convert_lease,
 };
 use crate::history::{Answer, RenewOutcome, RenewResult, Reply, Request, RunNanos};
 
 /// The TTL in seconds, which is etcd's unit.
 const TTL_S: std::ops::RangeInclusive<u64> = 1..=2;
-/// The additional length of a pause that outlasts the lease. It lets another client take over in the meantime.
+/// The extra time that a client pauses beyond its lease's TTL, to give another client a chance to take over.
 const PAUSE_BEYOND_TTL: std::ops::Range<Duration> = Duration::ZERO..Duration::from_millis(1_500);
 
 /// A lease that has been granted.
@@ -84,7 +86,7 @@ impl EtcdLease {
         session.recorder.now() < self.valid_until()
     }
 
-    /// Sleeps without renewals for longer than the TTL, like a process that is stopped or swapped out.
+    /// Sleeps for longer than the TTL without renewing the lease, like a process that is suspended or swapped out.
     pub(super) async fn pause_beyond_ttl(&self, session: &mut Session) {
         let beyond = session.rng.random_range(PAUSE_BEYOND_TTL);
         session.sleep(Duration::from_millis(self.ttl_ms) + beyond).await;
@@ -116,7 +118,7 @@ where
     let (client, timeout) = (LeaseClient::new(session.node().1), session.random_timeout());
     let mut call = session.new_call(request);
     let pending = session.begin_attempt(&mut call, None);
-    let result = within(timeout, rpc(client, timeout)).await;
+    let result = await_response(timeout, rpc(client, timeout)).await;
     pending.end(match &result {
         Ok((header, reply)) => Answer::Done {
             revision: revision_of(*header),

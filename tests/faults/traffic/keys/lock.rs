@@ -1,20 +1,22 @@
-//! A task that takes a lock and writes to a resource with its fencing token. It sometimes pauses for longer than its
-//! lease lasts and then continues to write, or dies without releasing the lock.
+//! A task that acquires a lock and writes to a resource using the lock's fencing token. The task sometimes pauses for
+//! longer than its lease's TTL and then continues to write, or simulates a crash by not releasing the lock.
 
 use std::time::Duration;
 
 use rand::Rng as _;
 
-use super::{super::session::Session, created_at, lease::EtcdLease, send::call, think, unique_value, watch::Watcher};
+use super::{
+    super::session::Session, create_revision_equals, lease::EtcdLease, send::call, think, unique_value, watch::Watcher,
+};
 use crate::history::{
     Event,
     keys::{KeyAnswer, KeyRange, KeyWatchResponse, LockHeldPeriod, Operation, Purpose, Txn},
 };
 
-const LOCK: &str = "locks/a";
+const LOCK_KEY: &str = "locks/a";
 /// The key that only the holder may write.
-const RESOURCE: &str = "resources/a";
-/// The number of writes for which a holder keeps the lock.
+const RESOURCE_KEY: &str = "resources/a";
+/// The number of writes that a client makes while it holds the lock.
 const WRITE_COUNT: std::ops::Range<u32> = 1..4;
 
 /// Runs the task until the client is stopped.
@@ -40,9 +42,9 @@ pub(super) async fn run(mut session: Session) {
 async fn acquire(session: &mut Session, lease: &mut EtcdLease) -> Option<i64> {
     while session.is_running() && lease.keep_alive(session).await {
         let txn = Txn {
-            compares: vec![created_at(LOCK, 0)],
-            success: vec![Operation::put(LOCK, unique_value(session), lease.id)],
-            failure: vec![Operation::get(KeyRange::key(LOCK))],
+            compares: vec![create_revision_equals(LOCK_KEY, 0)],
+            success: vec![Operation::put(LOCK_KEY, unique_value(session), lease.id)],
+            failure: vec![Operation::get(KeyRange::key(LOCK_KEY))],
         };
         let KeyAnswer::Done { revision, reply } = call(session, txn, None).await else {
             continue;
@@ -55,14 +57,16 @@ async fn acquire(session: &mut Session, lease: &mut EtcdLease) -> Option<i64> {
             return Some(own.create_revision);
         }
         let is_released = |response: &KeyWatchResponse| response.changes.iter().any(|it| it.after.is_none());
-        let mut watcher = Watcher::after(KeyRange::key(LOCK), revision);
+        let mut watcher = Watcher::after(KeyRange::key(LOCK_KEY), revision);
         let until_renewal = Duration::from_millis(lease.ttl_ms / 3);
         watcher.stream(session, until_renewal, is_released).await;
     }
     None
 }
 
-/// Writes to the resource, ends in one of four ways, and records how long the client held the lock.
+/// Writes to the resource that the lock protects, and records how long the client held the lock. Then does one of the
+/// following at random: simulates a crash, pauses for longer than the TTL and writes again, revokes the lease, or
+/// deletes the lock's key.
 async fn hold(session: &mut Session, mut lease: EtcdLease, token: i64) {
     let from = session.recorder.now();
     for _ in 0..session.rng.random_range(WRITE_COUNT) {
@@ -79,7 +83,7 @@ async fn hold(session: &mut Session, mut lease: EtcdLease, token: i64) {
     if from < until {
         session.recorder.record(Event::LockHeld(LockHeldPeriod {
             client: session.client_id,
-            lock: LOCK.to_owned(),
+            lock: LOCK_KEY.to_owned(),
             token,
             ttl_ms: lease.ttl_ms,
             from,
@@ -87,9 +91,9 @@ async fn hold(session: &mut Session, mut lease: EtcdLease, token: i64) {
         }));
     }
     match ending {
-        // The holder dies.
+        // The holder crashes without releasing the lock.
         0 => {}
-        // The holder is paused, and continues without noticing.
+        // The holder pauses for longer than the TTL, and then writes as if it still held the lock.
         1..4 => {
             lease.pause_beyond_ttl(session).await;
             write(session, token).await;
@@ -97,8 +101,8 @@ async fn hold(session: &mut Session, mut lease: EtcdLease, token: i64) {
         4..7 => lease.revoke(session).await,
         _ => {
             let unlock = Txn {
-                compares: vec![created_at(LOCK, token)],
-                success: vec![Operation::Delete(KeyRange::key(LOCK))],
+                compares: vec![create_revision_equals(LOCK_KEY, token)],
+                success: vec![Operation::Delete(KeyRange::key(LOCK_KEY))],
                 failure: Vec::new(),
             };
             call(session, unlock, None).await;
@@ -109,10 +113,10 @@ async fn hold(session: &mut Session, mut lease: EtcdLease, token: i64) {
 /// Writes to the resource on the condition that `token` is current.
 async fn write(session: &mut Session, token: i64) {
     let txn = Txn {
-        compares: vec![created_at(LOCK, token)],
-        success: vec![Operation::put(RESOURCE, unique_value(session), 0)],
+        compares: vec![create_revision_equals(LOCK_KEY, token)],
+        success: vec![Operation::put(RESOURCE_KEY, unique_value(session), 0)],
         failure: Vec::new(),
     };
-    let lock = LOCK.to_owned();
+    let lock = LOCK_KEY.to_owned();
     call(session, txn, Some(Purpose::FencedWrite { lock, token })).await;
 }

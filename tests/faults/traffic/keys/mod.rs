@@ -1,11 +1,11 @@
-//! A client of etcd's API, which uses keys for configuration, a lock and a queue at the same time.
+//! An etcd API client that runs three key-value workloads concurrently: a configuration store, a lock and a queue.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `send`, `wire` | sending and recording transactions, and their conversion to and from protobuf |
+//! | `send`, `wire` | sending and recording transactions, and converting them to and from protobuf |
 //! | `lease` | leases that are granted, renewed and revoked through etcd's API |
-//! | `watch` | watches, and the task that resumes one on other nodes |
-//! | `config`, `lock`, `queue` | one task for each use |
+//! | `watch` | watches, and the task that resumes a watch on other nodes |
+//! | `config`, `lock`, `queue` | one task per workload |
 
 mod config;
 mod lease;
@@ -20,7 +20,8 @@ use rand::Rng as _;
 use super::session::Session;
 use crate::history::keys::{Compare, CompareTarget, KeyAnswer, KeyRange, Operation, Purpose, Relation, Txn};
 
-/// The ratio between the think time of these tasks and that of other clients. It keeps their share of the CPU small.
+/// The multiplier for the pause between calls. The key-value tasks pause longer than other clients do, to limit their
+/// CPU usage.
 const THINK_FACTOR: u32 = 8;
 
 /// Runs the client until it is stopped.
@@ -36,12 +37,13 @@ pub(super) async fn run(mut session: Session) {
 
 /// Reads all stored keys from the session's current node. Returns true if the read succeeded.
 pub(super) async fn read_all(session: &mut Session) -> bool {
-    let txn = Txn::single(Operation::get(KeyRange::stored()));
+    let txn = Txn::single(Operation::get(KeyRange::all_stored_keys()));
     let answer = send::call(session, txn, Some(Purpose::ListQueue)).await;
     matches!(answer, KeyAnswer::Done { .. })
 }
 
-/// Puts the session's own key under a lease that also holds instances, so that both must vanish in one revision.
+/// Attaches a key to a lease that also has instances attached. When the lease expires or is revoked, the key and the
+/// instances must be removed in the same revision.
 pub(super) async fn attach_key(session: &mut Session, lease: i64) {
     let key = format!("agents/{}", session.client_id);
     let txn = Txn::single(Operation::put(&key, unique_value(session), lease));
@@ -53,13 +55,14 @@ async fn think(session: &mut Session) {
     session.sleep(pause * THINK_FACTOR).await;
 }
 
-/// Returns a text that no other write contains.
+/// Returns a value that no other write uses.
 fn unique_value(session: &Session) -> String {
     format!("{}-{}", session.client_id, session.recorder.next_id())
 }
 
-/// Returns the condition that a key was created at `revision`, or doesn't exist if `revision` is 0.
-fn created_at(key: &str, revision: i64) -> Compare {
+/// Returns a comparison that succeeds if the key's `create_revision` equals `revision`. A revision of 0 means that the
+/// key must not exist.
+fn create_revision_equals(key: &str, revision: i64) -> Compare {
     Compare {
         range: KeyRange::key(key),
         relation: Relation::Equal,

@@ -1,17 +1,18 @@
-//! A task that adds items to a queue, claims them and completes them. After a claim, it sometimes dies, or pauses for
-//! longer than its lease lasts and then tries to complete the item.
+//! A task that adds items to a queue, claims them and completes them. After claiming an item, the task sometimes
+//! simulates a crash by abandoning its lease. At other times, it pauses for longer than the lease's TTL and then tries
+//! to complete the item.
 
 use rand::Rng as _;
 
-use super::{super::session::Session, created_at, lease::EtcdLease, send::call, think, unique_value};
+use super::{super::session::Session, create_revision_equals, lease::EtcdLease, send::call, think, unique_value};
 use crate::history::keys::{Compare, KeyAnswer, KeyRange, Operation, Purpose, Relation, Txn};
 
 /// The common prefix of the items and their claims.
 const DIRECTORY: &str = "queue";
-/// The key that each completion writes.
-const LAST_RESULT: &str = "results/last";
-/// The end of the key of a claim.
-const OWNER: &str = "/owner";
+/// The key that a worker writes whenever it completes an item.
+const LAST_RESULT_KEY: &str = "results/last";
+/// The suffix that is appended to an item's key to form the key of its claim.
+const CLAIM_SUFFIX: &str = "/owner";
 /// The task adds an item if fewer than this many are unclaimed.
 const UNCLAIMED_MIN: usize = 2;
 
@@ -34,7 +35,7 @@ async fn work(session: &mut Session, lease: &EtcdLease) -> bool {
         return true;
     };
     if unclaimed.len() < UNCLAIMED_MIN {
-        // This put is never retried, because a retry could add the item again after its completion.
+        // This put is never retried, because a retry could re-enqueue an item that a worker has already completed.
         let value = unique_value(session);
         let item = format!("{DIRECTORY}/{value}");
         let put = Txn::single(Operation::put(&item, value, 0));
@@ -44,7 +45,8 @@ async fn work(session: &mut Session, lease: &EtcdLease) -> bool {
     let token = match claim(session, item, lease).await {
         KeyAnswer::Done { revision, reply } if reply.succeeded => revision,
         KeyAnswer::Done { .. } | KeyAnswer::Failed(_) => return true,
-        // The end of the lease releases a claim that the worker doesn't know of.
+        // If the outcome is unknown, the claim may have succeeded. Abandon the lease, so that its expiry releases the
+        // claim.
         KeyAnswer::Rejected(_) | KeyAnswer::Unknown(_) => return false,
     };
     match session.rng.random_range(0..10) {
@@ -52,7 +54,8 @@ async fn work(session: &mut Session, lease: &EtcdLease) -> bool {
         1 => lease.pause_beyond_ttl(session).await,
         _ => think(session).await,
     }
-    // A second completion must fail if the first one was applied, whether or not the worker knows that.
+    // Retry after an error, and sometimes after a success too. If the first completion was applied, the second must
+    // fail.
     let is_done = complete(session, item, token).await;
     if !is_done || session.rng.random_bool(0.1) {
         return complete(session, item, token).await;
@@ -66,33 +69,34 @@ async fn list_unclaimed(session: &mut Session) -> Option<Vec<String>> {
         return None;
     };
     let keys: Vec<String> = reply.pairs().map(|pair| pair.key.clone()).collect();
-    let is_unclaimed = |key: &&String| !key.ends_with(OWNER) && !keys.contains(&format!("{key}{OWNER}"));
+    let is_unclaimed = |key: &&String| !key.ends_with(CLAIM_SUFFIX) && !keys.contains(&format!("{key}{CLAIM_SUFFIX}"));
     Some(keys.iter().filter(is_unclaimed).cloned().collect())
 }
 
 async fn claim(session: &mut Session, item: &str, lease: &EtcdLease) -> KeyAnswer {
-    let owner = format!("{item}{OWNER}");
+    let owner = format!("{item}{CLAIM_SUFFIX}");
     let exists = Compare {
         relation: Relation::Greater,
-        ..created_at(item, 0)
+        ..create_revision_equals(item, 0)
     };
     let txn = Txn {
-        compares: vec![exists, created_at(&owner, 0)],
+        compares: vec![exists, create_revision_equals(&owner, 0)],
         success: vec![Operation::put(&owner, unique_value(session), lease.id)],
         failure: Vec::new(),
     };
     call(session, txn, Some(Purpose::Claim(item.to_owned()))).await
 }
 
-/// Completes an item if the claim that was created at `token` still exists. Returns true if the outcome is known.
+/// Completes an item if the client's claim on it still exists. `token` is the `create_revision` of the claim's key.
+/// Returns true if the call succeeded, whether or not the comparison held.
 async fn complete(session: &mut Session, item: &str, token: i64) -> bool {
-    let owner = format!("{item}{OWNER}");
+    let owner = format!("{item}{CLAIM_SUFFIX}");
     let txn = Txn {
-        compares: vec![created_at(&owner, token)],
+        compares: vec![create_revision_equals(&owner, token)],
         success: vec![
             Operation::Delete(KeyRange::key(item)),
             Operation::Delete(KeyRange::key(&owner)),
-            Operation::put(LAST_RESULT, unique_value(session), 0),
+            Operation::put(LAST_RESULT_KEY, unique_value(session), 0),
         ],
         failure: Vec::new(),
     };

@@ -46,7 +46,7 @@ impl Drop for PendingCall {
 /// Sends a transaction to the session's current node. After a failure, the session usually switches to another node.
 pub(super) async fn call(session: &mut Session, txn: Txn, purpose: Option<Purpose>) -> KeyAnswer {
     let ((node, channel), timeout) = (session.node(), session.random_timeout());
-    let (is_write, with_previous) = (txn.logged().is_some(), session.rng.random_bool(0.5));
+    let (is_write, with_previous) = (txn.without_reads().is_some(), session.rng.random_bool(0.5));
     let (request, sent) = (wire::txn_to_wire(&txn, with_previous), session.recorder.now());
     let mut pending = PendingCall {
         recorder: session.recorder.clone(),
@@ -61,7 +61,7 @@ pub(super) async fn call(session: &mut Session, txn: Txn, purpose: Option<Purpos
             answer: KeyAnswer::Unknown(GIVEN_UP.to_owned()),
         },
     };
-    let answer = match within(timeout, call_rpc(channel, request, timeout)).await {
+    let answer = match await_response(timeout, call_rpc(channel, request, timeout)).await {
         Ok((revision, reply)) => KeyAnswer::Done { revision, reply },
         Err(status) => match (status.message(), classify(&status)) {
             ("etcdserver: requested lease not found", _) => KeyAnswer::Rejected(KeyRejection::LeaseNotFound),
@@ -78,12 +78,15 @@ pub(super) async fn call(session: &mut Session, txn: Txn, purpose: Option<Purpos
 }
 
 /// Waits for a response until shortly after the request's timeout.
-pub(super) async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub(super) async fn await_response<T>(
+    timeout: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let result = tokio::time::timeout(timeout + GRACE_PERIOD, call).await;
     result.unwrap_or_else(|_elapsed| Err(Status::deadline_exceeded(DEADLINE)))
 }
 
-/// Classifies a failed write of etcd's API.
+/// Classifies the error from a write sent through etcd's API.
 pub(super) fn classify(status: &Status) -> Answer {
     if DEFINITE_ERRORS.contains(&status.message()) {
         let reason = status.message().to_owned();
@@ -97,7 +100,8 @@ pub(super) fn revision_of(header: Option<etcd::ResponseHeader>) -> i64 {
     header.map_or(INVALID_REVISION, |header| header.revision)
 }
 
-/// Sends a single unconditional operation with its own RPC, and anything else as a transaction.
+/// Sends `txn` as a Range, Put or DeleteRange RPC if it consists of a single unconditional operation, and as a Txn RPC
+/// otherwise.
 async fn call_rpc(channel: Channel, txn: etcd::TxnRequest, timeout: Duration) -> Result<(i64, TxnReply), Status> {
     let mut kv = KvClient::new(channel);
     let single = match (&txn.compare[..], &txn.success[..]) {

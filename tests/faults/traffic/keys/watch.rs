@@ -1,4 +1,4 @@
-//! Watches of keys, and a task that keeps resuming one on other nodes.
+//! A key watcher, and a task that repeatedly resumes a watch on a different node.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::history::{
     keys::{KeyAnswer, KeyRange, KeyWatch, KeyWatchResponse, Operation, Txn},
 };
 
-/// The time for which the task uses one node.
+/// The time that the task keeps a watch open on one node before switching to another node.
 const STREAM_DURATION: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_secs(4);
 /// The interval between requests for a progress notification.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
@@ -41,8 +41,9 @@ impl Watcher {
         }
     }
 
-    /// Runs and records a stream on the current node for `duration`, or until `is_last` accepts a response. Returns
-    /// false if the node canceled the watch, which it does if its history lacks the position.
+    /// Runs and records a watch stream on the current node for `duration`, or until `is_last` returns true for a
+    /// response. Returns false if the node canceled the watch, for example because the start revision has been
+    /// compacted.
     pub(super) async fn stream(
         &mut self,
         session: &Session,
@@ -68,17 +69,23 @@ impl Watcher {
     }
 }
 
-/// Reads the keys and watches a range from that revision, until the client is stopped. Starts over if the watch is
-/// canceled.
+/// Reads the stored keys, and then watches a random range from the revision of that read until the client is stopped.
+/// Starts over if the watch is canceled.
 pub(super) async fn run(mut session: Session) {
     while session.is_running() {
         let range = match session.rng.random_range(0..8) {
-            // The node must merge the changes of stored keys with those of the default mount.
+            // This range covers both the stored keys and the default mount (`/roster/`), so the node must merge events
+            // from both.
             0 => KeyRange::new("/", KeyRange::UNBOUNDED),
             1..3 => KeyRange::directory(super::config::DIRECTORY),
-            _ => KeyRange::stored(),
+            _ => KeyRange::all_stored_keys(),
         };
-        let answer = call(&mut session, Txn::single(Operation::get(KeyRange::stored())), None).await;
+        let answer = call(
+            &mut session,
+            Txn::single(Operation::get(KeyRange::all_stored_keys())),
+            None,
+        )
+        .await;
         think(&mut session).await;
         let KeyAnswer::Done { revision, .. } = answer else {
             continue;
@@ -111,8 +118,8 @@ async fn read_stream(
         }
         let mut changes: Vec<_> = message.events.iter().map(change_from_wire).collect();
         let revision = changes.last().map_or(revision_of(message.header), |last| last.revision);
-        // The model doesn't have the keys of mounts.
-        changes.retain(|change| KeyRange::stored().contains(&change.key));
+        // Drop the events for mounted keys, which represent instances. The reference model tracks only stored keys.
+        changes.retain(|change| KeyRange::all_stored_keys().contains(&change.key));
         watch.responses.push(KeyWatchResponse {
             at: session.recorder.now(),
             revision,
@@ -125,7 +132,7 @@ async fn read_stream(
     Ok(false)
 }
 
-/// Returns the request that creates a watch, followed by periodic requests for progress.
+/// Returns the request stream for a watch: a create request, followed by periodic progress requests.
 fn requests(watch: &KeyWatch) -> impl Stream<Item = etcd::WatchRequest> + Send + use<> {
     let create = RequestUnion::CreateRequest(etcd::WatchCreateRequest {
         key: watch.range.start.clone().into(),

@@ -17,12 +17,12 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use super::{ReadFilter, Tls};
 
-pub(super) struct Reverified {
+pub(super) struct CertValidityFilter {
     invalidated: MaybeDone<BoxFuture<'static, ()>>,
 }
 
-impl Reverified {
-    /// Creates the filter for a connection whose other side has presented `chain`.
+impl CertValidityFilter {
+    /// Creates the filter for a connection whose peer presented the certificate chain `chain`.
     pub(super) fn new(tls: Tls, chain: Vec<CertificateDer<'static>>) -> Self {
         let invalidated = async move {
             let error = tls.wait_until_invalid(&chain).await;
@@ -34,8 +34,9 @@ impl Reverified {
     }
 }
 
-impl ReadFilter for Reverified {
-    // HTTP/2 always has a read pending, and closes the connection when it fails.
+impl ReadFilter for CertValidityFilter {
+    // Only reads need to return an error: HTTP/2 always has a read pending, and closes the connection when a read
+    // fails.
     fn poll_read(
         &mut self,
         stream: Pin<&mut impl AsyncRead>,

@@ -1,4 +1,5 @@
-//! Limits the size of the log that is kept behind a snapshot. openraft only limits the number of entries.
+//! Limits the total size of the log entries that are retained even though a snapshot covers them. openraft only limits
+//! the number of such entries.
 
 use std::collections::VecDeque;
 
@@ -7,21 +8,22 @@ use super::LOG_KEPT_ENTRIES;
 const SEGMENT_BYTES: u64 = 16 << 20;
 const KEPT_MIN_BYTES: u64 = 128 << 20;
 const KEPT_MAX_BYTES: u64 = 1 << 30;
-/// The size of the kept log, as a multiple of the snapshot's. A follower that is further behind catches up faster from
-/// a snapshot. Writes that change nothing don't enlarge the snapshot, so they can't take much of the disk.
-const KEPT_PER_SNAPSHOT: u64 = 4;
+/// The size of the retained log, as a multiple of the snapshot's size. A follower that is further behind catches up
+/// faster from a snapshot. No-op writes grow the log but not the snapshot, so this also limits their disk usage.
+const SNAPSHOT_SIZE_FACTOR: u64 = 4;
 
-/// The numbers of entries in the newest segments of the log. It starts empty, so after a restart, the older entries are
-/// purged once enough new ones exist.
+/// Counts the entries in each of the log's newest segments. A segment is a run of entries that total about
+/// `SEGMENT_BYTES`. The counts aren't persisted, so they exclude entries written before the last restart. Those older
+/// entries are purged once the entries written since the restart exceed the size limit.
 #[derive(Debug, Default)]
-pub(super) struct KeptLog {
+pub(super) struct LogRetention {
     full_segments: VecDeque<u64>,
     newest_entries: u64,
     newest_bytes: u64,
     has_excess: bool,
 }
 
-impl KeptLog {
+impl LogRetention {
     pub(super) fn push(&mut self, entry_bytes: u64, snapshot_bytes: u64) {
         self.newest_entries += 1;
         self.newest_bytes += entry_bytes;
@@ -30,14 +32,15 @@ impl KeptLog {
         }
         self.full_segments.push_back(self.newest_entries);
         (self.newest_entries, self.newest_bytes) = (0, 0);
-        let kept_bytes = (snapshot_bytes * KEPT_PER_SNAPSHOT).clamp(KEPT_MIN_BYTES, KEPT_MAX_BYTES);
+        let kept_bytes = (snapshot_bytes * SNAPSHOT_SIZE_FACTOR).clamp(KEPT_MIN_BYTES, KEPT_MAX_BYTES);
         while self.full_segments.len() as u64 * SEGMENT_BYTES > kept_bytes {
             self.full_segments.pop_front();
             self.has_excess = true;
         }
     }
 
-    /// Returns the number of entries to keep, if that has changed and is less than openraft would keep by default.
+    /// Returns the number of entries to retain. Returns `None` if no segment has been dropped since the last call, or
+    /// if the default limit on the number of entries is already strict enough.
     pub(super) fn take_entry_limit(&mut self) -> Option<u64> {
         let entries = self.full_segments.iter().sum::<u64>() + self.newest_entries;
         (std::mem::take(&mut self.has_excess) && entries < LOG_KEPT_ENTRIES).then_some(entries)
@@ -52,7 +55,7 @@ mod tests {
     fn kept_size_follows_the_snapshot_for_any_mix_of_entries() {
         for (snapshot_mib, kept_mib) in [(0, 128), (100, 400), (4_000, 1_024)] {
             for sizes in [vec![1 << 20], [vec![2 << 20; 120], vec![11_000; 2_000]].concat()] {
-                let (mut log, mut kept) = (KeptLog::default(), VecDeque::new());
+                let (mut log, mut kept) = (LogRetention::default(), VecDeque::new());
                 for bytes in sizes.into_iter().cycle().take(20_000) {
                     log.push(bytes, snapshot_mib << 20);
                     kept.push_back(bytes);
@@ -67,7 +70,7 @@ mod tests {
 
     #[test]
     fn small_entries_are_left_to_openraft() {
-        let mut log = KeptLog::default();
+        let mut log = LogRetention::default();
         (0..500_000).for_each(|_| log.push(1_000, 0));
         assert_eq!(log.take_entry_limit(), None);
     }
