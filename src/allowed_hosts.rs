@@ -1,5 +1,5 @@
-//! Protects HTTP servers against DNS rebinding, where the host name of a foreign web page starts to resolve to a
-//! private address. The `Host` header of the browser's requests reveals that.
+//! Protects HTTP servers against DNS rebinding, in which an attacker makes the host name of a web page resolve to a
+//! private address. The browser still sends that name in the `Host` header, so the server can reject the request.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -32,7 +32,7 @@ impl AllowedHosts {
     }
 }
 
-/// Returns the host that a request names. Browsers always name one.
+/// Returns the host from a request's URI or `Host` header. Browsers always send a host.
 pub(crate) fn requested_host(head: &Parts) -> Result<Option<String>, &'static str> {
     let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes());
     let authority = authority.or(head.headers.get(header::HOST).map(HeaderValue::as_bytes));

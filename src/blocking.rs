@@ -26,8 +26,8 @@ pub(crate) fn run<T: Send + 'static>(
     }
 }
 
-/// A queue for CPU-heavy work that clients can trigger. It runs one job at a time, so any number of clients can occupy
-/// only one thread. Clients take turns.
+/// A queue for CPU-heavy work that clients can trigger. It runs one job at a time, so the work occupies at most one
+/// thread regardless of the number of clients. Clients take turns.
 pub(crate) struct SerialQueue(FairQueue);
 
 impl SerialQueue {
@@ -35,13 +35,13 @@ impl SerialQueue {
         Self(FairQueue::new(1))
     }
 
-    /// Waits for the client's turn, then runs `work` like [`run`].
+    /// Waits for the calling client's turn in the queue, then executes `work` with [`run`].
     pub(crate) async fn run<T: Send + 'static>(
         &'static self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
         let turn = self.0.turn().await;
-        // The job owns the turn, because it keeps running if the caller is cancelled.
+        // Move the `turn` guard into the closure, because the closure keeps running even if the caller is cancelled.
         run(move || {
             let _turn = turn;
             work()

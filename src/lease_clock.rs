@@ -1,15 +1,15 @@
 //! The leader's lease clock, which advances the replicated lease time.
 //!
 //! Each log entry carries a reading of this clock, its *lease timestamp*. A *tick entry* is an entry without renewals
-//! or commands, proposed only to advance lease time. A *step* adds the time elapsed since the previous step to the
-//! clock.
+//! or commands, proposed only to advance lease time. A *step* advances the clock by the time elapsed since the previous
+//! step.
 //!
 //! Lease time never goes backwards, and never runs faster than the leader's monotonic clock. One step advances it by at
-//! most [`LeaseClock::MAX_STEP`]. The clock stops `MAX_STEP` after the last quorum acknowledgement. This module never
-//! reads a clock: the caller passes `now`.
+//! most [`LeaseClock::MAX_STEP`]. The clock stops once `MAX_STEP` has elapsed since the last quorum acknowledgement.
+//! This module never reads a clock: the caller passes `now`.
 //!
 //! The clock never makes up for time during which it was stopped; leases simply live longer. Catching up would make
-//! lease time jump forward, and leases renewed during the stop would expire early.
+//! lease time jump forward, and leases renewed while the clock was stopped would expire early.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Limits the number of things that exist at the same time, such as connections.
+//! Limits the concurrent use of a resource, such as the number of open connections.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -42,14 +42,14 @@ impl Quota {
 
 /// A limit for each remote address. Clones share their state.
 ///
-/// Loopback addresses have no limit, because all clients of a local proxy share one.
+/// Loopback addresses have no limit, because all clients of a local proxy appear to come from the same address.
 #[derive(Clone, Debug)]
 pub(crate) struct AddressQuota {
     used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
     limit: usize,
 }
 
-/// Counts towards the limit of an address until it is dropped.
+/// A permit that counts towards an IP address's limit while it is held.
 pub(crate) struct AddressPermit(AddressQuota, IpAddr);
 
 impl AddressQuota {

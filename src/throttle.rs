@@ -20,7 +20,7 @@ impl Throttle {
         }
     }
 
-    /// Returns true at the first call, and then once the interval has passed since it last did.
+    /// Returns true on the first call, and whenever the interval has passed since the last call that returned true.
     pub(crate) fn allow(&self) -> bool {
         let mut allowed_at = self.allowed_at.lock();
         let is_due = allowed_at.is_none_or(|time| time.elapsed() >= self.interval);

@@ -1,4 +1,5 @@
-//! The cluster as the adapters see it: a view to read from, and writes that return once the view shows them.
+//! The adapters' interface to the cluster. Reads are served from a local view, and writes return once they are visible
+//! in that view.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +22,7 @@ use crate::{
     },
 };
 
-/// The number of attempts of a write whose record keeps changing.
+/// The maximum number of attempts for a write that keeps conflicting with other writes.
 const ATTEMPTS_MAX: usize = 8;
 /// The number of concurrent writes for one request.
 pub(super) const CONCURRENCY: usize = 32;
@@ -39,7 +40,8 @@ pub(super) enum Renewal {
 }
 
 impl Backend {
-    /// Runs `attempt` on the current state, and again if a record or a lease changes before it has written.
+    /// Runs `attempt` on an up-to-date snapshot. Retries if the attempt fails because a record or a lease has changed
+    /// since the snapshot was taken.
     pub(super) async fn retry_on_conflict<T, F>(&self, attempt: impl Fn(Arc<Snapshot>) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -54,7 +56,7 @@ impl Backend {
         attempt(self.view.sync().await?).await
     }
 
-    /// Writes a record from a mount, unless it has changed since `snapshot`.
+    /// Writes a record that was parsed by a mount. Fails if the stored record has changed since `snapshot`.
     pub(super) async fn put(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
         let current = snapshot.instance(&spec.key).map(Arc::as_ref);
         let put = |incarnation| self.register(requests::put(spec, lease, current, incarnation));
@@ -68,13 +70,13 @@ impl Backend {
 
     pub(super) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
         let response = self.client.register(request).await?;
-        // The header may have a later revision if the record was unchanged.
+        // Wait for the record's own revision. If the write changed nothing, the header's revision may be later.
         let revision = response.instance.unwrap_or_default().mod_revision;
         self.wait_until_visible(response.header.map(|header| v1::Header { revision, ..header }))
             .await
     }
 
-    /// Removes records, each unless it has changed.
+    /// Removes records. Each removal fails if its record has changed since it was read.
     pub(super) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
         stream::iter((0..records.len()).map(Ok))
             .try_for_each_concurrent(CONCURRENCY, |index| self.deregister(requests::delete(&records[index])))
@@ -126,7 +128,8 @@ impl Backend {
     }
 }
 
-/// A write through a mount has the incarnation of the record that it saw. If it is fenced, that record has changed.
+/// Converts `FENCED` to a conflict, so that the write is retried. A write through a mount reuses the incarnation of the
+/// record that it read, so being fenced means that the record has changed.
 fn fenced_to_conflict(error: Error) -> Error {
     match error.reason() {
         Some(Reason::Fenced) => Error::Conflict,
@@ -134,7 +137,8 @@ fn fenced_to_conflict(error: Error) -> Error {
     }
 }
 
-/// Derives the id of a shared lease from a name. All agents must agree on it, so the function must never change.
+/// Derives the id of a shared lease from a name. All agents must derive the same id, so the algorithm must never
+/// change.
 pub(super) fn lease_id_for(name: &[u8]) -> LeaseId {
     let digest = Sha256::digest(name);
     let bits = u64::from_be_bytes(*digest.first_chunk().expect("the digest has 32 bytes"));

@@ -1,4 +1,4 @@
-//! Finds the record and the children of a path, without visiting the other instances of its service.
+//! An index for looking up the record at a path, or the path's children, without scanning all instances of the service.
 
 use std::{iter, ptr, sync::Arc};
 
@@ -9,8 +9,8 @@ use crate::{
     mount::{Adapter, Mount, Mounts},
 };
 
-/// The serving records by path, for ZooKeeper mounts and Redis hashes that publish. Lookups in other mounts, or in a
-/// default index, find nothing.
+/// An index of the serving records by path. It covers ZooKeeper mounts, and Redis hash mounts that publish messages.
+/// Lookups in other mounts find nothing, and `PathIndex::default()` covers no mounts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PathIndex {
     mounts: Option<Mounts>,
@@ -19,11 +19,11 @@ pub(super) struct PathIndex {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
-    /// The address of the mount, which all copies of [`Mounts`] share.
+    /// The memory address of the mount. It identifies the mount, because clones of [`Mounts`] share one allocation.
     mount: usize,
     path: Arc<str>,
-    /// Of the records at a path, clients see the one with the highest rank, as in
-    /// [`crate::mount::PathRecords::visible`]. It is only `None` in the bounds of a search.
+    /// The record's rank among the records at the same path. Clients see the highest-ranked record, as in
+    /// [`crate::mount::PathRecords::visible`]. The rank is `None` only in keys that are used as range bounds.
     rank: Option<(Revision, InstanceId)>,
 }
 
@@ -44,7 +44,7 @@ impl Key {
 
     /// Returns a key that sorts after all paths below `path`.
     fn after_descendants(mount: &Mount, path: &str) -> Self {
-        // In ASCII, `0` follows the slash.
+        // `0` is the next ASCII character after `/`.
         Self::before(mount, &format!("{path}0"))
     }
 }
@@ -88,7 +88,8 @@ impl PathIndex {
         records.next_back().map(|(_, record)| record)
     }
 
-    /// Returns the names of the children of `parent` that lead to a record. It visits at most two records for each.
+    /// Returns the names of the children of `parent` that have a record at or below them. Visits at most two records
+    /// per child.
     pub(super) fn children<'a>(&'a self, mount: &Mount, parent: &str) -> impl Iterator<Item = &'a str> {
         let seek = move |start: Key| self.records.range(start..Key::after_descendants(mount, parent));
         let (mut records, mut previous) = (seek(Key::before(mount, &format!("{parent}/"))), None);

@@ -14,11 +14,11 @@ use crate::{
 
 /// Creates TLS certificates for nodes
 ///
-/// Creates a CA in DIR, unless there is one. Then writes a directory DIR/NAME for each node, which `roster server
-/// --tls` reads. Clients need DIR/ca.crt. Keep DIR/ca.key away from the nodes: it can create more of them.
+/// Creates a CA in DIR if none exists. Then, for each node, writes a directory DIR/NAME to pass to `roster server
+/// --tls`. Clients need DIR/ca.crt. Don't copy DIR/ca.key to the nodes: anyone who has it can issue node certificates.
 ///
-/// To renew a certificate, run the command again and copy the new files to the node, which reloads them. Without hosts,
-/// the new certificate keeps the old ones.
+/// To renew a certificate, run the command again and copy the new files to the node, which reloads them. If no hosts
+/// are given, the hosts of the old certificate are reused.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -28,7 +28,7 @@ pub(super) struct CertArgs {
     /// Directory for the CA and the certificates
     #[arg(value_name = "DIR")]
     directory: PathBuf,
-    /// Name of a node, and the host names and IP addresses that clients use for it besides localhost
+    /// Node name, and the host names and IP addresses that clients connect to; localhost is always included
     #[arg(value_name = "NAME[=HOST,…]", required = true, value_parser = parse_node)]
     nodes: Vec<(NodeName, Vec<String>)>,
     /// Time until the nodes' certificates expire, at most 10 years [default: 365d]

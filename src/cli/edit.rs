@@ -84,7 +84,8 @@ impl DeregisterArgs {
 
 /// Updates selected fields of an instance
 ///
-/// The changes last until the owner registers the instance again. To take it out of service, use `roster drain`.
+/// The changes last until the owner registers the instance again. To take an instance out of service, use `roster
+/// drain`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

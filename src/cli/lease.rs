@@ -60,12 +60,12 @@ Examples:
     },
     /// Lists leases
     ///
-    /// A lease without instances may still hold stored keys, such as that of a lock.
+    /// A lease without instances may still have stored keys attached, such as a lock's key.
     #[command(after_help = "Examples:\n  roster lease list")]
     List(ReadArgs),
     /// Shows a lease and its instances
     ///
-    /// A lease may also hold stored keys, such as that of a lock. `roster kv get -o wide` shows the lease of a key.
+    /// A lease may also have stored keys attached, such as a lock's key. `roster kv get -o wide` shows a key's lease.
     #[command(after_help = "Examples:\n  roster lease show 17")]
     Show {
         /// Id of the lease
@@ -106,10 +106,11 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
     Ok(())
 }
 
-/// Grants a lease for the keys of another command, and returns its id.
+/// Grants a lease for a command that attaches keys to it, such as `roster lock`. Returns the lease id.
 pub(super) async fn grant_lease(client: &Client, ttl: Duration) -> Result<i64, Failure> {
     let request = v1::GrantLeaseRequest {
-        // If an empty cluster replaces this one, it assigns the same ids again, but it won't have this one.
+        // Use a random id instead of a server-assigned id. If this cluster is replaced by an empty one, the new cluster
+        // assigns the same ids again, so a server-assigned id could end up referring to another client's lease.
         lease_id: rand::random_range(LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 1..=i64::MAX),
         ttl: Some(duration_to_proto(ttl)),
         ..Default::default()

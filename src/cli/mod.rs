@@ -1,7 +1,7 @@
 //! The command-line interface, with one module per command or group of commands.
 //!
-//! Commands print through the `output` module, which handles closed pipes. They never retry a call themselves: the
-//! client library decides what is safe to retry.
+//! Commands print through the `output` module, which handles closed pipes. They generally leave retries to the client
+//! library, which decides what is safe to retry.
 //!
 //! The `failure` module defines the exit codes, and `roster --help` documents them.
 
@@ -121,7 +121,7 @@ enum Command {
     Wait(WaitArgs),
     /// Reads, writes and watches keys
     ///
-    /// Keys are the ones that etcd's clients see. They belong to no namespace.
+    /// These are the same keys that etcd clients see. They don't belong to any namespace.
     #[command(subcommand)]
     Kv(kv::KvCommand),
     Lock(lock::LockArgs),
@@ -132,9 +132,9 @@ enum Command {
     /// Inspects the cluster, and manages its members and settings
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Manages tokens, and what callers without one may do
+    /// Manages tokens and anonymous access
     ///
-    /// Commands send the token in --token-file, ROSTER_TOKEN_FILE or ROSTER_TOKEN.
+    /// Commands authenticate with the token from --token-file, ROSTER_TOKEN_FILE or ROSTER_TOKEN.
     #[command(subcommand)]
     Auth(auth::AuthCommand),
     /// Saves and inspects backups
@@ -178,7 +178,8 @@ pub fn main() -> ExitCode {
         Output::new(global.output, io::BufWriter::new(io::stdout()), io::stderr())
     };
     if matches!(command, Command::Agent(_)) {
-        // The agent's directory is its own, and has no admin socket.
+        // For `roster agent`, `--data-dir` is the agent's own data directory, so don't use it to locate a node's admin
+        // socket.
         global.data_dir = None;
     }
     let mut session = Session::new(global, output);

@@ -86,7 +86,7 @@ impl Output {
         self.print_lines(render())
     }
 
-    /// Like [`Output::print_response`], but adds a note with the age of a stale read.
+    /// Like [`Output::print_response`], but also prints a note with the age of the data if the read was stale.
     pub(super) fn print_read_response(
         &mut self,
         response: &impl Name,
@@ -113,7 +113,7 @@ impl Output {
         self.stdout.flush().map_err(failure_from_write_error)
     }
 
-    /// Gives up on standard output, so that a failure to write it no longer fails the command.
+    /// Discards all subsequent writes to standard output, so that write errors no longer fail the command.
     pub(super) fn discard(&mut self) {
         self.stdout = Box::new(std::io::sink());
     }

@@ -64,7 +64,7 @@ pub(super) async fn wait(child: &mut Child) -> Result<ExitStatus, Failure> {
     result.map_err(|error| Failure::Other(format!("cannot wait for the command: {error}")))
 }
 
-/// Returns the id of a child, unless it has been waited for.
+/// Returns the pid of a child, or `None` if the child has been reaped.
 pub(super) fn pid(child: &Child) -> Option<Pid> {
     child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
 }

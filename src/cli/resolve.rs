@@ -60,7 +60,7 @@ impl ResolveArgs {
             .print_read_response(&response, response.header.as_ref(), render)
     }
 
-    /// Returns the address of the requested port, or `None` if the instance doesn't have it.
+    /// Returns the address of the requested port, or `None` if the instance has no such port.
     fn address_of(&self, instance: &v1::Instance) -> Option<String> {
         let port = match &self.port {
             Some(name) => instance.ports.iter().find(|port| port.name == *name),

@@ -38,7 +38,8 @@ use super::{
 };
 use crate::health_check::HealthCheck;
 
-/// The retry interval for detecting the local address, which requires resolving at least one endpoint's host name.
+/// The interval between attempts to detect the local address. Detection fails until the host name of at least one
+/// endpoint can be resolved.
 const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between attempts to connect to the child process's port.
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -55,8 +56,8 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// started.
 ///
 /// With --check, the instance is UP once a probe succeeds, and DOWN while the probes fail. The metadata entry "check"
-/// then holds the reason. The check never changes DRAINING. An instance that changes more than 5 times in a minute
-/// stays DOWN for 1 to 10 minutes.
+/// holds the reason for the failure. The check never overrides a DRAINING status. An instance whose health changes more
+/// than 5 times in a minute stays DOWN for 1 to 10 minutes.
 ///
 /// If the cluster is unavailable, the command starts anyway, and the instance is registered later. It is also
 /// registered again if its lease is lost. If roster itself is killed with SIGKILL, the instance remains until its
@@ -77,7 +78,7 @@ Examples:
 pub(super) struct RunArgs {
     #[command(flatten)]
     instance: InstanceArgs,
-    /// Set the status to UP without waiting for the first port
+    /// Set the status to UP without waiting for the first TCP port to open
     #[arg(long)]
     no_wait: bool,
     /// Don't start the command unless the instance can be registered
@@ -132,10 +133,12 @@ impl RunArgs {
         result.map(process::exit_code)
     }
 
-    /// Fails if another program listens on the instance's first TCP port. That program would make the instance UP. If
-    /// it is registered under the default id, this process would also take over its record and then remove it.
+    /// Claims the instance's first TCP port. Fails if another program is already listening on it. Without this check,
+    /// this process would see the open port and mark the instance as UP. If the other program were registered under the
+    /// default id, this process would also take over that program's record, and remove the record on exit.
     ///
-    /// Returns a lock that makes another `roster run` fail likewise, even before the command has opened the port.
+    /// Returns a lock on the host and port. While the lock is held, another `roster run` for the same host and port
+    /// fails, even if the command hasn't opened the port yet.
     async fn claim_port(&self) -> Result<Option<UnixDatagram>, Failure> {
         let instance = v1::Instance {
             address: self.instance.address.clone().unwrap_or_default(),
@@ -149,7 +152,7 @@ impl RunArgs {
             "" => has_local_listener(*port),
             _ => accepts_connections(tcp_port).await,
         };
-        // The kernel releases the name of an abstract socket when its process exits, however that happens.
+        // The kernel releases an abstract socket's name when the owning process exits, even if it crashes or is killed.
         let name = SocketAddr::from_abstract_name(format!("roster-run/{host}:{port}"));
         let lock = name.and_then(|name| UnixDatagram::bind_addr(&name));
         if is_in_use
@@ -166,7 +169,7 @@ impl RunArgs {
     }
 }
 
-/// Keeps the instance of the child process registered.
+/// Maintains the registration of the instance that represents the child process.
 struct Registrar<'a> {
     args: &'a RunArgs,
     session: &'a mut Session,

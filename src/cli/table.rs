@@ -7,7 +7,8 @@ use unicode_width::UnicodeWidthStr as _;
 
 /// The number of spaces between two columns.
 const COLUMN_GAP: usize = 2;
-/// A cell that is wider than this only shifts the rest of its own row, so that one record can't inflate all rows.
+/// The maximum width of a column. A wider cell overflows its column and shifts the rest of its own row, so that one
+/// long value doesn't add padding to every row.
 const ALIGNED_WIDTH_MAX: usize = 128;
 
 /// A table with one row per item, built column by column.
@@ -102,7 +103,7 @@ pub(super) fn age_or_dash(timestamp: Option<prost_types::Timestamp>, now: System
     }
 }
 
-/// Returns true for control characters, including Unicode's line separators and those that reorder text.
+/// Returns true for control characters, including Unicode line separators and bidirectional formatting characters.
 pub(super) fn is_control_char(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

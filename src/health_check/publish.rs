@@ -15,7 +15,8 @@ use super::Health;
 pub(crate) const REASON_KEY: &str = "check";
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Sets the status from `health`. Leaves it alone if it is DRAINING, or if another client has set it to DOWN.
+/// Sets the instance's status according to `health`. Doesn't override DRAINING, or a DOWN status that another client
+/// has set.
 pub(crate) fn apply_health(health: &Health, instance: &mut v1::Instance) {
     let status = match health {
         Health::Starting(_) => return,
@@ -42,9 +43,11 @@ pub(crate) struct Publisher {
     client: Client,
     key: v1::InstanceKey,
     incarnation: i64,
-    /// The `mod_revision` that the last failed update expects. That update may still arrive until the record changes.
+    /// The `expected_mod_revision` of the last update, if that update failed. The failed update may still be applied as
+    /// long as the record's `mod_revision` equals this value.
     unsettled_revision: Option<i64>,
-    /// True if the check has set DOWN, but the record had no room for the reason.
+    /// True if the health check set the status to DOWN without a reason, because adding the reason would have exceeded
+    /// the record's limits.
     is_down_without_reason: bool,
 }
 
@@ -59,9 +62,10 @@ impl Publisher {
         }
     }
 
-    /// Keeps the record in line with `health`. The sender must also notify the channel after each registration.
+    /// Keeps the instance record in sync with `health`. The channel's sender must also send a notification after each
+    /// registration, even if the health hasn't changed.
     ///
-    /// While the instance is down, the record is read every `interval`, in case an operator has set it to UP.
+    /// While the instance is down, the record is read every `interval`, in case an operator has set its status to UP.
     pub(crate) async fn run(
         mut self,
         mut health: watch::Receiver<Health>,
@@ -74,7 +78,7 @@ impl Publisher {
                 Ok(()) if matches!(current, Health::Down(_)) || self.unsettled_revision.is_some() => interval,
                 Ok(()) => Duration::MAX,
                 Err(error) if error.reason() == Some(Reason::RevisionMismatch) => continue,
-                // The next registration will include the health.
+                // The health status will be included when the instance is next registered.
                 Err(error) if error.reason() == Some(Reason::InstanceNotFound) => interval,
                 Err(error) => {
                     on_error(&error);
@@ -96,7 +100,8 @@ impl Publisher {
             read: None,
         };
         let mut current = self.client.get(request).await?.instance.unwrap_or_default();
-        // The check maintains the owner's status behind a drain, so that it is correct when the drain ends.
+        // A drain overrides the status that the owner has set. Keep updating the owner's status anyway, so that it is
+        // correct when the drain ends.
         if let Some(drain) = current.drain.take() {
             current.status = drain.owner_status;
         }
@@ -113,7 +118,7 @@ impl Publisher {
         }
         let mut wanted = current.clone();
         apply_health(health, &mut wanted);
-        // A record with another incarnation belongs to another process.
+        // If the record's incarnation differs from this process's, another process owns the record, so don't update it.
         if wanted == current || current.incarnation != self.incarnation {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Receives the body of a request, with the same limits as a gRPC message.
+//! Reads HTTP request bodies, enforcing the same limits as for gRPC messages.
 
 use std::{io::Read as _, sync::Arc};
 

@@ -74,7 +74,7 @@ impl Error {
         ApiError::from_status(&self.status)
     }
 
-    /// Returns the error as the command line prints it with `-o json`.
+    /// Converts the error to the JSON object that the CLI prints with `-o json`.
     pub(super) fn to_object(&self) -> ErrorObject {
         let detail = self.detail();
         let outcome = detail.as_ref().and_then(|detail| detail.outcome);
@@ -92,8 +92,8 @@ impl Error {
         self.with_body(body)
     }
 
-    /// Returns the error in the form of the Connect protocol. `reason` and `outcome` are additions for clients that
-    /// can't decode the Protobuf messages in `details`.
+    /// Converts the error to a Connect protocol error response. `reason` and `outcome` are non-standard fields for
+    /// clients that can't decode the Protobuf messages in `details`.
     pub(super) fn into_connect_response(self) -> Response {
         let to_json = |any: &prost_types::Any| {
             let type_name = any.type_url.rsplit('/').next();

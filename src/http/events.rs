@@ -1,4 +1,4 @@
-//! Serves lists as streams of server-sent events. Each event is one message of the corresponding watch.
+//! Streams watches as server-sent events on the list endpoints. Each event carries one watch message.
 
 use std::{convert::Infallible, slice};
 
@@ -33,7 +33,7 @@ const RESUME_HEADER: &str = "Last-Event-ID";
 const PROXY_BUFFERING_HEADER: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 pub(super) async fn watch_instances(call: Call) -> Result<Response> {
-    // When a browser reconnects, it repeats the URL and adds the header, so the header is newer.
+    // Prefer the header: a reconnecting browser sends its latest position there, but reuses the original URL.
     let position = match call.header(RESUME_HEADER)?.filter(|id| !id.is_empty()) {
         Some(id) => Some(parse_position(id).map_err(|error| Error::invalid(RESUME_HEADER, error))?),
         None => call.query.parse_one(params::AFTER, parse_position)?,
@@ -103,7 +103,8 @@ async fn next_event(messages: &mut grpc::Messages, descriptor: MessageDescriptor
     Ok(Some(conversion.await?.into()))
 }
 
-/// Returns the position of a message that completes a step of a watch.
+/// Returns the resume position in a watch message, or `None` if the field is unset. In an update that spans several
+/// messages, only the last message carries a position.
 fn position(message: &DynamicMessage) -> Option<v1::Position> {
     let field = message
         .get_field_by_name("position")

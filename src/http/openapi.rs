@@ -17,7 +17,7 @@ use super::{
 const HTTP_PACKAGE: &str = "roster.http";
 const PACKAGES: [&str; 2] = ["roster.v1", HTTP_PACKAGE];
 
-/// The descriptors of both packages, with their comments.
+/// The descriptors of the `roster.v1` and `roster.http` packages, including their source comments.
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let encoded: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/http/descriptors.bin"));
     DescriptorPool::decode(encoded).expect("the build generates a valid descriptor set")
@@ -91,7 +91,7 @@ fn operation(route: &Route) -> Value {
         Some(message) => {
             operation["requestBody"] = json!({ "required": true, "content": json_content(&reference(message)) });
         }
-        // The body is empty, but generated clients only send the content type if there is one.
+        // Declare an empty body, because generated clients only send the required `Content-Type` if there is a body.
         None if route.method == Method::POST => {
             let empty = json!({ "type": "object", "additionalProperties": false });
             operation["requestBody"] = json!({ "required": true, "content": json_content(&empty) });

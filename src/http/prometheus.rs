@@ -16,7 +16,7 @@ use crate::{model::limits::PAGE_SIZE_MAX, wire::v1};
 
 const DEFAULT_PORT_NAME: &str = "metrics";
 const LABEL_PREFIX: &str = "__meta_roster_";
-/// The maximum size of a response. Prometheus can't page, so the whole list is built in memory.
+/// The maximum size of a response. Prometheus doesn't support pagination, so the whole list is built in memory.
 const RESPONSE_MAX_BYTES: usize = 32 << 20;
 
 const PORT_NAME_MAX_BYTES: usize = 64;
@@ -79,7 +79,7 @@ fn parse_port_name(text: &str) -> Result<String, String> {
     Ok(text.into())
 }
 
-/// Returns the target and labels of an instance, or `None` if it doesn't have the port.
+/// Returns the scrape target and labels for an instance, or `None` if the instance has no matching port.
 fn target_group(instance: v1::Instance, port_name: Option<&str>) -> Option<TargetGroup> {
     let named = |name: &str| instance.ports.iter().find(|port| port.name == name);
     let port = port_name.map_or_else(|| named(DEFAULT_PORT_NAME).or(instance.ports.first()), named)?;

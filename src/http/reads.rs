@@ -1,4 +1,4 @@
-//! The handlers of the short URLs that read.
+//! The handlers for read requests to REST endpoints (under `/v1/`).
 
 use axum::response::Response;
 
@@ -89,7 +89,7 @@ pub(super) async fn settings(call: Call) -> Result<Response> {
     .await
 }
 
-/// Handles a URL whose gRPC request has no fields.
+/// Handles a route whose gRPC request message has no fields.
 pub(super) async fn status(call: Call) -> Result<Response> {
     call.respond(&()).await
 }

@@ -1,4 +1,4 @@
-//! A histogram of durations. The one in `prometheus_client` takes a lock for each observation.
+//! A lock-free histogram of durations. The histogram in `prometheus_client` takes a lock for each observation.
 
 use std::{fmt, time::Duration};
 
@@ -9,7 +9,7 @@ use prometheus_client::{
 
 use super::Counter;
 
-/// The inclusive upper bounds of the buckets. One more bucket holds the longer durations.
+/// The inclusive upper bounds of the buckets. An additional overflow bucket counts durations above the last bound.
 const BOUNDS_US: [u64; 12] = [
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 5_000_000,
 ];
@@ -20,7 +20,7 @@ pub struct Histogram {
     sum_us: Counter,
 }
 
-/// The contents of a [`Histogram`] at one time.
+/// A point-in-time copy of a [`Histogram`].
 #[derive(Clone, Copy, Debug)]
 pub struct HistogramSample {
     buckets: [u64; BOUNDS_US.len() + 1],

@@ -29,7 +29,7 @@ pub use self::{
     stages::{Stage, StageTimer},
 };
 
-/// A count that only grows.
+/// A monotonically increasing counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 

@@ -1,4 +1,4 @@
-//! Builds the page that Prometheus scrapes from the current values of the metrics.
+//! Renders the current metric values as a page for Prometheus to scrape.
 
 use std::fmt::{self, Debug};
 
@@ -18,7 +18,7 @@ impl<T: EncodeLabelSet + Debug + Send + Sync + 'static> Labels for T {}
 pub trait Number: EncodeGaugeValue + Debug + Send + Sync + 'static {}
 impl<T: EncodeGaugeValue + Debug + Send + Sync + 'static> Number for T {}
 
-/// A list of metrics. Their names get the prefix `roster_`, and those of counters also the suffix `_total`.
+/// A list of metrics. All names get the prefix `roster_`, and counter names also get the suffix `_total`.
 #[derive(Default)]
 pub struct Page(Registry);
 
@@ -65,7 +65,7 @@ impl Page {
     }
 }
 
-/// The time series of one metric. Unlike the `Family` of `prometheus_client`, it keeps them in order.
+/// All time series of one metric. Unlike `prometheus_client`'s `Family`, this type preserves the order of the series.
 #[derive(Debug)]
 struct Family<L, M>(Vec<(L, M)>);
 

@@ -1,7 +1,7 @@
 //! Counts and times the calls on the client port, and warns about slow ones.
 //!
-//! All protocols of that port end in a gRPC call, so this covers Roster's API over gRPC and HTTP, etcd's API and xDS. A
-//! streaming call counts until its stream is open.
+//! Every API on the client port is dispatched as a gRPC call, so these metrics cover Roster's API over gRPC and HTTP,
+//! etcd's API and xDS. A streaming call is only timed until its stream opens.
 
 use std::{cell::Cell, collections::HashMap, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ const SLOW_CALL_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The paths of the methods in `proto/`, one per line. `build.rs` writes the file.
 const METHOD_PATHS: &str = include_str!(concat!(env!("OUT_DIR"), "/method_paths.txt"));
 const HEALTH_PATHS: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
-/// The label of all other paths.
+/// The method label for requests whose path doesn't match a known method.
 const OTHER_METHOD: &str = "other";
 const CODE_COUNT: usize = Code::Unauthenticated as usize + 1;
 
@@ -71,7 +71,7 @@ impl Default for RequestMetrics {
 }
 
 impl RequestMetrics {
-    /// Starts to time a call. Pass the call's future to [`Call::measure`].
+    /// Starts timing a call. Pass the call's future to [`Call::measure`].
     pub fn start(self: &Arc<Self>, path: &str) -> Call {
         Call {
             metrics: Arc::clone(self),
@@ -81,7 +81,7 @@ impl RequestMetrics {
         }
     }
 
-    /// Adds the methods and codes that have occurred.
+    /// Adds the request metrics to `page`, omitting the methods and status codes that haven't occurred.
     pub fn add_to(&self, page: &mut Page) {
         let (mut counts, mut durations) = (Vec::new(), Vec::new());
         for method in &self.methods {
@@ -103,19 +103,19 @@ impl RequestMetrics {
 pub struct Call {
     metrics: Arc<RequestMetrics>,
     method: usize,
-    /// Unset once the call has been recorded.
+    /// The start time of the call, or `None` once the call has been recorded.
     started_at: Cell<Option<Instant>>,
     pub(super) stages: StageTimes,
 }
 
 impl Call {
-    /// Runs the call, and records it once it has a response.
+    /// Runs the call, and records its metrics when it returns a response.
     pub fn measure<B, E>(
         self,
         call: impl Future<Output = Result<Response<B>, E>>,
     ) -> impl Future<Output = Result<Response<B>, E>> {
         let record = |response: &Response<B>| {
-            // A successful response has its status in the trailers.
+            // A successful response has its status in the trailers, so a missing status header means OK.
             let status = response.headers().get(Status::GRPC_STATUS);
             let code = status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()));
             CALL.with(|call| call.record(code));

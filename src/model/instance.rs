@@ -69,7 +69,8 @@ pub struct InstanceSpec {
     /// Short labels by which instances can be selected.
     pub tags: Tags,
     pub metadata: Metadata,
-    /// The status that the owner has reported. Readers need [`Instance::status`] instead.
+    /// The status that the owner has reported. See [`Instance::status`] for the effective status, which accounts for
+    /// drains.
     pub status: Status,
     pub incarnation: Incarnation,
 }
@@ -79,7 +80,7 @@ pub struct InstanceSpec {
 pub struct Marks {
     /// True if an operator has drained the instance, which overrides its status.
     pub drained: bool,
-    /// True if the expiry guard keeps the instance, although its lease has run out.
+    /// True if the instance's lease is past its deadline, but the expiry guard is keeping the instance registered.
     pub kept: bool,
 }
 
@@ -111,7 +112,8 @@ impl InstanceSpec {
         }
     }
 
-    /// Returns the host of the first port, for protocols that know only one endpoint for each instance.
+    /// Returns the host address of the instance's first port. Used by protocols that support only one endpoint per
+    /// instance.
     pub fn host(&self) -> &str {
         self.ports.first().map_or(&self.address, |port| self.host_of(port))
     }
@@ -208,7 +210,7 @@ impl PartialEq for Instance {
 
 impl Eq for Instance {}
 
-/// Returns the total size of string fields. Protobuf omits empty strings.
+/// Returns the total encoded size of the given string fields. Protobuf omits empty strings.
 fn string_fields_len<const N: usize>(fields: [&str; N]) -> usize {
     let present = fields.into_iter().filter(|text| !text.is_empty());
     present.map(|text| delimited_field_len(text.len())).sum()

@@ -1,4 +1,4 @@
-//! The clock that expires leases, TTLs, and the kinds of lease that an instance can have.
+//! Lease types: lease time (the clock used for lease expiry), TTLs, and the kinds of lease that an instance can have.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -20,7 +20,7 @@ impl LeaseTime {
         Self(self.0.saturating_add(nanos))
     }
 
-    /// Returns the time since `earlier`, or zero if `earlier` is later.
+    /// Returns the time elapsed from `earlier` to `self`, saturating at zero.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

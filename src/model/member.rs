@@ -2,7 +2,7 @@
 
 use super::{ClusterId, NodeId, NodeName, Revision};
 
-/// The name of the Unix socket in a node's data directory, which serves the API without TLS.
+/// The file name of the Unix socket that serves the API without TLS. The socket is in the node's data directory.
 pub const ADMIN_SOCKET_FILE: &str = "admin.sock";
 
 /// A node in the cluster's configuration.

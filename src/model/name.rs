@@ -1,4 +1,4 @@
-//! Names of namespaces, services, instances and nodes.
+//! Names of namespaces, services, instances, nodes and tokens.
 //!
 //! A name has 1 to 253 ASCII characters: letters, digits, `-`, `.` and `_`. It starts and ends with a letter or digit,
 //! and is case-sensitive. An instance id may also contain `:`, so `10.0.0.7:8080` and most IPv6 addresses without

@@ -1,4 +1,4 @@
-//! Stored keys, which hold configuration, locks, elections and queues, and ranges of keys.
+//! Stored keys and key ranges. Clients use stored keys for configuration, locks, elections and queues.
 
 use std::sync::Arc;
 
@@ -6,16 +6,16 @@ use bytes::Bytes;
 
 use super::{LeaseId, Revision};
 
-/// The estimated memory usage of a stored key, apart from its name and value. It is part of the log's format, because
-/// `max_total_key_bytes` depends on it.
+/// The estimated memory overhead of a stored key, excluding its name and value. This constant is part of the log
+/// format, because the overhead counts towards `max_total_key_bytes`.
 const KEY_OVERHEAD_BYTES: usize = 256;
 
-/// A key with its value. Unlike the keys of a mount, it doesn't describe an instance.
+/// A stored key-value pair. Unlike a key in a mount, it doesn't represent an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredKey {
     pub key: Arc<[u8]>,
     pub value: Bytes,
-    /// The shared lease with which the key is deleted.
+    /// The shared lease that the key is attached to. The key is deleted when the lease expires or is revoked.
     pub lease_id: Option<LeaseId>,
     pub create_revision: Revision,
     pub mod_revision: Revision,
@@ -34,10 +34,10 @@ impl StoredKey {
     }
 }
 
-/// The keys from `start` up to but excluding `end`. As in etcd, an empty `end` selects only the key `start`, and
-/// [`KeyRange::UNBOUNDED`] all keys from `start` on.
+/// The keys from `start` up to but excluding `end`. As in etcd, an empty `end` selects only the key `start`, and an
+/// `end` of [`KeyRange::UNBOUNDED`] selects all keys from `start` on.
 ///
-/// `mount::etcd` has the methods that relate a range to mounts.
+/// The methods that relate a range to mounts are defined in `mount::etcd`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     pub start: Vec<u8>,
@@ -58,7 +58,7 @@ impl KeyRange {
             Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
             None => Self::UNBOUNDED.into(),
         };
-        // No key is empty, so a zero byte is the first one.
+        // No key is empty, so the smallest possible key is a single zero byte.
         Self::new(if prefix.is_empty() { &[0] } else { prefix }, &end)
     }
 

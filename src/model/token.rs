@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{KeyRange, Namespace, ServiceName, TokenName};
 
-/// A level of access. Each includes the ones before it.
+/// A level of access. Each role includes the permissions of the roles listed before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     Read,
@@ -24,7 +24,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// A name, or all names with a prefix.
+/// A pattern that matches either an exact name or all names with a given prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pattern {
     Exact(String),
@@ -98,7 +98,8 @@ impl ServicePattern {
         Ok(Self::Within(namespace, services))
     }
 
-    /// Returns true if the pattern matches a service. A namespace of `None` means that service in all namespaces.
+    /// Returns true if the pattern matches `service`. If `namespace` is `None`, the pattern must match the service in
+    /// every namespace.
     pub fn covers_service(&self, namespace: Option<&Namespace>, service: &ServiceName) -> bool {
         match self {
             Self::All => true,
@@ -125,7 +126,7 @@ impl fmt::Display for ServicePattern {
     }
 }
 
-/// A permission. The role of `Services` and `Keys` is never [`Role::Admin`].
+/// A permission. The `Services` and `Keys` variants never contain [`Role::Admin`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Grant {
     Services(Role, ServicePattern),
@@ -141,7 +142,7 @@ impl Grant {
         }
     }
 
-    /// Returns the grants that give a role for all services and keys.
+    /// Returns the grants that give a caller `role` on all services and keys.
     pub fn for_everything(role: Role) -> &'static [Self] {
         static READ: [Grant; 2] = [
             Grant::Services(Role::Read, ServicePattern::All),
@@ -186,7 +187,8 @@ impl fmt::Debug for SecretHash {
     }
 }
 
-/// Identifies the token that has granted a lease. Unlike the name, it differs for a successor of the token.
+/// Identifies the token that owns a lease. The value is derived from the token's secret, so a new token with the same
+/// name doesn't inherit the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseOwner(pub u64);
 
@@ -195,12 +197,12 @@ pub struct Token {
     pub name: TokenName,
     pub secret_hash: SecretHash,
     pub grants: Vec<Grant>,
-    /// The leader's wall-clock time of the creation, in Unix milliseconds.
+    /// The creation time in Unix milliseconds, according to the leader's wall clock.
     pub created_at_ms: u64,
 }
 
 impl Token {
-    /// The start of all generated secrets, which lets scanners and people recognize one.
+    /// The prefix of all generated secrets, which makes them recognizable to people and to secret scanners.
     pub const SECRET_PREFIX: &str = "roster_";
 
     pub fn format_secret(name: &TokenName, random: [u8; 32]) -> String {

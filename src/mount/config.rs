@@ -1,4 +1,4 @@
-//! Mounts as the user writes them.
+//! The user-facing configuration of mounts.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ pub enum Adapter {
     Zookeeper,
     /// The path is `KEY/FIELD`.
     RedisHash,
-    /// The path is the key, and the value is the member.
+    /// A Redis sorted set. The mount's path maps to the set's key, and the mount's value maps to a member of the set.
     RedisZset,
 }
 
-/// The part of a Redis hash that expires.
+/// The granularity of expiry for a Redis hash: the whole key, or individual fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Expire {
@@ -25,7 +25,7 @@ pub enum Expire {
     Field,
 }
 
-/// The message that Redis subscribers receive when a field of a hash appears or disappears.
+/// The message that Redis subscribers receive when a field of a hash is added, changed or removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublishConfig {

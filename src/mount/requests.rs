@@ -1,5 +1,5 @@
-//! The requests with which adapters write. Each expects the revision of the record that it is based on, so that a late
-//! one can't undo another write.
+//! Builds the write requests of the adapters. Each request is conditional on the `mod_revision` that the adapter has
+//! read, so that a delayed request can't undo a newer write.
 
 use crate::{
     model::{Instance, InstanceSpec, LeaseMode},
@@ -10,7 +10,8 @@ use crate::{
     },
 };
 
-/// Returns a request that writes `record` if the registry still has `current` under its key.
+/// Returns a request that writes `record` only if the existing record is still `current`. If `current` is `None`, the
+/// instance must not exist.
 pub fn register(record: v1::Instance, lease: LeaseMode, current: Option<&Instance>) -> v1::RegisterRequest {
     v1::RegisterRequest {
         instance: Some(record),
@@ -20,8 +21,8 @@ pub fn register(record: v1::Instance, lease: LeaseMode, current: Option<&Instanc
     }
 }
 
-/// Like [`register`], for a record from a mount. An existing record keeps its incarnation, so that the write doesn't
-/// fence its owner.
+/// Like [`register`], but for a record that is written through a mount. An existing record keeps its incarnation, so
+/// that the write doesn't fence the record's owner.
 pub fn put(
     spec: &InstanceSpec,
     lease: LeaseMode,

@@ -62,10 +62,11 @@ pub(super) struct BarrierHandle {
 
 impl Node {
     /// Waits until this node's state reflects every write that was acknowledged before the call. The [`Barrier`] task
-    /// requests the index with [`Node::read_index`].
+    /// obtains the read index by calling [`Node::read_index`].
     ///
     /// # Errors
-    /// `NoLeader`, `NoQuorum` or `Behind` if the deadline passes first; `Overloaded`; `ShuttingDown`.
+    /// Fails with `NoLeader`, `NoQuorum` or `Behind` if the deadline passes first. May also fail with `Overloaded` or
+    /// `ShuttingDown`.
     pub(super) async fn read_barrier(&self, deadline: Instant) -> Result<(), NodeError> {
         let (reply, response) = oneshot::channel();
         let sent = self.0.barrier.reads.send(WaitingRead { deadline, reply });
@@ -80,7 +81,7 @@ impl Node {
         }
     }
 
-    /// Returns true while this node hasn't applied the last read index that it received.
+    /// Returns true while this node's applied index is behind the last read index that it received.
     pub(crate) fn is_behind(&self) -> bool {
         self.0.barrier.progress.is_behind.load(Ordering::Relaxed)
     }
@@ -119,7 +120,8 @@ impl Barrier {
         drop(batch::run(&mut barrier, leadership, stop).await);
     }
 
-    /// Completes reads once this node has applied their read index, which was requested at `requested_at`.
+    /// Completes `reads` once this node has applied the log up to their read index. `requested_at` is the time at which
+    /// the read index was requested.
     fn respond_when_applied(&self, reads: Vec<WaitingRead>, requested_at: Duration, index: LogIndex) {
         let latest_deadline = reads.iter().map(|read| read.deadline).max();
         let progress = self.node.0.barrier.progress.clone();

@@ -58,7 +58,7 @@ struct ClockSample {
 
 impl LeaderClock {
     /// Records the leader's clock reading from a response that has just arrived. `now` is the local time.
-    /// Ignores a response that another one has overtaken.
+    /// Ignores a response that arrives out of order.
     pub(super) fn observe(&self, leader: NodeId, term: Term, leader_clock: Duration, now: Duration) {
         let mut last = self.0.lock();
         if last.is_none_or(|last| (last.term, last.leader_clock) <= (term, leader_clock)) {
@@ -75,7 +75,8 @@ impl LeaderClock {
     pub(super) fn convert(&self, leader: NodeId, term: Term, deadline: Duration) -> Option<Duration> {
         let last = *self.0.lock();
         let last = last.filter(|last| (last.leader, last.term) == (leader, term))?;
-        // A deadline before `arrived_at` maps to the leader's last reported time, which has passed on the leader too.
+        // A deadline before `arrived_at` has already expired. It maps to the leader's last reported time, so the leader
+        // treats it as expired too.
         Some(last.leader_clock + deadline.saturating_sub(last.arrived_at))
     }
 }

@@ -1,4 +1,4 @@
-//! Lets a future finish although its caller has given up.
+//! Lets a future run to completion even if its caller drops it.
 
 use std::{
     pin::Pin,
@@ -10,7 +10,8 @@ use futures_util::future::BoxFuture;
 use tokio::{runtime::Handle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-/// A future that continues in a task of its own if it is dropped early. Unlike spawning, this costs no task otherwise.
+/// A future that continues in a background task if it is dropped before it completes. No task is spawned if the caller
+/// awaits the result.
 pub(super) struct DetachOnDrop<T: Send + 'static> {
     future: Option<BoxFuture<'static, T>>,
     time_limit: Duration,
@@ -18,7 +19,7 @@ pub(super) struct DetachOnDrop<T: Send + 'static> {
 }
 
 impl<T: Send> DetachOnDrop<T> {
-    /// Once detached, the future runs for at most `time_limit`, or until `stop` is canceled.
+    /// Wraps `future`. Once detached, the future runs for at most `time_limit`, or until `stop` is canceled.
     pub(super) fn new(
         future: impl Future<Output = T> + Send + 'static,
         time_limit: Duration,

@@ -39,7 +39,8 @@ fn active_format(node: &Node) -> u32 {
     node.hub().view().state.format().number
 }
 
-/// Polls all members, and upgrades the log format once all of them have supported a newer one for `format_delay`.
+/// Polls all members for the newest log format that they support. Upgrades to a newer format once every member has
+/// supported that format for at least `format_delay`.
 async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
     let term = node.raft().leadership().borrow().lead?.term;
     let format_max = match node.hub().view().state.settings().format_max {
@@ -91,7 +92,7 @@ async fn propose(node: &Node, number: u32, term: Term) {
         Ok(Ok(_)) => tracing::info!(format = number, "Raft log format upgraded"),
         // The `format_max` setting was lowered concurrently.
         Ok(Err(rejection)) => tracing::info!(%rejection, "Raft log format upgrade rejected"),
-        // A later check retries, on this node or on the next leader.
+        // A later check retries the upgrade, on this node or on the next leader.
         Err(failure) => tracing::warn!(?failure, "Raft log format upgrade failed"),
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns the time for which the node has been without a quorum. It is at most the uptime.
+    /// Returns the time since the node's last contact with a quorum, or the node's uptime if there has been no contact.
     pub(crate) fn quorum_age(&self) -> Duration {
         self.since_quorum.unwrap_or(self.uptime)
     }
@@ -60,8 +60,8 @@ impl Node {
     /// Waits until `index` is applied and hashes the state at exactly that index. Hashes the current state if `index`
     /// is `None`. Returns the log index and the hash.
     ///
-    /// If the node is already past `index`, the inner error holds its applied index. The outer error is `NoQuorum` if
-    /// the node doesn't reach `index` before the deadline, or `ShuttingDown`.
+    /// Returns `Ok(Err(applied_index))` if the node is already past `index`. Fails with `NoQuorum` if the node doesn't
+    /// reach `index` before the deadline, or with `ShuttingDown` if the node is stopping.
     pub(crate) async fn state_hash(
         &self,
         index: Option<LogIndex>,

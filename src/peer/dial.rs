@@ -45,9 +45,11 @@ pub(crate) enum ConnectionClass {
     Control,
     Log,
     Snapshot,
-    /// Forwarded writes, read index requests and list page requests.
+    /// Forwarded writes, read index requests, page requests for paginated lists, calls to the Cluster service, and
+    /// `Join`.
     Forward,
-    /// Forwarded renewals. Even small writes could delay them, because a response may hold a large record.
+    /// Forwarded renewals. They don't share a connection with writes, because even the response to a small write may
+    /// contain a large record, which would delay the renewals behind it.
     Renewals,
 }
 
@@ -60,7 +62,7 @@ pub enum PeerError {
     /// The request was not sent, because the queue for the peer is full. It had no effect.
     #[error("not sent: too many pending requests to the peer")]
     QueueFull,
-    /// The connection broke after the request was sent. Its outcome is unknown.
+    /// The connection broke after the request was sent, so the request's outcome is unknown.
     #[error("connection lost before the response arrived")]
     Broken,
     /// The request was sent, but the response didn't arrive in time. Its outcome is unknown.
@@ -73,16 +75,18 @@ pub enum PeerError {
 /// The address of another node, and the connections to that address.
 #[derive(Debug, Default)]
 struct Peer {
-    /// The address in this node's configuration.
+    /// The peer's address according to the local node's configuration.
     configured_address: String,
-    /// The address in use. It differs if the node has moved, and the configuration doesn't say so yet.
+    /// The address in use. It differs from `configured_address` if the node has moved and the configuration hasn't been
+    /// updated yet.
     address: String,
     clients: BTreeMap<ConnectionClass, PeerClient<Channel>>,
     forward_connections: BTreeMap<ConnectionClass, ForwardConnection>,
 }
 
 impl Peer {
-    /// Makes further calls use new connections. The old ones close once their calls have finished.
+    /// Forces subsequent calls to use new connections. The old connections close once their in-flight calls have
+    /// finished.
     fn reconnect(&mut self) {
         self.clients.clear();
         self.forward_connections.clear();
@@ -162,7 +166,8 @@ impl Peers {
         }
     }
 
-    /// Uses `address` for a member until its address in the configuration changes. Returns true if that is a change.
+    /// Uses `address` for a member until its address in the configuration changes. Returns true if `address` differs
+    /// from the address that was in use.
     pub(crate) fn override_address(&self, node_id: NodeId, address: &str) -> bool {
         let mut peers = self.peers.lock();
         let Some(peer) = peers.get_mut(&node_id).filter(|peer| peer.address != address) else {
@@ -198,9 +203,10 @@ impl Peers {
         Ok(request)
     }
 
-    /// Sends a request to the node `to`, over a long-lived stream. Followers use this to forward calls to the leader
-    /// of `term`, and that leader uses it to send `ConfirmLeader` to the other voters. Renewals have their own stream.
-    /// Each stream sends its requests in the order of the calls. Dropping the future doesn't cancel the request.
+    /// Sends a request to the node `to` over a long-lived stream. Followers use this method to forward calls to the
+    /// leader of `term`, and the leader uses it to send `ConfirmLeader` to the other voters. Renewals use a separate
+    /// stream. Each stream sends requests in the order in which they were submitted. Dropping the future doesn't cancel
+    /// the request.
     ///
     /// The peer passes the request to [`ForwardHandler::handle_request`](super::ForwardHandler::handle_request).
     pub fn forward(
@@ -226,9 +232,9 @@ impl Peers {
         async move { response?.await }
     }
 
-    /// Sends a call of the Cluster service to another node. Errors of the API are returned as [`PeerError::Remote`].
+    /// Forwards a Cluster service call to another node. API errors are returned as [`PeerError::Remote`].
     ///
-    /// The call is sent when the future is polled, even if the node is no longer a member by then.
+    /// The call is sent when the future is polled, even if the target node is no longer a member by then.
     pub(crate) fn forward_cluster_call(
         &self,
         to: NodeId,
@@ -285,7 +291,7 @@ impl Peers {
         futures_util::future::join_all(calls).await;
     }
 
-    /// Sends the id and the members of a new cluster to the node at an address. Idempotent.
+    /// Sends a new cluster's id and member list to the node at `address`. Idempotent.
     pub async fn bootstrap(&self, address: &str, request: BootstrapRequest) -> Result<BootstrapResponse, PeerError> {
         call(HELLO_TIMEOUT, self.dial(address)?.bootstrap(request)).await
     }
@@ -304,7 +310,7 @@ impl Peers {
         }
     }
 
-    /// Returns a client for the node at `address`. Reuses the connection if a member has that address.
+    /// Returns a client for the node at `address`. If the address belongs to a member, reuses that member's connection.
     pub(super) fn client_at(&self, address: &str) -> Result<PeerClient<Channel>, PeerError> {
         match self.peers.lock().values_mut().find(|peer| peer.address == address) {
             Some(peer) => self.cached_client(peer, ConnectionClass::Forward),
@@ -353,7 +359,7 @@ fn is_connect_error(status: &Status) -> bool {
     causes(status).any(<dyn Error>::is::<ConnectError>)
 }
 
-/// Returns the root cause of a transport error, or the message of the other node.
+/// Returns the root cause of a transport error, or the error message that the peer returned.
 pub(super) fn describe(status: &Status) -> String {
     let cause = causes(status).last();
     cause.map_or_else(|| status.message().to_owned(), ToString::to_string)

@@ -41,7 +41,7 @@ const QUEUE_CAPACITY: usize = 4_096;
 pub(super) const IN_FLIGHT_MAX: usize = 8_192;
 /// The maximum number of requests buffered between the stream task and the gRPC transport.
 const OUTBOUND_BUFFER_CAPACITY: usize = 64;
-/// The timeout for opening the stream, including the connection.
+/// The timeout for opening the stream, including the time to connect.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// After the stream fails to open, requests fail immediately for this long.
 const REOPEN_DELAY: Duration = Duration::from_millis(20);

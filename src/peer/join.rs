@@ -1,4 +1,4 @@
-//! The calling side of the Join RPC, with which a node becomes a learner or reports its addresses.
+//! The client side of the Join RPC, which a node calls to become a learner or to report its addresses.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// The time for which a new node retries while a learner has its name. The leader replaces a silent learner sooner.
+/// The maximum time that a joining node keeps retrying while a learner with the same name exists. It exceeds the
+/// timeout after which the leader replaces an unresponsive learner.
 const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The advertised addresses of this node.
@@ -32,7 +33,7 @@ pub enum JoinError {
     /// Another running node has this node's name or id.
     #[error("{0}")]
     Conflict(String),
-    /// An operator has to intervene.
+    /// The request was rejected, and retrying won't help until an operator intervenes.
     #[error("{0}")]
     Rejected(String),
     #[error("this node was removed from the cluster")]
@@ -40,8 +41,9 @@ pub enum JoinError {
 }
 
 impl Peers {
-    /// Asks the nodes at `seeds` to add this node as a learner, until they accept or reject it. `format` is the newest
-    /// format that this node supports. The caller must store the returned identity before it starts Raft.
+    /// Asks the nodes at `seeds` to add this node as a learner, and retries until the request is accepted or rejected.
+    /// `format` is the newest format that this node supports. The caller must store the returned identity before
+    /// starting Raft.
     pub async fn join(&self, seeds: &[String], own: &Addresses, format: u32) -> Result<(ClusterId, NodeId), JoinError> {
         let (mut logged_at, mut conflict_since) = (Instant::now(), None);
         loop {
@@ -70,7 +72,7 @@ impl Peers {
         }
     }
 
-    /// Returns a request that describes this node, without its log.
+    /// Returns a Join request that describes this node, with `last_log_index` set to 0.
     pub(crate) fn join_request(&self, own: &Addresses, format: u32) -> JoinRequest {
         let identity = self.identity.get();
         JoinRequest {
@@ -87,7 +89,7 @@ impl Peers {
         }
     }
 
-    /// Calls Join at `address`, and again at the leader if that node refers to it.
+    /// Calls Join at `address`, and follows at most one redirect to the leader.
     pub(crate) async fn request_join(
         &self,
         address: &str,

@@ -1,5 +1,5 @@
-//! gRPC metadata that identifies a call's cluster, sender and receiver. All calls carry it, except `Bootstrap` and the
-//! `Hello` calls that probe a node's identity.
+//! gRPC metadata that identifies a call's cluster, sender and receiver. All calls carry it, except `Bootstrap`, `Join`
+//! and the `Hello` calls that probe a node's identity.
 //!
 //! ```text
 //! roster-cluster-id   16 hex digits
@@ -40,7 +40,7 @@ pub(super) fn cluster_id(metadata: &MetadataMap) -> Option<ClusterId> {
 pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
     static REJECTIONS: Throttle = Throttle::new(Duration::from_secs(5));
     find_sender(metadata, cluster_id, node_id).inspect_err(|status| {
-        // This is no warning, because it also happens while members are being replaced or moved.
+        // Log at info level, because rejections are expected while members are being replaced or moved.
         if REJECTIONS.allow() {
             tracing::info!(target: "audit", reason = status.message(), "peer call rejected");
         }

@@ -32,7 +32,7 @@ const MESSAGE_MAX_CHARS: usize = 1_024;
 /// A follower's response to an append: the last matching log id, or the reason for the rejection.
 pub(super) type AppendResult = StreamAppendResult<TypeConfig>;
 
-/// An error in data from another node or from the disk.
+/// A failure to decode or validate data that was received from another node or read from disk.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CodecError {
     #[error(transparent)]
@@ -147,7 +147,8 @@ pub(super) fn address_of(member: &Member) -> NodeAddress {
     }
 }
 
-/// Returns the members of a configuration, by id. During a membership change, a node in either voter set is a voter.
+/// Returns the members of a configuration, sorted by id. During a membership change, a node in either voter set counts
+/// as a voter.
 pub(super) fn members_of(membership: &Membership) -> Vec<Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let member = |(&node_id, address): (&u64, &NodeAddress)| {
@@ -236,7 +237,7 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
     })
 }
 
-/// Encodes an entry. The log and the messages to followers contain the same bytes.
+/// Encodes an entry. The same bytes are written to the log and sent to followers.
 pub(super) fn entry_to_bytes(entry: &LogEntry) -> Bytes {
     use internal::log_record::Payload as Proto;
     let encode = |payload: Proto| {
@@ -309,8 +310,8 @@ pub(super) fn append_request_to_proto(request: &AppendEntriesRequest<TypeConfig>
     }
 }
 
-/// Decodes an AppendEntries request and validates openraft's preconditions: the vote is a leader's, and the entries are
-/// consecutive, ordered by id, and not from a later term than the leader's.
+/// Decodes an AppendEntries request and validates openraft's preconditions. The vote must belong to an elected leader.
+/// The entries must be consecutive and ordered by id, and no entry's term may exceed the leader's term.
 pub(super) fn append_request_from_proto(
     request: internal::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, CodecError> {

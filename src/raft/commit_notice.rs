@@ -21,8 +21,8 @@ use super::types::TypeConfig;
 
 /// The maximum delay for an append that only carries the commit index. Timer granularity may add 1 ms.
 const EMPTY_APPEND_DELAY_MAX: Duration = Duration::from_millis(1);
-/// Delaying an empty append only pays off if new entries follow within `EMPTY_APPEND_DELAY_MAX`. Delaying starts once
-/// entries have followed that quickly this many times in a row.
+/// The threshold for delaying empty appends. A delay only pays off if new entries follow the empty append within
+/// `EMPTY_APPEND_DELAY_MAX`, so the leader starts delaying only after that has happened this many times in a row.
 const MERGEABLE_NOTICES_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -147,8 +147,8 @@ mod tests {
             stream
         }
 
-        /// Creates a stream that has started to delay appends that only carry a commit index. Returns the stream and
-        /// the last commit index that it has sent.
+        /// Creates a stream and drives it until it starts delaying commit notices (appends that only carry a commit
+        /// index). Returns the stream and the last commit index sent.
         async fn start_delaying_notices() -> (Self, u64) {
             let mut stream = Self::start().await;
             let last = u64::from(MERGEABLE_NOTICES_MIN);

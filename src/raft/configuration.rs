@@ -25,7 +25,7 @@ pub struct Configuration {
 pub struct MemberProgress {
     /// The number of the leader's entries that the member hasn't acknowledged.
     pub lag: u64,
-    /// The time since the member last responded, if it has in this term.
+    /// The time since the member last responded, or `None` if it hasn't responded in this term.
     pub since_contact: Option<Duration>,
     pub is_quarantined: bool,
 }
@@ -50,17 +50,19 @@ impl Raft {
         })
     }
 
-    /// Returns false if a member whose log ends at `last` is known to have lost entries that it acknowledged.
+    /// Returns false if member `id` is known to have lost entries that it acknowledged. `last` is the last log index
+    /// that the member reported.
     pub fn is_log_intact(&self, id: NodeId, last: LogIndex) -> bool {
         self.shared.acknowledgements.is_log_intact(id, last)
     }
 
-    /// Returns true if this node knows that the removal of a member has been committed. Ids are never reused, so that
-    /// is final.
+    /// Returns true if this node knows that the removal of a member has been committed. A removal is permanent, because
+    /// ids are never reused.
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.shared.metrics(|metrics| {
             let committed = &metrics.committed_membership_config;
-            // A configuration from before the join doesn't list the member either, so that proves nothing.
+            // A configuration from before the member joined doesn't list the member either. Its absence only proves a
+            // removal if the configuration is recent enough to include the join.
             let includes_join = committed
                 .log_id()
                 .is_some_and(|log_id| log_id.index() + ID_OFFSET > id.0);
@@ -86,7 +88,7 @@ pub(super) fn lag(metrics: &Metrics, id: u64) -> u64 {
     log_end(metrics).saturating_sub(acknowledged_end(metrics, id))
 }
 
-/// Returns the time since this leader sent the last message that a member has acknowledged.
+/// Returns the age of the last message that member `id` acknowledged, measured from when this leader sent it.
 pub(super) fn since_contact(metrics: &Metrics, id: u64) -> Option<Duration> {
     if id == metrics.id {
         return Some(Duration::ZERO);

@@ -99,8 +99,8 @@ impl DiskSpaceTracker {
         }
     }
 
-    /// Returns the voters with space, or `None` if no disk is known to be full. Unresponsive voters are excluded: they
-    /// can't acknowledge writes, so their free space doesn't help.
+    /// Returns the voters that have free disk space, or `None` if no disk is known to be full. Unresponsive voters are
+    /// excluded: they can't acknowledge writes, so their free space doesn't help.
     pub(super) fn voters_with_space(
         &self,
         local_id: NodeId,
@@ -157,8 +157,8 @@ pub(super) async fn handle_low_space(raft: Arc<SharedState>) {
             if full_since.is_some_and(|since| since.elapsed() >= delay)
                 && last_transfer.is_none_or(|at| at.elapsed() > retry_interval)
                 && let Some(successor) = best_successor(&raft)
-                // A node with a `Full` disk can still write to its log, but one with an `Exhausted` disk can't. In that
-                // case, even a `Full` successor is better.
+                // A node with a `Full` disk can still write to its log, but a node with an `Exhausted` disk can't. An
+                // `Exhausted` leader therefore also accepts a `Full` successor.
                 && disks.reported_space(successor).is_some_and(|space| space < DiskSpace::Full || exhausted)
             {
                 last_transfer = Some(Instant::now());

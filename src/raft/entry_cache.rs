@@ -8,7 +8,8 @@ use super::types::LogEntry;
 /// The maximum number of cached entries. Decoded entries take several times as much memory as encoded ones, so older
 /// entries are read from the store's cache instead.
 const CACHE_MAX_ENTRIES: usize = 4_096;
-/// The maximum total encoded size of the cached entries. A single entry may exceed it.
+/// The maximum total encoded size of the cached entries. The newest entry is kept even if it exceeds this limit on its
+/// own.
 const CACHE_MAX_BYTES: usize = 512 << 10;
 /// The number of applied entries kept in the cache for followers that lag slightly.
 const APPLIED_ENTRIES_KEPT: u64 = 8;

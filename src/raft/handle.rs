@@ -54,7 +54,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Raft {
     pub(super) shared: Arc<SharedState>,
-    /// The background tasks. Each holds a reference to [`SharedState`], so storing them there would create a cycle.
+    /// The background tasks. They aren't stored in [`SharedState`], because each task holds a reference to that state,
+    /// which would create a reference cycle.
     tasks: Arc<Mutex<Vec<AbortOnDropHandle<()>>>>,
 }
 
@@ -92,8 +93,9 @@ impl SharedState {
         read(&self.core.metrics().borrow_watched())
     }
 
-    /// Asks `target` to take over the leadership, and returns the next leader if one is elected within `timeout`. This
-    /// node accepts no more proposals in its term, so the target should be responsive and up to date.
+    /// Asks `target` to take over the leadership, and returns the next leader if one is elected within `timeout`. Once
+    /// the transfer starts, this node accepts no more proposals in its term, so the caller should choose a target that
+    /// is responsive and up to date.
     pub(super) async fn transfer_leadership(&self, target: u64, timeout: Duration) -> Option<NodeId> {
         self.core.trigger().transfer_leader(target).await.ok()?;
         let new_leader = |metrics: &Metrics| metrics.current_leader.filter(|leader| *leader != metrics.id);
@@ -126,7 +128,8 @@ pub enum StartError {
     Timings(String),
     #[error("cannot restore the log and the latest snapshot: {0}")]
     Restore(String),
-    /// The process must exit: the disk failed, or a newer version wrote the log or the latest snapshot.
+    /// The process must exit, because the disk failed or because the log or the latest snapshot was written by a newer
+    /// version of Roster.
     #[error("{0}")]
     Fatal(String),
     /// The list of members is empty, or this node isn't in it.
@@ -324,7 +327,7 @@ impl Raft {
         self.shared.disks.local()
     }
 
-    /// Must be called whenever this node's disk space level changes.
+    /// Records this node's disk space level. Must be called whenever the level changes.
     pub fn set_disk_space(&self, space: DiskSpace) {
         self.shared.disks.set_local(space);
     }
@@ -344,10 +347,10 @@ impl Raft {
         voters_with_space.is_none_or(|voters_with_space| is_quorum(membership.get_joint_config(), &voters_with_space))
     }
 
-    /// Returns the next expiry deadline in the applied state, on the replicated clock that expires leases.
+    /// Returns the next expiry deadline in the applied state, as a time on the replicated lease clock.
     ///
     /// This is normally the earliest lease deadline. If there are no leases and the request deduplication table is
-    /// large, it is the table's expiry time instead, so that the table's memory is eventually freed.
+    /// large, returns the table's expiry time instead, so that the table's memory is eventually freed.
     pub fn next_expiry(&self) -> Option<LeaseTime> {
         self.shared.progress.next_expiry()
     }

@@ -18,8 +18,8 @@ pub struct Leadership {
     pub leader: Option<NodeId>,
     /// The leader's name and addresses. They are cached here because every response header includes the leader.
     pub leader_member: Option<Arc<Member>>,
-    /// Set while this node is the leader and has applied the first entry of its term. Until then, the node must not
-    /// propose entries, because it doesn't know the current value of the replicated clock that expires leases.
+    /// Set while this node is the leader and has applied the first entry of its term. The node must not propose entries
+    /// before it has applied that entry, because it doesn't yet know the current value of the replicated lease clock.
     pub lead: Option<TermStart>,
 }
 
@@ -27,7 +27,7 @@ pub struct Leadership {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TermStart {
     pub term: Term,
-    /// The reading of the replicated clock that expires leases, as of the term's first entry.
+    /// The time on the replicated lease clock as of the term's first entry.
     pub base: LeaseTime,
 }
 
@@ -91,7 +91,7 @@ pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::
     });
 }
 
-/// Returns the leadership and the members, as this node sees them.
+/// Returns this node's view of the leadership state and the member list.
 fn current_leadership(raft: &SharedState, metrics: &Metrics) -> (Leadership, Vec<Member>) {
     let contact = raft.leader_contact.last();
     let (term, leader, is_leader) = match contact {
@@ -145,7 +145,7 @@ pub(super) fn best_successor(raft: &SharedState) -> Option<u64> {
     };
     let matched = |id: &u64| matched.get(id).copied().flatten().map_or(0, |matched| matched.index());
     let min_index = metrics.last_log_index.unwrap_or(0).saturating_sub(SUCCESSOR_LAG_MAX);
-    // During a membership change, only consider the voters that stay.
+    // During a membership change, only consider the voters in the new configuration.
     let voters = metrics.membership_config.membership().get_joint_config().last()?;
     let others = voters
         .iter()

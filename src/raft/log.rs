@@ -43,7 +43,7 @@ pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     entry_cache: Arc<Mutex<EntryCache>>,
     latest_vote: Arc<Mutex<Option<Vote>>>,
-    /// Receives the fatal error if a newer version of Roster wrote the log.
+    /// The slot for reporting a fatal error if the log was written by a newer version of Roster.
     pub(super) fatal: FatalErrorSlot,
 }
 
@@ -86,7 +86,8 @@ impl Log {
         Ok(codec::optional_log_id_from_proto(id.log_id.as_ref())?)
     }
 
-    /// Reads entries from `start` up to, but not including, `end`. Takes at most `max_bytes` from the store.
+    /// Reads the entries in `start..end`, up to a size limit: `READ_MAX_BYTES` from the entry cache, or `max_bytes`
+    /// from the store.
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
         match self.read_from_memory(start, end, max_bytes)? {
             Some(entries) => Ok(entries),
@@ -292,12 +293,11 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.stored_log_id(Marker::Committed)
     }
 
-    /// Queues entries for the [log writer](crate::storage::LogStore), which calls `callback`
-    /// once they are durable.
+    /// Queues entries for the [log writer](crate::storage::LogStore), which calls `callback` once they are durable.
     ///
-    /// An entry is committed once it is durable on a majority, and followers learn that from the leader's next append.
-    /// openraft then reads the entry back with [`Log::entries_stream`](Log#method.entries_stream), and passes it to
-    /// [`StateMachine::apply`](super::state_machine::StateMachine#method.apply).
+    /// An entry is committed once it is durable on a majority. Followers learn the new commit index from the leader's
+    /// next append. openraft then reads the entry back with [`Log::entries_stream`](Log#method.entries_stream), and
+    /// passes it to [`StateMachine::apply`](super::state_machine::StateMachine#method.apply).
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,

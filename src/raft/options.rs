@@ -17,9 +17,10 @@ const CORE_QUEUE_CAPACITY: u64 = 4_096;
 /// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
 /// another leader. This is the minimum duration of each phase.
 const QUORUM_PROBE_INTERVAL_MIN: Duration = Duration::from_millis(2_000);
-/// The longest time that a follower waits before it starts an election, in multiples of `election_max`. It waits 1x for
-/// the leader lease to expire, 2x more if it has seen a longer log than its own, and 1x for its election timeout. The
-/// quorum probe interval must cover this wait plus [`ELECTION_DURATION`].
+/// The longest time that a follower waits before it starts an election, in multiples of `election_max`. The follower
+/// waits `election_max` for the leader lease to expire, a further `2 * election_max` if it has seen a longer log than
+/// its own, and up to `election_max` for its election timeout. The quorum probe interval must cover this wait plus
+/// [`ELECTION_DURATION`].
 const ELECTION_DELAY_FACTOR: u32 = 4;
 /// The time allowed for an election once it has started.
 const ELECTION_DURATION: Duration = Duration::from_millis(200);
@@ -31,7 +32,8 @@ pub struct RaftOptions {
     /// The number of log entries to retain before the snapshot index. They let a follower catch up from a short outage
     /// without a snapshot.
     pub log_kept_entries: u64,
-    /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
+    /// The number of bytes by which the log must grow to trigger a snapshot. The effective threshold is this value or
+    /// the size of the last snapshot, whichever is greater.
     pub snapshot_after_bytes: u64,
     /// The newest data format version that this node supports.
     pub format: u32,
@@ -77,7 +79,8 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         quorum_loss_probe_interval: Some(millis(
             QUORUM_PROBE_INTERVAL_MIN.max(ELECTION_DELAY_FACTOR * election_max + ELECTION_DURATION),
         )),
-        // `take_snapshots` triggers snapshots, because openraft's policies don't account for bytes or renewals.
+        // Disable openraft's snapshot policies, because they don't account for the log's size in bytes or for renewals.
+        // `take_snapshots` triggers snapshots instead.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: options.log_kept_entries,
         purge_batch_size: PURGE_BATCH_ENTRIES.min(options.log_kept_entries / 2 + 1),

@@ -93,7 +93,8 @@ impl Acknowledgements {
         inner.committed = inner.committed.max(committed);
     }
 
-    /// Records that a peer acknowledged everything through `matched` to this node as the leader of `term`.
+    /// Records that a peer acknowledged all entries up to and including `matched`. `term` is the term in which this
+    /// node sent them as leader.
     ///
     /// Ignores late responses from earlier terms. Another leader may have overwritten the acknowledged entry since, so
     /// comparing it with the current commit index would be meaningless.
@@ -156,8 +157,8 @@ impl Acknowledgements {
         !inner.quarantined.contains(&peer.0) && committed_ack.is_none_or(|ack| ack.index() <= last.0)
     }
 
-    /// Returns true if the voter's log, which ends at `last`, still reaches `committed_ack`: the last committed entry
-    /// that the voter acknowledged before the vote request was sent.
+    /// Returns true if the voter's last log id, `last`, is at least `committed_ack`. `committed_ack` is the last
+    /// committed entry that the voter acknowledged before the vote request was sent.
     pub(super) fn verify_voter_log(voter: NodeId, committed_ack: Option<LogId>, last: Option<LogId>) -> bool {
         if committed_ack <= last {
             return true;
@@ -267,7 +268,7 @@ mod tests {
     fn late_acknowledgement_of_replaced_entry_is_ignored() {
         let acks = Acknowledgements::default();
         acks.record_leadership(1, Some(log_id(1, 2)));
-        // Another leader replaced the entries from index 3 on, and this node leads again.
+        // Another leader replaced the entries from index 3 on, and then this node was re-elected.
         acks.record_leadership(3, Some(log_id(3, 6)));
         acks.record_ack(PEER, 1, log_id(1, 5));
         assert_eq!(acks.last_acked_commit(PEER), None);

@@ -82,7 +82,7 @@ impl Consensus for Raft {
             _task_token: self.shared.core_tasks.token(),
         };
         let requests = stream::unfold(incoming, async |mut incoming| Some((incoming.next().await?, incoming)));
-        // openraft spawns a task for each stream, which must run on Raft's runtime.
+        // openraft spawns a task for each stream. Enter Raft's runtime, because that task must run there.
         let _guard = self.shared.options.runtime.enter();
         let window_guard = CloseWindowOnDrop {
             window,
@@ -206,8 +206,8 @@ impl SharedState {
         Ok(SnapshotResponse { vote })
     }
 
-    /// Rejects headers that would make openraft panic: the snapshot's last entry must not have a later term than
-    /// the leader, or conflict with this node's committed log.
+    /// Rejects snapshot headers that would make openraft panic. The term of the snapshot's last entry must not exceed
+    /// the leader's term, and that entry must not conflict with this node's committed log.
     fn validate_header(&self, from: NodeId, head: &SnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
         let vote = codec::vote_from_proto(head.vote.as_ref())?;
         check_vote(from, &vote)?;
@@ -234,7 +234,8 @@ impl SharedState {
     }
 }
 
-/// Creates the file for another node's snapshot if the disk has space for all of it. Performs blocking I/O.
+/// Creates the file for an incoming snapshot. Fails if the disk lacks space for the whole snapshot. Performs blocking
+/// I/O.
 fn create_file(store: &SnapshotStore, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, Status> {
     let needed = size_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
     if store.make_room(needed).is_err() {
@@ -373,8 +374,8 @@ impl IncomingAppends {
         Ok(request)
     }
 
-    /// Stops the node if the leader runs a newer version whose entries this node can't decode. If the sender is a
-    /// deposed leader, only returns the error.
+    /// Stops the node if it can't decode the leader's entries because the leader runs a newer version. If the sender is
+    /// a deposed leader, returns the error without stopping the node.
     fn check_version(&self, vote: Option<internal::Vote>, error: CodecError) -> CodecError {
         let vote = codec::vote_from_proto(vote.as_ref()).ok();
         let is_leader =

@@ -1,4 +1,4 @@
-//! Statistics about expiries and snapshots, for the metrics.
+//! Statistics on lease expiry and snapshots, which are exported as metrics.
 
 use std::time::Duration;
 
@@ -14,15 +14,16 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub struct RaftStats {
-    /// For each instance that expired while this node was the leader, the lease time from its deadline to its removal.
-    /// Followers don't count expiries, because one that catches up would report old expiries as a sudden burst.
+    /// The delay from each expired instance's lease deadline to its removal, measured on the lease clock. Only the
+    /// leader records these delays, because a follower that is catching up would report old expiries as a burst.
     pub expiry_delays: Histogram,
     /// The time that it took to write the last snapshot.
     pub snapshot_duration: Mutex<Duration>,
 }
 
 impl RaftStats {
-    /// Records the expiries among the changes of an entry that was applied at `now`, but hasn't been published yet.
+    /// Records the expiry delay of each expired instance in `changes`. The changes must come from an entry that was
+    /// applied at `now` and hasn't been published yet.
     pub(super) fn record_expiries(&self, changes: &[Change], now: LeaseTime, hub: &Hub) {
         let mut published = None;
         for change in changes {

@@ -10,8 +10,8 @@ pub const SNAPSHOT_AFTER_BYTES: u64 = 8 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     pub heartbeat: Duration,
-    /// The minimum election timeout. The timeout starts when the leader lease expires. Until then, voters reject all
-    /// candidates.
+    /// The minimum election timeout. The election timer only starts when the leader lease expires. While the leader
+    /// lease is valid, voters reject all candidates.
     pub election_min: Duration,
     /// The maximum election timeout. It is also the duration of the leader lease.
     pub election_max: Duration,

@@ -35,7 +35,7 @@ impl KeyChange {
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
     entries: OrdMap<Arc<[u8]>, Arc<StoredKey>>,
-    /// Has no entry for a lease without keys.
+    /// The keys attached to each lease. Leases without keys have no entry.
     by_lease: OrdMap<LeaseId, OrdSet<Arc<[u8]>>>,
     size_bytes: u64,
 }
@@ -64,13 +64,13 @@ impl Keys {
         from_start.take_while(|stored| range.contains(&stored.key))
     }
 
-    /// Returns the keys of a lease, in ascending order.
+    /// Returns the keys attached to a lease, in ascending order.
     pub fn of_lease(&self, id: LeaseId) -> impl Iterator<Item = &Arc<StoredKey>> {
         let keys = self.by_lease.get(&id).into_iter().flatten();
         keys.filter_map(|key| self.get(key))
     }
 
-    /// Returns the first key of a lease that isn't less than `start`.
+    /// Returns the first key at or after `start` that is attached to the lease.
     pub fn first_of_lease(&self, id: LeaseId, start: &[u8]) -> Option<&Arc<[u8]>> {
         let bounds = (Bound::Included(start), Bound::Unbounded);
         self.by_lease.get(&id)?.range::<_, [u8]>(bounds).next()
@@ -81,7 +81,7 @@ impl Keys {
         count.try_into().unwrap_or(u32::MAX)
     }
 
-    /// Makes a change, whose `before` must be the current state of its key.
+    /// Applies a change. `change.before` must be the current state of its key.
     pub(super) fn apply(&mut self, change: &KeyChange) {
         let key = change.key();
         let replaced = match &change.after {

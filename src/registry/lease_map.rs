@@ -69,8 +69,8 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
         }
     }
 
-    /// Calls `update` with the value of each id, and returns the results. Looks up each page only once if the ids are
-    /// sorted.
+    /// Calls `update` on the value stored for each id, and returns the results. If the ids are sorted, each page is
+    /// looked up only once.
     pub(super) fn update_each<R>(&mut self, ids: &[LeaseId], update: impl Fn(Option<&mut T>) -> R) -> Vec<R> {
         let mut results = Vec::with_capacity(ids.len());
         for ids in ids.chunk_by(|a, b| Self::page_number(*a) == Self::page_number(*b)) {

@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::model::{Incarnation, InstanceKey, LeaseTime};
 
-/// The time for which a removed instance's tombstone is kept, measured on the replicated clock that expires leases.
+/// The retention period of a removed instance's tombstone, measured on the same replicated clock as lease deadlines.
 pub(super) const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The maximum number of expired tombstones to garbage-collect per log entry.
@@ -20,7 +20,7 @@ pub(super) const MAX_TOMBSTONE_REMOVALS_PER_ENTRY: usize = 1_000;
 pub(super) struct Tombstone {
     /// The highest incarnation that is rejected.
     pub(super) incarnation: Incarnation,
-    /// The time after which this tombstone expires, on the replicated clock that expires leases.
+    /// The tombstone's expiry time, measured on the same replicated clock as lease deadlines.
     pub(super) expires_at: LeaseTime,
 }
 

@@ -1,7 +1,7 @@
 //! Serves the API on a Unix socket in the data directory.
 //!
-//! Only the node's own user can open the socket, so it needs neither TLS nor a token. Probes and `docker exec` can use
-//! it without credentials, and it still works when the client port has reached its limit.
+//! Only the user that the node runs as can open the socket, so connections need neither TLS nor a token. Probes and
+//! `docker exec` can use the socket without credentials, even when the client port has reached its connection limit.
 
 use std::{
     fs::{self, Permissions},
@@ -28,8 +28,8 @@ const CONNECTIONS_MAX: usize = 32;
 /// The backoff after a failed accept, typically caused by running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Serves the socket until `stop` is cancelled, and then removes it. If it can't be created, as on a full disk, the
-/// node runs without it.
+/// Serves the socket until `stop` is cancelled, and then removes it. If the socket can't be created, for example
+/// because the disk is full, the node runs without an admin socket.
 pub(super) async fn serve(data_dir: DataDir, service: ClientPort, stop: CancellationToken) {
     let path = data_dir.path().join(ADMIN_SOCKET_FILE);
     let listener = match bind(&path) {
@@ -49,7 +49,7 @@ pub(super) async fn serve(data_dir: DataDir, service: ClientPort, stop: Cancella
             drop(permit);
         });
     }
-    // The next start would replace the file anyway.
+    // Ignore errors: the next start replaces a leftover socket file.
     let _ = fs::remove_file(&path);
     tasks.close();
     tasks.wait().await;

@@ -1,8 +1,8 @@
 //! Gives a node its identity: bootstraps a new cluster from the nodes in `--initial-cluster`, or joins a running one.
 //!
-//! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty,
-//! and those in `--join` have reported that no cluster is running. The first node generates and persists a cluster id,
-//! and sends the id to the other nodes, which persist it before responding. When all have responded, the first node
+//! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty, and the
+//! nodes in `--join` have reported that no cluster is running. The first node generates and persists a cluster id, and
+//! sends the id to the other nodes, which persist it before responding. When all have responded, the first node
 //! initializes the Raft log. A node neither votes nor appends until it has a cluster id.
 //!
 //! If a node has no data but its peers already have a running cluster, the node has lost its disk or was never a
@@ -53,7 +53,7 @@ pub(super) struct Bootstrap {
     name: NodeName,
     client_address: String,
     nonce: u64,
-    /// The cluster of the backup that this node is to restore, if any.
+    /// The id of the cluster that the backup was taken from, if this node is restoring a backup.
     ancestor: Option<ClusterId>,
     data_dir: DataDir,
     /// True once this node knows that the cluster's Raft log has been initialized.
@@ -74,7 +74,7 @@ impl Bootstrap {
         }
     }
 
-    /// Makes the cluster that this node creates a descendant of `ancestor`.
+    /// Sets the cluster that a restored backup was taken from. The new cluster's id is derived from `ancestor`.
     pub(super) fn with_ancestor(self, ancestor: Option<ClusterId>) -> Self {
         Self { ancestor, ..self }
     }
@@ -106,8 +106,8 @@ impl Bootstrap {
         Ok(identity)
     }
 
-    /// Waits until this node has persisted its identity (cluster id and node id), and returns that identity. The node
-    /// that creates the cluster also gets the initial members, which the caller must write to the Raft log.
+    /// Waits until this node has persisted its identity (cluster id and node id), and returns that identity. On the
+    /// node that creates the cluster, also returns the initial members, which the caller must write to the Raft log.
     ///
     /// Fails with [`ServerError::AlreadyRunning`] if this node has no data, and one of `nodes` or `others` is part of a
     /// running cluster.
@@ -311,7 +311,8 @@ fn already_running(hello: HelloResponse) -> ServerError {
     }
 }
 
-/// Fails if a cluster is running at one of `addresses`. Returns those that don't respond, where one might be.
+/// Fails if a node at any of `addresses` belongs to a running cluster. Returns the addresses of the nodes that didn't
+/// respond, because those nodes may still belong to a running cluster.
 async fn check_not_running<'a>(addresses: &'a [String], peers: &Peers) -> Result<Vec<&'a str>, ServerError> {
     let responses = join_all(addresses.iter().map(|address| peers.hello(address))).await;
     let mut silent = Vec::new();
@@ -325,8 +326,9 @@ async fn check_not_running<'a>(addresses: &'a [String], peers: &Peers) -> Result
     Ok(silent)
 }
 
-/// After a restart, asks the known members and the nodes in `--initial-cluster` for their cluster. If all that respond
-/// belong to another one, this node was started with the wrong data directory.
+/// After a restart, asks the known members and the nodes in `--initial-cluster` for their cluster id. Fails if at least
+/// one reports a different cluster and none reports this node's, which means that this node has the wrong data
+/// directory.
 pub(super) async fn check_members(
     identity: &Identity,
     members: Vec<Member>,

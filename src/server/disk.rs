@@ -21,7 +21,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const FULL_THRESHOLD_MIN_BYTES: u64 = 96 << 20;
 /// The fixed safety margin in the disk-full threshold, added on top of the space reserved for the next snapshot.
 const HEADROOM_BYTES: u64 = 32 << 20;
-/// The extra free space, above the disk-full threshold, that a `Full` disk needs to recover. Prevents flapping.
+/// The amount by which free space must exceed the disk-full threshold before the disk leaves the `Full` state. Prevents
+/// flapping.
 const HYSTERESIS_BYTES: u64 = 32 << 20;
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(2);
 /// A write pending for longer than this is considered hung, which is fatal.
@@ -37,7 +38,8 @@ pub(super) struct DiskStatus {
     pub(super) free_bytes: Option<u64>,
     /// The free space below which the disk is considered full.
     pub(super) full_threshold_bytes: u64,
-    /// True if the free space is below twice that threshold. This leaves an operator time to react.
+    /// True if the free space is below twice `full_threshold_bytes`. This early warning gives an operator time to
+    /// react.
     pub(super) is_filling_up: bool,
     /// True while a write has been pending for longer than [`SLOW_WRITE_THRESHOLD`].
     pub(super) is_slow: bool,
@@ -69,7 +71,8 @@ impl PauseDetector {
         }
     }
 
-    /// Returns the time since the last pause. Must be called at each check.
+    /// Returns the time since the process last resumed from a pause. Must be called on every disk check, because a long
+    /// gap between calls is treated as a pause.
     fn time_since_pause(&mut self, now: Instant) -> Duration {
         if now.duration_since(self.checked_at) > PAUSE_THRESHOLD {
             self.resumed_at = now;
@@ -128,7 +131,7 @@ fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
     Ok(data_dir.free_bytes()? + data_dir.reserved_bytes())
 }
 
-/// Returns the free space below which a disk is considered full.
+/// Returns the free space threshold in bytes. A disk with less free space is considered full.
 fn full_threshold(snapshot_bytes: u64) -> u64 {
     snapshot_bytes
         .saturating_add(snapshot_bytes / 4)

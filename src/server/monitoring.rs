@@ -23,7 +23,8 @@ use crate::{
 };
 
 const READYZ_TIMEOUT: Duration = Duration::from_secs(2);
-/// The health service reports the node as ready only if its state is known to be at most this stale.
+/// The maximum age of the node's state for the health service to report the node as ready. If the age is unknown, the
+/// node isn't ready.
 const READY_MAX_AGE: Duration = Duration::from_secs(2);
 const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 const NOT_JOINED_RESPONSE: (StatusCode, &str) = (

@@ -69,7 +69,7 @@ pub(super) async fn save(
                     .send("backup", response.data.len(), mem::take(&mut response))
                     .await?;
             }
-            // With a receiver, the encoder only fails if the runtime shuts down.
+            // The receiver is still open, so the encoder can only have failed because the runtime is shutting down.
             let is_complete = matches!(encoder.await, Ok(Ok(())));
             is_complete
                 .then_some(())

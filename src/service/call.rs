@@ -1,4 +1,4 @@
-//! Deadlines, response headers and scans, which all handlers share.
+//! Helpers for deadlines, response headers and scans, shared by all handlers.
 
 use std::time::Duration;
 
@@ -37,22 +37,23 @@ pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
         .unwrap_or(deadline)
 }
 
-/// Runs a call so that no [`deadline`] is later than its caller's, however late its message arrives or is admitted.
+/// Runs `call` in a scope where [`deadline`] never returns a time later than the caller's deadline, even if the request
+/// message arrives late or has to wait for admission.
 pub(super) fn with_caller_deadline<F: Future>(deadline: Instant, call: F) -> impl Future<Output = F::Output> {
     CALLER_DEADLINE.scope(deadline, call)
 }
 
-/// Returns the caller's timeout, less the margin for sending an error.
+/// Returns the caller's timeout minus a margin that leaves time to send an error response.
 pub(super) fn caller_time_left(headers: &HeaderMap) -> Option<Duration> {
     caller_timeout(headers).map(|timeout| timeout - (timeout / 10).min(MAX_DEADLINE_MARGIN))
 }
 
-/// Returns the time that the node has for a call with these headers.
+/// Returns the time left to handle a call, based on the timeout in its headers and capped at `CALL_TIMEOUT`.
 pub(super) fn time_left(headers: &HeaderMap) -> Duration {
     caller_time_left(headers).map_or(CALL_TIMEOUT, |time_left| time_left.min(CALL_TIMEOUT))
 }
 
-/// Deducts the time that a call has waited from its timeout, so that its [`deadline`] counts from its arrival.
+/// Subtracts `waited` from a call's timeout, so that the [`deadline`] is measured from the time the call arrived.
 pub(super) fn deduct_wait(headers: &mut HeaderMap, waited: Duration) {
     let timeout = caller_timeout(headers).map_or(CALL_TIMEOUT, |timeout| timeout.min(CALL_TIMEOUT));
     let text = format!("{}u", timeout.saturating_sub(waited).as_micros());
@@ -116,7 +117,8 @@ pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -
     Ok((header(node, state.revision(), freshness), state))
 }
 
-/// Runs a scan of the state or the history, one at a time, so that it can't delay writes and renewals.
+/// Runs a scan of the state or the history on a blocking thread. Scans run one at a time, so that they can't delay
+/// writes and renewals.
 pub(super) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     static SCANS: SerialQueue = SerialQueue::new();
     let _stage = Stage::Scan.start();

@@ -28,7 +28,7 @@ pub(super) async fn explain_instance(
     // Read the header first, so that the events include everything up to its revision.
     let (header, hub) = (stale_header(node), node.hub().clone());
     let respond = move || {
-        // The extra change reveals whether there are more.
+        // Fetch one extra change to detect whether there are more than `limit`.
         let (changes, since) = hub.recent_changes(is_selected, limit + 1);
         let events = changes.iter().map(event_to_proto);
         let page = fill(events, limit, PAGE_MAX_BYTES, v1::InstanceEvent::encoded_len);

@@ -39,14 +39,16 @@ const ENVELOPE_MAX_BYTES: usize = 8 << 10;
 pub(super) const PAGE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - ENVELOPE_MAX_BYTES;
 /// The maximum size of the tag and the length that precede an encoded element.
 const FIELD_OVERHEAD_BYTES: usize = 6;
-/// A filtered scan with a higher [cost](Selector::cost) waits for the other scans, and runs outside the async threads.
+/// The maximum [cost](Selector::cost) of a filtered scan that runs inline. More expensive scans are queued, and run
+/// outside the async threads.
 const INLINE_SCAN_MAX_COST: usize = 10_000;
 
-/// A page with more instances or bytes than this waits for its turn, so that it doesn't delay renewals.
+/// The size limits for a small page. Requests for pages that exceed either limit wait in a queue, so that building
+/// those pages doesn't delay renewals.
 const SMALL_PAGE_MAX_INSTANCES: usize = 256;
 pub(super) const SMALL_PAGE_MAX_BYTES: usize = 64 << 10;
 
-/// A request extension that marks requests from other nodes, which must not be forwarded again.
+/// A request extension that marks a request as forwarded by another node. Such a request must not be forwarded again.
 #[derive(Clone)]
 struct AlreadyForwarded;
 
@@ -69,7 +71,7 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
         }
         Some(token) if token.node_id == node.node_id() => {
             let state = node.pins().get(token.pin_id).ok_or_else(page_expired)?;
-            // Clients can edit their tokens.
+            // Check the revision, because the client may have tampered with the page token.
             if state.revision() != token.revision {
                 return Err(page_expired());
             }
@@ -82,7 +84,8 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
             (header(node, state.revision(), freshness), state)
         }
         Some(_) if call.extensions().get::<AlreadyForwarded>().is_some() => return Err(page_expired()),
-        // The other node trusts this one, and its state may be newer than a revocation that this node has missed.
+        // The node that issued the page token relies on this node to authorize the call. If this node has missed the
+        // revocation of the caller's auth token, forwarding could reveal data that was written after the revocation.
         Some(_) if !Caller::of(call).has_recent_rules() => return Err(page_expired()),
         Some(token) => {
             let forward = ForwardPageRequest {

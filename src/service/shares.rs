@@ -1,29 +1,31 @@
-//! Keeps one token from using up a limit that all callers share (ADR 28).
+//! Prevents one token from exhausting a resource that all callers share (ADR 28).
 //!
-//! The rule is the same for each limit: a token may not hold more than remains free. One token can therefore take half
-//! of a limit, and a second one half of the rest. This module counts what tokens hold on a node, and
-//! [`cluster_shares`](super::cluster_shares) what they hold in the registry.
+//! The rule is the same for each limit: a token's usage may not exceed the capacity that remains free. One token can
+//! therefore use half of the capacity, and a second token can use half of the remainder. This module tracks each
+//! token's usage of a node's resources. [`cluster_shares`](super::cluster_shares) tracks each token's usage of the
+//! registry.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Stands for a token, or for all callers without one.
+/// Identifies the holder of a share of a limit. Each token is a separate holder, and all anonymous callers count as a
+/// single holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Holder(pub(super) u64);
 
-/// The amounts of one limit that callers hold. All nodes of a process share them.
+/// Tracks each `Holder`'s usage of a limited resource. The counts are shared by all nodes that run in the same process.
 #[derive(Debug)]
 pub(super) struct Shares(Mutex<Amounts>);
 
 #[derive(Debug)]
 struct Amounts {
-    /// The callers that are exempt from the rule count as `None`.
+    /// The usage of each holder. Callers that are exempt from the per-token limit are counted under the key `None`.
     by_holder: BTreeMap<Option<Holder>, usize>,
     total: usize,
 }
 
-/// Counts towards a token's share until it is dropped.
+/// A guard that counts `amount` towards a token's share of a limit. Dropping the guard releases the amount.
 #[derive(Debug)]
 pub struct Share {
     shares: &'static Shares,
@@ -39,14 +41,14 @@ impl Shares {
         }))
     }
 
-    /// Adds `amount` to what a token holds, unless that would be more than remains free of `limit`. Always succeeds for
-    /// a caller that is exempt.
+    /// Adds `amount` to a holder's usage, unless the holder's new usage would exceed the remaining capacity (`limit`
+    /// minus the new total usage of all holders). Always succeeds for an exempt caller (`holder` is `None`).
     pub(super) fn try_acquire(&'static self, holder: Option<Holder>, amount: usize, limit: usize) -> Option<Share> {
         let (share, held, total) = self.add(holder, amount);
         (holder.is_none() || held <= limit.saturating_sub(total)).then_some(share)
     }
 
-    /// Adds `amount` to what a token holds. Also returns what the token and what all callers then hold.
+    /// Adds `amount` to a holder's usage unconditionally. Returns the share, the holder's new usage and the new total.
     pub(super) fn add(&'static self, holder: Option<Holder>, amount: usize) -> (Share, usize, usize) {
         let Amounts { by_holder, total } = &mut *self.0.lock();
         let (held, shares) = (by_holder.entry(holder).or_default(), self);

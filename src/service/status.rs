@@ -35,7 +35,7 @@ pub(super) fn write_error(error: NodeError) -> Status {
     with_outcome(error.into(), outcome)
 }
 
-/// Returns the status of a write with invalid fields.
+/// Returns the gRPC status for a write that was rejected because of invalid fields.
 pub(super) fn invalid_write_error(errors: FieldErrors) -> Status {
     with_outcome(errors.into(), WriteOutcome::NotApplied)
 }
@@ -45,8 +45,8 @@ pub(super) fn with_outcome(mut error: ApiError, outcome: WriteOutcome) -> Status
     error.into_status()
 }
 
-/// Returns the status of a read that found nothing. The revision goes into the details, because errors have no
-/// response header.
+/// Returns the gRPC status for a read that found nothing. The revision is included in the error details, because errors
+/// have no response header.
 pub(super) fn not_found(rejection: Rejection, revision: Revision) -> Status {
     read_error(NodeError::Rejected { rejection, revision })
 }

@@ -1,7 +1,7 @@
-//! Charges a connection for the headers and trailers that wait for its socket.
+//! Charges a connection for the headers and trailers that haven't been written to its socket yet.
 //!
-//! A gRPC error has only headers. h2 doesn't report when it has sent them, so the charge lasts until a poll of the
-//! connection ends without a blocked write.
+//! A gRPC error response consists only of headers. h2 doesn't report when it has sent them, so the charge is released
+//! once the connection has been polled without any write blocking.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,8 @@ pub(super) struct UnsentHeaders {
 impl Connection {
     pub(super) fn charge_headers(&self, bytes: usize) {
         let sizes = &mut self.unsent_headers.lock().sizes;
-        // A stream stays open until its last frame is sent, so no more than this can be waiting.
+        // A stream stays open until its last frame is sent, so the stream limit also bounds the number of unsent
+        // headers. At the limit, release the oldest charge.
         let is_full = sizes.len() >= STREAMS_PER_CONNECTION_MAX as usize;
         self.replace_charge(sizes.pop_front_if(|_| is_full).unwrap_or(0), bytes);
         sizes.push_back(bytes);
@@ -26,7 +27,8 @@ impl Connection {
         self.unsent_headers.lock().is_socket_full = is_full;
     }
 
-    /// Releases the charges, unless the last write had to wait. Call this after each poll of the HTTP connection.
+    /// Releases the memory charges for buffered headers, unless the last write to the socket was blocked. Call this
+    /// after each poll of the HTTP connection.
     pub fn release_sent_headers(&self) {
         let mut unsent = self.unsent_headers.lock();
         if !unsent.is_socket_full {

@@ -82,7 +82,7 @@ impl WatchManyStream {
                     }
                     return Err(read_error(NodeError::ShuttingDown));
                 }
-                // Joining can't fail, because a panic aborts the process.
+                // `join_next` can't return an error, because a panic in a task aborts the process.
                 Some(Ok((watch_id, error))) = self.tasks.join_next() => {
                     self.watches.remove(&watch_id);
                     self.send_canceled(watch_id, error).await?;

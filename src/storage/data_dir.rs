@@ -41,7 +41,7 @@ const KNOWN_FILE_NAMES: [&str; 8] = [
 ];
 
 const PID_MAX_BYTES: u64 = 20;
-/// The size of the reserved space, which is enough for hours of renewals.
+/// The size of the reserve file. Deleting the file frees enough disk space to log hours of lease renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
 /// The reserve file is only allocated while the free space, in bytes, is in this range. Below the range, the file
 /// itself could fill the disk. Above the range, the file isn't needed yet, because ordinary writes can't fill the disk
@@ -104,7 +104,7 @@ impl DataDir {
         &self.0.path
     }
 
-    /// Returns `None` before the first [`DataDir::save_identity`].
+    /// Returns the node's identity, or `None` if [`DataDir::save_identity`] hasn't stored it yet.
     pub fn identity(&self) -> Option<&Identity> {
         self.0.identity.get()
     }
@@ -151,8 +151,8 @@ impl DataDir {
         fs::metadata(self.path().join(RESERVE_FILE)).map_or(0, |metadata| metadata.blocks() * 512)
     }
 
-    /// Allocates the reserved space if it is missing and the disk could fill up soon. Blocks on disk I/O. Fails if the
-    /// file system doesn't support `fallocate`.
+    /// Preallocates the reserve file if it isn't fully allocated yet and the disk could fill up soon. Blocks on disk
+    /// I/O. Fails if the file system doesn't support `fallocate`.
     pub fn allocate_reserve(&self) -> io::Result<()> {
         if self.reserved_bytes() >= RESERVE_BYTES || !FREE_SPACE_RANGE_FOR_RESERVE.contains(&self.free_bytes()?) {
             return Ok(());
@@ -198,7 +198,7 @@ fn lock(directory: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Locks the lock file of `directory`, unless another process has.
+/// Locks the lock file of `directory`. Fails without waiting if the lock is already held.
 pub(super) fn try_lock(file: &File, directory: &Path) -> Result<(), OpenError> {
     let result = rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
     if result == Err(rustix::io::Errno::WOULDBLOCK) {

@@ -72,8 +72,8 @@ impl LogWriter {
             }
         };
         let mut state = self.state.lock();
-        // A failed retry shows that the reported free space is unreliable, so keep `is_disk_full` set until a write
-        // succeeds.
+        // If an earlier recovery attempt failed, the free space that the file system reports is unreliable. In that
+        // case, keep `is_disk_full` set until a write succeeds.
         state.is_disk_full = is_retry && result.is_ok();
         state.resumed_at = Some(Instant::now());
         drop(state);

@@ -137,7 +137,7 @@ impl LogState {
     }
 
     /// Splits a range into entries that must be read from disk and entries cached in memory. Returns at most
-    /// `max_bytes` of cached entries, but always covers at least one entry.
+    /// `max_bytes` of cached entries, except that the first entry in the range is always included.
     pub(super) fn locate(&self, range: &Range<u64>, max_bytes: usize) -> EntryLocations {
         let range = range.start.max(self.start)..range.end.min(self.next);
         let tail_start = self.tail_start();

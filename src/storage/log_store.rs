@@ -57,7 +57,8 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// last entry. The snapshot that covers the entries must already be durable.
     fn purge_through(&self, index: u64, purged_marker: Bytes) -> Result<(), StorageError>;
 
-    /// Returns the entries of a range, up to `max_bytes`, but at least one if there is any. May block on disk I/O.
+    /// Returns the entries in `range`, up to a total of `max_bytes`. The first entry, if any, is returned even if it
+    /// exceeds the limit. May block on disk I/O.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError>;
 
     /// Like [`LogStorage::read`], but never blocks. Returns `None` if the entries aren't in memory.
@@ -69,7 +70,8 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
 
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
-    /// The size limit of the in-memory tail. Entries that aren't durable yet are kept even if they exceed it.
+    /// The size limit of the in-memory tail. Entries that aren't durable yet stay in memory even if the tail exceeds
+    /// this limit.
     pub tail_max_bytes: usize,
     /// The size of each RocksDB write buffer (memtable). RocksDB keeps at most three.
     pub write_buffer_bytes: usize,
@@ -124,7 +126,8 @@ impl LogStore {
     /// for space.
     ///
     /// # Errors
-    /// [`OpenError::Corrupt`] with the location, if anything but the write-ahead log's torn tail is damaged.
+    /// [`OpenError::Corrupt`] if any data is damaged, other than by a torn write at the end of the write-ahead log. The
+    /// error includes the location of the damage.
     pub fn open(
         data_dir: &DataDir,
         on_fatal: impl Fn(StorageError) + Send + Sync + 'static,
@@ -177,7 +180,7 @@ impl LogStore {
         self.0.writer.state.lock().stats()
     }
 
-    /// Returns the durations of the writes that were synced.
+    /// Returns the latency histogram for synced writes.
     pub fn sync_durations(&self) -> HistogramSample {
         self.0.writer.sync_durations.sample()
     }

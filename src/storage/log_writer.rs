@@ -1,5 +1,6 @@
-//! The thread that writes the log. It combines the queued writes into one batch, which it writes and syncs once. Then
-//! it runs their callbacks in order. It stops after a failed write, unless the disk is full.
+//! The thread that writes the log. The thread combines the queued writes into one batch, writes the batch with a single
+//! sync, and then runs the write callbacks in order. A failed write stops the thread, unless the failure was caused by
+//! a full disk.
 
 use std::{
     collections::VecDeque,
@@ -67,8 +68,8 @@ struct QueuedWrite {
 }
 
 impl QueuedWrite {
-    /// Returns true if the write must be synced now. A purge has no callback, but must be durable before files are
-    /// deleted.
+    /// Returns true if the write must be synced now, because it has a completion callback or is a purge. A purge has no
+    /// callback, but must be durable before files are deleted.
     fn needs_sync(&self) -> bool {
         self.done.is_some() || matches!(self.operation, Operation::Purge { .. })
     }
@@ -87,7 +88,7 @@ impl QueuedWrite {
 pub(super) struct State {
     pub(super) log: LogState,
     pub(super) markers: [Option<Bytes>; Marker::ALL.len()],
-    /// The database, or `None` if it is closed or is being reopened after a full disk.
+    /// The database, or `None` if it is closed or is being reopened after a disk-full error.
     pub(super) database: Option<Arc<Database>>,
     /// Purged entries before this index have been deleted from disk, or their deletion is in the queue.
     pub(super) deleted_before: u64,
@@ -153,7 +154,8 @@ impl State {
         }
     }
 
-    /// Returns the purged entries to delete from disk now. The range is empty until enough have accumulated.
+    /// Returns the index range of the purged entries that should now be deleted from disk. The range is empty until
+    /// enough purged entries have accumulated.
     pub(super) fn take_delete_range(&mut self) -> Range<u64> {
         let start = self.log.range().start;
         let entries = start.saturating_sub(self.deleted_before);
@@ -214,7 +216,7 @@ impl State {
     }
 }
 
-/// The write path of the log. The handles call `submit`, and the writer thread runs `run_writer`.
+/// The write path of the log. Each `LogStore` handle calls `submit`, and the writer thread runs `run_writer`.
 pub(super) struct LogWriter {
     pub(super) state: Mutex<State>,
     /// Signals that there may be something to write.
@@ -225,7 +227,7 @@ pub(super) struct LogWriter {
     pub(super) config: DatabaseConfig,
     /// The durations of the writes that were synced.
     pub(super) sync_durations: Histogram,
-    /// Receives the first failure.
+    /// A callback that is invoked with the store's first fatal error.
     on_fatal: Box<dyn Fn(StorageError) + Send + Sync>,
 }
 
@@ -241,8 +243,8 @@ impl LogWriter {
         }
     }
 
-    /// Waits for space in the queue, applies `update` to the log in memory, and queues the operation that `update`
-    /// returns. An error is both returned and passed to `done`.
+    /// Waits for space in the queue, applies `update` to the in-memory log, and queues the operation that `update`
+    /// returns. On failure, passes the error to `done` and also returns it.
     pub(super) fn submit(
         &self,
         done: Option<WriteCallback>,
@@ -323,8 +325,8 @@ impl LogWriter {
     /// Waits until a batch is ready. Returns `None` if the store is closing and the queue is empty.
     fn wait_for_batch(&self) -> Option<MutexGuard<'_, State>> {
         let mut state = self.state.lock();
-        // An append is usually followed by a write of the commit index, which needs no sync. Wait with a timeout first,
-        // so that submitting that write doesn't have to wake the writer thread.
+        // An append is usually followed by a write of the commit index, which needs no sync. Wait with a timeout before
+        // going idle, so that the writer thread picks up the commit index write without an explicit wakeup.
         if state.queue.is_empty() && !state.is_closing {
             self.wake_writer.wait_for(&mut state, DEFERRED_MAX_DELAY);
         }

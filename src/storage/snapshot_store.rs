@@ -29,7 +29,7 @@ use super::{
 };
 
 const SNAPSHOT_EXTENSION: &str = "snapshot";
-/// The number of decimal digits of the log index in a file name. It is padded with zeros, so that names sort by index.
+/// The number of decimal digits of the log index in a file name. The index is zero-padded, so that names sort by index.
 const INDEX_DIGITS: usize = 20;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// A deleted file is truncated in increments of this many bytes.
@@ -105,11 +105,12 @@ impl SnapshotStore {
         self.0.data_dir.free_bytes()
     }
 
-    /// Makes room for a snapshot of `size_bytes`, deleting the reserve file if the snapshot needs that space. The log
-    /// purge after the snapshot frees up space again.
+    /// Ensures that there is space for a snapshot of `size_bytes`, deleting the reserve file if necessary. Purging the
+    /// log after the snapshot frees up space again.
     ///
     /// # Errors
-    /// [`InsufficientSpace`] if the snapshot wouldn't fit even without the reserve file. The file is then kept.
+    /// [`InsufficientSpace`] if the snapshot wouldn't fit even without the reserve file. In that case, the reserve file
+    /// isn't deleted.
     pub fn make_room(&self, size_bytes: u64) -> Result<(), InsufficientSpace> {
         let data_dir = &self.0.data_dir;
         // If the free space is unknown, assume that the snapshot fits.
@@ -280,7 +281,8 @@ impl Drop for SnapshotWriter {
     }
 }
 
-/// Writes a snapshot file from another node as it arrives. Dropping this value without a commit deletes the file.
+/// Writes a snapshot to a file as it arrives from another node. The file is deleted if this value is dropped before the
+/// snapshot is committed.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
     writer: SnapshotWriter,

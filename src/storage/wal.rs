@@ -110,8 +110,8 @@ pub(super) fn scan(mut file: impl Read) -> io::Result<ScanResult> {
     }
 }
 
-/// Scans the records of a block. Returns the offset of the first logical record and the offset of the first invalid
-/// record, if any.
+/// Scans the records in a block. Returns the offset of the first logical record that starts in the block, and the
+/// offset of the first invalid record. Each offset is `None` if no such record is found.
 fn scan_block(block: &[u8]) -> (Option<usize>, Option<usize>) {
     let mut record_start = None;
     let mut position = 0;

@@ -19,9 +19,9 @@ use tracing_subscriber::{
 use self::output::LogOutput;
 
 /// The default log filter, which suppresses noise from dependencies. For example, openraft warns about an unreachable
-/// node many times per second, and h2 warns about every invalid frame from a client. The heartbeat module of openraft
-/// is disabled entirely, because it logs spurious errors during shutdown. Its management module logs an error for each
-/// interrupted membership change, which Roster completes by itself.
+/// node many times per second, and h2 warns about every invalid frame from a client. Two openraft modules are silenced
+/// entirely. The heartbeat module logs spurious errors during shutdown. The management module logs an error for each
+/// interrupted membership change, even though Roster completes such changes automatically.
 const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::core::heartbeat=off,\
                               openraft::raft::api::management=off";
 
@@ -53,14 +53,14 @@ pub fn dropped_lines() -> u64 {
     OUTPUT.get().map_or(0, LogOutput::dropped_lines)
 }
 
-/// Returns true while stderr doesn't accept the log lines.
+/// Returns true while writes to stderr are stalled or log lines are being dropped.
 pub fn is_blocked() -> bool {
     OUTPUT.get().is_some_and(LogOutput::is_blocked)
 }
 
 /// Waits up to one second for buffered lines to be written.
 pub(crate) fn flush() {
-    // Best effort: a timeout means that nothing is reading stderr, so there is nowhere to report it.
+    // Best effort: a timeout means that nothing is reading stderr, so there is nowhere to report the error.
     let _ = Stderr.flush();
 }
 

@@ -55,7 +55,7 @@ impl LogOutput {
         self.0.dropped_lines.load(Ordering::Relaxed)
     }
 
-    /// Returns true if a write hangs, or if lines have been dropped since the last successful write.
+    /// Returns true if the current write has stalled, or if lines have been dropped since the last successful write.
     pub(super) fn is_blocked(&self) -> bool {
         let writing_since = self.0.lines.lock().writing_since;
         writing_since.is_some_and(|since| since.elapsed() > BLOCKED_AFTER)
@@ -137,7 +137,7 @@ mod tests {
         output.flush().unwrap_err();
         let dropped_lines = output.dropped_lines();
         assert!(dropped_lines > 0 && output.is_blocked());
-        // Every line that wasn't dropped arrives once the pipe is read.
+        // Draining the pipe yields every line that wasn't dropped.
         let read = BufReader::new(reader)
             .lines()
             .take(lines - usize::try_from(dropped_lines).unwrap());

@@ -37,23 +37,24 @@ use crate::{quota::Quota, throttle::Throttle};
 const PREFACE_BYTES: usize = 24;
 /// The maximum time that a new connection waits for an evicted connection to release its permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
-/// The backoff after a failed accept, typically caused by running out of file descriptors or memory.
+/// The backoff after a failed accept. Such failures typically mean that the process has run out of file descriptors or
+/// memory.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum interval between two log messages about failed accepts.
 const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
-    /// At the limit, new connections are closed immediately, so that their clients fail over to another node, unless
-    /// the caller of [`Acceptor::accept`] makes room.
+    /// At the connection limit, the caller of [`Acceptor::accept`] may evict an existing connection. If no connection
+    /// is evicted, the new connection is closed immediately, so that its client fails over to another node.
     Client,
-    /// At the limit, a new connection evicts the oldest pending one of the address that has the most, so that strangers
-    /// can't lock the members out.
+    /// At the connection limit, a new connection evicts the oldest pending connection from the IP address with the most
+    /// pending connections. This keeps non-members from locking out the members.
     Peer,
 }
 
 impl Port {
-    /// Returns the time for which a connection may be pending.
+    /// Returns the timeout for a new connection to complete any TLS handshake and send the HTTP/2 preface.
     fn preface_timeout(self) -> Duration {
         match self {
             Self::Client => Duration::from_secs(10),
@@ -67,7 +68,8 @@ pub(crate) struct Acceptor {
     port: Port,
     connections: Quota,
     tls: Option<Tls>,
-    /// The address and a signal for each pending connection, oldest first. Notifying a signal closes its connection.
+    /// The remote address and the close signal of each pending connection, oldest first. Triggering the signal closes
+    /// the connection.
     close_signals: Vec<(IpAddr, Weak<Notify>)>,
     error_log: Throttle,
 }
@@ -90,8 +92,9 @@ impl Acceptor {
         stream::unfold(self, accept).filter_map(future::ready)
     }
 
-    /// Accepts the next connection. At the limit, `evict` gets its address, and returns true if it has closed another
-    /// one. If there is no room, this closes the new connection and returns `None`.
+    /// Accepts the next connection. At the connection limit, calls `evict` with the new connection's address; `evict`
+    /// returns true if it has closed an existing connection. If no permit becomes available, closes the new connection
+    /// and returns `None`.
     pub(crate) async fn accept(&mut self, evict: impl FnOnce(IpAddr) -> bool) -> Option<Connection> {
         let (stream, address) = loop {
             match self.listener.accept().await {
@@ -128,7 +131,7 @@ impl Acceptor {
         })
     }
 
-    /// Returns a permit for a connection. If there is none, tries to evict another connection.
+    /// Acquires a permit for a new connection. If no permit is available, tries to evict another connection.
     async fn acquire_permit(&mut self, evict: impl FnOnce() -> bool) -> Option<OwnedSemaphorePermit> {
         if let Some(permit) = self.connections.try_acquire() {
             return Some(permit);
@@ -140,7 +143,8 @@ impl Acceptor {
         tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()
     }
 
-    /// Closes the oldest pending connection of the address that has the most. Returns false if there is none.
+    /// Closes the oldest pending connection from the IP address with the most pending connections. Returns false if no
+    /// connection is pending.
     fn evict_pending(&mut self) -> bool {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
         for (address, _) in &self.close_signals {
@@ -169,7 +173,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Waits for the handshake, and passes all further input through `filter` before it is decrypted.
+    /// Waits for the handshake to complete, then installs `filter` on the socket. All further input passes through the
+    /// filter before decryption.
     pub(crate) async fn open(&mut self, filter: impl ReadFilter + Send + 'static) -> io::Result<Handshake> {
         future::poll_fn(|cx| self.poll_accepted(cx).map_ok(drop)).await?;
         let accepted = self.accepted()?;

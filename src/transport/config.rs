@@ -8,6 +8,7 @@ pub struct TlsConfig {
     pub directory: PathBuf,
     /// The directory with the certificate and key for the client port.
     pub client_directory: PathBuf,
-    /// True if both ports also accept plain text, and the node falls back to it for peers without TLS.
+    /// True if the client and peer ports also accept plaintext connections, and the node falls back to plaintext for
+    /// peers without TLS.
     pub is_optional: bool,
 }

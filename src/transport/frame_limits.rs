@@ -1,8 +1,9 @@
 //! Closes HTTP/2 connections that flood a node with SETTINGS frames or trailers.
 //!
-//! For each frame that changes the initial window, h2 visits all streams of the connection. It has no limit for that,
-//! and does it before admission control sees anything. So 15 bytes from a caller without a token can cost as much time
-//! as a call. Trailers have no flow control, and a few compressed bytes can keep 16 KiB in memory on each stream.
+//! For each SETTINGS frame that changes the initial window size, h2 iterates over all streams of the connection. h2
+//! doesn't limit these frames, and admission control never sees them. A 15-byte frame from an unauthenticated client
+//! can therefore take as long to process as a call. Trailers aren't subject to flow control, and a few compressed bytes
+//! can expand to occupy 16 KiB of memory on each stream.
 
 use std::{
     io,
@@ -18,11 +19,12 @@ use tokio::{
 
 use super::ReadFilter;
 
-/// The most SETTINGS frames in one [`PERIOD`]. gRPC's libraries send up to ten a second while they adapt their windows,
-/// and a stalled node reads those of several seconds at once.
+/// The maximum number of SETTINGS frames per [`PERIOD`]. gRPC libraries send up to ten per second while they tune their
+/// flow-control windows, and a node that has stalled reads several seconds' worth of frames at once.
 const SETTINGS_MAX: u32 = 200;
 const PERIOD: Duration = Duration::from_secs(10);
-/// The most requests with trailers on one connection. gRPC's clients never send any, and no handler reads them.
+/// The maximum number of requests with trailers per connection. gRPC clients never send trailers, and no handler reads
+/// them.
 const TRAILERS_MAX: u32 = 8;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -30,7 +32,7 @@ const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS_TYPE: u8 = 1;
 const SETTINGS_TYPE: u8 = 4;
 
-/// Fails all reads once the client has sent too many such frames. HTTP/1 passes unchanged.
+/// Fails all reads once the client has sent too many SETTINGS frames or trailers. HTTP/1 passes through unchanged.
 pub(crate) struct FrameLimits {
     frames: FrameScanner,
     period_start: Instant,
@@ -72,7 +74,7 @@ impl FrameLimits {
     }
 }
 
-/// Follows the framing of HTTP/2, across any boundaries between reads.
+/// An incremental parser for HTTP/2 frame headers. A frame may be split across any number of reads.
 enum FrameScanner {
     Preface {
         received: usize,
@@ -93,7 +95,8 @@ impl FrameScanner {
         received: 0,
     };
 
-    /// Consumes the next bytes of the connection, and reports the type and stream of each header that ends in them.
+    /// Consumes the next bytes of the connection. Calls `on_frame` with the frame type and the stream id whenever a
+    /// frame header is complete.
     fn scan(&mut self, mut data: &[u8], mut on_frame: impl FnMut(u8, u32)) {
         while !data.is_empty() {
             let mut take = |max: usize| data.split_off(..max.min(data.len())).unwrap_or_default();

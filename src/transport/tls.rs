@@ -19,11 +19,11 @@ use super::{
 use crate::{blocking, throttle::Throttle};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval at which a node replaces its connections to other nodes. They may have renewed their certificates, and
-/// a connection is closed when the certificate that it was opened with expires.
+/// The interval at which a node reconnects to its peers, to pick up their renewed certificates. Otherwise, a connection
+/// would be closed when the certificate from its handshake expires, even if the peer has a new certificate by then.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(3_600);
 const RELOAD_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// A node logs warnings once one of its certificates expires within this time.
+/// The period before a certificate expires during which the node logs warnings.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3_600);
 const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -52,7 +52,7 @@ struct Inner {
     config: TlsConfig,
     peer: ArcSwap<PeerCredentials>,
     client_port: ArcSwap<ClientPortCredentials>,
-    /// Makes open connections verify their certificates again.
+    /// Notifies open connections that they must verify their certificates again.
     verifications: watch::Sender<()>,
     reload_error: Mutex<Option<String>>,
 }
@@ -86,7 +86,7 @@ impl Tls {
         }
     }
 
-    /// Returns the time until the first of the node's certificates expires.
+    /// Returns the shortest time until expiry among the node's certificates.
     pub(crate) fn time_until_expiry(&self) -> Duration {
         let expires_at = self.0.peer.load().expires_at.min(self.0.client_port.load().expires_at);
         expires_at.duration_since(SystemTime::now()).unwrap_or_default()
@@ -97,7 +97,7 @@ impl Tls {
         self.time_until_expiry() < EXPIRY_WARNING_PERIOD
     }
 
-    /// Returns the reason why the files are invalid, if they are. The node then still uses the previous certificates.
+    /// Returns the error if reloading the files keeps failing. The node continues to use the previous certificates.
     pub(crate) fn reload_error(&self) -> Option<String> {
         self.0.reload_error.lock().clone()
     }
@@ -113,11 +113,12 @@ impl Tls {
         }
     }
 
-    /// Keeps the certificates up to date with their files. Calls `reconnect` when this node should replace its
-    /// connections to other nodes. Runs until the runtime shuts down.
+    /// Reloads the certificates when their files change. Calls `reconnect` when this node should reconnect to its
+    /// peers. Runs until the runtime shuts down.
     pub(crate) async fn reload_periodically(self, reconnect: impl Fn()) {
         let reconnects = Throttle::new(RECONNECT_INTERVAL);
-        // The connections are new now, so start the first interval.
+        // A new throttle always allows the first call. Make that call now, so that the first periodic reconnect happens
+        // after a full interval.
         reconnects.allow();
         let error_log = Throttle::new(RELOAD_ERROR_LOG_INTERVAL);
         let expiry_log = Throttle::new(EXPIRY_LOG_INTERVAL);
@@ -135,7 +136,8 @@ impl Tls {
             let error = results
                 .iter()
                 .find_map(|result| result.as_ref().err().map(TlsError::to_string));
-            // Only report an error that persists, because certificate and key are replaced one after the other.
+            // Report an error only if it occurs twice in a row, because the certificate and key files aren't replaced
+            // atomically as a pair.
             let persistent = error.clone().filter(|_| error == last_error);
             self.0.reload_error.lock().clone_from(&persistent);
             match &persistent {
@@ -152,7 +154,8 @@ impl Tls {
                 tracing::info!("certificates reloaded");
             }
             if matches!(results, [Ok(true), _]) || reconnects.allow() {
-                // Let the calls on the old connections finish before these are verified again.
+                // Skip re-verifying the certificates of open connections in this iteration, so that calls on the old
+                // connections have time to finish.
                 reconnect();
             } else {
                 self.0.verifications.send_replace(());
@@ -160,8 +163,9 @@ impl Tls {
         }
     }
 
-    /// Reloads the credentials for peers, and then those for the client port. Each result is true if they have changed.
-    /// A broken `--client-tls` directory must not delay the replacement of the CA. Blocks on disk I/O.
+    /// Reloads the credentials for the peer port and for the client port, in that order. Each result is true if the
+    /// credentials have changed. The results are separate, so that a broken `--client-tls` directory can't delay a CA
+    /// rotation. Blocks on disk I/O.
     fn reload(&self) -> [Result<bool, TlsError>; 2] {
         let config = &self.0.config;
         let peer = PeerFiles::read(&config.directory).and_then(|files| {

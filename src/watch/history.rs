@@ -68,7 +68,7 @@ pub(super) struct History {
     retained: BTreeMap<Offset, Entry>,
     /// The encoded size of `retained`.
     pub(super) retained_bytes: usize,
-    /// The sum of the pins of all entries.
+    /// The total pin count across all entries.
     pub(super) pins: usize,
     /// The offset of the next change to be appended.
     pub(super) end: Offset,
@@ -159,7 +159,7 @@ impl History {
         entry.bytes as usize
     }
 
-    /// Releases a pin, and returns the same size as [`History::pin`].
+    /// Unpins a change. Returns the size of the change's records, as [`History::pin`] does.
     pub(super) fn unpin(&mut self, offset: Offset) -> usize {
         self.pins -= 1;
         let entry = self.entry_mut(offset);

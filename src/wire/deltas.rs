@@ -12,7 +12,7 @@ pub fn ids_to_deltas(ids: &[LeaseId]) -> Vec<u64> {
     ids.iter().map(delta).collect()
 }
 
-/// Decodes ids. The result is ascending and unique, and doesn't contain 0.
+/// Decodes delta-encoded lease ids. The returned ids are nonzero and strictly ascending.
 pub fn ids_from_deltas(deltas: &[u64]) -> Result<Vec<LeaseId>, DecodeError> {
     let mut last = 0_u64;
     let mut ids = Vec::with_capacity(deltas.len());

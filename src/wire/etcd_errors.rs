@@ -1,6 +1,6 @@
-//! The texts of etcd's errors that Roster both sends and recognizes. Only their texts tell etcd's errors apart.
+//! The etcd error messages that Roster both sends and recognizes. etcd's errors can only be identified by message.
 
-/// The start of all of etcd's own errors.
+/// The prefix of etcd's server error messages.
 pub const PREFIX: &str = "etcdserver: ";
 
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";

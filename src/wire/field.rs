@@ -11,8 +11,8 @@ use crate::model::{LeaseId, limits::ADDRESS_MAX_BYTES};
 
 /// The maximum number of violations that an error lists. Further violations are counted but not listed.
 pub const VIOLATIONS_MAX: usize = 32;
-/// The size limit of the violations in one error. Violations are sent in an HTTP/2 trailer, and some gRPC libraries
-/// limit trailers to 8 KiB.
+/// The limit on the total size of the field violations listed in one error. Violations are sent in an HTTP/2 trailer,
+/// and some gRPC libraries limit trailers to 8 KiB.
 pub const VIOLATIONS_MAX_BYTES: usize = 4 << 10;
 /// The maximum length of a request value that is quoted in an error message.
 const QUOTE_MAX_CHARS: usize = 64;
@@ -85,7 +85,7 @@ impl FieldErrors {
         errors
     }
 
-    /// Returns the violations, at most [`VIOLATIONS_MAX`].
+    /// Returns up to [`VIOLATIONS_MAX`] violations.
     pub fn violations(&self) -> &[Violation] {
         &self.violations
     }

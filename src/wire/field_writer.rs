@@ -1,4 +1,5 @@
-//! Encodes Protobuf fields directly, for the records and events that are sent too often to build a message for each.
+//! Encodes Protobuf fields directly into a buffer. Records and events are sent so often that building an intermediate
+//! message for each would be too expensive.
 
 use bytes::BufMut as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};

@@ -24,8 +24,8 @@ use crate::model::{
     },
 };
 
-/// An upper bound on the size of an encoded change minus the size of its `InstanceSpec`. It covers the lease,
-/// revisions, timestamps and marks.
+/// An upper bound on the bytes that an encoded change needs in addition to its `InstanceSpec`. This overhead includes
+/// the lease, revisions, timestamps and `Marks`.
 const CHANGE_OVERHEAD_MAX_BYTES: usize = 104;
 /// The byte offset of the record's length prefix in an encoded change. The prefix follows the `kind` field and the
 /// record's field tag.
@@ -149,8 +149,8 @@ impl Validator {
         }
     }
 
-    /// Decodes the fields `namespace` and `all_namespaces` of the message at `path`. Returns `Some(None)` for all
-    /// namespaces.
+    /// Decodes the fields `namespace` and `all_namespaces` of the message at `path`. Returns `Some(None)` if the
+    /// message selects all namespaces.
     pub(super) fn namespaces(&mut self, path: &Path<'_>, namespace: &str, all: bool) -> Option<Option<Namespace>> {
         match (all, namespace) {
             (false, _) => self.namespace(&path.field("namespace"), namespace).map(Some),
@@ -239,7 +239,8 @@ impl Validator {
         let tags = self.tags(&path.field("tags"), tags);
         let metadata = self.metadata(&path.field("metadata"), metadata);
         let status = match (self.status(&path.field("status"), status), drain) {
-            // The record was read during a drain, which must not become the owner's status.
+            // The record was read from a drained instance. Use the status that the owner set, so that writing the
+            // record back doesn't overwrite that status with DRAINING.
             (Some(Some(Status::Draining)), Some(v1::DrainOverride { owner_status })) => {
                 self.status(&path.field("drain").field("owner_status"), owner_status)
             }
@@ -348,7 +349,7 @@ fn metadata_key_violation(key: &str) -> Option<String> {
 }
 
 impl FieldWriter<'_> {
-    /// Writes the client-settable fields of a `roster.v1.Instance`, with `status` in place of the spec's.
+    /// Writes the client-settable fields of a `roster.v1.Instance`, using `status` instead of `spec.status`.
     fn write_spec(&mut self, spec: &InstanceSpec, status: Status) {
         let InstanceSpec {
             key,

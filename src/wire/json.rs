@@ -86,7 +86,7 @@ pub struct ErrorObject {
 }
 
 impl ErrorObject {
-    /// Describes an error. `api` is the error that a node returned, and `endpoint` the address that was called.
+    /// Creates an error object. `api` is the error that a node returned, and `endpoint` is the address that was called.
     pub fn new(
         code: Code,
         message: String,

@@ -59,7 +59,8 @@ pub fn renewals_to_proto(renewals: &[RenewalOutcome], revision: Revision) -> int
     }
 }
 
-/// Decodes renewal results, and the registry's revision after the renewals were applied.
+/// Decodes renewal replies. Returns the outcome of each renewal, along with the revision that the registry had reached
+/// after applying the renewals.
 pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<RenewalOutcome>, Revision), DecodeError> {
     let renewals = replies
         .replies

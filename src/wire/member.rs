@@ -69,7 +69,7 @@ pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<
     })
 }
 
-/// Decodes the caller of a Join request. Its id is 0 if it is new.
+/// Decodes the member that sent a Join request. The node id is 0 if the node is joining for the first time.
 pub fn joining_member_from_proto(info: Option<internal::NodeInfo>) -> Result<Member, FieldErrors> {
     Validator::run(|validator| {
         let path = Path::Root.field("node");

@@ -126,7 +126,7 @@ impl Validator {
         }
     }
 
-    /// Validates a list of settings that each apply to another namespace or service.
+    /// Validates a list of scoped settings. No two of them may apply to the same namespace or service.
     fn scopes<T, K: Ord, V>(
         &mut self,
         path: &Path<'_>,

@@ -14,7 +14,7 @@ use crate::{
     registry::{Compare, CompareTarget, KeyWrite, PutKey, Relation, Txn},
 };
 
-/// The violation of a branch that puts a key twice, or puts and deletes it.
+/// The error description for a branch that puts a key twice, or puts and deletes it.
 const DUPLICATE_KEY: &str = "duplicate key: another write in this branch puts or deletes it";
 
 /// Returns true if a transaction was rejected because a branch writes a key twice.
@@ -156,7 +156,7 @@ impl Validator {
             (Some(end), false) if !end.is_empty() && end != KeyRange::UNBOUNDED => end,
             (Some(_), _) => return self.reject(&path.field("range_end"), "is ambiguous"),
         };
-        // Clients express "after this key" by appending a zero byte.
+        // Clients express "after this key" by appending a zero byte, so a bound may be one byte longer than a key.
         Some(KeyRange {
             start: self.bytes(&path.field("key"), start, KEY_MAX_BYTES + 1)?,
             end: self.bytes(&path.field("range_end"), end, KEY_MAX_BYTES + 1)?,
@@ -164,7 +164,8 @@ impl Validator {
     }
 
     fn bytes(&mut self, path: &Path<'_>, mut bytes: Vec<u8>, limit: usize) -> Option<Vec<u8>> {
-        // If a request repeats a field, the buffer has the size of the largest value. No limit would count that memory.
+        // If a field occurs several times in a request, its buffer keeps the capacity of the largest value. Release the
+        // excess, because the limits only count the length.
         bytes.shrink_to_fit();
         let length = bytes.len();
         self.enforce_limit(path, || {

@@ -29,7 +29,7 @@ SETTLED_REQUESTS = 20
 
 
 def query(agent: Agent, name: str, kind: str = "A", tcp: bool = False, **options) -> dns.message.Message:
-    """Sends a query. Each record of the response is a set of its own, so that duplicates remain visible."""
+    """Sends a query. Parses each record of the response into its own RRset, so that duplicates remain visible."""
     send, message = dns.query.tcp if tcp else dns.query.udp, dns.message.make_query(name, kind, **options)
     return send(message, "127.0.0.1", TIMEOUT_S, agent.ports["dns"], one_rr_per_rrset=True)
 
@@ -90,7 +90,8 @@ def names_select_serving_instances(harness):
         "0a000007.addr.dc1.consul A": ["10.0.0.7"],
         "named.service.consul A": ["db.example.com."],
         "named.service.consul SRV": ["1 65535 8080 db.example.com."],
-        # A service whose name has a dot comes before a tag, and a name in lower case before other spellings.
+        # A service name with a dot takes precedence over TAG.SERVICE. If service names differ only in case, the
+        # lowercase name wins.
         "green.web.service.consul A": ["10.0.3.1"],
         "pink.Web.service.consul A": ["10.0.3.2"],
         "mIXED.Default.SVC.roster A": ["10.0.4.1"],
@@ -131,7 +132,7 @@ def records_rotate_but_stay_paired(harness):
     cluster = harness.healthy_cluster()
     add_instances(harness, "paired", 5)
     add_instance(cluster, "paired/i1-again", "10.0.0.1", 9001)
-    # The order is kept per client, so this check needs an agent that has seen no SRV queries.
+    # The agent remembers the order of records per client, so use a new agent that has seen no SRV queries.
     with own_agent(harness, cluster) as agent:
 
         def addresses():
@@ -141,7 +142,7 @@ def records_rotate_but_stay_paired(harness):
         assert_equal(sorted(first), [f"10.0.0.{number}" for number in range(1, 6)], "addresses")
         poll("the order changes", lambda: addresses()[0] != first[0], TIMEOUT_S)
 
-        # Without a pause, some of these pairs of queries span the start of a second.
+        # Query without pausing, so that some pairs of SRV and A queries straddle the boundary between two seconds.
         count, deadline = 0, time.monotonic() + 2.5
         while time.monotonic() < deadline:
             ports = [record[0].port for record in query(agent, "paired.service.consul", "SRV").answer]
@@ -188,7 +189,7 @@ def bad_input_harms_nobody_else(harness):
     response = dns.message.make_response(message).to_wire()
     pointer_loop = valid[:12] + b"\xc0\x0c\x00\x01\x00\x01"
     with socket.socket(type=socket.SOCK_DGRAM) as udp, ExitStack() as stack:
-        # Two servers that answer responses could keep each other busy forever.
+        # The agent must ignore a DNS response. Otherwise, two servers could keep replying to each other forever.
         udp.settimeout(TIMEOUT_S)
         udp.sendto(b"\xff\xff" + response[2:], address)
         udp.sendto(b"\x00\x00" + valid[2:], address)

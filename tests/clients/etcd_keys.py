@@ -62,6 +62,6 @@ class Keys:
         return self._leases.LeaseGrant(self._messages.LeaseGrantRequest(ttl=ttl_s), TIMEOUT_S).id ^ LEASE_BIT
 
     def contend(self, name: str, value: str = "", lease: int = 0) -> tuple[int, int]:
-        """Queues for a lock as `etcdctl lock` does, by default under a new lease. Returns the lease and the token."""
+        """Queues for a lock like `etcdctl lock`, by default under a new lease. Returns (lease id, fencing token)."""
         lease = lease or self.grant()
         return lease, self.put(f"{name}/{lease ^ LEASE_BIT:x}", value, lease)

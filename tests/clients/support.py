@@ -116,7 +116,7 @@ class Response:
         return self.json()
 
     def error(self, status: int, reason: str | None = None) -> dict:
-        """Asserts that a request to a short URL failed with `status` and `reason`, and returns the error."""
+        """Asserts that a request to a REST endpoint failed with `status` and `reason`, and returns the error."""
         require(self.status == status, f"{self}, want {status}")
         error = self.json()
         require(all(error.get(field) for field in ("code", "reason", "message")), f"{self}, want a complete error")

@@ -259,7 +259,7 @@ async fn renewals_do_not_wait_behind_other_requests() {
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
     let peers = peer_client(&server.address, test_cluster_id());
     let (start, mut unanswered) = (Instant::now(), Vec::new());
-    // Use up the requests that may be in flight on a stream.
+    // Reach the limit on in-flight requests per stream.
     while leader.requests.lock().unwrap().len() < 8_192 {
         assert!(start.elapsed() < TIMEOUT);
         let mut request = Box::pin(peers.forward(NodeId(2), TERM, read_index_request(), TIMEOUT));

@@ -424,7 +424,7 @@ const WRITES_PER_ROUND: u64 = 60;
 #[tokio::test]
 async fn acknowledged_writes_survive_random_kills() {
     let mut rng = seeded_rng();
-    // The low threshold makes the nodes take snapshots in several rounds.
+    // The threshold is low enough that several of the rounds below trigger a snapshot.
     let settings = Settings {
         snapshot_after_bytes: 4_096,
         ..Settings::short_log(40)

@@ -34,7 +34,7 @@ impl Description {
         self
     }
 
-    /// Adds a call on keys. The response gets a line of its own, because both parts may be long.
+    /// Adds a key-value call. The request and the response go on separate lines, because both may be long.
     #[must_use]
     pub fn key_call(mut self, call: &KeyCall) -> Self {
         let (sent, ended) = (format_time(call.sent), format_time(call.ended));

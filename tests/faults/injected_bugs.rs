@@ -47,7 +47,7 @@ pub(crate) enum Harness {
     Simulation {
         /// The maximum number of seeds to simulate, one after another.
         seeds: u32,
-        /// The additions to the random faults.
+        /// The disruptions to simulate in addition to the random faults.
         variant: SimulationVariant,
     },
     /// Real processes, built with the `failpoints` feature.
@@ -59,12 +59,12 @@ pub(crate) enum Harness {
     },
 }
 
-/// The additions to the random faults of a simulation.
+/// The disruptions that a simulation injects in addition to its random faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SimulationVariant {
-    /// The minimum number of rounds of delayed messages. These rounds run after the random faults have ended.
+    /// The minimum number of rounds in the message delay phase, which runs after the random faults have ended.
     delay_rounds: u32,
-    /// True if the members change.
+    /// True if the simulation includes membership changes.
     members: bool,
 }
 

@@ -141,7 +141,7 @@ impl<E: Clone + Ord> Links<E> {
         Some(result)
     }
 
-    /// Changes the flow of one link.
+    /// Changes the traffic settings of one link.
     pub(crate) fn change(&self, link: (E, E), change: impl FnOnce(&mut Flow)) {
         self.lock().links.entry(link).or_default().change(change);
     }

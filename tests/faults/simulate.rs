@@ -60,7 +60,7 @@ pub struct Report {
     pub recovered_ms: Option<u64>,
     /// The number of faults of each kind.
     pub faults: BTreeMap<String, u64>,
-    /// The number of calls with each result.
+    /// The number of calls, by outcome. The `watches` entry counts watch streams.
     pub calls: BTreeMap<String, u64>,
     /// The number of checks performed by each checker.
     pub checked: BTreeMap<String, u64>,
@@ -81,7 +81,7 @@ pub struct Report {
 pub struct Seed {
     /// The seed for all random choices.
     pub number: u64,
-    /// The number of nodes: 3 or 5.
+    /// The initial number of nodes.
     pub nodes: usize,
     /// True if the members change during the run.
     pub members: bool,

@@ -20,16 +20,16 @@ struct Arguments {
     /// Number of nodes
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// Also change the members during the random faults
+    /// Also make membership changes during the random fault phase
     #[arg(long)]
     members: bool,
     /// Number of clients
     #[arg(long, default_value_t = 11)]
     clients: usize,
-    /// Length of the phase with random faults, in simulated seconds
+    /// Duration of the random fault phase, in simulated seconds
     #[arg(long, default_value_t = 12)]
     seconds: u64,
-    /// Minimum number of times to delay messages between nodes after the random faults
+    /// Minimum number of rounds of peer message delays to run after the random faults
     #[arg(long, default_value_t = 0)]
     delays: u32,
     /// Write the history to this file

@@ -46,7 +46,7 @@ COLUMNS = ("calls", "failed", "retried", "longest gap", "false expiries", "lost 
 
 @dataclass
 class Step:
-    """A step of the scenario. `run` returns the step's impact if it has measured and judged that itself."""
+    """A step of the scenario. `run` returns an `Impact` only if the step measures and checks its own impact."""
 
     title: str
     run: Callable
@@ -210,7 +210,7 @@ class Day:
         stop(self.survivor)
         self.cli("snapshot", "save", self.survivor_backup, "--data-dir", self.survivor.data_dir)
         poll("a call of each client fails", lambda: all(c.last_call_failed for c in self.workload.clients), 30)
-        # Finding lost events needs a list, so the next step does that.
+        # Detecting lost events requires a linearizable list, and thus a quorum, so it is left to the next step.
         impact = self.workload.take_impact()
         require(not impact.false_expiries, f"leases ended without a quorum: {impact.false_expiries}")
         explain(f"calls fail, as they must: {impact.failed_calls[-1]}")

@@ -522,7 +522,7 @@ def _trigger_member_not_found(harness):
 
 @error_case("LAST_VOTER", outcome="not_applied")
 def _trigger_last_voter(harness):
-    """A learner doesn't count as a successor."""
+    """The only voter can't be removed or transfer its leadership, even if the cluster has a learner."""
     with closing(harness.new_cluster("last-voter", size=1).start()) as cluster:
         voter_id = cluster.members()["n1"].member_id
         cluster.join(cluster.add("n2"))
@@ -532,7 +532,7 @@ def _trigger_last_voter(harness):
 
 @error_case("NOT_CAUGHT_UP", outcome="not_applied")
 def _trigger_not_caught_up(harness):
-    """A learner that was up to date when it died doesn't get a vote."""
+    """A dead learner can't be promoted, even if it was up to date when it died."""
     with closing(harness.new_cluster("dead-learner", size=1).start()) as cluster:
         learner = cluster.join(cluster.add("n2"))
         learner_id = cluster.members()["n2"].member_id

@@ -33,12 +33,12 @@ def grpc_message(message) -> bytes:
 
 
 def header(name: str, value: str) -> bytes:
-    """Returns a literal of HPACK. Its name and value must be shorter than 127 bytes."""
+    """Encodes an HPACK literal header field. The name and the value must each be shorter than 127 bytes."""
     return f"\0{chr(len(name))}{name}{chr(len(value))}{value}".encode()
 
 
 def grpc_call(stream: int, path: str, body: bytes, ends: bool = True, headers: bytes = b"") -> bytes:
-    """Returns the frames of a call. Unless it `ends`, the node waits for more of the body."""
+    """Returns the frames of a call. If `ends` is false, the stream stays open, and the node waits for more data."""
     fields = {":method": "POST", ":scheme": "http", ":authority": "localhost", ":path": path}
     fields |= {"content-type": "application/grpc", "te": "trailers"}
     block = b"".join(header(name, value) for name, value in fields.items())
@@ -48,7 +48,7 @@ def grpc_call(stream: int, path: str, body: bytes, ends: bool = True, headers: b
 
 
 def wait_for_response(connection: socket.socket) -> None:
-    """Discards frames until a response starts or the connection ends. The node gets no credit to send more."""
+    """Discards frames until a response starts or the connection ends. Sends no flow-control window updates."""
     with connection.makefile("rb") as frames, suppress(ConnectionError):
         while (start := frames.read(9)) and start[3] != HEADERS:
             frames.read(int.from_bytes(start[:3], "big"))

@@ -186,7 +186,7 @@ def start_next_to_node_of_another_cluster(harness):
     with closing(cluster), closing(other):
         cluster["n3"].kill()
         address = cluster["n3"].peer_address
-        # An empty node wouldn't found a cluster at an address that another cluster calls.
+        # Bootstrap at a different address first. An empty node refuses to bootstrap if another cluster is calling it.
         other.start()["n1"].kill()
         other["n1"].flags.update(peer_addr=address, initial_cluster=f"n1={address}")
         other.start()
@@ -200,8 +200,8 @@ def start_next_to_node_of_another_cluster(harness):
 
 @check("start-at-new-addresses")
 def start_at_new_addresses(harness):
-    """A moved node updates its addresses, even if it is needed for the quorum. So do all nodes at once, given each
-    other's new addresses."""
+    """A node that restarts at new addresses updates them in the configuration, even if it is needed for the quorum. All
+    nodes can also move at once, if `--initial-cluster` lists their new addresses."""
     with closing(harness.new_cluster("moved").start()) as cluster:
         dead, moved = cluster.others(cluster.leader().name)
         dead.kill()

@@ -468,7 +468,7 @@ def _test_set_anonymous_access(node):
         return node.auth.SetAnonymousAccess(pb.SetAnonymousAccessRequest(role=role))
 
     check_header(set_role(pb.Grant.ADMIN))
-    # There is no admin token.
+    # Anonymous access can't be restricted while no admin token exists.
     expect_error(lambda: set_role(pb.Grant.READ), "INVALID_ARGUMENT", "INVALID_FIELD", outcome="not_applied")
 
 

@@ -128,7 +128,7 @@ def secure_rotation_fails_no_call(harness):
 
 @check("secure-client-port-has-own-certificate", expected_logs=REJECTION_LOGS)
 def secure_client_port_has_own_certificate(harness):
-    """With `--client-tls`, clients see a certificate of another CA, which doesn't identify a node."""
+    """With `--client-tls`, the client port serves a certificate from a second CA, which the peer port rejects."""
     internal, public = Authority(harness.new_dir("ca")), Authority(harness.new_dir("ca"))
     with closing(internal.secure(harness.new_cluster("client-tls"))) as cluster:
         for server in cluster:

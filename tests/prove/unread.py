@@ -51,7 +51,7 @@ def small_responses(harness):
 
 @check("security-unread-renewals")
 def renewals(harness):
-    """The responses and requests that wait behind an unread response are charged."""
+    """Requests and responses that are queued behind an unread response count towards `roster_unread_bytes`."""
     small, large = (http2.grpc_message(pb.RenewRequest(lease_ids=[0] * count)) for count in (1, 10_000))
     with closing(harness.new_cluster("renewals", size=1).start()) as cluster, ExitStack() as stack:
         server = cluster["n1"]
@@ -64,7 +64,7 @@ def renewals(harness):
 
 @check("security-unread-changes")
 def changes(harness):
-    """Watches that wait to send their changes are charged for those records once the history has dropped them."""
+    """Records that a blocked watch has yet to send count towards `roster_unread_bytes` once the history drops them."""
     services = [f"s{number}" for number in range(20)]
     watches = [pb.WatchRequest(selector=select_services(service), now=True) for service in services]
     metadata = {f"k{number}": "x" * 4_000 for number in range(10)}

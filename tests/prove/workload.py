@@ -290,7 +290,8 @@ class Workload:
         return impact
 
     def _compare_with_list(self, pending: list) -> bool:
-        """Removes the watchers that could be compared from `pending`, and returns True once there are none left."""
+        """Compares the acknowledged writes, the leased instances and the views of the `pending` watchers with a new
+        list. A watcher stays in `pending` if it has no view at the list's revision. Returns True if none is left."""
         with self.lock:
             acknowledged = dict(self.acknowledged)
         try:

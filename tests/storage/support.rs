@@ -43,7 +43,7 @@ pub(crate) fn test_entry(index: u64, generation: u8) -> RawEntry {
     }
 }
 
-/// Returns an entry of pseudo-random bytes, which takes its full length on disk.
+/// Returns an entry filled with pseudo-random bytes, so that compression can't reduce its size on disk.
 pub(crate) fn incompressible_entry(index: u64, length: usize) -> RawEntry {
     let mut bytes = vec![0; length];
     StdRng::seed_from_u64(index).fill_bytes(&mut bytes);

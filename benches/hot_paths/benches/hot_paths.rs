@@ -36,10 +36,10 @@ const INSTANCES_PER_SERVICE: usize = 100;
 const WATCHER_COUNT: usize = 1_000;
 /// The number of renewals in one message.
 const RENEWALS_PER_MESSAGE: usize = 100;
-/// The number of entries that a write benchmark applies, so that occasional work, such as that of the allocator, is
-/// averaged out.
+/// The number of entries that a write benchmark applies. Applying many entries averages out occasional costs, such as
+/// allocator overhead.
 const ENTRY_COUNT: usize = 100;
-/// The number of calls that the benchmark of the request metrics records.
+/// The number of calls recorded in the request metrics benchmark.
 const CALL_COUNT: usize = 100;
 
 fn instance(index: usize) -> v1::Instance {
@@ -108,8 +108,8 @@ fn setup_register(instances: usize, has_request_id: bool) -> (Registry, Vec<Vec<
     (populated_registry(instances), requests.collect())
 }
 
-// Registers one instance per entry: decodes the request, encodes, decodes and applies the entry, and encodes the record
-// for readers.
+// Registers one instance per log entry. Measures decoding the request, encoding and decoding the entry, applying the
+// entry, and encoding the record for readers.
 #[library_benchmark]
 #[bench::at_10_thousand(args = (10_000, true), setup = setup_register)]
 #[bench::at_100_thousand(args = (100_000, true), setup = setup_register)]

@@ -102,7 +102,7 @@ reasons! {
     RevisionMismatch = "REVISION_MISMATCH", Aborted, None, true;
     /// The page token's revision is no longer available. Restart the list from the first page.
     PageExpired = "PAGE_EXPIRED", Aborted, None, false;
-    /// A later incarnation of the instance is registered, or was registered and then removed.
+    /// The caller's incarnation is stale: it was deregistered, or a later incarnation has registered the instance.
     Fenced = "FENCED", FailedPrecondition, None, true;
     /// The last voter can't be removed.
     LastVoter = "LAST_VOTER", FailedPrecondition, None, false;
@@ -118,13 +118,13 @@ reasons! {
     FormatNotActive = "FORMAT_NOT_ACTIVE", FailedPrecondition, None, false;
     /// The cluster hasn't reached the requested revision.
     RevisionInFuture = "REVISION_IN_FUTURE", OutOfRange, None, false;
-    /// The cluster or the lease has reached the maximum number of instances.
+    /// The cluster, the namespace or the lease has reached the maximum number of instances.
     TooManyInstances = "TOO_MANY_INSTANCES", ResourceExhausted, Some(5_000), true;
     /// The cluster has reached the maximum number of leases.
     TooManyLeases = "TOO_MANY_LEASES", ResourceExhausted, Some(5_000), true;
     /// The stream or the node has reached the maximum number of watches.
     TooManyWatches = "TOO_MANY_WATCHES", ResourceExhausted, Some(5_000), false;
-    /// The caller's token holds as much of a limit of the cluster as one token may.
+    /// The caller's token has used up its share of a cluster-wide limit.
     ShareExceeded = "SHARE_EXCEEDED", ResourceExhausted, Some(5_000), false;
     /// The node has too many pending requests.
     Overloaded = "OVERLOADED", ResourceExhausted, Some(500), false;
@@ -132,7 +132,7 @@ reasons! {
     DiskFull = "DISK_FULL", ResourceExhausted, Some(5_000), false;
     /// The deadline passed, but the write may still take effect.
     OutcomeUnknown = "OUTCOME_UNKNOWN", DeadlineExceeded, None, false;
-    /// The token is missing, unknown or expired.
+    /// The token is missing, unknown or revoked.
     TokenInvalid = "TOKEN_INVALID", Unauthenticated, None, false;
     /// The token doesn't permit the call.
     NotAllowed = "NOT_ALLOWED", PermissionDenied, None, false;
@@ -178,7 +178,7 @@ pub enum WriteOutcome {
 }
 
 impl WriteOutcome {
-    /// Returns the name of the outcome in the API.
+    /// Returns the string that represents this outcome in API errors.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -220,7 +220,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// Returns an error with the default retry delay of its reason.
+    /// Creates an error, using the default retry delay for `reason`.
     #[must_use]
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         let mut message = message.into();

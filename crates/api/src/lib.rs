@@ -10,11 +10,12 @@ pub mod time;
 pub mod tls;
 pub mod transport;
 
-/// The metadata key that restricts a call to the cluster with the given id, and to those that are restored from it.
+/// The gRPC metadata key for the expected cluster id. A node accepts the call only if it belongs to the expected
+/// cluster, or to a cluster of the same lineage, such as one restored from the expected cluster's backup.
 pub const CLUSTER_ID_KEY: &str = "roster-cluster-id";
 
-/// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. A lease
-/// id means the same lease in both.
+/// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. A given
+/// lease id refers to the same lease in both clusters.
 #[must_use]
 pub fn is_same_lineage(cluster_id: &str, other: &str) -> bool {
     const INHERITED_DIGITS: usize = 8;

@@ -39,7 +39,7 @@ pub const TTL_MIN_MS: u64 = 1_000;
 pub const TTL_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The default TTL of a lease.
 pub const TTL_DEFAULT_MS: u32 = 15_000;
-/// The maximum number of voters, and of members in a new cluster.
+/// The maximum number of voters. It also limits the number of initial members of a new cluster.
 pub const VOTERS_MAX: usize = 9;
 /// The maximum number of members, including learners.
 pub const MEMBERS_MAX: usize = 16;
@@ -55,7 +55,7 @@ pub const INSTANCES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
 pub const LEASES_MAX_DEFAULT: u64 = 1_000_000;
 /// The valid range of `max_leases`.
 pub const LEASES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
-/// The default limit on the number of instances per lease (a replicated setting).
+/// The default limit on the number of instances and stored keys per lease (a replicated setting).
 pub const INSTANCES_PER_LEASE_MAX_DEFAULT: u64 = 10_000;
 /// The valid range of `max_instances_per_lease`. The upper bound limits the size of a revision: when a lease expires or
 /// is revoked, all of its instances are removed in one revision.
@@ -107,13 +107,13 @@ pub const TXN_OPERATIONS_MAX: usize = 128;
 pub const TOTAL_KEY_BYTES_MAX_DEFAULT: u64 = 256 << 20;
 /// The valid range of `max_total_key_bytes`.
 pub const TOTAL_KEY_BYTES_MAX_RANGE: RangeInclusive<i64> = (1 << 20)..=(4 << 30);
-/// The maximum number of namespace quotas, and of expiry guards. With both, the settings still fit into one item of a
-/// snapshot.
+/// The maximum number of namespace quotas. The same limit applies separately to expiry guards. Even with both at the
+/// maximum, the settings fit into one snapshot item.
 pub const SETTING_SCOPES_MAX: usize = 1_000;
-/// The default time for which an expiry guard keeps a lease.
+/// The default time for which an expiry guard keeps a lease alive past its deadline.
 pub const KEEP_FOR_DEFAULT_MS: u64 = 15 * 60 * 1_000;
 
-/// The maximum number of tokens. It is part of the log's format.
+/// The maximum number of tokens. This limit is part of the Raft log format.
 pub const TOKENS_MAX: usize = 5_000;
-/// The maximum number of grants of a token.
+/// The maximum number of grants per token.
 pub const GRANTS_MAX: usize = 64;

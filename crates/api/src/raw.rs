@@ -147,7 +147,7 @@ pub struct RenewResponse {
     /// The sequence number of the request.
     #[prost(int64, tag = "2")]
     pub seq: i64,
-    /// The results, in the order of the request.
+    /// The renewal results, in the same order as the lease ids in the request.
     #[prost(message, repeated, tag = "3")]
     pub results: Vec<v1::RenewResult>,
     /// The recommended time until the next renewal.

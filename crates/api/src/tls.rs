@@ -52,7 +52,7 @@ pub async fn handshake(config: Arc<ClientConfig>, uri: &Uri, stream: TcpStream) 
     result.map_err(explain_handshake_error)
 }
 
-/// Rewords an error of the TLS protocol. Returns other errors unchanged.
+/// Converts a TLS protocol error to an error with a more readable message. Returns other errors unchanged.
 #[must_use]
 pub fn explain_handshake_error(error: io::Error) -> io::Error {
     let (kind, reason) = match error.get_ref().and_then(|inner| inner.downcast_ref()) {

@@ -75,8 +75,8 @@ pub trait Connection: Clone + Send + Sync + 'static {
         registration: Self::Registration,
     ) -> impl Future<Output = Result<Self::RegisterResponse, CallError>> + Send;
 
-    /// Extracts the lease id from a response. This may require decoding the instance, so `register` doesn't do it on
-    /// every call.
+    /// Extracts the lease id from a response. This may require decoding the instance, so it is separate from `register`
+    /// to avoid that cost on every call.
     fn lease_id(response: Self::RegisterResponse) -> Result<i64, CallError>;
 
     /// Registers several instances in one call.
@@ -198,6 +198,6 @@ pub enum WatchKind {
     Canceled(CallError),
 }
 
-/// A watch message in the expiry workload. It holds the indexes of the expired instances. In a snapshot, it holds the
-/// indexes of the instances that still exist. Any other change is represented as `None`.
+/// A watch message in the expiry workload. A snapshot lists the indexes of the instances that still exist. A message
+/// with changes lists the index of each expired instance, and `None` for any other kind of change.
 pub type ExpiryMessage = WatchMessage<Vec<Option<usize>>>;

@@ -32,7 +32,7 @@ Examples:
   roster bench list --consistency stale --to follower
   roster bench list --instances 5000")]
 pub struct ListBench {
-    /// Number of instances, all on one page
+    /// Number of instances to list; they are returned in a single page
     #[arg(long, value_name = "N", default_value_t = 100)]
     #[arg(value_parser = |text: &str| parse_in_range(text, 1, PAGE_SIZE_MAX))]
     instances: usize,

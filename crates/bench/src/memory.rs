@@ -163,7 +163,7 @@ impl MemoryBench {
     }
 }
 
-/// Returns the growth of each server's memory per instance.
+/// Returns each server's growth in resident memory, divided by the number of instances.
 fn memory_growth(server: &ServerUsage, instances: u64) -> Metric {
     let ServerUsage::Known(start, end) = server else {
         return Metric::new("resident_bytes_per_instance", serde_json::Value::Null, "");

@@ -56,14 +56,15 @@ impl SharedLease {
         self.capacity = self.capacity.saturating_sub(count);
     }
 
-    /// Stops using the current lease, so that the next call gets a new one. Called after a failed registration, in case
-    /// the lease caused the failure.
+    /// Stops using the current lease, so that the next call to `ensure_capacity` grants a new lease. Called after a
+    /// failed registration, in case the lease caused the failure.
     pub(crate) fn abandon(&mut self) {
         self.capacity = 0;
     }
 }
 
-/// Returns clients that register new instances. Each client has its own service, and its instances share a lease.
+/// Returns clients that register new instances. Each client registers its instances in a separate service, under a
+/// shared lease.
 pub(crate) fn new_clients<B: Backend>(
     bench: &Bench<'_, B>,
     load: &LoadArgs,

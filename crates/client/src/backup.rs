@@ -16,7 +16,8 @@ pub struct BackupDownload {
 }
 
 impl Client {
-    /// Starts to download a backup that includes every write acknowledged so far. Only the start is retried.
+    /// Starts downloading a backup that includes every write acknowledged so far. Opening the stream is retried, but an
+    /// interrupted download isn't.
     pub async fn save_snapshot(&self) -> Result<BackupDownload, Error> {
         let send = |channel, request| async move { ClusterClient::new(channel).save_snapshot(request).await };
         let call = self.call(CallKind::Read, v1::SaveSnapshotRequest {}, send).await?;

@@ -30,8 +30,8 @@ pub struct Options {
     pub connect_timeout: Duration,
     /// If true, starts at a random node instead of the first, to balance clients across the cluster.
     pub random_start: bool,
-    /// If true, also fails over to members that aren't among the endpoints. The client looks for them every 30 s while
-    /// it is in use.
+    /// If true, the client also fails over to members that aren't among the configured endpoints. While the client is
+    /// in use, it refreshes the member list every 30 s.
     pub discover_members: bool,
     /// The connector used to dial nodes.
     pub connector: Connector,
@@ -41,7 +41,7 @@ pub struct Options {
     pub clock: Clock,
     /// The seed for the backoff jitter; random if `None`. For tests that must be reproducible.
     pub jitter_seed: Option<u64>,
-    /// The runtime that drives the connections. By default, each runs on the runtime of its first call.
+    /// The runtime that drives the connections. By default, each connection runs on the runtime of its first call.
     pub runtime: Option<Handle>,
 }
 
@@ -104,8 +104,8 @@ impl Client {
         client
     }
 
-    /// Returns a client with separate connections, which `runtime` drives. Other runtimes can't delay its calls.
-    /// It still shares the discovered members and the current node.
+    /// Returns a client with its own connections, which run on `runtime`, so that load on other runtimes can't delay
+    /// its calls. The new client still shares the discovered members and the current node with this client.
     #[must_use]
     pub fn with_runtime(&self, runtime: Handle) -> Self {
         let mut client = self.clone();
@@ -142,7 +142,7 @@ impl Client {
         Backoff::new(self.nodes.count(), max_delay, self.options.jitter_seed)
     }
 
-    /// Makes a call that has no method here, such as one of etcd's API, with the retries of a read. `send` makes one
+    /// Calls an RPC for which `Client` has no method, such as an etcd RPC, and retries it like a read. `send` makes one
     /// attempt, and must be safe to repeat. Also returns the node that responded.
     pub async fn call_idempotent<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,
@@ -153,8 +153,8 @@ impl Client {
         Ok((response, node.endpoint.clone()))
     }
 
-    /// Like [`Client::call_idempotent`], for a write without a `request_id`. It is retried only while no attempt can
-    /// have been applied.
+    /// Like [`Client::call_idempotent`], for a write without a `request_id`. The write is retried only if all earlier
+    /// attempts definitely weren't applied.
     pub async fn call_once<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,
         message: Q,

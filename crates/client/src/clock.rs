@@ -39,7 +39,7 @@ enum ClockReading {
 }
 
 impl ClockInstant {
-    /// Returns the time that is `duration` later.
+    /// Returns this instant plus `duration`.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(match self.0 {

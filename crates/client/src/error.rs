@@ -26,7 +26,7 @@ pub struct Error {
 /// The cause of a failed call.
 #[derive(Clone, Debug)]
 pub enum ErrorKind {
-    /// The node returned an error with a Roster reason.
+    /// The node returned an error with one of Roster's reason codes.
     Api(Box<ApiError>),
     /// The server returned a status without a known reason. The server might not be a Roster node, or might run a newer
     /// release.
@@ -74,7 +74,7 @@ impl ErrorKind {
             Some(cause) if sources().any(<dyn StdError>::is::<ConnectError>) => Self::Unreachable(cause.to_string()),
             Some(cause) => Self::ConnectionLost(cause.to_string()),
             None if status.code() == Code::DeadlineExceeded => Self::Timeout(elapsed),
-            // Servers and proxies that are built with tonic report an expired deadline like this.
+            // Servers and proxies built with tonic report an expired deadline with this message.
             None if status.message() == TimeoutExpired(()).to_string() => Self::Timeout(elapsed),
             None => Self::Grpc(status.code(), status.message().into()),
         }
@@ -116,7 +116,7 @@ impl Error {
         }
     }
 
-    /// Returns the Roster reason, if the node returned one.
+    /// Returns the Roster-specific error reason, if the node provided one.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         self.detail().map(|detail| detail.reason)
@@ -162,7 +162,8 @@ impl Error {
         }
     }
 
-    /// Returns true if the token was rejected, but comes from a file that can be replaced.
+    /// Returns true if the token was rejected, but a replacement may become available because the token is read from a
+    /// file.
     pub(crate) fn may_get_new_token(&self) -> bool {
         self.token_replacement != Replacement::Impossible
     }

@@ -28,7 +28,8 @@ use crate::{
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The extra time allowed for network delay when waiting for a renewal response. Capped at a tenth of the TTL.
 const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(250);
-/// The maximum backoff after all nodes have failed to renew the lease. It is shorter for short TTLs.
+/// The maximum backoff after a lease renewal has failed on every node. The backoff is also capped at a tenth of the
+/// TTL.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The capacity of a stream's request queue.
 const REQUEST_QUEUE_CAPACITY: usize = 2;
@@ -59,7 +60,8 @@ pub(crate) enum StopReason {
 pub(crate) struct LeaseRenewer {
     pub(crate) client: Client,
     pub(crate) lease_id: i64,
-    /// The cluster that granted the lease, if it is known. A cluster that replaces it reuses the lease ids.
+    /// The cluster that granted the lease, if it is known. An unrelated cluster at the same address may use the same id
+    /// for a different lease.
     pub(crate) cluster_id: Option<String>,
     pub(crate) ttl: Duration,
     /// The send time of the last acknowledged grant or renewal.
@@ -114,7 +116,8 @@ impl RenewalStream {
 }
 
 impl LeaseRenewer {
-    /// Renews the lease until it is gone, overdue or rejected. Emits only `Renewed` and `NodeFailed` events.
+    /// Keeps renewing the lease. Stops if the lease no longer exists, if no renewal is acknowledged in time, or if a
+    /// node permanently rejects a renewal. Emits only `Renewed` and `NodeFailed` events.
     pub(crate) async fn run(&mut self, mut emit: impl FnMut(KeepAliveEvent)) -> StopReason {
         let client = self.client.clone();
         let max_delay = BACKOFF_MAX.min(self.ttl / 10);
@@ -141,7 +144,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Renews the lease on one node until that node fails. The first renewal is sent immediately.
+    /// Keeps renewing the lease through `node` until that node fails. The first renewal is sent immediately.
     async fn renew_on_node(
         &mut self,
         node: &Arc<Node>,
@@ -261,7 +264,8 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Starts renewing the lease immediately. `ttl` is assumed until the first response reports the actual TTL.
+    /// Starts renewing the lease immediately. Uses `ttl` as the lease's TTL until the first response reports the actual
+    /// value.
     #[must_use]
     pub fn start(client: Client, lease_id: i64, ttl: Duration) -> Self {
         let (tx, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);

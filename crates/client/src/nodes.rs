@@ -16,7 +16,8 @@ use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::rando
 
 /// The interval at which a client looks for new members.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
-/// The delay before the first discovery, and before the one after a failover. It spares short-lived clients the calls.
+/// The time that a client waits before discovering members, measured from its creation or from a failover. Short-lived
+/// clients exit during this delay, so they make no discovery calls.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 
 /// A node of the cluster and the connection to it.
@@ -40,7 +41,7 @@ impl Node {
         })
     }
 
-    /// Returns the channel to the node. It connects on first use, and reconnects after a failure.
+    /// Returns the channel to the node. The channel connects on first use, and reconnects after a failure.
     pub(crate) fn channel(&self, options: &Options) -> Result<Channel, Error> {
         let runtime_id = options.runtime.as_ref().map(Handle::id);
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
@@ -56,7 +57,8 @@ impl Node {
         Ok(channel)
     }
 
-    /// Wraps a message for this node. Another cluster that has taken over a discovered address rejects the request.
+    /// Builds a request for this node. A request to a discovered node carries the cluster id, so that it is rejected if
+    /// the address now belongs to an unrelated cluster.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(cluster_id) = &self.cluster_id {
@@ -162,7 +164,7 @@ impl Nodes {
         }
     }
 
-    /// Returns true if it is time to look for new members. The caller must then do so.
+    /// Returns true if member discovery is due, in which case the caller must run the discovery.
     pub(crate) fn claim_discovery(&self) -> bool {
         let (mut state, now) = (self.state(), Instant::now());
         let is_due = state.discover_at <= now;

@@ -60,7 +60,8 @@ impl View {
         self.position = messages.last().and_then(|message| message.position.clone());
     }
 
-    /// Applies one change and returns the instance's previous record, if any. For callers that maintain their own view.
+    /// Applies one change and returns the instance's previous record, if any. This method is intended for callers that
+    /// maintain their own view.
     pub fn apply(&mut self, change: &v1::Change) -> Option<Arc<v1::Instance>> {
         match change.kind() {
             change::Kind::Put => {

@@ -32,7 +32,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// A safety limit on the number of messages (up to 2 MiB each) that are buffered for one atomic update of the view.
 const STEP_MESSAGES_MAX: usize = 100_000;
 
-/// Changes that must be applied atomically. A partly applied step may show a state that never existed.
+/// A set of changes that must be applied atomically. Applying only some of them may produce a state that never existed
+/// in the cluster.
 #[derive(Clone, Debug)]
 pub struct Step {
     /// True for a snapshot, which contains all matching instances and replaces the view.
@@ -59,7 +60,7 @@ pub enum WatchEvent {
     Progress(v1::WatchResponse),
     /// The stream failed, and the watcher is failing over to another node. The view is stale until the watch resumes.
     Interrupted(Error),
-    /// The watch has resumed on this node.
+    /// The watch has resumed on the node at the given endpoint.
     Resumed(Endpoint),
 }
 
@@ -75,7 +76,7 @@ pub struct Watcher {
     buffer: Vec<v1::WatchResponse>,
     /// A message that was received but not yet processed.
     pending_message: Option<v1::WatchResponse>,
-    /// The node of the current or most recent stream.
+    /// The node on which the current or most recent stream was opened.
     node: Arc<Node>,
     stream: Option<Streaming<v1::WatchResponse>>,
     /// The time at which the stream will have been up long enough to reset the backoff. `None` until the stream's first
@@ -115,7 +116,7 @@ impl Watcher {
         self
     }
 
-    /// Sets the time without a message after which the watcher fails over. The default is four progress intervals.
+    /// Sets how long the watcher waits for a message before it fails over. The default is four progress intervals.
     #[must_use]
     pub fn with_idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = Some(timeout);
@@ -140,10 +141,12 @@ impl Watcher {
         self.next_with(|_, _| {}).await
     }
 
-    /// Like [`Watcher::next`], but calls `receive` with the changes of each new message. A caller that converts
-    /// the changes can take them, so that a large step is never in memory twice. The step and the view then lack them.
+    /// Like [`Watcher::next`], but calls `receive(index, changes)` for each message as it arrives. Use this to convert
+    /// a large update without holding two copies of it: changes that `receive` moves out of the vector appear neither
+    /// in the returned step nor in the view.
     ///
-    /// `receive` also gets the message's index in its step. At index 0, discard the changes of any incomplete step.
+    /// One step (an atomic update of the view) may span several messages, which are numbered from 0. When `index` is 0,
+    /// discard any changes that are left over from an incomplete step.
     pub async fn next_with(&mut self, receive: impl FnMut(usize, &mut Vec<v1::Change>)) -> Result<WatchEvent, Error> {
         self.next_event(receive).await.or_else(|error| self.fail_over(error))
     }
@@ -217,7 +220,7 @@ impl Watcher {
         Ok(response.into_inner())
     }
 
-    /// Buffers a message. If the message completes a step, applies the step to the view and returns it.
+    /// Buffers a message. If the message completes a step (an atomic update), updates the view and returns the step.
     fn add_to_step(
         &mut self,
         mut message: v1::WatchResponse,

@@ -1,4 +1,4 @@
-//! `/v1/health` and `/v1/catalog`: reads of the view, which can wait for a change.
+//! Serves `/v1/health` and `/v1/catalog` from the agent's view. Supports blocking queries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,14 +25,16 @@ use crate::{
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// A read that visits more instances than this runs outside the async threads.
+/// The maximum number of instances that a read may scan on an async worker thread. Larger reads run on a blocking
+/// thread.
 const INLINE_INSTANCES_MAX: usize = 200;
-/// Reads of larger services and of the whole namespace have their own queue, because they can take seconds.
+/// The maximum number of instances in a short read. Reading a larger service, or a whole namespace, can take seconds.
+/// Such long reads use a separate queue, so that they don't delay short reads.
 const SHORT_READ_INSTANCES_MAX: usize = 5_000;
 
 static LONG_READS: SerialQueue = SerialQueue::new();
 
-/// A read. The strings are the last segment of the path.
+/// A health or catalog query. Each string is the last segment of the URL's path.
 #[derive(Clone, Debug)]
 pub(super) enum Read {
     HealthService(String),
@@ -97,7 +99,8 @@ fn index(snapshot: &Snapshot, selector: &Selector) -> u64 {
     snapshot.changed_at(selector).0 + 1
 }
 
-/// Returns the state to answer from. A query with an `index` waits until its result has a higher one.
+/// Returns the snapshot from which to serve a query. A query with an `index` parameter blocks until the result's index
+/// exceeds that value, or until the wait times out.
 async fn wait(context: &Context, selector: &Selector, params: &Params) -> Result<Arc<Snapshot>> {
     let invalid = |name: &str, text: &str| Error::Invalid(format!("invalid {name} {:?}", truncate(text)));
     let seen = params
@@ -113,24 +116,24 @@ async fn wait(context: &Context, selector: &Selector, params: &Params) -> Result
         .unwrap_or(WAIT_DEFAULT);
     let view = &context.backend.view;
     let is_ahead = |snapshot: &Snapshot| seen > snapshot.revision.0 + 1;
-    // The client may come from an agent that was further ahead.
+    // The client may have received its index from a more up-to-date agent, so catch up first.
     if params.flag("consistent")? || is_ahead(&*view.snapshot()?) {
         view.sync().await?;
     }
     let mut cursor = view.cursor()?;
     let changed = async {
-        // An index that is still ahead is from another cluster, and must not be waited for.
+        // If the client's index is still ahead after the sync, it is from another cluster, so don't block.
         while index(&cursor.snapshot, selector) <= seen && !is_ahead(&cursor.snapshot) {
             cursor.advance().await;
         }
     };
-    // After the timeout, the client gets the same result again.
+    // A timeout isn't an error: the client just receives the unchanged result.
     let _ = tokio::time::timeout(limit.min(WAIT_MAX), changed).await;
     view.snapshot()
 }
 
-/// Returns the individual checks if this agent runs them and they agree with the record's status. Otherwise, returns one
-/// summary check.
+/// Returns an instance's health checks. They are listed individually if this agent runs them and their results are
+/// consistent with the instance's status. Otherwise, a single summary check is returned.
 fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
     let (id, node) = output::id_and_node(instance);
     let local = context.local.with_host(node, |host| {
@@ -153,10 +156,10 @@ fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
         .unwrap_or_else(|| vec![output::service_check(instance)])
 }
 
-/// Returns the addresses of the nodes by their names.
+/// Returns a map from node name to address.
 ///
-/// Any instance can name any node. So that none can divert a node's traffic, the node's name serves as its address if
-/// it is an IP address, or if the instances disagree.
+/// An instance can claim to be on any node, but must not be able to divert that node's traffic. The node's name is
+/// therefore used as its address if the name is an IP address, or if the node's instances have different addresses.
 fn node_addresses<'a>(instances: impl Iterator<Item = &'a Instance>) -> BTreeMap<&'a str, &'a str> {
     let mut addresses = BTreeMap::new();
     for instance in instances {
@@ -202,7 +205,8 @@ fn render(context: &Context, read: &Read, instances: &[&Instance]) -> Result<Str
     }
 }
 
-/// Encodes the elements one at a time, because a tree of JSON values takes much more memory than its text.
+/// Encodes a JSON array one element at a time, because a tree of JSON values uses much more memory than the serialized
+/// text.
 fn array(elements: impl Iterator<Item = Json>) -> Result<String> {
     join(['[', ']'], elements.map(|element| element.to_string()))
 }

@@ -1,4 +1,4 @@
-//! Renders records and local services in the JSON of Consul's API.
+//! Renders records and local services in the JSON format that Consul's API uses.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use crate::{
     model::{Instance, Status, Text},
 };
 
-/// Returns the service id and the node of a record. Ids from Consul have the form `ID:HOST`. Any other record, such as
-/// `10.0.0.7:8080`, is on a node that is named after the address that clients see, so that an update can't give
-/// an existing node another address.
+/// Returns the Consul service id and node name of a record. Instances registered through Consul's API have ids of the
+/// form `ID:HOST`. For any other id, such as `10.0.0.7:8080`, the node is named after the address that clients see.
+/// Changing that address then moves the instance to another node, instead of changing the address of an existing node.
 pub(super) fn id_and_node(instance: &Instance) -> (&str, &str) {
     let id = instance.key().id.as_str();
     let parts = id.rsplit_once(':').filter(|(_, host)| host.parse::<u16>().is_err());
@@ -44,7 +44,7 @@ fn port(instance: &Instance) -> u16 {
     instance.spec.ports.first().map_or(0, |port| port.number)
 }
 
-/// Returns an element of `/v1/health/service`.
+/// Formats an instance as an entry in a `/v1/health/service` response.
 pub(super) fn health_entry(instance: &Instance, mut checks: Vec<Json>) -> Json {
     let ((id, name), host) = (id_and_node(instance), instance.spec.host());
     checks.insert(0, node_check(name));
@@ -59,7 +59,7 @@ pub(super) fn health_entry(instance: &Instance, mut checks: Vec<Json>) -> Json {
     })
 }
 
-/// Returns an element of `/v1/catalog/service`.
+/// Formats an instance as an entry in a `/v1/catalog/service` response.
 pub(super) fn catalog_entry(instance: &Instance) -> Json {
     let ((id, name), host) = (id_and_node(instance), instance.spec.host());
     json!({
@@ -72,7 +72,8 @@ pub(super) fn catalog_entry(instance: &Instance) -> Json {
     })
 }
 
-/// Returns the check that Consul has for each live node. It always passes, because the services of a dead host expire.
+/// Returns the `serfHealth` check that Consul reports for each live node. It always passes, because the services of a
+/// dead host expire.
 pub(super) fn node_check(node: &str) -> Json {
     json!({
         "Node": node, "CheckID": "serfHealth", "Name": "Serf Health Status", "Status": CheckStatus::Passing,
@@ -81,7 +82,7 @@ pub(super) fn node_check(node: &str) -> Json {
     })
 }
 
-/// Returns one check that sums up the health of a record.
+/// Returns a single Consul check that summarizes an instance's health.
 pub(super) fn service_check(instance: &Instance) -> Json {
     let ((id, node), spec) = (id_and_node(instance), &instance.spec);
     let (check_id, name) = match instance.status() {
@@ -103,7 +104,7 @@ pub(super) fn service_check(instance: &Instance) -> Json {
     })
 }
 
-/// Returns an element of `/v1/agent/services`.
+/// Formats a local service as an entry in a `/v1/agent/services` response.
 pub(super) fn local_service(service: &ServiceDefinition) -> Json {
     json!({
         "ID": service.id, "Service": service.name, "Tags": service.tags, "Meta": service.metadata,
@@ -112,7 +113,7 @@ pub(super) fn local_service(service: &ServiceDefinition) -> Json {
     })
 }
 
-/// Returns an element of `/v1/agent/checks`, and its id.
+/// Returns a check's id and its JSON entry in the `/v1/agent/checks` response.
 pub(super) fn local_check(node: &str, service: Option<&LocalService>, check: &Check) -> (String, Json) {
     let (status, output) = check.status();
     let kind = match &check.spec.kind {
@@ -131,7 +132,7 @@ pub(super) fn local_check(node: &str, service: Option<&LocalService>, check: &Ch
     (check.spec.id.clone(), with_owner(fields, node, service))
 }
 
-/// Returns the element of `/v1/agent/checks` for a service or a host in maintenance mode, and its id.
+/// Returns the check id and the `/v1/agent/checks` entry for a service or host that is in maintenance mode.
 pub(super) fn maintenance_check(node: &str, service: Option<&LocalService>, reason: &str) -> (String, Json) {
     let (id, name) = match service {
         Some(service) => (

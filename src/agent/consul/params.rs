@@ -1,11 +1,12 @@
-//! The parameters of a URL in Consul's API.
+//! The query parameters of a Consul API request.
 
 use percent_encoding::percent_decode_str;
 
 use super::DATACENTER;
 use crate::agent::error::{Error, Result};
 
-/// A blocking query keeps its parameters for minutes, and even an empty one takes 48 bytes.
+/// The maximum number of parameters in a URL. A blocking query keeps them in memory for minutes, and even an empty
+/// parameter takes 48 bytes.
 const PARAMS_MAX: usize = 128;
 
 /// The decoded parameters of a URL.
@@ -23,7 +24,7 @@ impl Params {
         };
         let pairs = text.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let params = Self(pairs.map(|(name, value)| (decode(name), decode(value))).collect());
-        // Ignoring one of these would select too many instances.
+        // Reject unsupported filters, because ignoring them would return instances that the client meant to exclude.
         if let Some(name) = ["filter", "node-meta"]
             .into_iter()
             .find(|name| params.first(name).is_some())

@@ -18,7 +18,7 @@ impl Zone {
         }
     }
 
-    /// Returns the name that stands for an address as the target of an SRV record.
+    /// Encodes an IP address as a DNS name, for use as the target of an SRV record.
     pub(super) fn address_name(self, address: IpAddr) -> String {
         let suffix = if self == Self::Consul {
             "addr.dc1.consul"
@@ -32,7 +32,7 @@ impl Zone {
     }
 }
 
-/// The instances that a name stands for. All strings are in lower case.
+/// The criteria that select the instances for a DNS name. All strings are in lower case.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lookup {
     pub(super) namespace: String,
@@ -48,7 +48,7 @@ impl Lookup {
         self.tags.iter().all(has_tag)
     }
 
-    /// Returns the host and the port of an instance, if the name selects it.
+    /// Returns an instance's host and port, or `None` if the instance isn't serving or doesn't match this lookup.
     pub(super) fn endpoint<'a>(&self, instance: &'a Instance) -> Option<(&'a str, Option<&'a Port>)> {
         let spec = &instance.spec;
         let is_in_zone = |zone: &String| spec.zone.eq_ignore_ascii_case(zone);
@@ -63,15 +63,15 @@ impl Lookup {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// A name without records that has other names below it.
+    /// An empty non-terminal: a name that has subdomains but no records of its own.
     Parent,
     Address(IpAddr),
-    /// The ways to read the name. The first one whose service exists applies.
+    /// The possible interpretations of the name, in order of preference.
     Service(Vec<Lookup>),
     Unknown,
 }
 
-/// Parses the labels of a name, which must be in lower case. `namespace` is that of Consul's names.
+/// Parses the labels of a name, which must be in lower case. Names under `consul.` are looked up in `namespace`.
 pub(super) fn parse(labels: &[&str], namespace: &Namespace) -> Option<(Zone, Target)> {
     match labels {
         [labels @ .., "roster"] => Some((Zone::Roster, parse_roster(labels))),
@@ -94,7 +94,8 @@ fn parse_roster(labels: &[&str]) -> Target {
         ..Lookup::default()
     };
     let is_marker = |label: &&str| ["_tcp", "_udp", "_tag", "_zone"].contains(label);
-    // A service can't start with an underscore. The value of a filter may contain dots, as in `_v1.2._tag`.
+    // Service names can't start with an underscore, so such a label begins a filter. A filter's value may contain dots,
+    // as in `_v1.2._tag`.
     while labels.first().is_some_and(|label| label.starts_with('_')) {
         let Some(end) = labels.iter().skip(1).position(is_marker).map(|index| index + 1) else {
             return if is_marker(&labels[0]) {
@@ -126,7 +127,7 @@ fn parse_consul(labels: &[&str], namespace: &Namespace) -> Target {
         [] | ["service" | "addr"] => Target::Parent,
         [hex, "addr"] => parse_address(hex),
         [label, "service"] if label.starts_with('_') => Target::Parent,
-        // RFC 2782, where Consul takes any protocol other than TCP for a tag.
+        // An RFC 2782 name. Like Consul, treat any protocol other than `_tcp` as a tag.
         [service @ .., protocol, "service"] if protocol.starts_with('_') && service[0].starts_with('_') => {
             let tag = Some(&protocol[1..]).filter(|tag| *tag != "tcp").unwrap_or_default();
             Target::Service(vec![lookup(&[&service.join(".")[1..]], tag.into())])

@@ -1,7 +1,7 @@
-//! Rotates the order of DNS answers, so that clients that take the first record spread over all instances.
+//! Rotates the order of DNS answers, to balance load across all instances even if clients always use the first record.
 //!
-//! Some clients ask for A and SRV records, and pair them by position. A rotation between the two queries would pair a
-//! host with another instance's port. So the order stays the same while a client asks for both.
+//! Some clients query both A and SRV records, and pair them by position. A rotation between the two queries would pair
+//! a host with another instance's port, so the order doesn't change between such queries.
 
 use std::{
     hash::{BuildHasher as _, Hash, RandomState},
@@ -12,18 +12,18 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const ROTATION_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest time between the two queries of a pair.
+/// The maximum time between a client's address query and its SRV query for the two to be treated as a pair.
 const PAIRING_WINDOW: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
     count: u16,
     rotated_at: Option<Instant>,
-    /// The times of the last query for addresses, and of the last one for SRV records.
+    /// The times of the most recent address query and the most recent SRV query.
     asked_at: [Option<Instant>; 2],
 }
 
-/// The state of the rotations. It has a fixed size, because UDP clients can claim any address.
+/// The rotation counters. The table has a fixed size, so that UDP clients can't grow it by spoofing source addresses.
 pub(super) struct Rotations {
     slots: Box<[Mutex<Slot>]>,
     hasher: RandomState,

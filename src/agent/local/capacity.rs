@@ -1,17 +1,18 @@
 //! The limits on an agent's services and checks.
 //!
-//! A registration starts its checks and waits for them before it adds them, so it must reserve their capacity first.
+//! A registration starts its checks and waits for their first results before it adds them to the host. It reserves
+//! capacity up front, so that concurrent registrations can't exceed the limits in the meantime.
 
 use parking_lot::Mutex;
 
 use super::Host;
 use crate::agent::error::{Error, Result};
 
-/// The maximum number of services. One request renews all of their leases.
+/// The maximum number of local services. The agent renews all of their leases in a single request.
 const SERVICES_MAX: usize = 5_000;
 const CHECKS_MAX: usize = 10_000;
 
-/// The numbers of services and checks that registrations are about to add.
+/// Counts the services and checks for which in-progress registrations have reserved capacity.
 #[derive(Default)]
 pub(super) struct Capacity(Mutex<(usize, usize)>);
 

@@ -1,4 +1,4 @@
-//! The services and checks of one host, and the records that follow from them.
+//! The services and checks of one host, and the records that are derived from them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,10 +16,10 @@ use crate::{
 
 /// The TTL of each service's lease.
 pub(super) const TTL: Ttl = Ttl::DEFAULT;
-/// The room that a record must leave for the reason of a failed check.
+/// The number of bytes reserved in a record's metadata for a check's failure reason.
 const REASON_MAX_BYTES: usize = 64;
 
-/// A service as its owner describes it.
+/// The definition of a local service, as supplied by its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::agent) struct ServiceDefinition {
     /// The id, which is unique only on its host.
@@ -62,7 +62,7 @@ impl ServiceDefinition {
         }
     }
 
-    /// Checks that the registry can hold the service, and returns the key of its record.
+    /// Checks that the service converts to a valid instance record, and returns the key of that record.
     pub(super) fn validate(&self, namespace: &Namespace, host: &str) -> Result<InstanceKey, String> {
         let mut record = self.to_record(self.key_to_proto(namespace, host));
         if (record.metadata.insert(REASON_KEY.into(), "x".repeat(REASON_MAX_BYTES))).is_some() {
@@ -87,17 +87,17 @@ pub(in crate::agent) struct Registration {
 pub(in crate::agent) struct LocalService {
     pub(in crate::agent) definition: ServiceDefinition,
     pub(in crate::agent) checks: BTreeMap<String, Check>,
-    /// The reason for maintenance mode, while it is on.
+    /// The reason why the service is in maintenance mode, or `None` if maintenance mode is off.
     pub(in crate::agent) maintenance: Option<String>,
     pub(super) incarnation: i64,
     /// True if the service is from the configuration file.
     pub(super) is_configured: bool,
-    /// Nonzero if the next write must rebuild the record from the definition, which discards an operator's edits. It is a
-    /// counter, so that a change during a write isn't lost.
+    /// Nonzero if the next write must rebuild the record from the definition, which discards an operator's edits. This
+    /// is a counter and not a flag, so that a rewrite requested while a write is in flight isn't lost.
     pub(super) pending_rewrites: u64,
 }
 
-/// Starts checks. Those that `old` already runs keep their status.
+/// Starts the checks in `specs`. If `old` already runs an identical check, that check is reused and keeps its status.
 pub(super) fn start_checks(specs: Vec<CheckSpec>, old: Option<&LocalService>) -> BTreeMap<String, Check> {
     let start = |spec: CheckSpec| {
         let running = old
@@ -110,7 +110,8 @@ pub(super) fn start_checks(specs: Vec<CheckSpec>, old: Option<&LocalService>) ->
 }
 
 impl LocalService {
-    /// Returns the service that replaces `old`.
+    /// Creates a service. `old` is the registration being replaced, if any. The new service inherits state from `old`,
+    /// such as the maintenance mode.
     pub(super) fn new(
         definition: ServiceDefinition,
         checks: BTreeMap<String, Check>,
@@ -156,7 +157,7 @@ pub(in crate::agent) struct Host {
     pub(in crate::agent) services: BTreeMap<String, LocalService>,
     /// The checks that apply to all services of the host.
     pub(in crate::agent) checks: BTreeMap<String, Check>,
-    /// The reason for maintenance mode of all services, while it is on.
+    /// The reason why the whole host is in maintenance mode, or `None` if it isn't.
     pub(in crate::agent) maintenance: Option<String>,
 }
 
@@ -165,7 +166,8 @@ impl Host {
         self.services.is_empty() && self.checks.is_empty() && self.maintenance.is_none()
     }
 
-    /// Turns maintenance mode on or off, for one service or for all. Returns the ids of the services.
+    /// Turns maintenance mode on or off for the service `id`, or for the whole host if `id` is `None`. Returns the ids
+    /// of the affected services.
     pub(super) fn set_maintenance(&mut self, id: Option<&str>, reason: Option<String>) -> Option<Vec<String>> {
         let maintenance = match id {
             Some(id) => &mut self.services.get_mut(id)?.maintenance,
@@ -204,14 +206,16 @@ impl Host {
         ))
     }
 
-    /// Returns true if the host or another service has a check with the id, and the service `service_id` has none.
+    /// Returns true if a check with this `id` belongs to the host or to another service. Always returns false if the
+    /// service `service_id` already owns a check with this `id`.
     pub(super) fn is_check_id_taken(&self, id: &str, service_id: &str) -> bool {
         let is_own = (self.services.get(service_id)).is_some_and(|service| service.checks.contains_key(id));
         !is_own && self.all_checks().any(|(_, check)| check.spec.id == id)
     }
 
-    /// Removes a service whose registration has failed, and puts back the one that it replaced. `registered` holds the
-    /// checks that the registration left it with. Other calls may have changed them since, and those changes stay.
+    /// Rolls back a failed registration: removes the service, and restores its previous version (`old`) if there was
+    /// one. `registered` is a copy of the service's checks from just after the registration was applied locally. If
+    /// other calls have changed the checks since then, the rollback preserves those changes.
     pub(super) fn undo_registration(
         &mut self,
         id: &str,
@@ -228,7 +232,8 @@ impl Host {
             let is_added =
                 |(id, check): &(String, Check)| registered.get(id).is_none_or(|it| !Arc::ptr_eq(&it.spec, &check.spec));
             old.checks.extend(failed.checks.into_iter().filter(is_added));
-            // Maintenance mode may have changed meanwhile, and the failed write may have been applied.
+            // Keep the current maintenance mode, which may have changed in the meantime. The failed write may still
+            // have been applied, so rewrite the record if the definitions differ.
             old.maintenance = failed.maintenance;
             old.pending_rewrites = old.pending_rewrites.max(failed.pending_rewrites);
             if failed.definition != old.definition {
@@ -248,7 +253,7 @@ impl Host {
         Some(affected)
     }
 
-    /// Compares a service with its `record`, and returns what to do, if anything.
+    /// Returns the action needed to reconcile a local service with its `record` in the registry, if any.
     pub(super) fn plan(&self, service: &LocalService, key: &InstanceKey, record: Option<&Instance>) -> Option<Action> {
         if record.is_some_and(|record| record.spec.incarnation.as_i64() > service.incarnation) {
             return Some(Action::Forget);
@@ -261,9 +266,9 @@ impl Host {
         let is_draining = service.maintenance.is_some() || self.maintenance.is_some();
         let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
         let current = match own {
-            // A restarted agent must not take an instance out of service before it has probed it.
+            // A restarted agent must not take an instance out of service before the instance has been probed.
             Some(_) if checks().any(Check::is_pending) && !is_draining => return None,
-            // Most services are healthy, so don't convert their records.
+            // Fast path: most services are healthy and need no write, so skip the conversion to protobuf.
             Some(record) if health == Health::Up && !is_draining && is_healthy(record) => return None,
             own => own.map(|record| spec_to_proto(&record.spec)),
         };

@@ -1,4 +1,5 @@
-//! The tree of nodes that the mounts make of a snapshot. Instances are its leaves, and their parents always exist.
+//! Presents a snapshot as a ZooKeeper tree, whose layout is defined by the mounts. Instances are the leaf nodes, and
+//! their parent nodes always exist.
 
 use super::wire::{Stat, Writer, to_version};
 use crate::{
@@ -34,7 +35,7 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// Returns true if the inner node at `path` is among the children of its parent.
+    /// Returns true if the non-leaf node at `path` appears when a client lists the children of its parent.
     pub(super) fn is_listed(self, path: &str) -> bool {
         let (parent, name) = path.rsplit_once('/').unwrap_or_default();
         self.mounts.of(Adapter::Zookeeper).any(|mount| {
@@ -42,7 +43,7 @@ impl<'a> Tree<'a> {
         })
     }
 
-    /// Returns the node at `path` if it is above the instances of a mount.
+    /// Returns the znode at `path` if it is an ancestor of a mount's instance paths.
     pub(super) fn inner_node(self, path: &str) -> Option<Node<'a>> {
         let prefix = if path == "/" { "" } else { path };
         let mounts = self
@@ -88,7 +89,7 @@ fn leaf(mount: &Mount, instance: &Instance) -> Node<'static> {
     }
 }
 
-/// Returns a version that starts at 0 and grows with each change, though not by 1.
+/// Returns a node's version. It starts at 0 and grows with each change, possibly by more than 1.
 pub(super) fn version(instance: &Instance) -> i32 {
     to_version(instance.mod_revision.as_i64() - instance.create_revision.as_i64())
 }

@@ -48,7 +48,7 @@ impl Watches {
         Ok(())
     }
 
-    /// Removes the watches of these kinds. Returns true if there was one.
+    /// Removes the watches of the given kinds from `path`. Returns true if any were removed.
     pub(super) fn remove(&mut self, removed: &[WatchKind], path: &str) -> bool {
         let Some((kinds, _)) = self.kinds.get_mut(path) else {
             return false;
@@ -95,7 +95,8 @@ impl Watches {
         } else {
             find_changes(&is_watched)
         };
-        // For each ancestor of a created or deleted node, the children that lead there, and whether each is that node.
+        // For each created or deleted node, record every parent-child pair on the path from the root to that node,
+        // grouped by parent. A child's flag is true if the child itself was created or deleted.
         let mut ancestors: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
         for (event, path) in changes
             .iter()
@@ -139,7 +140,7 @@ fn events_of(change: &PathChange) -> &'static [Event] {
     match (&change.before, &change.after) {
         (None, _) => &[Event::Created],
         (_, None) => &[Event::Deleted],
-        // A view that has lagged skips the state in between.
+        // The instance was removed and registered again between the two snapshots.
         (Some(before), Some(after))
             if before.key() == after.key() && before.create_revision != after.create_revision =>
         {

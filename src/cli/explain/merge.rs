@@ -1,5 +1,5 @@
-//! Merges the nodes' histories of one instance. All nodes have the same change at the same revision, but each covers
-//! its own range of revisions.
+//! Merges the histories that the nodes report for one instance. All nodes agree on the change at any given revision,
+//! but each node may retain a different range of revisions.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -9,7 +9,7 @@ use roster_api::v1;
 pub(super) struct History {
     /// The changes, newest first.
     pub(super) events: Vec<v1::InstanceEvent>,
-    /// The nodes' histories together cover all revisions after this one. Older changes may be missing.
+    /// The revision after which the nodes' combined history has no gaps. Older changes may be missing.
     pub(super) since_revision: i64,
     /// True if older changes were omitted because of the limit.
     pub(super) has_more: bool,
@@ -18,7 +18,7 @@ pub(super) struct History {
 pub(super) fn merge(responses: impl Iterator<Item = v1::ExplainInstanceResponse>, limit: usize) -> History {
     let (mut events, mut ranges, mut has_more) = (BTreeMap::new(), Vec::new(), false);
     for response in responses {
-        // If a response is cut short, it says nothing about the revisions before its last event.
+        // A truncated response doesn't cover the revisions before its oldest event, which is listed last.
         let cut_at = response
             .events
             .last()

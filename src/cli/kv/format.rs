@@ -1,7 +1,7 @@
 //! Formats keys, values and events as text and as JSON.
 //!
-//! As in the other commands, JSON has 64-bit numbers as strings. Keys and values are text, because they usually are. If
-//! either isn't UTF-8, both are in base64, and `encoding` says so.
+//! As in the other commands, JSON output encodes 64-bit integers as strings. A key and its value are plain strings if
+//! both are valid UTF-8. Otherwise, both are base64-encoded, as the `encoding` field indicates.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use crate::{
     wire::etcd::{Event, KeyValue, event::EventType},
 };
 
-/// The number of characters after which a table cuts off a value, unless it is wide.
+/// The maximum number of characters of a value that a table shows. Longer values are truncated, except with `-o wide`.
 const CELL_MAX_CHARS: usize = 80;
 
 /// Returns bytes as one line of text, with escapes for control characters and for anything that isn't UTF-8.
@@ -29,13 +29,14 @@ pub(super) fn text(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// Returns the lines of a value like [`text`], but keeps tabs. The value may be another team's, and contain escape codes.
+/// Splits a value into lines and escapes them like [`text`], but keeps tabs. Values are untrusted, and may contain
+/// terminal escape sequences.
 pub(super) fn terminal_lines(value: &[u8]) -> impl Iterator<Item = String> {
     let lines = value.strip_suffix(b"\n").unwrap_or(value).split(|byte| *byte == b'\n');
     lines.map(|line| Vec::from_iter(line.split(|byte| *byte == b'\t').map(text)).join("\t"))
 }
 
-/// Returns a line of a table, followed by a value. Values aren't cells, because they may be very long.
+/// Appends a value to a rendered table row. Values bypass the table's alignment, because they may be very long.
 pub(super) fn append_value_column(line: &str, width: usize, value: &[u8], is_wide: bool) -> String {
     let mut value = text(value);
     if let Some((end, _)) = value.char_indices().nth(CELL_MAX_CHARS).filter(|_| !is_wide) {
@@ -44,7 +45,7 @@ pub(super) fn append_value_column(line: &str, width: usize, value: &[u8], is_wid
     format!("{line:width$}  {value}").trim_end().into()
 }
 
-/// Adds the column of the values to the lines of a table.
+/// Appends a VALUE column to the lines of a table.
 pub(super) fn with_values<'a>(lines: &[String], values: impl Iterator<Item = &'a [u8]>, is_wide: bool) -> Vec<String> {
     let width = lines.iter().map(|line| line.chars().count()).max().unwrap_or(0);
     let rows = lines.iter().zip([&b"VALUE"[..]].into_iter().chain(values));
@@ -77,7 +78,7 @@ pub(super) fn key_json(kv: &KeyValue) -> Value {
     })
 }
 
-/// A put or a deletion of a key. After a deletion, only the key and `mod_revision` are set.
+/// A put or delete event for a key. For a delete, only the key and `mod_revision` are set.
 pub(super) struct Change {
     pub(super) kind: EventType,
     pub(super) kv: KeyValue,

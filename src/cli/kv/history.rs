@@ -22,13 +22,13 @@ use crate::{
     wire::etcd::{KeyValue, event::EventType},
 };
 
-/// The number of times that a replay may fail over.
+/// The maximum number of failovers to another node while replaying a key's history.
 const INTERRUPTIONS_MAX: u32 = 2;
 
 /// Lists the versions and deletions of a key, oldest first
 ///
-/// Nodes keep a limited history, and a note says where it starts. The value that the key had at that point is listed,
-/// too. `roster kv get KEY --rev REVISION` prints one version exactly.
+/// Nodes retain a limited history. The output notes where that history starts, and includes the key's value at that
+/// point. `roster kv get KEY --rev REVISION` prints the exact value of one version.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -45,9 +45,9 @@ pub(in crate::cli) struct HistoryArgs {
 #[derive(Default)]
 struct History {
     changes: VecDeque<Change>,
-    /// The revision from which on all changes are known.
+    /// The revision from which the key's history is complete (inclusive).
     start_revision: i64,
-    /// True if the limit has left older changes out.
+    /// True if older changes were omitted because of the limit.
     more: bool,
 }
 
@@ -72,7 +72,8 @@ impl HistoryArgs {
             match watch.next().await? {
                 Update::Events(events) => {
                     for mut event in events {
-                        // The first event also reveals the version from before the start of the history.
+                        // The first event's `prev_kv` supplies one more version of the key, from before the start of
+                        // the history.
                         let earlier = event.prev_kv.take().filter(|_| history.changes.is_empty());
                         history.changes.extend(earlier.map(put));
                         history.changes.push_back(event.into());
@@ -85,7 +86,7 @@ impl HistoryArgs {
                 Update::Compacted(start) => {
                     history = History::starting_at(start.saturating_add(skipped).min(end_revision.saturating_add(1)));
                     watch = KeyWatch::open(client, keys, history.start_revision, true).await?;
-                    // On a busy node, the start of the history keeps moving, so skip more of it with each attempt.
+                    // A busy node keeps compacting its history, so skip more of the oldest revisions on each retry.
                     skipped = skipped.saturating_mul(4).max(16);
                 }
             }

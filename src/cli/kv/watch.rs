@@ -1,4 +1,4 @@
-//! `roster kv watch`: prints the changes of keys as they happen.
+//! `roster kv watch`: prints changes to keys as they happen.
 
 use clap::Args;
 
@@ -14,10 +14,10 @@ use crate::cli::{
     signals::Signals,
 };
 
-/// Watches a key, or the keys with a prefix, and prints their changes
+/// Watches a key or a key prefix, and prints the changes
 ///
-/// Each line has the revision, PUT or DELETE, the key and the value. If the node fails, the watch resumes on another
-/// node without missing or repeating a change. If that node's history no longer has the changes, the exit code is 1.
+/// Each line shows the revision, PUT or DELETE, the key and the value. If the node fails, the watch resumes on another
+/// node without missing or repeating a change. If the new node has already compacted the changes, the exit code is 1.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -27,7 +27,7 @@ Examples:
 pub(in crate::cli) struct WatchArgs {
     #[command(flatten)]
     keys: KeysArgs,
-    /// Start with the changes of this revision [default: the next revision]
+    /// Revision to start watching from, inclusive [default: the next revision]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
 }

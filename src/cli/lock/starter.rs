@@ -1,8 +1,11 @@
-//! The process that becomes the command of `roster lock`, once the watchdog knows its id.
+//! The starter: a helper process that waits until the watchdog knows the starter's pid, and then execs the command
+//! given to `roster lock`.
 //!
-//! A command that started at once could leave the watchdog's group before that, and would survive if `roster` were
-//! killed in between. The starter is this binary under another name. It waits for a byte on a pipe, which it opens
-//! through `/proc`, so that the command inherits no descriptor.
+//! If the command started immediately, it could leave the watchdog's process group before the watchdog knew the
+//! command's pid. The command would then survive if `roster` were killed at that moment.
+//!
+//! The starter is this binary, run under another name. It waits for a byte on a pipe. It opens the pipe through
+//! `/proc`, so that the command inherits no extra file descriptor.
 
 use std::{
     env,
@@ -23,17 +26,18 @@ use crate::cli::{
 
 const NAME: &str = "lock-starter";
 
-/// The handle of a starter, in the process that holds the lock. It must outlive the starter.
+/// The lock holder's handle to the starter process. The handle must outlive that process.
 pub(super) struct Starter(PipeReader, PipeWriter);
 
 impl Starter {
     pub(super) fn new() -> io::Result<Self> {
-        // If the binary has file capabilities or isn't readable, `/proc` would deny the starter access to the pipe.
+        // The starter can open the pipe through `/proc` only if this process is dumpable. The kernel clears the
+        // dumpable flag if the binary has file capabilities or isn't readable, so set the flag explicitly.
         set_dumpable_behavior(DumpableBehavior::Dumpable)?;
         io::pipe().map(|(reader, writer)| Self(reader, writer))
     }
 
-    /// Returns the process that will run `argv`.
+    /// Builds the command that spawns the starter process, which later executes `argv`.
     pub(super) fn command(&self, argv: &[OsString]) -> io::Result<tokio::process::Command> {
         let pipe = fs::canonicalize("/proc/self/fd")?.join(self.0.as_raw_fd().to_string());
         let mut command = tokio::process::Command::new("/proc/self/exe");
@@ -51,7 +55,8 @@ pub(super) fn is_this_process() -> bool {
     env::args_os().next().is_some_and(|name| name == NAME)
 }
 
-/// Runs the starter. It only returns if the command can't or must not start.
+/// Runs the starter process, which waits on a pipe for the lock holder and then execs the command. Returns only if the
+/// exec fails or the pipe can't be read, for example because the lock holder has exited.
 pub(super) fn main() -> ExitCode {
     let mut arguments = env::args_os().skip(1);
     let [pipe, program] = [(); 2].map(|()| arguments.next().unwrap_or_default());

@@ -24,18 +24,20 @@ use crate::{
 };
 
 const RANGE: &str = "etcdserverpb.KV/Range";
-/// The maximum number of keys in one call. Keys of the greatest length still fit into etcd's response of 16 MiB.
+/// The maximum number of keys to read in one call. Even with maximum-length keys, the response stays within the etcd
+/// API's limit of 16 MiB.
 pub(super) const CHUNK_MAX_KEYS: usize = 3_000;
 
 /// A view of the keys at one revision.
 pub(super) struct Reader {
     api: Api,
-    /// The prefixes of the mounts. Their keys are instances, which have their own URLs.
+    /// The key prefixes of the mounts. Keys under these prefixes represent instances, which are served at separate
+    /// URLs.
     mounts: Vec<Vec<u8>>,
     pub(super) revision: i64,
 }
 
-/// The part of a range that hasn't been read yet. `None` is the position after all keys.
+/// The part of a key range that hasn't been read yet. For both `start` and `end`, `None` means the end of the keyspace.
 pub(super) struct Cursor {
     start: Option<Vec<u8>>,
     end: Option<Vec<u8>>,
@@ -45,7 +47,7 @@ impl Cursor {
     /// Returns a cursor for the keys with `prefix`, from `start` on.
     pub(super) fn new(prefix: &[u8], start: &[u8]) -> Self {
         Self {
-            // etcd has no empty key.
+            // etcd doesn't allow an empty key, so the smallest valid start is `\0`.
             start: Some(start.max([0].as_slice()).into()),
             end: prefix_end(prefix),
         }
@@ -56,7 +58,7 @@ impl Cursor {
         self.start = prefix_end(prefix);
     }
 
-    /// Returns the next range that contains no mount, and moves past it.
+    /// Returns the next key range that doesn't overlap a mount, and advances the cursor past that range.
     fn next_range(&mut self, mounts: &[Vec<u8>]) -> Option<RangeRequest> {
         let mut start = self.start.take()?;
         while let Some(mount) = mounts.iter().find(|mount| start.starts_with(mount)) {
@@ -75,14 +77,14 @@ impl Cursor {
     }
 }
 
-/// Returns the first key after all keys with `prefix`, if there is one.
+/// Returns the exclusive end of the range of keys that start with `prefix`, or `None` if the range is unbounded.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(KeyRange::with_prefix(prefix).end).filter(|end| end != KeyRange::UNBOUNDED)
 }
 
 impl Reader {
-    /// Chooses the revision: the cluster's, or the node's own if the request has the parameter `stale`.
-    /// `prefix` starts all keys that will be read, so that a token for only these is enough.
+    /// Opens a reader at the cluster's current revision, or at this node's local revision if the request sets `stale`.
+    /// All keys that will be read must start with `prefix`. The caller's token only needs access to those keys.
     pub(super) async fn open(call: &Call, prefix: &[u8]) -> Result<Self> {
         let request = RangeRequest {
             key: KeyRange::with_prefix(prefix).start,
@@ -148,7 +150,7 @@ impl Reader {
     }
 
     async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
-        // To etcd, revision 0 means the latest one.
+        // There are no keys at revision 0, but etcd's API would interpret 0 as the latest revision.
         if self.revision == 0 {
             return Ok(RangeResponse::default());
         }
@@ -157,7 +159,7 @@ impl Reader {
     }
 }
 
-/// Makes a unary call of etcd's API.
+/// Calls a unary method of the etcd API.
 pub(super) async fn call_etcd<R>(api: &Api, name: &str, request: &impl Message) -> Result<R>
 where
     R: Message + Default + 'static,
@@ -172,12 +174,12 @@ pub(super) async fn decode<R: Message + Default + 'static>(encoded: Bytes) -> Re
     grpc::convert(size_bytes, decode).await
 }
 
-/// Gives an error of etcd's API the reason that all errors of the HTTP API have.
+/// Converts an etcd API error to an HTTP API error, which includes a machine-readable reason.
 pub(super) fn to_http_error(status: Status) -> Error {
     let (reason, advice) = match status.code() {
         _ if ApiError::from_status(&status).is_some() => return status.into(),
         Code::Unavailable => (Reason::NoQuorum, "try another node, or a stale read"),
-        // A response that is too large has the same code, but none of etcd's texts.
+        // An oversized response fails with the same code, but its message lacks etcd's prefix.
         Code::ResourceExhausted if status.message().starts_with(etcd_errors::PREFIX) => {
             (Reason::Overloaded, "try again")
         }

@@ -21,7 +21,7 @@ export function followCluster(sources) {
     const members = cluster.data?.members ?? [];
     // If this node is merely behind, another one can still tell us about the quorum.
     const others = members.map(({ status }) => status).filter((other) => other?.header.node !== node.data?.header.node);
-    // After an error, their statuses are frozen and prove nothing.
+    // Ignore the statuses of a source whose last poll failed: they are stale, and don't prove that there is a quorum.
     const statuses = node.error ? [] : [node.data, ...(cluster.error ? [] : others)];
     const witness = statuses.find(isCurrent);
     return {

@@ -1,16 +1,18 @@
-//! A queue that only passes on work as fast as the runtime completes it.
+//! A queue that releases work no faster than the runtime can complete it.
 
 use tokio::{runtime::Handle, task::yield_now};
 
 use crate::fair_queue::{FairQueue, for_client, with_priority};
 
-/// The number of tasks that tokio moves to its shared queue when the queue of a thread is full.
+/// The depth of tokio's global queue that indicates a backlog. tokio moves this many tasks to the global queue when a
+/// worker thread's local queue overflows.
 const BACKLOG_TASKS: usize = 128;
-/// Limits the wait of one waiter, because a backlog may have other causes and never end.
+/// The maximum number of times that a waiter yields. The limit is needed because unrelated work may keep the runtime's
+/// backlog from ever clearing.
 const YIELDS_MAX: usize = 16;
 
-/// Lets one waiter pass each time that the runtime has done its other work. Clients take turns, however many waiters
-/// each has.
+/// A queue that releases one waiter at a time, and yields to the runtime's other tasks before each release. Clients are
+/// served round-robin, regardless of how many waiters each client has.
 pub struct PacedQueue(FairQueue);
 
 impl PacedQueue {
@@ -20,7 +22,8 @@ impl PacedQueue {
 
     pub async fn wait(&self, client_key: u64) {
         let _turn = for_client(client_key, self.0.turn()).await;
-        // tokio resumes a task that yields once it has polled the sockets, which it also does while other tasks wait.
+        // One yield may not be enough: tokio resumes a yielded task after polling the sockets, even if other tasks are
+        // still waiting to run.
         for _ in 0..YIELDS_MAX {
             with_priority(yield_now()).await;
             if !has_backlog() {
@@ -30,7 +33,7 @@ impl PacedQueue {
     }
 }
 
-/// Returns true while more tasks are ready to run than a thread's own queue holds.
+/// Returns true while there are more runnable tasks than fit in a worker thread's local queue.
 pub fn has_backlog() -> bool {
     Handle::current().metrics().global_queue_depth() >= BACKLOG_TASKS
 }

@@ -1,4 +1,5 @@
-//! The audit log, which is the log target `audit`: administrative calls, rejections, and streams that lose their token.
+//! The audit log, written to the `audit` log target. It records administrative calls, rejected calls, and streams whose
+//! token is revoked.
 
 use std::{mem, time::Duration};
 
@@ -10,11 +11,12 @@ use tonic::Code;
 use super::{Caller, Identity, Inner};
 use crate::wire::{ApiError, text::truncate};
 
-/// Anybody can cause rejections, so only this many are logged in each window. They would otherwise fill the disk.
+/// The maximum number of rejections that are logged per window. Any client can trigger rejections, so logging all of
+/// them could fill the disk.
 const REJECTIONS_PER_WINDOW_MAX: u32 = 200;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Limits the lines about rejections, and counts those that are left out.
+/// Rate-limits the logging of rejections, and counts the rejections that aren't logged.
 struct RejectionLimit {
     window_start: Option<Instant>,
     logged: u32,
@@ -30,7 +32,8 @@ impl RejectionLimit {
         }
     }
 
-    /// If a rejection may be logged, returns the number of those that were left out before it.
+    /// Decides whether to log a rejection. Returns `None` if the rejection must be omitted from the log. Otherwise,
+    /// returns the number of rejections omitted since the previous log message.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.window_start.is_none_or(|start| now - start >= WINDOW) {
             (self.window_start, self.logged) = (Some(now), 0);
@@ -51,7 +54,7 @@ impl Caller {
     }
 }
 
-// Values that come from the caller are logged with `Debug`, which escapes line breaks and escape codes.
+// Caller-supplied values are logged with `Debug`, so that line breaks and terminal control sequences are escaped.
 impl Inner {
     pub(super) fn audit_rejection(&self, error: &ApiError) {
         static LIMIT: Mutex<RejectionLimit> = Mutex::new(RejectionLimit::new());
@@ -95,7 +98,7 @@ impl Inner {
 }
 
 impl Drop for Inner {
-    /// Logs an administrative call whose client has gone away. It may still have had its effect.
+    /// Logs an administrative call that was canceled by its client. The call may still have taken effect.
     fn drop(&mut self) {
         self.audit_admin_action(|| Code::Cancelled);
     }

@@ -1,7 +1,7 @@
-//! Encodes the events of etcd's watches.
+//! Encodes etcd watch events.
 //!
-//! A change may go to thousands of watchers. Building an [`Event`] for each would cost more than sending it, so the
-//! changes of stored keys are encoded directly.
+//! A change may be sent to thousands of watchers. Building an [`Event`] for each watcher would cost more than sending
+//! the event, so changes to stored keys are encoded directly.
 
 use prost::encoding::message;
 
@@ -15,10 +15,11 @@ use crate::{
     },
 };
 
-/// The number of the field `events` in `WatchResponse`.
+/// The field number of `events` in `WatchResponse`.
 const EVENTS_TAG: u32 = 11;
 
-/// The encoded events of a `WatchResponse`. Appending them to the rest of the response completes it.
+/// The encoded `events` field of a `WatchResponse`. Appending these bytes to the other encoded fields yields the
+/// complete response.
 #[derive(Debug, Default)]
 pub(super) struct EncodedEvents {
     bytes: Vec<u8>,

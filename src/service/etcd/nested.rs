@@ -1,4 +1,5 @@
-//! Nested transactions without comparisons. They always succeed, so their operations can replace them.
+//! Flattens nested transactions without comparisons. Such a transaction always succeeds, so it is equivalent to the
+//! operations of its success branch.
 
 use std::{mem, vec};
 
@@ -19,7 +20,7 @@ pub(super) enum Shape {
     Nested(Vec<Shape>),
 }
 
-/// Replaces the nested transactions of a branch by their operations, and returns its original form.
+/// Replaces each nested transaction in `branch` with its operations. Returns the branch's original nesting structure.
 pub(super) fn flatten(branch: &mut Vec<RequestOp>) -> Result<Vec<Shape>, Status> {
     flatten_into(mem::take(branch), branch)
 }
@@ -43,7 +44,7 @@ fn flatten_into(operations: Vec<RequestOp>, flat: &mut Vec<RequestOp>) -> Result
     shapes.collect()
 }
 
-/// Gives the responses of a flattened branch its original form.
+/// Restores the original nesting in the responses of a flattened branch.
 pub(super) fn nest(
     shapes: &[Shape],
     flat: &mut vec::IntoIter<ResponseOp>,

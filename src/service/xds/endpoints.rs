@@ -1,7 +1,8 @@
 //! Converts the instances of a service to xDS endpoints.
 //!
-//! gRPC rejects all endpoints of a service if one isn't an IP address, if an address occurs twice, if the weights of a
-//! priority overflow 32 bits, or if a priority is skipped. This module rules out all four.
+//! gRPC rejects all endpoints of a service if any endpoint's host isn't an IP address, if an address occurs twice, if
+//! the sum of the weights at one priority level overflows 32 bits, or if a priority level is skipped. This module
+//! ensures that none of these cases occurs.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +16,7 @@ use crate::{
     wire::xds::{self, HealthStatus},
 };
 
-/// The limit on the sum of all weights. The remaining range is for rounding each weight up.
+/// The limit on the sum of all weights. It leaves headroom in a `u32` for rounding each weight up.
 const WEIGHT_SUM_MAX: u64 = 1 << 31;
 
 pub(super) fn load_assignment(
@@ -66,8 +67,8 @@ pub(super) fn load_assignment(
     }
 }
 
-/// Returns the instances that have the target's port at an IP address. Of several with the same address, returns the
-/// one that changed last.
+/// Returns the target's instances, keyed by socket address. Skips instances that lack the target's port or whose host
+/// isn't an IP address. If several instances share an address, keeps the most recently modified one.
 fn latest_by_address<'a>(target: &'a Target, state: &'a State) -> BTreeMap<SocketAddr, &'a Instance> {
     let mut latest: BTreeMap<_, &Instance> = BTreeMap::new();
     for instance in target.instances(state) {

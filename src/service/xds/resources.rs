@@ -36,12 +36,13 @@ impl ResourceType {
         }
     }
 
-    /// Returns true if each response must contain all subscribed resources, because clients delete the missing ones.
+    /// Returns true if each response must contain all subscribed resources, because clients treat an omitted resource
+    /// as deleted.
     pub(super) fn needs_complete_responses(self) -> bool {
         matches!(self, Self::Cluster | Self::Listener)
     }
 
-    /// Returns the encoded resource with this name.
+    /// Builds and encodes the resource of this type that is named `name`.
     pub(super) fn build(self, name: &str, target: &Target, state: &State, preferred_zone: Option<&str>) -> Vec<u8> {
         match self {
             Self::Cluster => cluster(name, uses_http2(target, state)).encode_to_vec(),

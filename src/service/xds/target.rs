@@ -7,7 +7,7 @@ use crate::{
     registry::State,
 };
 
-/// The name of the port that a target without a port prefers.
+/// The name of the preferred port when a target doesn't specify a port.
 const DEFAULT_PORT_NAME: &str = "grpc";
 const PORT_MAX_BYTES: usize = 64;
 
@@ -40,7 +40,7 @@ impl Target {
         Ok(Self { service, port })
     }
 
-    /// Returns the shortest name of a service's default port, and its target.
+    /// Returns the shortest resource name that refers to a service's default port, and the corresponding target.
     pub(super) fn of_service(service: ServiceKey) -> (String, Self) {
         let name = match &service {
             (namespace, service) if *namespace == Namespace::default() => service.to_string(),

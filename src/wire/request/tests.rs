@@ -232,8 +232,8 @@ fn record_size_is_limited_to_64_kib() {
             instance.metadata.insert(format!("k{n:02}"), "x".repeat(4_096));
         }
         instance.metadata.insert("rest".into(), String::new());
-        // Pad the last value so that the record has exactly `size` bytes. A non-empty value also adds 4 bytes of field
-        // tag and length prefixes.
+        // Pad the last value so that the encoded record is exactly `size` bytes long. A non-empty value adds 4 bytes of
+        // overhead for the field tag and the length prefixes.
         let missing = size - instance.encoded_len() - 4;
         instance.metadata.insert("rest".into(), "x".repeat(missing));
         assert_eq!(instance.encoded_len(), size);

@@ -41,7 +41,8 @@ pub struct Watch {
     pub max_age: Option<Duration>,
 }
 
-/// Validates a Watch request. `path` prefixes field paths in errors: [`Path::Root`], or `create.watch` for WatchMany.
+/// Validates a Watch request. Field paths in errors are prefixed with `path`, which is [`Path::Root`] for Watch and
+/// `create.watch` for WatchMany.
 pub fn watch(request: v1::WatchRequest, path: &Path<'_>) -> Result<Watch, FieldErrors> {
     Validator::run(|validator| validator.watch(path, request))
 }

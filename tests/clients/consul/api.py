@@ -53,7 +53,7 @@ def registration_becomes_an_instance(harness):
     assert_fields(service, "service", ID="a", Service="shop", Port=8080, Tags=["blue"], Meta={"build": "42"})
     assert_equal(call(agent, "GET", "agent/services").ok()["shop"]["Tags"], [], "tags")
 
-    # Consul's ids are unique per host, whatever the service.
+    # In Consul, an id is unique across all services of a host.
     register(agent, "outlet", ID="a")
     assert_equal(list(instances(cluster, "shop")), ["shop:host1"], "ids in the old service")
     assert_equal(list(instances(cluster, "outlet")), ["a:host1"], "ids in the new service")

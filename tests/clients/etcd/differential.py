@@ -66,12 +66,13 @@ class Requests:
             put = etcdrpc.PutRequest(key=rng.choice(KEYS), prev_kv=rng.random() < 0.5)
             put.ignore_value, put.ignore_lease = rng.random() < 0.1, rng.random() < 0.1
             put.value = b"" if put.ignore_value else rng.choice(VALUES)
-            # If both the key and the lease are missing, the two systems report different ones.
+            # If both the key and the lease are missing, etcd and Roster return different errors, so avoid that case.
             unknown = [] if put.ignore_value else [404]
             put.lease = 0 if put.ignore_lease else rng.choice([0] * 9 + LEASES * 5 + unknown)
             return etcdrpc.RequestOp(request_put=put)
         if kind < 0.6:
-            # etcd misses that a put conflicts with a delete without an upper bound, and rejects some with reversed bounds.
+            # Only delete single keys and ordinary ranges. etcd doesn't detect a conflict between a put and a delete
+            # without an upper bound, and it rejects some deletes with reversed bounds.
             start, end = rng.choice([(b"a", b""), (b"a/1", b""), (b"a", b"a0"), (b"a/2", b"c"), (b"b", b"d")])
             delete = etcdrpc.DeleteRangeRequest(key=start, range_end=end, prev_kv=rng.random() < 0.5)
             return etcdrpc.RequestOp(request_delete_range=delete)
@@ -114,7 +115,8 @@ def translate(message, revision):
 
 
 class System:
-    """A client that speaks in logical revisions. Roster's real ones differ from etcd's, because grants have one too."""
+    """A client that translates between logical revisions and those of its server. Roster's revisions differ from
+    etcd's, because Roster also increments the revision when it grants a lease."""
 
     def __init__(self, client):
         self.client = client
@@ -131,7 +133,7 @@ class System:
         return response.header.revision - self.offset, translate(response, lambda number: number - self.offset)
 
     def all_events(self) -> list:
-        """Revokes a lease, and returns all events up to that."""
+        """Revokes a lease, and returns all events up to and including the resulting deletions."""
         self.client.put("last", "", lease=LEASES[0])
         self.client.revoke_lease(LEASES[0])
         events = []

@@ -102,7 +102,7 @@ def go_client_moves_to_another_node(harness):
     keep_alive.spawn(["etcdctl", "--endpoints", cluster.endpoints, "lease", "keep-alive", f"{lease.id:x}"])
     watch.spawn(["etcdctl", "--endpoints", cluster.endpoints, "watch", "--prefix", "/services/web/", "--rev", first])
     wait_for_line(watch, "PUT")
-    # Each node is killed once, whichever of them etcdctl uses.
+    # Kill each node in turn, because the check doesn't know which node etcdctl uses.
     for port, server in enumerate(cluster, 2):
         server.kill()
         put(connect(cluster.leader()), "web", port)

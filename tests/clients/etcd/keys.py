@@ -32,7 +32,7 @@ def put_get_and_delete(harness):
     assert_equal((deleted.deleted, [kv.value for kv in deleted.prev_kvs]), (1, [found]), "deleted keys")
     require(deleted.header.revision > changed > created, "the revisions don't increase")
     assert_equal(client.delete(name), False, "result of a second delete")
-    # Deregistering leaves a fence, which must not keep the same program from registering again.
+    # Deregistering leaves a tombstone, which must not keep the same program from registering again.
     again = put(client, "basic", 80)
     assert_equal(client.get(name)[1].create_revision, again, "create_revision of a key that was put again")
 
@@ -96,7 +96,7 @@ def transactions_compare_revisions(harness):
     succeeded, ([(_, current)],) = put_if_unchanged()
     assert_equal((succeeded, current.lease_id), (False, lease.id), "second transaction, and the lease that it read")
 
-    # Of concurrent attempts on different nodes, exactly one creates the key.
+    # When several nodes try to create the key concurrently, exactly one succeeds.
     stubs = [connect(server).kvstub for server in shared_cluster(harness)]
     for port in range(1, 11):
         create = etcdrpc.RequestOp(request_put=etcdrpc.PutRequest(key=key("txn", port), value=value(port)))

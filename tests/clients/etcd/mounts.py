@@ -92,7 +92,7 @@ def delete_removes_all_records_at_once(harness):
             winners = [call.result() for call in calls if call.result().succeeded]
             counts = [winner.responses[0].response_delete_range.deleted for winner in winners]
             assert_equal(counts, [1], "keys deleted by the successful transactions")
-            # The key must not show an older record first.
+            # Three instances share the key. The watch must not see a PUT of an older instance before the DELETE.
             (event,) = watch.expect(("DELETE", name))
             assert_equal(event.kv.mod_revision, winners[0].header.revision, "revision of the deletion")
         assert_equal(instances(server, "thrice"), {}, "instances")

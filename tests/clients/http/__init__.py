@@ -1,1 +1,1 @@
-"""Checks the HTTP API: short URLs, Connect calls and event streams."""
+"""Checks the HTTP API: REST endpoints, Connect calls and event streams."""

@@ -1,4 +1,4 @@
-"""Checks the short URLs for keys and locks."""
+"""Checks the REST endpoints for keys and locks."""
 
 from __future__ import annotations
 

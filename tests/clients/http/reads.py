@@ -1,4 +1,4 @@
-"""Checks the short URLs that read."""
+"""Checks the REST endpoints that read."""
 
 from __future__ import annotations
 

@@ -18,7 +18,8 @@ def put(server, path: str) -> None:
 
 
 def wait_until_applied(server) -> None:
-    """Makes a linearizable read. A follower can acknowledge a write before it is in the state that a watch starts with."""
+    """Waits until the node has applied all acknowledged writes, by making a linearizable read. A follower can
+    acknowledge a write before applying it, so a new watch's snapshot might otherwise lack the write."""
     request(server, "GET", "/v1/services").ok()
 
 

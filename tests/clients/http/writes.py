@@ -1,4 +1,4 @@
-"""Checks the short URLs that write."""
+"""Checks the REST endpoints that write."""
 
 from __future__ import annotations
 

@@ -113,7 +113,8 @@ def holder_stops_and_waiter_outlasts_an_outage(harness):
 
 
 def lose_response(listener: socket.socket, port: int, marker: bytes, is_applied) -> None:
-    """Forwards one connection. Drops the response to the request with `marker`, and closes once that is applied."""
+    """Proxies one connection, but drops the response to the request that contains `marker`. Closes the connection once
+    that request has been applied."""
     client, _ = listener.accept()
     with client, socket.create_connection(("127.0.0.1", port)) as node:
         is_muted = threading.Event()

@@ -37,7 +37,7 @@ subscription = client.pubsub()
 subscription.subscribe(f"service:register:{service}", f"service:deregister:{service}")
 while not stopping.is_set():
     try:
-        # The confirmation of a subscription also counts, because messages may have been lost before it.
+        # Also reload when a subscription is confirmed, because messages may have been lost while unsubscribed.
         if subscription.get_message(timeout=0.2):
             peers = [json.loads(text) for text in client.hgetall(key).values()]
             print("peers:", json.dumps(sorted(f"{peer['host']}:{peer['port']}" for peer in peers)), flush=True)

@@ -31,7 +31,7 @@ type instance struct {
 	Tags    map[string]string `json:"tags"`
 }
 
-// must exits after an error. Both scripts return nil.
+// must exits on any error except redis.Nil, which is the normal result of both scripts.
 func must(err error) {
 	if err != nil && err != redis.Nil {
 		log.Fatal(err)

@@ -1,4 +1,4 @@
-"""Checks that connections that send garbage, nothing, or very slowly cost other clients nothing."""
+"""Checks that idle connections, slow connections and connections that send garbage don't affect other clients."""
 
 from __future__ import annotations
 

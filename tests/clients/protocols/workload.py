@@ -1,4 +1,4 @@
-"""A writer that only moves forward, and threads that watch it through every protocol."""
+"""A writer that increments a counter, and threads that read the counter through every protocol."""
 
 from __future__ import annotations
 

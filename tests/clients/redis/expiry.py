@@ -41,7 +41,7 @@ def expire_covers_all_fields_of_the_hash(harness):
     wait_for_ids(cluster, "expiring", "permanent", C)
     assert_equal(records(cluster, "expiring")[C]["ttl"], "3600s", "TTL of another protocol's instance")
 
-    # Another team could take the id of the lease that has just ended.
+    # The agent must not reuse the id of the expired lease, because another client could have taken that id.
     client.hset(key, A, value_of(A))
     client.expire(key, TTL_S)
     lease = records(cluster, "expiring")[A]["leaseId"]

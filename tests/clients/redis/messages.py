@@ -30,7 +30,7 @@ def subscribers_hear_of_all_protocols(harness):
         actual = [receive(subscription, "type", "data") for subscription in (by_name, by_name, by_pattern)]
         assert_equal(actual, [("subscribe", 1), ("subscribe", 2), ("psubscribe", 1)], "confirmations")
 
-        # Each step expects the very next message, so a step that must be silent fails the one after it.
+        # Checks the very next message, so an unwanted message from an earlier step fails the next `expect`.
         def expect(event, address):
             for subscription, expected_type in ((by_name, "message"), (by_pattern, "pmessage")):
                 type, channel, data = receive(subscription, "type", "channel", "data")

@@ -20,7 +20,7 @@ TTL_S = 6
 
 
 def program_commands(harness) -> dict:
-    """Returns the command of each program with each version of its library, by a name that can be a service's."""
+    """Returns the command line for each program and library version. The keys are valid service names."""
     directory = harness.new_dir("go-redis")
     gopath = f"{os.environ['ROSTER_CACHE']}/go-redis/usr/share/gocode"
     environment = {"GO111MODULE": "off", "GOPATH": gopath, "GOFLAGS": "", "CGO_ENABLED": "0"}
@@ -45,7 +45,7 @@ def programs_survive_killed_nodes_and_agents(harness):
             program.wait_for_peers(A)
             return program
 
-        # Each program has its own service, because a live program would keep the dead ones in its hash registered.
+        # Each program has its own service. In a shared hash, a live program would keep the killed ones registered.
         survivors = [start(name, name) for name in commands]
         victims = [start(name, f"{name}-victim") for name in commands if "oldest" not in name]
         for program in survivors:

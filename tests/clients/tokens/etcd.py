@@ -129,7 +129,7 @@ def mounted_keys_count_as_services(harness, cluster):
             "a comparison": lambda: each.transaction([ops.version(theirs) > 0], [], []),
         })  # fmt: skip
     expect_denied({"a stored key": lambda: client.put("mine", "1")})
-    # The value of a put must not be able to name another service than its key.
+    # The value of a put must not be able to override the service that the key names.
     disguised = b'{"address": "10.0.0.66", "key": {"service": "theirs", "id": "x"}}'
     try:
         client.put("/roster/default/mine/x", disguised)

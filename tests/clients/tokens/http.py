@@ -1,4 +1,4 @@
-"""Checks tokens in HTTP requests: short URLs, the Connect protocol, event streams and the check of the host name."""
+"""Checks tokens in HTTP requests: REST endpoints, the Connect protocol, event streams and host name validation."""
 
 from __future__ import annotations
 
@@ -130,7 +130,8 @@ def token_is_checked_before_a_large_body_is_parsed(harness, cluster):
 def only_a_valid_token_makes_any_host_name_work(harness, cluster):
     server, host = cluster.follower(), {"host": "balancer.example"}
     request(server, "GET", "/v1/services", headers=host | bearer(cluster.token)).ok()
-    # With DNS rebinding, a foreign page can set any header. It must not become an anonymous caller that way.
+    # With DNS rebinding, an attacker's page can set any header. A made-up token must not bypass the host name check and
+    # give that page anonymous access.
     cluster.cli("auth", "anonymous", "read")
     try:
         cluster.wait_ready()

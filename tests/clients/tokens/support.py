@@ -36,7 +36,7 @@ def ca_file(cluster: Cluster) -> Path:
 
 
 def token_file(cluster: Cluster, name: str, *grants: str, replacing: Path | None = None) -> Path:
-    """Creates a token, and writes it to a new file or to that of its predecessor."""
+    """Creates a token, and writes its secret to the file `replacing`, or by default to a new file. Returns the path."""
     path = replacing or cluster.root / f"{name}.token"
     replace_file(path, f"{cluster.create_token(name, *grants)}\n".encode())
     return path

@@ -82,7 +82,7 @@ def clients_survive_losing_their_node_and_a_server(harness):
         # The clients choose their nodes, so kill each node in turn.
         slowest_s = 0.0
         for server, victim, successor in zip(cluster, greeters, greeters[1:]):
-            # No client can save a call that is in flight when its server dies, so kill between two calls.
+            # A call that is in flight when its server dies always fails, so kill between two calls.
             with mesh.between_calls():
                 server.kill()
                 victim.kill()

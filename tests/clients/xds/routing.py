@@ -134,7 +134,7 @@ def unusual_records_do_not_break_a_service(harness):
         add_instance(mesh, "unusual", "starting", c, status=pb.Instance.STARTING)
         callers = start_callers(mesh, "unusual")
         wait_for_greeters(callers, "a", "b")
-        # The record that changed last decides, although the other one with this address is still UP.
+        # If two records share an address, the one that changed last wins, even if the other is still UP.
         update(mesh, "unusual", "b-old", status="DRAINING")
         wait_for_greeters(callers, "a")
         assert_no_failures(callers)

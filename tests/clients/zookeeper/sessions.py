@@ -99,7 +99,7 @@ def reads_work_without_a_quorum(harness):
 @check("sessions-old-connection")
 def resuming_a_session_closes_its_old_connection(harness):
     agent = shared_agent(harness)
-    # With this timeout, the agent wouldn't close the silent connection for another reason before the socket times out.
+    # Use a long session timeout, so that the agent doesn't close the old connection merely for being idle.
     with closing(Connection(agent, 40_000)) as old:
         with closing(Connection(agent, id=old.session.session_id, password=old.session.passwd)) as new:
             assert_equal((new.session.time_out, old.file.read()), (40_000, b""), "timeout, and the old connection")

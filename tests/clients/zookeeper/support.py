@@ -44,7 +44,7 @@ def register(client: KazooClient, service: str, address: str, ephemeral: bool = 
 
 
 def frame(data: bytes) -> bytes:
-    """Returns `data` after its length, which is how the protocol encodes both messages and strings."""
+    """Prefixes `data` with its length, which is how the protocol encodes both messages and strings."""
     return struct.pack("!i", len(data)) + data
 
 

@@ -1,4 +1,4 @@
-//! Tests reads whose read index request hangs.
+//! Tests how reads behave when the read index request hangs.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const READ_TIMEOUT: Duration = Duration::from_millis(200);
 /// An upper bound on read latency: well above `READ_TIMEOUT` to allow for busy machines, but below the 1.5 s after
 /// which a forwarded read index request times out.
 const READ_DURATION_MAX: Duration = Duration::from_millis(1_200);
-/// The time limit for a leadership transfer. After a slower transfer, the read could not be retried within
+/// The time limit for a leadership transfer. A slower transfer would leave too little time to retry the read within
 /// `READ_DURATION_MAX`.
 const TRANSFER_DURATION_MAX: Duration = Duration::from_millis(700);
 const TRANSFER_ATTEMPTS_MAX: usize = 10;

@@ -10,7 +10,7 @@ fn pending_renewal_switches_to_new_leader() {
     run_test(3, HubLimits::default(), 2, async |cluster| {
         let (leader, interceptor, follower) = cluster.leader_and_follower().await;
         let lease_id = grant_lease(leader).await;
-        // The timeout of a renewal depends on the lease's TTL, so the follower must know the lease.
+        // Wait until the follower has applied the grant, because it derives the renewal timeout from the lease's TTL.
         eventually("the follower has the lease", async || {
             follower.state().lease(lease_id).map(drop)
         })

@@ -36,7 +36,8 @@ const FAULTS_THAT_ALLOW_RESPONSES: [&str; 12] = [
     "wall_leap",
     "unread_log",
 ];
-/// A node responds `UNCONFIRMED` if a renewal doesn't commit within this timeout or TTL / 4, whichever is shorter.
+/// The maximum time a node waits for a renewal to commit before responding `UNCONFIRMED`. If a quarter of the lease's
+/// TTL is shorter, that limit applies instead.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Faults during which the availability check (A1) is skipped, because the harness can't tell which nodes they affect,
 /// or when. These are cluster-wide faults, client connection faults and disk faults.

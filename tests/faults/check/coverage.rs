@@ -38,7 +38,7 @@ pub struct RequiredCoverage {
     pub watch_compaction: bool,
     /// Requires a snapshot install, which harnesses record as a `snapshot_installed` pseudo-fault.
     pub snapshot_installed: bool,
-    /// Requires all of [`KeyCoverage::EVENTS`].
+    /// Requires at least one occurrence of each event in [`KeyCoverage::EVENTS`].
     #[serde(default)]
     pub keys: bool,
 }

@@ -57,8 +57,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 #[derive(Clone, Copy, Default)]
 struct EarliestProposal {
     at: RunNanos,
-    /// The index of the call whose send time is `at`. That call produced either this command or an earlier one in the
-    /// log.
+    /// The index of the call that was sent at time `at`. That call produced either this command or a command earlier in
+    /// the log.
     call: Option<usize>,
 }
 

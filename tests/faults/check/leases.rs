@@ -6,7 +6,7 @@
 //!
 //! L2 uses every linearizable call as evidence, not just lists: if a response's revision precedes the expiry, the lease
 //! still existed when the call was sent. Any period in which no write or renewal completed is treated as leaderless and
-//! isn't counted, so L2 misses more late expiries under light traffic.
+//! isn't counted, so L2 is more likely to miss a late expiry when traffic is light.
 
 use std::collections::BTreeMap;
 

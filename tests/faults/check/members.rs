@@ -1,12 +1,13 @@
-//! Checks the configurations in the committed log, and counts the changes between them.
+//! Checks the membership configurations in the committed log, and counts the membership changes.
 //!
-//! - M1: an id belongs to one name, and never returns after its removal.
-//! - M2: changes don't overlap, so each configuration shares a set of voters with the previous one.
-//! - M3: only a learner gets a vote.
-//! - M4: the last configuration is uniform, if the run continued for long enough after its last fault.
+//! - M1: a node id always maps to the same name, and is never reused after the node is removed.
+//! - M2: membership changes don't overlap, so consecutive configurations always have a voter set in common.
+//! - M3: every new voter was a learner in the previous configuration.
+//! - M4: the cluster doesn't end in a joint configuration, provided that the run continued long enough after the last
+//!   fault.
 //!
-//! The committed log doesn't tell when an entry was appended or acknowledged. The simulation checks that part of M1 to
-//! M4 while it runs (`sim/configurations.rs`).
+//! The committed log doesn't show when an entry was appended or acknowledged, so the timing-dependent parts of M1 to M4
+//! are checked during the simulation instead (`sim/configurations.rs` and `sim/operator.rs`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,7 @@ use crate::{
     history::{Configuration, History, Payload},
 };
 
-/// The time after the last fault within which a joint configuration must have been left (M4).
+/// The cluster must leave a joint configuration within this time after the last fault (M4).
 pub const JOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which a removed node must exit if it can reach a member (M5).
 pub const REMOVED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,6 +1,6 @@
 //! Checks recorded histories: each checker verifies one invariant.
 //!
-//! A checker is named by a code such as I2 or W9. `docs/reliability.md` lists the guarantees that the codes belong to.
+//! Each checker is identified by a code such as I2 or W9. `docs/reliability.md` maps the codes to guarantees.
 //!
 //! The checkers compare what clients observed with the nodes' committed log. They are conservative: retries, pauses,
 //! delays and unknown outcomes must never cause a false positive, so an ambiguous history is resolved in the cluster's
@@ -18,7 +18,7 @@
 //! | `keys` | K1 to K8: keys, their watches, locks and queues |
 //! | `nodes` | R1, R2, R3, D2 |
 //! | `availability` | A1, A2, A3 |
-//! | `members` | M1 to M4; the harnesses check M5, and `quorum` lets the other checkers follow the members (M6) |
+//! | `members` | M1 to M4; the harnesses check M5, and `quorum` tracks membership for the other checkers (M6) |
 //! | `coverage` | the run had enough calls, faults and other events |
 //! | `wgl` | I5: a second check of linearizability, which uses neither revisions nor the order of the log |
 //!

@@ -20,16 +20,16 @@ pub struct CheckOptions {
     /// for the renewal and expiry times.
     #[serde(rename = "lease_slack")]
     pub early_expiry_slack: Duration,
-    /// The additional tolerance for early lease expiry (L1) per clock fault that may have advanced the leader's lease
-    /// clock.
+    /// The extra tolerance for early lease expiry (L1). It is added once for each clock fault that may have advanced
+    /// the leader's lease clock.
     #[serde(rename = "clock_jump_credit")]
     pub clock_jump_slack: Duration,
-    /// The tolerance for proposing a write after its deadline (I7). It covers the transit time of the request, because
-    /// a node only starts the timeout on arrival.
+    /// The tolerance for proposing a write after its deadline (I7). It covers the request's transit time, because a
+    /// node doesn't start the timeout until the request arrives.
     #[serde(rename = "late_slack")]
     pub deadline_slack: Duration,
-    /// The maximum delay until a node has persisted its commit index (R1). Entries applied less than this long before a
-    /// `kill -9` may be missing right after the restart.
+    /// The maximum time a node may take to persist its commit index (R1). If a node is killed with `kill -9` within
+    /// this time of applying an entry, that entry may be missing right after the restart.
     #[serde(rename = "marker_max")]
     pub max_commit_marker_delay: Duration,
     /// The maximum time a lease may outlive its TTL (L2). Roster guarantees 1 s; the rest is slack for slow machines.
@@ -50,7 +50,7 @@ pub struct CheckOptions {
     /// The maximum time a node may take to end a watch whose age has exceeded its `max_age` (W11).
     #[serde(rename = "watch_end_max")]
     pub max_watch_end_delay: Duration,
-    /// The default for watches that don't set `max_age` (W11).
+    /// The `max_age` to assume for watches that don't specify one (W11).
     pub watch_max_age: Duration,
     /// The time the cluster is given to recover fully after a fault is healed.
     #[serde(rename = "calm_after")]
@@ -77,8 +77,8 @@ pub struct CheckOptions {
     /// The total time limit for the linearizability search (I5).
     #[serde(rename = "wgl_time_max")]
     pub linearizability_timeout: Duration,
-    /// The number of calls that the linearizability search checks at a time when it considers all keys together (I5).
-    /// Reduce it if more than eight clients run concurrently.
+    /// The number of calls per window in the linearizability search across all keys (I5). Reduce this value if more
+    /// than eight clients run concurrently.
     #[serde(rename = "wgl_window")]
     pub linearizability_window: usize,
     /// The minimum coverage that the run must reach.

@@ -64,15 +64,15 @@ impl Observer {
 pub(super) struct Order {
     /// For each call, the log position assigned to its response.
     pub(super) position: Vec<Option<Position>>,
-    /// For each call, the number of `observations` made before it was sent. The last of them holds the lowest log
-    /// position that the response may reflect.
+    /// For each call, the number of `observations` made before the call was sent. The last of those observations gives
+    /// a lower bound on the log position of the response.
     observation_counts: Vec<usize>,
     /// One entry for each time a client saw a new highest log position. Sorted by both time and position.
     observations: Vec<(RunNanos, Position, Observer)>,
     /// For each log position, the first time a client saw the log reach or pass it.
     first_seen: Vec<RunNanos>,
     /// Indexed by revision. Of the linearizable calls served at or below that revision, holds the one that was sent
-    /// last: its send time and its index in `history.calls`.
+    /// last, as (send time, index in `history.calls`).
     last_sent: Vec<(RunNanos, Option<usize>)>,
 }
 
@@ -159,11 +159,11 @@ enum SweepEvent {
     Sent(usize),
     Ended(usize),
     Step(usize, usize),
-    /// A response of etcd's API, with its revision.
+    /// An etcd API response and its revision.
     KeyResponse(Observer, i64),
 }
 
-/// Returns the responses to the calls and watches on keys.
+/// Returns a timestamped event for each successful key-value call and each key watch response.
 fn key_responses(history: &History) -> Vec<(RunNanos, SweepEvent)> {
     let mut events = Vec::new();
     for (index, call) in history.key_calls.iter().enumerate() {
@@ -240,8 +240,8 @@ impl OrderChecker<'_, '_, '_> {
     }
 
     fn check_write(&mut self, at: RunNanos, index: usize) {
-        // A deduplicated retry returns the outcome of an earlier attempt, so it only has to follow what clients had
-        // observed when the first attempt was sent.
+        // A deduplicated retry returns the outcome of an earlier attempt, so it only needs to be ordered after
+        // everything that clients had observed when the first attempt was sent.
         let floor = self.order.floor_for_call(self.first_attempts[index]);
         let candidates = self.matching_commands.get(&index).copied().unwrap_or_default();
         // If no command matches the response, the `writes` module reports it.

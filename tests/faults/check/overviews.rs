@@ -1,8 +1,8 @@
-//! Checks the contents and order of the responses to reads of leases, services and namespaces (I4a, I6).
+//! Checks that reads of leases, services and namespaces return the right contents in the right order (I4a, I6).
 //!
-//! The clock that expires leases keeps advancing while the revision stays the same, so the revision alone doesn't
-//! determine a lease's remaining time. The checker accepts any value that the lease could have had at the response's
-//! revision.
+//! The replicated clock used for lease expiry can advance while the revision stays the same, so the revision alone
+//! doesn't determine a lease's remaining time. The checker accepts any value that the lease could have had at the
+//! response's revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -183,7 +183,7 @@ fn expected_lease(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, ins
     // Empty log entries advance the replicated clock without producing an event. While the registry was at this
     // revision, the clock may therefore have reached any value up to the timestamp of the next event.
     let until = if last < replay.end() { clock(last + 1) } else { u64::MAX };
-    // The response may reflect the last renewal applied by the time this revision was created, or any later renewal
+    // The response may reflect the renewal that was current when this revision was created, or any later renewal
     // applied before the next revision.
     let first_renewal = lease
         .renewals

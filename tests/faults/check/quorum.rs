@@ -1,17 +1,17 @@
-//! Tells the checkers which nodes were members, and which were a quorum, at a given time (M6).
+//! Determines which nodes were members at a given time, and whether a set of nodes formed a quorum at that time (M6).
 
 use std::collections::BTreeSet;
 
 use crate::history::{History, MembershipView, RunNanos};
 
-/// Returns the views that are in force at some time from `from` through `until`.
+/// Returns the membership views that were in effect at any time between `from` and `until`, inclusive.
 fn views(history: &History, from: RunNanos, until: RunNanos) -> &[MembershipView] {
     let count_through = |time| history.views.partition_point(|view| view.at <= time);
     let first = count_through(from).saturating_sub(1);
     &history.views[first..count_through(until).max(first + 1).min(history.views.len())]
 }
 
-/// Returns true if the node was the same member throughout the period.
+/// Returns true if the node was a member, with the same id, throughout the period.
 pub(super) fn is_member(history: &History, node: &str, from: RunNanos, until: RunNanos) -> bool {
     let ids: BTreeSet<_> = views(history, from, until)
         .iter()
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
     use crate::history::Run;
 
-    /// Returns a history in which n4 becomes a voter from time 10 to 20, and n1 loses its data at time 30.
+    /// Returns a history in which n4's promotion begins at time 10 and completes at 20, and n1 loses its data at 30.
     fn history() -> History {
         let view = |at, voters: &[&[u64]], ids: &[u64]| MembershipView {
             at,

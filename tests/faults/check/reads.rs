@@ -264,7 +264,7 @@ fn invariant_for_read(call: &Call) -> &'static str {
     if call.request.is_stale_read() { "I6" } else { "I4a" }
 }
 
-/// Adds the event that last changed `key` at or before `revision`.
+/// Extends `description` with the event that last changed `key` at or before `revision`.
 fn add_last_change(input: &CheckInput<'_>, key: &str, revision: i64, description: Description) -> Description {
     let version = input.replay.records.version_at(key, revision);
     match version.and_then(|version| input.replay.event_for_revision(version.revision)) {
@@ -299,7 +299,7 @@ fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: 
     }
 }
 
-/// Reports a response that claims to be linearizable although no quorum confirmed some of its renewals.
+/// Reports a response that claims to be linearizable even though some of its renewals weren't confirmed by a quorum.
 fn check_unconfirmed_renewals(call: &Call, findings: &mut Findings<'_>) {
     let Answer::Done {
         reply: Reply::Renewed(results),
@@ -409,7 +409,8 @@ fn max_clock_lag(input: &CheckInput<'_>, call: &Call, age: u64) -> u64 {
         .filter(|(_, _, fault)| slows(&fault.kind) && includes_node(&fault.nodes));
     let mut earlier: Vec<_> = faults.filter(|(begin, _, _)| *begin <= call.ended).collect();
     earlier.sort_by_key(|(_, end, _)| *end);
-    // Each fault moves the real start of the age back, which may bring an earlier fault into reach.
+    // A node with a slow clock underestimates a response's age, so each fault moves the start of the staleness window
+    // further back. The extended window may then overlap an earlier fault, so process the faults from newest to oldest.
     let add = |lag: u64, (begin, end, _): &&(u64, u64, _)| {
         if end.saturating_add(lag) >= from {
             lag + (end - begin)

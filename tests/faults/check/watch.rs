@@ -34,8 +34,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks a record that a watch delivered, and returns the id of the violated invariant. If the record itself is valid,
-/// returns `W8`, which covers any other error in a snapshot.
+/// Returns the id of the invariant that a record from a watch violates. If the record is valid, falls back to `W8`,
+/// the catch-all for an incorrect snapshot.
 pub(super) fn violated_invariant(input: &CheckInput<'_>, selector: &Selector, record: &Record) -> &'static str {
     let version = input
         .replay
@@ -55,7 +55,7 @@ struct OverdueChange {
     step: usize,
     /// The invariant to report if the change never arrives.
     invariant_if_missing: &'static str,
-    /// The invariant to report if the change arrives in a later watch update.
+    /// The invariant to report as violated if the change arrives in a later watch update.
     invariant_if_late: &'static str,
 }
 
@@ -69,7 +69,7 @@ enum ChangeStatus {
     Invalid,
 }
 
-/// The change to one record that a watcher received in a batch of changes.
+/// A change to a single record, delivered to a watcher as part of a batch.
 enum DeliveredChange {
     /// A put with the given `mod_revision`, or a removal if `None`.
     Valid(Option<i64>),
@@ -389,8 +389,8 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
                 None if before.is_none() && now.is_none() => continue,
                 Some(DeliveredChange::Valid(_)) | None => {}
             }
-            // The changes of one revision must arrive together. If other changes from this revision have just arrived,
-            // report a late delivery of the missing change as a split revision (W5).
+            // All changes in a revision must arrive together. If this update contains other changes from the same
+            // revision and the missing change arrives later, report a split revision (W5).
             let split = delivered
                 .keys()
                 .any(|other| records.version_created_at(other, revision).is_some());

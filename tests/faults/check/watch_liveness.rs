@@ -123,9 +123,9 @@ fn check_partitioned(input: &CheckInput<'_>, stream: &WatchStream, findings: &mu
     }
 }
 
-/// Checks that a stream ends soon after its view becomes older than `max_age`. The age is reported in the stream's
-/// steps, which are the updates that the watcher received. A single report above `max_age` is tolerated, because a
-/// clock jump or a process pause can increase the age abruptly.
+/// Checks that a stream ends soon after its view becomes older than `max_age`. The age is taken from the updates that
+/// the watcher received. A single update with an age above `max_age` is tolerated, because a clock jump or a process
+/// pause can increase the age abruptly.
 fn check_max_age(input: &CheckInput<'_>, stream: &WatchStream, max_age: u64, findings: &mut Findings<'_>) {
     let mut first: Option<&Step> = None;
     for step in &stream.steps {

@@ -14,7 +14,7 @@ use super::{
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for a restarted node to begin serving requests.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time to wait for a wiped node to fail its first start and the automatic restart after it.
+/// The maximum time to wait for a wiped node to fail twice: on its first start, and again after an automatic restart.
 const STARTUP_FAILURE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The error that a wiped node logs when it refuses to start.
 const WIPED_NODE_ERROR: &str = "is already a voter";
@@ -36,7 +36,7 @@ pub(super) enum FaultKind {
     Kill(TargetRole),
     /// `docker pause`, then `docker unpause`.
     Pause(TargetRole),
-    /// `docker pause` for all nodes, then `docker unpause`.
+    /// `docker pause` on all nodes, then `docker unpause`.
     PauseAll,
     /// `docker network disconnect`, then `connect`.
     Disconnect(TargetRole),

@@ -115,8 +115,8 @@ impl TestRun {
     }
 
     /// Starts a separate fault record for the period in which all nodes are down. Call this once the `outer` fault has
-    /// hit every node. Only the new record is marked as a loss of the majority, because `outer` also covers injection
-    /// and recovery, when some nodes can still respond.
+    /// taken every node down. Only the new record is marked as a quorum loss, because `outer` also includes the time
+    /// spent injecting the fault and recovering from it, when some nodes can still respond.
     pub(super) fn begin_total_outage(&self, outer: &mut Fault) -> Fault {
         let outage = Fault {
             from: self.recorder.now(),

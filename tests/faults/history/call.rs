@@ -51,7 +51,7 @@ pub enum Request {
         hold: Hold,
         /// A unique tag that identifies this write in the log.
         mark: Mark,
-        /// The required `mod_revision` of the record; 0 = the record must not exist.
+        /// The required `mod_revision` of the record, or 0 if the record must not exist.
         #[serde(default)]
         expected: Option<i64>,
     },
@@ -105,7 +105,7 @@ pub enum Request {
     Renew {
         /// The lease ids.
         leases: Vec<i64>,
-        /// True if the client sent it on a KeepAlive stream.
+        /// True if the client sent the renewal on a KeepAlive stream.
         #[serde(default)]
         stream: bool,
     },
@@ -203,7 +203,7 @@ pub enum Hold {
 /// Selects records in the `default` namespace for a list or watch. A record must meet every condition that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
-    /// The names of the services; empty = every service.
+    /// The names of the services to select. An empty list selects all services.
     #[serde(default)]
     pub services: Vec<String>,
     /// A prefix of the service's name.
@@ -245,8 +245,8 @@ pub enum Answer {
         /// The API's reason code, or the transport's error.
         reason: String,
     },
-    /// An ambiguous failure, which may still have taken effect: the outcome is `unknown`, the connection broke, or the
-    /// call timed out.
+    /// An ambiguous failure: the outcome is `unknown`, the connection broke, or the call timed out. The call may still
+    /// have taken effect.
     Unknown {
         /// The API's reason code, or the transport's error.
         reason: String,
@@ -324,7 +324,7 @@ pub enum Row {
         service: String,
         /// The instance counts for STARTING, UP, DRAINING and DOWN, in that order.
         by_status: [u32; 4],
-        /// The highest `mod_revision` of its instances.
+        /// The highest `mod_revision` among the service's instances.
         mod_revision: i64,
     },
     /// A namespace that has instances.

@@ -25,7 +25,7 @@ pub struct History {
     pub held_periods: Vec<LeaseHeldPeriod>,
     /// The calls on keys.
     pub key_calls: Vec<KeyCall>,
-    /// The watches of keys.
+    /// The watches on key ranges.
     pub key_watches: Vec<KeyWatch>,
     /// The periods in which clients held locks.
     pub lock_periods: Vec<LockHeldPeriod>,
@@ -39,7 +39,7 @@ pub struct History {
     pub hashes: Vec<NodeHash>,
     /// Updates to each node's synced index, in chronological order.
     pub durability_updates: Vec<DurabilityUpdate>,
-    /// The members over time, in chronological order. Empty if they are fixed.
+    /// The views of the cluster's membership, in chronological order. May be empty if the membership never changes.
     pub views: Vec<MembershipView>,
     /// True if the last line was incomplete, e.g. because the recorder was killed. All earlier lines are included.
     pub truncated: bool,

@@ -1,4 +1,5 @@
-//! The configurations in a log, and the harness's record of the members over time.
+//! History types for cluster membership: the configurations in the Raft log, and the harness's view of the membership
+//! over time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +41,7 @@ impl Configuration {
         member.map(|(id, _)| *id)
     }
 
-    /// Returns the voters that had no vote in `previous`.
+    /// Returns the voters that weren't voters in `previous`.
     pub fn promoted_since(&self, previous: &Self) -> BTreeSet<u64> {
         let voters = self.voters.iter().flatten().copied();
         voters.filter(|id| !previous.is_voter(*id)).collect()
@@ -69,18 +70,19 @@ impl From<internal::Membership> for Configuration {
     }
 }
 
-/// Returns true if `ids` contains a majority of each set of voters. This deliberately doesn't use the product's code.
+/// Returns true if `ids` contains a majority of each set of voters. This is deliberately independent of the server's
+/// quorum code.
 pub fn is_quorum(voters: &[BTreeSet<u64>], ids: &BTreeSet<u64>) -> bool {
     let has_majority = |voters: &BTreeSet<u64>| 2 * voters.intersection(ids).count() > voters.len();
     voters.iter().all(has_majority)
 }
 
-/// The members from one point in time until the next view. A history without views has fixed members, all of which
-/// vote.
+/// The cluster's membership from time `at` until the next view. If a history has no views, the membership is fixed and
+/// every member is a voter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipView {
     pub at: RunNanos,
-    /// The sets of voters that a quorum may need a majority of. There are several during a change.
+    /// The voter sets. A quorum needs a majority of each set. There are several sets during a membership change.
     pub voters: Vec<BTreeSet<u64>>,
     /// The id of each node that is a member. A member that has lost its data isn't listed.
     pub nodes: BTreeMap<String, u64>,

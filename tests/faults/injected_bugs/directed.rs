@@ -1,5 +1,5 @@
-//! Directed tests: each is written for one specific injected bug that random faults rarely or never expose. It
-//! exercises the code that enforces the affected guarantee, so it doesn't depend on luck.
+//! Directed tests, each of which targets one injected bug that random faults rarely or never expose. Each test directly
+//! exercises the code that enforces the affected guarantee, so catching the bug doesn't depend on luck.
 //!
 //! A test returns a summary on success, or a description of the violation. `cargo test` also verifies that the tests
 //! pass without injected bugs.
@@ -31,7 +31,7 @@ use crate::harness::{copy_dir, writes};
 /// The result of a test: a summary on success, or a description of the violation.
 pub(super) type TestResult = Result<Result<String, String>, SetupError>;
 
-/// A test written for one specific injected bug. It gets an empty directory for its files.
+/// A test written for one specific injected bug. The argument is an empty directory for the test's files.
 pub(super) type Test = fn(&Path) -> TestResult;
 
 /// All tests in this module, keyed by the names used in the injected bug table.

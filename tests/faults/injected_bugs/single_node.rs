@@ -21,8 +21,8 @@ use crate::harness::{
 
 /// The timeout for each operation. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of log entries that are kept although a snapshot covers them. It is small so that there is something to
-/// purge.
+/// The number of log entries to retain behind a snapshot. The value is small, so that a snapshot causes some entries to
+/// be purged.
 const RETAINED_ENTRIES: u64 = 10;
 
 /// An error that prevents a test from running.

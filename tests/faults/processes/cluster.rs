@@ -129,8 +129,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Gives each node that starts from now on the current addresses of all members in `--join`. The cluster must have
-    /// formed.
+    /// Configures every node to use `--join` with the current addresses of all members. Takes effect the next time each
+    /// node starts. The cluster must already have formed.
     pub(crate) fn update_seeds(&mut self) {
         let address = |node: usize| self.servers[node].addresses.advertised.to_string();
         let seeds: Vec<String> = self.all_nodes().into_iter().map(address).collect();
@@ -195,8 +195,8 @@ impl Cluster {
         for (other, member) in &pairs {
             links.change((*other, *member), |flow| flow.mode = Mode::Held);
         }
-        // Node 0 contacts the next node only after `LATE_MEMBER` has responded. So once the next node has an identity,
-        // it is safe to block the outgoing links of `LATE_MEMBER` too.
+        // Node 0 doesn't contact `next` until `LATE_MEMBER` has responded. Once `next` has stored its identity, that
+        // response must have arrived, so it is safe to block the outgoing links of `LATE_MEMBER` too.
         self.wait_for_identity(next).await?;
         for (other, member) in &pairs {
             links.change((*member, *other), |flow| flow.mode = Mode::Held);

@@ -27,7 +27,7 @@ const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) enum DiskBackend {
     /// Loop-mounted disk images.
     Images,
-    /// Plain directories, with the reason why images are unavailable.
+    /// Plain directories, used if disk images are unavailable. The string explains why they are unavailable.
     Directories(String),
 }
 

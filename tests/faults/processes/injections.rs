@@ -90,7 +90,7 @@ mod tests {
             result,
             InjectionCheck::FaultsMissing("1 of 2 kill faults were injected".to_owned())
         );
-        // The machine can't cut the power.
+        // Power cuts aren't supported on this machine.
         results.record_unsupported("power_cut", 3, "not root");
         let skips = check_injections(&expected, &history(&["kill", "kill"]), &results);
         assert_eq!(

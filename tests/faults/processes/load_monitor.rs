@@ -58,7 +58,7 @@ impl LoadMonitor {
         }
     }
 
-    /// Returns a description of the delays if the machine was too busy to check time limits.
+    /// Returns a description of the scheduling delays if the machine was so busy that timing checks are unreliable.
     pub(crate) fn busy_reason(&self) -> Option<String> {
         let (sleeps, late) = (
             self.stats.sleeps.load(Ordering::Relaxed),

@@ -24,7 +24,7 @@ pub(crate) struct Violation {
 pub(crate) struct SkippedFaults {
     /// The total number of skipped faults.
     pub(crate) count: u64,
-    /// The number skipped because this machine doesn't support them.
+    /// The number of faults skipped because this machine doesn't support them.
     pub(crate) unsupported: u64,
     /// The reason for the most recent skip.
     pub(crate) reason: String,

@@ -1,4 +1,4 @@
-//! Converts transactions and changes of keys between the registry's types and the history's.
+//! Converts transactions and key changes between their registry and history representations.
 
 use roster::{
     model::{self, LeaseId, Revision, StoredKey},
@@ -7,7 +7,7 @@ use roster::{
 
 use crate::history::keys::{Compare, CompareTarget, KeyChange, KeyRange, KeyValue, Operation, Relation, Txn};
 
-/// Converts a transaction in the log to the history's form.
+/// Converts a transaction from its log representation to its history representation.
 pub(super) fn txn_from_command(txn: &registry::Txn) -> Txn {
     let range = |range: &model::KeyRange| KeyRange::new(text(&range.start), text(&range.end));
     let compare = |compare: &registry::Compare| Compare {
@@ -41,7 +41,7 @@ pub(super) fn txn_from_command(txn: &registry::Txn) -> Txn {
     }
 }
 
-/// Converts a transaction from a hand-written history to a command, without its reads.
+/// Converts a transaction in a hand-written history to a command, dropping any read operations.
 pub(super) fn txn_to_command(txn: &Txn) -> registry::Txn {
     let range = |range: &KeyRange| model::KeyRange::new(range.start.as_bytes(), range.end.as_bytes());
     let lease_id = |lease: i64| (lease != 0).then_some(LeaseId(lease.cast_unsigned()));

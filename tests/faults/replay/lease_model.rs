@@ -96,7 +96,7 @@ impl LeaseModel {
     }
 
     /// Returns the leases that the current entry must expire, in order. `key_count` returns the number of stored keys
-    /// that a lease holds besides its instances.
+    /// attached to a lease, not counting instances.
     pub(super) fn due_leases(&self, key_count: impl Fn(u64) -> usize) -> Vec<u64> {
         let (mut budget, mut ends) = (REMOVALS_PER_ENTRY as usize, Vec::new());
         for (deadline, id) in &self.by_deadline {

@@ -81,8 +81,8 @@ impl Leases {
         former.map(|(_, lease)| lease).chain(self.get(id))
     }
 
-    /// Returns the leases that are live once a prefix of the log has been applied, by id. `is_applied` tells whether a
-    /// position is in that prefix.
+    /// Returns the live leases, keyed by id, after a prefix of the log has been applied. `is_applied` returns true for
+    /// the positions in that prefix.
     #[must_use]
     pub fn live(&self, is_applied: impl Fn(Position) -> bool) -> BTreeMap<i64, &Lease> {
         let former = self.superseded.iter().map(|(id, lease)| (*id, lease));

@@ -54,7 +54,7 @@ pub struct Matches<'h> {
     /// The attempts and commands of each write.
     pub groups: BTreeMap<WriteIdentity, WriteGroup<'h>>,
     /// For each call, the index of the first attempt with the same request id. A call without an id maps to itself.
-    /// Because of deduplication, a write may have taken effect as early as its first attempt.
+    /// Retries are deduplicated, so a retried write may already have taken effect during its first attempt.
     pub first_attempts: Vec<usize>,
     /// For each call, the log position of the last command with the same request id or contents, or 0 if there is none.
     pub last_commands: Vec<Position>,
@@ -195,8 +195,8 @@ fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
     }
 }
 
-/// Returns true if a recorded rejection matches the command's reply. `REVISION_MISMATCH` carries the record's revision;
-/// all other rejections carry the registry's.
+/// Returns true if a recorded rejection matches the command's reply. For `REVISION_MISMATCH`, `revision` is the
+/// record's revision. For all other rejections, it is the registry's revision.
 fn is_same_rejection(revision: i64, reason: &str, reply: &CommandReply) -> bool {
     match &reply.result {
         Err(Rejection::RevisionMismatch { current, .. }) => {

@@ -80,10 +80,12 @@ pub enum EventKind {
     /// A transaction on keys.
     Txn {
         txn: Box<Txn>,
-        /// True if all comparisons held in the model of keys, or the reason why the model rejected the transaction.
+        /// The result according to the key-value reference model: `Ok` says whether all comparisons succeeded, and
+        /// `Err` says why the transaction was rejected.
         result: Result<bool, KeyRejection>,
     },
-    /// A removal of several instances, which only etcd's deletes in mounts use. Test clients never send it.
+    /// A removal of several instances, caused by deleting their mounted keys through the etcd API. Test clients never
+    /// send this command.
     BatchDeregister,
     /// Any other command.
     Command {

@@ -65,7 +65,7 @@ struct DiskState {
     /// Extra latency added to each sync.
     extra_latency: OverlappingFaults<Duration>,
     frozen: OverlappingFaults<()>,
-    /// True if the next sync fails.
+    /// True if the next sync should fail.
     fail_next_sync: bool,
     failure: Option<StorageError>,
     purged: BTreeMap<u64, Bytes>,
@@ -171,7 +171,8 @@ impl Disk {
         old_writes_survive
     }
 
-    /// Empties the disk of a stopped node, and returns a disk with the former contents. Active faults stay in effect.
+    /// Moves the durable contents of a stopped node's disk to a new disk, and returns the new disk. The original disk
+    /// is left empty, and its active faults stay in effect.
     pub(super) fn take_contents(&self) -> Self {
         let former = Self::new(0);
         let mut inner = self.lock();
@@ -207,7 +208,7 @@ impl Disk {
         self.lock().frozen.current().is_some()
     }
 
-    /// Makes the next sync fail. Nothing is written after it until the node restarts.
+    /// Makes the next sync fail. After the failure, nothing more is written until the node restarts.
     pub(super) fn fail_next_sync(&self) {
         self.lock().fail_next_sync = true;
     }

@@ -102,8 +102,8 @@ impl Streams {
         }
     }
 
-    /// Controls whether connections to a host are refused, as when the host is up but its node isn't running. If they
-    /// aren't refused, connections to a crashed host hang.
+    /// Sets whether a host refuses connections, which simulates a host that is up while its node is down. If `refusing`
+    /// is false, attempts to connect to a crashed host hang.
     pub(super) fn set_refusing(&self, host: &str, refusing: bool) {
         let mut links = self.lock();
         if refusing {
@@ -236,8 +236,8 @@ pub(super) async fn listen(port: u16) -> io::Result<impl Stream<Item = io::Resul
     }))
 }
 
-/// Tracks which links are cut, held or slow. Faults may overlap, and a link recovers only when all its faults have
-/// ended.
+/// Tracks the faults that drop, buffer or delay messages on each link. Faults may overlap, and a link recovers only
+/// when all its faults have ended.
 #[derive(Debug)]
 pub(super) struct LinkFaults {
     streams: Streams,
@@ -297,8 +297,8 @@ impl LinkFaults {
         }
     }
 
-    /// Ends one of the faults that hold back messages on a link. The messages are delivered once no fault holds or cuts
-    /// the link.
+    /// Ends one of the faults that buffer a link's messages. If it was the last such fault and the link isn't cut,
+    /// delivers the buffered messages.
     pub(super) fn release(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str) {
         let count = self.holds.entry(unordered_link(a, b)).or_default();
         *count = count.saturating_sub(1);

@@ -1,4 +1,5 @@
-//! The data that a simulated node has stored under one id. The checks keep it even after the machine has been wiped.
+//! The data that a simulated node has stored under one id. It is kept for the invariant checks even after the machine
+//! has been wiped.
 
 use roster::storage::{DataDir, SnapshotStore};
 
@@ -11,12 +12,13 @@ pub(super) struct Replica {
     pub(super) id: Option<u64>,
     pub(super) disk: Disk,
     pub(super) dir: DataDir,
-    /// The snapshots, once a node has opened them.
+    /// The snapshot store, or `None` until a node has opened it.
     pub(super) snapshots: Option<SnapshotStore>,
 }
 
 impl Replica {
-    /// Returns true if a snapshot covers `index`, or if the log has synced a matching entry there.
+    /// Returns true if a snapshot covers `index`, or if the durable log entry at `index` satisfies `matches` or has
+    /// been purged.
     pub(super) fn has_synced(&self, index: u64, matches: impl Fn(&[u8]) -> bool) -> bool {
         let is_in_log = match self.disk.durable_record(index) {
             DurableRecord::Record(bytes) => matches(&bytes),

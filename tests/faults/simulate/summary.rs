@@ -26,7 +26,7 @@ const REQUIRED_EVENTS: [(&str, &str); 9] = [
 /// The limit on the p99 recovery time: from when a majority is healthy again until the next commit.
 const P99_RECOVERY_MAX: Duration = Duration::from_secs(5);
 
-/// Returns [`REQUIRED_EVENTS`] and the corresponding events of keys.
+/// Returns [`REQUIRED_EVENTS`], plus the required events for stored keys, locks and queues.
 fn required_events() -> impl Iterator<Item = (&'static str, &'static str)> {
     REQUIRED_EVENTS.into_iter().chain(KeyCoverage::EVENTS)
 }
@@ -36,7 +36,7 @@ fn required_events() -> impl Iterator<Item = (&'static str, &'static str)> {
 pub struct Summary {
     /// The number of finished seeds.
     pub seeds: usize,
-    /// The lowest and the highest seed that have finished.
+    /// The lowest and highest seed among the finished runs.
     pub seed_range: Option<(u64, u64)>,
     /// The totals over all seeds. `seed`, `nodes` and `trace` come from the last seed to finish.
     pub total: Report,
@@ -77,8 +77,8 @@ impl Summary {
         }
     }
 
-    /// Returns the violations that concern all seeds together (missing coverage or slow recovery), as pairs of checker
-    /// name and description. Returns none if fewer than `COVERAGE_SEEDS_MIN` seeds have run.
+    /// Returns the violations found in the combined results of all seeds (missing coverage or slow recovery), as pairs
+    /// of checker name and description. Returns an empty list if fewer than `COVERAGE_SEEDS_MIN` seeds have run.
     #[must_use]
     pub fn aggregate_violations(&self) -> Vec<(&'static str, String)> {
         if self.seeds < COVERAGE_SEEDS_MIN {
@@ -177,7 +177,7 @@ impl Summary {
 mod tests {
     use super::*;
 
-    /// Returns the report of a seed with all required events.
+    /// Returns a report for a seed in which every required event occurred.
     fn passing_report(recovered_ms: u64) -> Report {
         Report {
             faults: [("kill".to_owned(), 1), ("hold".to_owned(), 1)].into(),

@@ -1,4 +1,4 @@
-//! Changes the members of a cluster through its API. The history doesn't list these calls as client traffic.
+//! Changes a cluster's membership through its API. These calls aren't recorded in the history as client traffic.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tonic::Request;
 
 use super::target::{Target, lazy_channel};
 
-/// A call that changes the members or the leader. The numbers are member ids.
+/// A membership change or leadership transfer request. Members are identified by id.
 #[derive(Clone, Debug)]
 pub enum MemberChange {
     Promote(Vec<u64>),
@@ -15,12 +15,12 @@ pub enum MemberChange {
         id: u64,
         force: bool,
     },
-    /// Transfers the leadership, by default to the most up-to-date voter.
+    /// Transfers the leadership to the given member, or to the most up-to-date voter if `None`.
     Transfer(Option<u64>),
 }
 
 impl MemberChange {
-    /// Returns the kind of fault under which a history records the call.
+    /// Returns the fault kind used to record this change in the history.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -31,7 +31,7 @@ impl MemberChange {
     }
 }
 
-/// Makes one attempt at the node with the given index.
+/// Sends `change` to the node with the given index, without retrying.
 ///
 /// # Errors
 /// The call fails or times out. The change may still take effect.

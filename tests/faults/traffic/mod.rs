@@ -13,8 +13,8 @@
 //! | `classify` | classification of failed calls: rejected, failed, or unknown |
 //! | `test_data` | the instances that clients register, and the selectors that they use |
 //! | `keep_alive_stream` | KeepAlive streams, with each message recorded as a call |
-//! | `members` | the calls that change the members |
-//! | `steps` | assembly of a watch's messages into steps |
+//! | `members` | membership change calls |
+//! | `steps` | assembly of a watch's messages into atomic updates (steps) |
 //! | others | one module for each kind of client |
 
 mod agent;
@@ -79,7 +79,8 @@ pub enum ClientKind {
     Zombie,
     /// Renews many leases on one pipelined stream, and abandons some of them.
     Renewer,
-    /// Uses keys through etcd's API: for configuration, as a watcher, as the holder of a lock, and as a queue's worker.
+    /// Uses etcd's API to read and write configuration keys, watch keys, acquire a lock, and process items from a
+    /// queue.
     KeyUser,
 }
 
@@ -99,7 +100,7 @@ impl ClientKind {
     ];
 
     /// Returns a kind for each client, in a mix that is chosen to exercise every checker. The first ten clients cover
-    /// all kinds, and the eleventh contends for the lock and the queue.
+    /// all kinds. The eleventh is a second `KeyUser`, so that two clients contend for the lock and the queue.
     #[must_use]
     pub fn mix(clients: usize) -> Vec<Self> {
         let extra_kinds = [

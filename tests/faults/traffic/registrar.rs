@@ -14,7 +14,8 @@ const INSTANCES_MAX: usize = 5;
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// To race with expiry, a client stops renewing a lease, and sends one last renewal within this time of its deadline.
+/// To provoke a race with expiry, the client stops renewing a lease and then sends one last renewal near the lease's
+/// deadline. This is the maximum offset from the deadline, in either direction.
 const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
 /// One incarnation of an instance, from its first Register to its end.

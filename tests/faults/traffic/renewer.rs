@@ -20,16 +20,17 @@ use crate::history::{Answer, Hold, Request};
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 2;
 
-/// The client sometimes renews an abandoned lease close to its expiry, to provoke a race. This is the maximum time
-/// between the expiry and that renewal.
+/// To provoke a race with expiry, the client sometimes renews an abandoned lease near the lease's deadline. This is the
+/// maximum offset from the deadline, in either direction.
 const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
-/// The timing of this client's leases, by lease id.
+/// The TTLs and scheduled renewal times of this client's leases, by lease id.
 #[derive(Default)]
 struct LeaseSchedule {
     /// The TTL of each lease that the client is renewing or plans to renew again.
     ttl: BTreeMap<i64, Duration>,
-    /// The time at which the client resumes renewing an abandoned lease, so that the renewal races with the expiry.
+    /// The time at which to resume renewing each abandoned lease. It is chosen so that the renewal races with the
+    /// lease's expiry.
     renew_again_at: BTreeMap<i64, Instant>,
 }
 

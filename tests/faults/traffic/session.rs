@@ -145,7 +145,7 @@ impl Session {
         }
     }
 
-    /// Creates a second session like [`Session::fork`], but one that shares this session's connections.
+    /// Like [`Session::fork`], but the new session shares this session's connections.
     pub(super) fn fork_with_same_connections(&mut self) -> Self {
         let mut rng = StdRng::seed_from_u64(self.rng.next_u64());
         let node_index = rng.random_range(0..self.channels.len());

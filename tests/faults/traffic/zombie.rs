@@ -53,7 +53,7 @@ async fn send_late_writes(session: &mut Session, key: Key) {
             deregister(session, &key, incarnation).await;
         }
         if session.rng.random_bool(0.3) {
-            // The server must also reject an incarnation that was deregistered.
+            // If this incarnation was deregistered, the server must also refuse to register it again.
             register(session, &key, incarnation).await;
         }
     }

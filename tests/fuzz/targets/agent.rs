@@ -1,4 +1,4 @@
-//! Fuzzes the parsers of the agent: Consul's JSON, DNS, and the protocols of Redis and ZooKeeper.
+//! Fuzzes the agent's parsers for Consul JSON, DNS messages, and the Redis and ZooKeeper protocols.
 
 use std::{fmt::Debug, io, net::Ipv4Addr, sync::LazyLock, time::Duration};
 
@@ -47,7 +47,7 @@ static SNAPSHOT: LazyLock<Snapshot> = LazyLock::new(|| {
     snapshot
 });
 
-/// Checks that every response is a valid message that fits its transport.
+/// Checks that every response is a valid DNS message within the size limit of its transport (UDP or TCP).
 pub(crate) fn run_dns(bytes: &[u8]) -> Verdict {
     let responder = dns::Responder {
         snapshot: Some(&SNAPSHOT),

@@ -281,7 +281,7 @@ fn generate_command(input: &mut FuzzInput<'_>) -> Command {
     }
 }
 
-/// Generates a change to a quota and to an expiry guard.
+/// Generates a settings change that sets or clears one namespace quota and one expiry guard.
 fn generate_scoped_settings(input: &mut FuzzInput<'_>) -> SettingsChange {
     let (namespace, service) = key(input).service_key();
     let quota = input.with_probability(60).then(|| u64::from(input.next_below(6)) + 1);

@@ -49,7 +49,7 @@ pub(crate) struct Node {
     pub(crate) log_path: PathBuf,
     /// The value of `--initial-cluster`, or empty to omit it.
     pub(crate) initial_cluster: String,
-    /// More arguments for each start.
+    /// Extra command-line arguments, passed every time the node starts.
     pub(crate) flags: Vec<String>,
     child: Option<Child>,
     /// The exit status, set once `child` has been reaped. After that the PID may be reused, so it must not be

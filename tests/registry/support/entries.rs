@@ -285,7 +285,7 @@ pub fn low_limits() -> Settings {
     }
 }
 
-/// Returns settings with an expiry guard that is easy to trigger in all namespaces.
+/// Adds an easily triggered expiry guard to `settings` for every namespace in `KEYS`.
 pub fn with_guards(mut settings: Settings) -> Settings {
     for name in KEYS {
         let guard = ExpiryGuard {

@@ -155,7 +155,7 @@ fn small_limits() -> impl Strategy<Value = HubLimits> {
             total_queue_changes: 2 * queue_changes,
             retained_bytes: queue_bytes,
             watches: WATCHERS_MAX,
-            // Half of the runs often exceed this budget.
+            // In about half of the runs, this budget is so low that `publish` often exceeds it.
             publish_cost: if step_changes % 2 == 0 {
                 queue_bytes / 100
             } else {

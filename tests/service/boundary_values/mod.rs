@@ -27,7 +27,7 @@ use crate::{
     support::{key, list_all_request, new_instance, proto_duration, put, service_selector},
 };
 
-/// A lease that exists before each request.
+/// The id of a lease that is guaranteed to exist when each request is sent.
 const EXISTING_LEASE_ID: i64 = (1 << 62) + 7;
 
 /// Stands in for the existing instance's id in encoded requests. Must be the same length as a real id.
@@ -219,7 +219,8 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
             },
         ),
         "Drain" | "Undrain" | "CountWatchers" => {
-            // These requests have the key in the same field.
+            // All three request types use the same field number for the key, so an encoded `DrainRequest` is valid for
+            // each of them.
             let key = Some(key("existing", ID_PLACEHOLDER));
             to_dynamic(
                 &input,

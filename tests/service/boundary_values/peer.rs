@@ -42,7 +42,7 @@ impl CallMetadata {
     }
 }
 
-/// Returns a valid message from a leader of term 0.
+/// Returns a valid request for `method`, as if sent by a leader in term 0.
 #[allow(clippy::too_many_lines, reason = "one arm per method")]
 fn valid_request(method: &MethodDescriptor, call_metadata: &CallMetadata) -> DynamicMessage {
     let input = method.input();
@@ -227,7 +227,8 @@ async fn invalid_peer_messages_change_nothing() {
     cluster.assert_equal_states().await;
 }
 
-/// Forwards a command that only the leader may propose, and that would stop every node.
+/// Forwards a `SetFormat` command with an unknown format. Only the leader may propose `SetFormat`, and this command
+/// would stop every node if it were applied.
 async fn forward_unknown_format(cluster: &Cluster, leader: usize, call_metadata: &CallMetadata) {
     let set_format = internal::SetFormat {
         format: 1_000,
@@ -267,7 +268,8 @@ async fn forward_unknown_format(cluster: &Cluster, leader: usize, call_metadata:
     panic!("the leader has closed the stream");
 }
 
-/// Sends the term after which no election would be possible.
+/// Checks that the node rejects Append and Vote requests with the maximum term. Adopting that term would make further
+/// elections impossible.
 async fn send_largest_term(channel: &Channel, call_metadata: &CallMetadata) {
     let vote = Some(internal::Vote {
         term: 1 << 60,

@@ -13,7 +13,7 @@ const INVALID_UTF8: &[u8; PLACEHOLDER.len()] = b"\xff\xfe\x80\xc0\xed\xa0";
 /// A copy of a valid message with one mutation applied.
 #[derive(Debug)]
 pub(crate) struct Variant {
-    /// The path of the changed field, as an error would name it.
+    /// The path of the mutated field, in the format that error messages use.
     pub(crate) path: String,
     /// A description of the change.
     pub(crate) description: String,

@@ -13,7 +13,7 @@ pub(super) struct WorkloadSpec {
 }
 
 impl WorkloadSpec {
-    /// Returns true if `pattern` is the id, or its beginning followed by `*`.
+    /// Returns true if `pattern` is the id, or a prefix of the id followed by `*`.
     pub(super) fn matches(&self, pattern: &str) -> bool {
         (pattern.strip_suffix('*')).map_or(self.id == pattern, |prefix| self.id.starts_with(prefix))
     }
@@ -94,12 +94,13 @@ const fn cpu(target: Target) -> Metric {
 const AT_MOST_ONE_THIRD: Target = Target::MaxRatio(0.334);
 const AT_MOST_ONE_SIXTH: Target = Target::MaxRatio(0.167);
 
-/// The option that makes a workload use plain keys. Such a workload calls both systems with the same etcd client.
+/// The option that makes a workload use plain keys. Such a workload uses the same etcd client for both Roster and etcd.
 pub(super) const KEYS_OPTION: &str = "--keys";
 
 const KEY_METRICS: &[Metric] = &[rate(Target::None), p99(Target::None), cpu(Target::None)];
 
-/// Describes a workload on plain keys. The last of its arguments takes the number of callers.
+/// Describes a workload on plain keys. `$callers` is appended to the arguments, so the last argument must be the option
+/// that sets the number of clients, writers or watchers.
 macro_rules! keys {
     ($name:literal, $callers:literal, $description:literal, $write:literal, [$($argument:literal),*]) => {
         WorkloadSpec {

@@ -4,7 +4,8 @@
 //! key with that lease. Listing and watching a service operate on a key prefix. Calls go through the `etcd-client`
 //! crate. Renewals are the exception, because that crate can't renew multiple leases on one stream.
 //!
-//! With `--keys`, the workloads use plain keys instead. Roster serves etcd's API too, so the same code measures both.
+//! With `--keys`, the workloads use plain keys without leases instead. Roster also serves etcd's API, so the same code
+//! can benchmark both systems.
 
 mod backend;
 mod connection;
@@ -31,7 +32,7 @@ pub(crate) struct EtcdArgs {
     /// Client addresses of the nodes
     #[arg(long, global = true)]
     endpoints: Option<Endpoints>,
-    /// Write keys without a lease in this way, and read one key instead of a prefix
+    /// Use this operation to write keys without a lease, and read single keys instead of prefixes
     #[arg(long, global = true, value_enum, value_name = "WRITE")]
     keys: Option<KeyWrite>,
 }

@@ -16,11 +16,11 @@ pub(super) enum KeyWrite {
     CompareAndSwap,
 }
 
-/// The writer of one client.
+/// Writes plain keys for one client.
 #[derive(Clone)]
 pub(super) struct PlainKeys {
     write: KeyWrite,
-    /// The `mod_revision` of each key that this client has swapped.
+    /// The last known `mod_revision` of each key that this client writes with compare-and-swap.
     revisions: HashMap<String, i64>,
 }
 
@@ -60,7 +60,7 @@ impl PlainKeys {
             *revision = response.header().map_or(0, ResponseHeader::revision);
             return Ok(());
         }
-        // Clients don't share keys, so this only happens after a write that failed but was applied.
+        // Clients don't share keys, so the comparison fails only if an earlier write returned an error but was applied.
         if let Some(TxnOpResponse::Get(current)) = response.op_responses().first() {
             *revision = current.kvs().first().map_or(0, KeyValue::mod_revision);
         }

@@ -75,7 +75,7 @@ pub(crate) struct ScaleArgs {
     /// Number of instances
     #[arg(long, default_value_t = 1_000_000)]
     instances: usize,
-    /// Number of leases that hold the instances
+    /// Number of leases to spread the instances across
     #[arg(long, default_value_t = 100_000)]
     leases: usize,
     /// Duration of the load, in minutes

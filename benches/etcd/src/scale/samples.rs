@@ -14,7 +14,7 @@ pub(super) enum CallKind {
     Write,
     /// A linearizable list of one service.
     List,
-    /// A stale list of one service.
+    /// A stale read that lists the instances of one service.
     ListStale,
     /// A message that renews 100 leases.
     Renew,

@@ -17,7 +17,8 @@ pub(super) struct RemovalTracker {
     is_removed: Vec<bool>,
     /// For each instance, true if it has appeared in the snapshot being received. `None` if no snapshot is in progress.
     snapshot: Option<Vec<bool>>,
-    /// The delays from deadline to removal, and any errors. Early removals are excluded.
+    /// The delay between each lease's deadline and the removal of its instance, plus any errors. Removals before the
+    /// deadline are excluded.
     pub(super) measurements: Measurements,
     pub(super) early_count: u64,
     /// The number of times the watcher fell behind and was reset with a snapshot.

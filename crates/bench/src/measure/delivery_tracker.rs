@@ -146,8 +146,8 @@ impl DeliveryTracker {
     /// Classifies skipped changes as coalesced or lost. Call this after a message whose `more` flag is false.
     pub fn classify_gaps(&mut self) {
         for gap in self.gaps.drain(..) {
-            // The writer's last `records_per_writer` writes are each the latest write to a record. They can't have been
-            // coalesced, so any that are missing were lost.
+            // None of the writer's last `records_per_writer` writes has been overwritten, so they can't have been
+            // coalesced. If one of those writes is missing, it was lost.
             let oldest_live_seq = self.next_seq[gap.writer].saturating_sub(self.records_per_writer);
             let lost = gap.to - oldest_live_seq.clamp(gap.from, gap.to);
             self.anomalies.lost += lost;

@@ -1,5 +1,5 @@
-//! Collects operation counts, latencies and errors. Each task records its own measurements to avoid locking, and they
-//! are merged at the end of the run.
+//! Collects operation counts, latencies and errors. To avoid locking, each task records its own measurements, which are
+//! merged at the end of the run.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -47,7 +47,7 @@ impl ErrorCounts {
         }
     }
 
-    /// Adds the errors of another task.
+    /// Merges another task's error counts into `self`.
     pub fn merge(&mut self, other: Self) {
         for (reason, (count, message)) in other.0 {
             self.add_many(CallError { reason, message }, count);

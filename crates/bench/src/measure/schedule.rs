@@ -127,12 +127,12 @@ impl ProgressCounters {
         (0..count).map(|_| Arc::default()).collect()
     }
 
-    /// Adds completed operations.
+    /// Adds `operations` to the count of completed operations.
     pub fn record(&self, operations: u64) {
         self.operations.fetch_add(operations, Relaxed);
     }
 
-    /// Adds a failed call.
+    /// Counts a failed call.
     pub fn record_error(&self) {
         self.errors.fetch_add(1, Relaxed);
     }

@@ -32,7 +32,7 @@ impl WriteCounts {
         rx
     }
 
-    /// Records that a writer is done, with its number of acknowledged writes.
+    /// Marks a writer as finished, and records its number of acknowledged writes.
     pub fn finish(&self, writer: usize, count: u64) {
         self.counts[writer].store(count, Ordering::Release);
         if self.active_writers.fetch_sub(1, Ordering::AcqRel) == 1 {

@@ -7,8 +7,8 @@ use tonic::Status;
 
 use crate::measure::CallError;
 
-/// Uses the reason in the status's `ErrorInfo` if there is one. Otherwise, uses the gRPC code or the kind of connection
-/// error.
+/// Converts a gRPC status to a call error. The error's reason comes from the status's `ErrorInfo` if present, and
+/// otherwise from the gRPC code or the kind of connection error.
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
         let error = Error::new("the node", ErrorKind::from_status(&status, Duration::ZERO));

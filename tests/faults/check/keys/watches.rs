@@ -1,8 +1,9 @@
-//! Checks K4: a watch of keys delivers exactly the changes in its range, in order and without splitting a revision.
-//! Its position never moves backwards, because a client that resumed from there would get changes twice.
+//! Checks K4: a watch on a key range delivers exactly the changes in that range, in order, and never splits a revision
+//! across responses. The watch's revision must never decrease, because a client that resumed from the lower revision
+//! would receive duplicate changes.
 //!
-//! A client resumes after the revision of its last response, so checking each stream also checks the resumed watch. A
-//! stream that stops delivering anything isn't detected.
+//! A client resumes after the revision of its last response, so checking each stream separately also covers watches
+//! that span several streams. This checker doesn't detect stalled streams.
 
 use super::super::{CheckInput, Findings};
 use crate::{

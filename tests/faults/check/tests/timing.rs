@@ -55,7 +55,8 @@ fn history_with_slow_call(predicate: fn(&Request) -> bool, elapsed: RunNanos) ->
 fn slow_response_from_reachable_node_is_reported() {
     let (mut history, node, sent) = history_with_slow_call(is_register, 7 * SECOND);
     assert_eq!(rejecting_checkers(&history), ["A2"]);
-    // A partitioned node must still respond. A node that is unreachable or dead is exempt.
+    // A node that is partitioned from its peers must still respond. A node that is dead or that clients can't reach is
+    // exempt.
     history.faults = vec![fault("partition", &node, sent, sent + 8 * SECOND)];
     assert_eq!(rejecting_checkers(&history), ["A2"]);
     history.faults[0].client_impact = ClientImpact::Isolated;

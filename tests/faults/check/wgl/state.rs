@@ -29,8 +29,8 @@ pub(super) enum Operation {
     EndLease(Vec<(u32, RecordVersion)>),
     /// A call that found no record for this key.
     Absent(u32),
-    /// A `FENCED` rejection: the record must have a higher incarnation, or be absent, because its tombstone also
-    /// rejects old incarnations.
+    /// A `FENCED` rejection: the record must either have a higher incarnation or be absent. It may be absent because a
+    /// removed record leaves a tombstone, which also rejects old incarnations.
     Fenced { key: u32, incarnation: i64 },
     /// A read: `records` must exist. If `exhaustive` is set, the key ranges must contain no other records.
     Read {

@@ -21,7 +21,8 @@ const DEFAULT_FILE_LIMIT: u64 = 1_024;
 /// The average interval at which a flapping link changes its state.
 const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Each round delays one in this many connections. Each direction counts as a separate connection.
+/// The fraction of connections to delay in each round, expressed as 1 in N. Each direction counts as a separate
+/// connection.
 const DELAYED_CONNECTIONS_ONE_IN: usize = 8;
 /// The range of connection delays. Some exceed the 2.5 s after which a node abandons a silent connection, so the data
 /// arrives after its sender has given up.

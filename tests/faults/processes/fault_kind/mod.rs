@@ -97,7 +97,7 @@ pub(crate) enum FaultKind {
     PowerCut(Targets),
     /// Fills a disk, leaving `leave_mib` MiB free.
     DiskFull { targets: Targets, leave_mib: u64 },
-    /// Fills disks of different sizes at the same speed until all are full.
+    /// Gradually fills disks until all are full. The disks differ in size, but are filled at the same rate.
     GradualDiskFill(Targets),
     /// Stops draining a node's log output pipe.
     BlockOutput(Targets),

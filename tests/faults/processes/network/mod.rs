@@ -159,7 +159,7 @@ mod tests {
             timeout(SILENCE_TIMEOUT, self.stream.read_u8()).await.ok()?.ok()
         }
 
-        /// Returns the next byte, which must arrive.
+        /// Returns the next byte. Panics if the read fails or times out.
         async fn read(&mut self) -> u8 {
             timeout(TIMEOUT, self.stream.read_u8()).await.unwrap().unwrap()
         }

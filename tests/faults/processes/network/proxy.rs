@@ -10,8 +10,8 @@ use tokio::{
 use super::{LinkEnd, Links, Mode, Pids, socket_owner::find_connecting_node};
 use crate::flow::{CopyOutcome, copy_bidirectional};
 
-/// Forwards connections to `upstream`. Aborting the task closes all of them. `from` is the client that uses the proxy.
-/// It is `None` for a proxy between nodes, which identifies the sender of each connection itself.
+/// Forwards connections to `upstream`. Aborting the task closes all connections. `from` is the client that uses the
+/// proxy. Pass `None` for a peer proxy, which looks up the source node of each connection.
 pub(super) async fn run(
     listener: TcpListener,
     from: Option<LinkEnd>,

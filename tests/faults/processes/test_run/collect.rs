@@ -160,7 +160,7 @@ impl TestRun {
             self.recorder.record(Event::Log(record));
         }
         // The log may end before `through`: a node can apply an entry before writing it locally, if a quorum of other
-        // nodes has it.
+        // nodes has already persisted the entry.
         self.next_log_index[node] = self.next_log_index[node].max(committed.until);
         std::fs::remove_dir_all(&copy)
     }

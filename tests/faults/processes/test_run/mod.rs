@@ -50,7 +50,8 @@ pub(crate) struct TestRun {
     pub(crate) rng: StdRng,
     pub(crate) results: RunResults,
     pub(crate) dir: PathBuf,
-    /// The nodes that have an active fault, such as a kill or a pause, that can't be combined with another such fault.
+    /// The nodes that are under an exclusive fault, such as a kill or a pause. Only one such fault can be active on a
+    /// node at a time.
     pub(crate) reserved_nodes: BTreeSet<usize>,
     pub(crate) options: traffic::Options,
     /// The link changes of each active fault, oldest first.
@@ -160,7 +161,7 @@ impl TestRun {
         }
     }
 
-    /// Records a change of the members.
+    /// Applies `change` to the membership view, and records the new view in the history.
     pub(crate) fn update_view(&mut self, change: impl FnOnce(&mut MembershipView)) {
         change(&mut self.view);
         self.view.at = self.recorder.now();

@@ -37,10 +37,10 @@ impl LogImage {
         self.records.get(at)
     }
 
-    /// Returns the highest index that is known to be committed when the log is purged through `index`. `marker` is the
-    /// encoded log id of the last purged entry. If the local entry at `index` has the same term, all entries up to
-    /// `index` are committed. Otherwise a snapshot is replacing a divergent log, and only entries up to the stored
-    /// commit index are known to be committed.
+    /// Returns the highest index known to be committed, given a purge of the log through `index`. `marker` is the
+    /// encoded log id of the last purged entry. If the local entry at `index` has the same term as `marker`, all
+    /// entries up to `index` are committed. Otherwise a snapshot is replacing a divergent log, and only entries up to
+    /// the stored commit index are known to be committed.
     fn highest_committed_index(&self, index: u64, marker: &Bytes) -> u64 {
         let id = |bytes: &Bytes| PeerLog::decode(bytes.as_ref()).ok().and_then(|marked| marked.log_id);
         let term = |bytes: &Bytes| LogRecord::decode(bytes.as_ref()).ok().map(|record| record.term);

@@ -1,4 +1,4 @@
-//! Sends the operator's calls to the Cluster service, from a simulated host of its own.
+//! Sends the operator's calls to the Cluster service from a dedicated simulated host.
 
 use std::{
     collections::BTreeMap,
@@ -22,12 +22,12 @@ pub(super) struct Call {
     pub(super) change: MemberChange,
     /// The index of the node that receives the call.
     pub(super) via: usize,
-    /// The names of the nodes that the change is about.
+    /// The names of the nodes that the change affects.
     pub(super) nodes: Vec<String>,
     pub(super) timeout: Duration,
 }
 
-/// Starts calls, and tracks them.
+/// Sends the operator's membership change calls, and tracks their results.
 pub(super) struct Calls {
     sender: mpsc::UnboundedSender<Call>,
     state: Arc<Mutex<CallsState>>,

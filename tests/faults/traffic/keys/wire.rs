@@ -9,7 +9,7 @@ use crate::history::keys::{
     Compare, CompareTarget, KeyChange, KeyValue, Operation, OperationResult, Relation, Txn, TxnReply,
 };
 
-/// Converts one of Roster's lease ids to etcd's, or back. Both use 0 for no lease.
+/// Converts a Roster lease id to an etcd lease id, or vice versa. In both APIs, 0 means no lease.
 pub(super) fn convert_lease(id: i64) -> i64 {
     if id == 0 {
         0
