@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use rand::Rng as _;
 use roster::wire::v1::{self, registry_client::RegistryClient, watch_many_request::Request as StreamRequest};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -22,7 +22,9 @@ const WATCHES_PER_STREAM: std::ops::Range<i64> = 2..7;
 const REQUEST_QUEUE_CAPACITY: usize = 32;
 /// The timeout for opening the stream and for receiving each message.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
-
+/// The time after which the client closes its first stream. Later streams only end by chance or because of a fault, so
+/// without this limit, a short run might never resume a watch.
+const FIRST_STREAM_DURATION: Duration = Duration::from_secs(3);
 /// The pause before the next stream.
 const RECONNECT_DELAY: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(300);
 
@@ -36,11 +38,12 @@ struct RunningWatch {
 /// Runs the client until it is stopped. Each stream resumes the watches of the previous one.
 pub(super) async fn run(mut session: Session) {
     let mut to_resume: Vec<WatchSpec> = Vec::new();
+    let mut leave_at = Some(Instant::now() + FIRST_STREAM_DURATION);
     while session.is_running() {
         while i64::try_from(to_resume.len()).unwrap_or(i64::MAX) < session.rng.random_range(WATCHES_PER_STREAM) {
             to_resume.push(WatchSpec::random(&mut session));
         }
-        to_resume = run_stream(&mut session, to_resume).await;
+        to_resume = run_stream(&mut session, to_resume, leave_at.take()).await;
         session.switch_node();
         let pause = session.rng.random_range(RECONNECT_DELAY);
         session.sleep(pause).await;
@@ -48,14 +51,14 @@ pub(super) async fn run(mut session: Session) {
 }
 
 /// Runs one stream on one node. Returns its watches, for the next stream to resume.
-async fn run_stream(session: &mut Session, watches: Vec<WatchSpec>) -> Vec<WatchSpec> {
+async fn run_stream(session: &mut Session, watches: Vec<WatchSpec>, leave_at: Option<Instant>) -> Vec<WatchSpec> {
     let (requests, outgoing) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let mut running: BTreeMap<i64, RunningWatch> = BTreeMap::new();
     let mut next_id = 1;
     for spec in watches {
         create_watch(session, &requests, &mut running, &mut next_id, spec);
     }
-    let end = read_stream(session, requests, outgoing, &mut running, &mut next_id).await;
+    let end = read_stream(session, requests, outgoing, &mut running, &mut next_id, leave_at).await;
     let mut to_resume = Vec::new();
     for (_, watch) in running {
         to_resume.push(finish_watch(watch, end.as_deref()));
@@ -108,6 +111,7 @@ async fn read_stream(
     outgoing: mpsc::Receiver<v1::WatchManyRequest>,
     running: &mut BTreeMap<i64, RunningWatch>,
     next_id: &mut i64,
+    leave_at: Option<Instant>,
 ) -> Option<String> {
     let stop = session.stop.clone();
     let opened = tokio::select! {
@@ -133,7 +137,7 @@ async fn read_stream(
             session.cluster_id.clone_from(&header.cluster_id);
         }
         handle_message(session, message, running);
-        if session.rng.random_bool(0.003) {
+        if session.rng.random_bool(0.003) || leave_at.is_some_and(|at| Instant::now() >= at) {
             return Some("LEFT".to_owned());
         }
         replace_some_watches(session, &requests, running, next_id);
