@@ -122,8 +122,12 @@ pub(super) async fn write<Q: Clone, R, F: Future<Output = Result<Response<R>, St
     send: impl Fn(KvClient<Channel>, Request<Q>) -> F,
 ) -> Result<R, Error> {
     // The write can't be retried after a timeout, so send a read first to find a responsive node that has a quorum.
-    let probe = range(client, key_only_request(key)).await;
-    probe.map_err(|error| error.with_outcome(WriteOutcome::NotApplied))?;
+    // If the read is denied, send the write anyway, so that the error names the role that the caller needs.
+    if let Err(error) = range(client, key_only_request(key)).await
+        && error.code() != Code::PermissionDenied
+    {
+        return Err(error.with_outcome(WriteOutcome::NotApplied));
+    }
     let call = client.call_once(message, |channel, request| {
         mark_definite_errors(send(kv_stub(channel), request))
     });
