@@ -1,6 +1,6 @@
 //! `roster auth`: manages tokens and anonymous access.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use roster_api::v1::{self, grant::Target};
@@ -9,16 +9,13 @@ use serde_json::json;
 
 use super::{
     failure::Failure,
-    session::Session,
+    session::{Session, WARNING_TIMEOUT},
     table::{Table, age_or_dash, duration_or_dash},
 };
 use crate::{
     model::{Grant, Pattern, Role, ServicePattern, TokenName},
     wire::access::new_token,
 };
-
-/// The timeout for each page of tokens that `token revoke` reads to detect the last admin token.
-const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Subcommand, Debug)]
 pub(super) enum AuthCommand {
@@ -120,8 +117,7 @@ impl AuthCommand {
                     AnonymousRole::Read => v1::grant::Role::Read,
                     AnonymousRole::None => v1::grant::Role::None,
                 };
-                let response = session.client.set_anonymous_access(role).await?;
-                session.output.print_response(&response, || [describe_anonymous(role)])
+                set_anonymous_access(session, role).await
             }
             Self::Status => {
                 let response = session.client.auth_status().await?;
@@ -175,10 +171,29 @@ fn not_found(name: &TokenName) -> Failure {
     ))
 }
 
+async fn set_anonymous_access(session: &mut Session, role: v1::grant::Role) -> Result<(), Failure> {
+    // Read the open streams first, because the change may close them. They only serve the warning, so a failure must
+    // not prevent the change.
+    let before = match role {
+        v1::grant::Role::Admin | v1::grant::Role::Write => None,
+        _ => session.client.with_timeout(WARNING_TIMEOUT).auth_status().await.ok(),
+    };
+    let response = session.client.set_anonymous_access(role).await?;
+    let callers = before.map(|status| status.anonymous_callers).unwrap_or_default();
+    if let Some(example) = callers.iter().find(|usage| usage.open_streams > 0) {
+        session.output.print_note(&format!(
+            "callers without a token, such as {}, had open streams. They can no longer renew leases, so their \
+             instances will expire. To restore their access, run `roster auth anonymous write`",
+            example.caller
+        ));
+    }
+    session.output.print_response(&response, || [describe_anonymous(role)])
+}
+
 async fn revoke(session: &mut Session, name: &TokenName) -> Result<(), Failure> {
     // List the tokens first, because the caller may be revoking its own. The list only serves the warning, so a failure
     // must not prevent the revocation of a stolen token.
-    let before = all_tokens(&session.client.with_timeout(ADMIN_CHECK_TIMEOUT)).await;
+    let before = all_tokens(&session.client.with_timeout(WARNING_TIMEOUT)).await;
     let response = session.client.revoke_token(name.as_str()).await?;
     if !response.existed {
         return Err(not_found(name));

@@ -13,6 +13,9 @@ use super::{
 };
 use crate::model::ADMIN_SOCKET_FILE;
 
+/// The timeout for a read that a command only makes to decide whether to print a warning.
+pub(super) const WARNING_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The options that all commands accept.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]

@@ -1,13 +1,17 @@
 //! `roster cluster settings`: shows and changes the cluster-wide settings.
 
-use std::ops::RangeInclusive;
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use clap::Args;
-use roster_api::{limits, time::duration_to_proto, v1};
+use roster_api::{
+    limits,
+    time::duration_to_proto,
+    v1::{self, selector::Scope},
+};
 
 use super::{
     failure::Failure,
-    session::Session,
+    session::{Session, WARNING_TIMEOUT},
     table::{ColumnAligner, duration_or_dash},
     values::parse_duration,
 };
@@ -76,12 +80,57 @@ impl SettingsArgs {
         for change in &self.changes {
             apply_change(&mut settings, change).map_err(Failure::Usage)?;
         }
-        let response = session.client.change_settings(settings).await?;
+        let response = session.client.change_settings(settings.clone()).await?;
+        warn_about_empty_scopes(session, &settings).await;
         let rows = rows(response.settings.clone().unwrap_or_default());
         session
             .output
             .print_response(&response, || ColumnAligner::default().lines(&rows))
     }
+}
+
+/// Warns about new quotas and guards that apply to no instance, because their names may be mistyped.
+async fn warn_about_empty_scopes(session: &mut Session, changes: &v1::Settings) {
+    let quotas = changes.namespace_quotas.iter().filter(|quota| quota.max_instances > 0);
+    let guards = changes.expiry_guards.iter().filter(|guard| guard.max_percent > 0);
+    let mut scopes = BTreeSet::from_iter(quotas.map(|quota| (quota.namespace.as_str(), "")));
+    scopes.extend(guards.map(|guard| (guard.namespace.as_str(), guard.service.as_str())));
+    let client = session.client.with_timeout(WARNING_TIMEOUT);
+    for (namespace, service) in scopes {
+        let scope = match service {
+            "" => Scope::AllServices(true),
+            name => Scope::Services(v1::Services {
+                names: vec![name.to_owned()],
+            }),
+        };
+        let request = v1::ListRequest {
+            selector: Some(v1::Selector {
+                namespace: namespace.to_owned(),
+                scope: Some(scope),
+                ..Default::default()
+            }),
+            page_size: 1,
+            ..Default::default()
+        };
+        let name = format_scope(namespace, service);
+        match client.list(request).await {
+            Ok(page) if page.instances.is_empty() => {
+                let note = format!("{name} has no instances yet: check that the name is correct");
+                session.output.print_note(&note);
+            }
+            Ok(_) => {}
+            Err(error) => {
+                let consequence = format!("the settings were changed, but the name {name} wasn't checked");
+                return session.output.print_recoverable_error(&consequence, &error);
+            }
+        }
+    }
+}
+
+/// Formats `NAMESPACE[/SERVICE]`.
+fn format_scope(namespace: &str, service: &str) -> String {
+    let slash = if service.is_empty() { "" } else { "/" };
+    format!("{namespace}{slash}{service}")
 }
 
 fn format_range(range: &RangeInclusive<i64>) -> String {
@@ -127,9 +176,8 @@ fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
         ]);
     }
     for guard in settings.expiry_guards {
-        let slash = if guard.service.is_empty() { "" } else { "/" };
         rows.push([
-            format!("{}{slash}{}:{GUARD_SETTING}", guard.namespace, guard.service),
+            format!("{}:{GUARD_SETTING}", format_scope(&guard.namespace, &guard.service)),
             format!("{}%,{}", guard.max_percent, duration_or_dash(guard.keep_for)),
         ]);
     }

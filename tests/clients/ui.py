@@ -311,12 +311,15 @@ def alarms(harness):
 def service_with_kept_instances_is_degraded(harness):
     with closing(harness.new_cluster("kept", size=1).start()) as cluster, new_page(harness) as page:
         server, instances = cluster["n1"], [new_instance("web", name) for name in "abc"]
-        cluster.cli("cluster", "settings", "default:expiry-guard=30%")
+        cluster.cli("cluster", "settings", "default:expiry-guard=30%", "default:instances=50")
         batch_register(server.node, instances, lease=grant_lease(server.node, 2).lease.lease_id)
         visit(page, server, "/services", "web")
         expect(page.locator("main tbody tr")).to_contain_text([re.compile("3 kept.*Degraded")], timeout=20_000)
         require_accessible(page, "the services with kept instances")
         visit(page, server, "/services/default/web", "Degraded")
+        visit(page, server, "/cluster", "Settings")
+        expect(page.locator("main")).to_contain_text(re.compile(r"Quota of default\s*50 instances"))
+        expect(page.locator("main")).to_contain_text(re.compile(r"Expiry guard of default\s*30\s%, keeps for 15\smin"))
 
 
 @check("unreachable-node")

@@ -195,5 +195,12 @@ function settingsCard({ header, settings, format }) {
     ["Max. instances", number(settings.maxInstances)],
     ["Max. leases", number(settings.maxLeases)],
     ["Max. instances per lease", number(settings.maxInstancesPerLease)],
+    ["Max. size of stored keys", byteSize(settings.maxTotalKeyBytes)],
+    ...(settings.namespaceQuotas ?? []).map(({ namespace, maxInstances }) =>
+      [`Quota of ${namespace}`, `${number(maxInstances)} instances`]),
+    ...(settings.expiryGuards ?? []).map(({ namespace, service, maxPercent, keepFor }) => [
+      `Expiry guard of ${service ? `${namespace}/${service}` : namespace}`,
+      `${maxPercent} %, keeps for ${duration(seconds(keepFor))}`,
+    ]),
   ])));
 }

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
+from contextlib import closing
 
-from prove.checks import assert_equal, poll, require
+from prove.checks import assert_equal, check, poll, require
 from prove.client import new_instance, register
 from prove.cluster import run_cli
+from prove.logs import OPEN_CLUSTER_LOGS, REJECTED_CALL_LOGS
 
 from ..mesh import kill_group
 from .support import TIMEOUT_S, records, revoke, token_check, token_file
@@ -31,6 +34,8 @@ def kv_and_lock_need_grants_for_keys(harness, cluster):
     for command in (["kv", "put", "x", "1"], ["kv", "get", "x"], ["kv", "watch", "x"], ["lock", "x", "--", "true"]):
         expect(cluster, token, 1, "its grants are: write keys kv/*", *command)
         expect(cluster, None, 1, "requires a token", *command)
+    for command in (["kv", "put", "x", "1"], ["kv", "delete", "x"]):
+        expect(cluster, token, 1, 'may not write the key "x"', *command)
 
 
 @token_check("commands-cluster")
@@ -38,6 +43,42 @@ def cluster_commands_explain_mistakes(harness, cluster):
     expect(cluster, None, 1, "The nodes rejected the request", "cluster", "status")
     expect(cluster, None, 2, "prod:instances=N", "-n", "prod", "cluster", "settings", "instances=10")
     expect(cluster, None, 2, "--token-file: no such file; to pass the token", "list", "--token-file", "roster_a_9f")
+
+
+@token_check("commands-mistyped-scope")
+def settings_warn_about_names_without_instances(harness, cluster):
+    register(cluster.nodes[0], new_instance("web", "a", namespace="spelled"), ttl=60)
+    scopes = ["spelled", "spelled/web", "spelled/wbe", "speled"]
+    changes = [f"{scope}:expiry-guard=30%" for scope in scopes] + ["spellde:instances=5"]
+    turn_off = [change.split("=")[0] + "=off" for change in changes]
+    for arguments, expected in [(changes, ["speled", "spellde", "spelled/wbe"]), (turn_off, [])]:
+        result = run_cli(cluster.binary, cluster.endpoints, "cluster", "settings", *arguments, token=cluster.token)
+        assert_equal(result.returncode, 0, "exit code")
+        assert_equal(re.findall(r"(\S+) has no instances yet", result.stderr), expected, "names with a warning")
+
+
+@check("commands-anonymous-streams", expected_logs={**OPEN_CLUSTER_LOGS, **REJECTED_CALL_LOGS})
+def restricting_anonymous_access_warns_about_open_streams(harness):
+    with closing(harness.new_cluster("streams", size=1).start()) as cluster:
+        cluster.create_admin_token()
+
+        def warns(role: str) -> bool:
+            result = run_cli(cluster.binary, cluster.endpoints, "auth", "anonymous", role, token=cluster.token)
+            assert_equal(result.returncode, 0, "exit code")
+            return "such as 127.0.0.1, had open streams" in result.stderr
+
+        require(not warns("read"), "a warning without an open stream")
+        cluster.cli("auth", "anonymous", "write")
+        run = harness.new_process("anonymous-run")
+        try:
+            flags = ["--address", "10.0.0.1", "--endpoints", cluster.endpoints, "--ttl", "3s"]
+            run.spawn([harness.binary, "run", "open/a", *flags, "--", "sleep", "600"])
+            callers = lambda: json.loads(cluster.cli("-o", "json", "auth", "status")).get("anonymousCallers", [])
+            poll("a stream is open", lambda: any(int(it.get("openStreams", 0)) for it in callers()), TIMEOUT_S)
+            require(not warns("write"), "a warning although renewals remain allowed")
+            require(warns("read"), "no warning about the open stream")
+        finally:
+            kill_group(run)
 
 
 @token_check("commands-rotation")
