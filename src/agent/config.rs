@@ -202,7 +202,7 @@ impl Settings {
         })
     }
 
-    /// Returns true if services may be registered without an address, and `--address` isn't set.
+    /// Returns true if `--address` isn't set and the agent might have to register a service that has no address.
     pub fn needs_default_address(&self) -> bool {
         self.address.is_none() && (self.all || self.consul.is_some() || !self.services.is_empty())
     }

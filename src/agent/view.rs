@@ -183,7 +183,8 @@ impl View {
     fn warn_if_outdated(&self, error: &roster_client::Error) {
         let age = self.snapshot().ok().and_then(|snapshot| snapshot.age());
         if age.is_none_or(|age| age > VIEW_MAX_AGE) && self.warnings.allow() {
-            tracing::warn!(age_s = age.map(|age| age.as_secs()), %error, "cannot watch cluster: local data is stale");
+            let age_s = age.map(|age| age.as_secs());
+            tracing::warn!(age_s, %error, "cannot watch the cluster, so local data is stale");
         }
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct CheckArgs {
     /// Probe that decides whether the instance is UP or DOWN: tcp, http://[HOST]:PORT/PATH (2xx), grpc[:SERVICE] or
     /// exec:COMMAND (exit code 0); the default host is the instance's address
     #[arg(long, value_name = "PROBE", conflicts_with_all = ["no_wait", "status"])]
-    #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "this is a help text")]
+    #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "this is help text")]
     check: Option<ProbeSpec>,
     /// Interval between probes
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_check_duration, requires = "check")]

@@ -127,7 +127,7 @@ impl WaitFlag {
             }
             if started_at.elapsed() >= timeout {
                 let message = format!(
-                    "the change is in effect, but after {}, {progress}",
+                    "the change is in effect, but waiting timed out after {}: {progress}",
                     format_duration(timeout)
                 );
                 return Err(if lacks_node {

@@ -23,7 +23,7 @@ pub(super) struct GlobalArgs {
     /// Client addresses of the nodes, tried in order; https:// selects TLS; a port without a host uses the previous
     /// host [default: 127.0.0.1:7400,7401,7402]
     #[arg(long, global = true, value_name = "HOST:PORT,…", env = "ROSTER_ENDPOINTS")]
-    #[allow(rustdoc::bare_urls, reason = "this is a help text")]
+    #[allow(rustdoc::bare_urls, reason = "this is help text")]
     endpoints: Option<Endpoints>,
     /// Certificate of the CA that signed the nodes' certificates; implies TLS [default: the system's root certificates]
     #[arg(long, global = true, value_name = "FILE", env = "ROSTER_CA")]

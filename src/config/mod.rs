@@ -81,10 +81,10 @@ pub struct Settings {
     /// Interval between the leader's heartbeats [default: 100ms]
     #[arg(long, env = "ROSTER_HEARTBEAT", value_name = "DURATION")]
     pub heartbeat: Option<String>,
-    /// Minimum time without a heartbeat before a follower starts an election [default: 300ms]
+    /// Minimum election timeout. It starts when the leader has been silent for --election-max [default: 300ms]
     #[arg(long, env = "ROSTER_ELECTION_MIN", value_name = "DURATION")]
     pub election_min: Option<String>,
-    /// Maximum time without a heartbeat before a follower starts an election [default: 450ms]
+    /// Maximum election timeout, and how long followers trust a silent leader [default: 450ms]
     #[arg(long, env = "ROSTER_ELECTION_MAX", value_name = "DURATION")]
     pub election_max: Option<String>,
     /// Log growth that triggers a snapshot; raised to the last snapshot's size if that is larger [default: 8388608]

@@ -201,7 +201,10 @@ fn error_schema() -> Value {
             "code": { "type": "string", "description": "The gRPC code, such as NOT_FOUND." },
             "reason": { "type": ["string", "null"], "description": "A machine-readable reason, such as FENCED." },
             "message": { "type": "string", "description": "A human-readable error message." },
-            "outcome": { "enum": ["not_applied", "unknown", null], "description": "The effect of a failed write." },
+            "outcome": {
+                "enum": ["not_applied", "unknown", null],
+                "description": "Whether a failed write may have been applied.",
+            },
             "details": { "type": "object", "description": "Invalid fields, the retry delay and other details." },
         },
     })

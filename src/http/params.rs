@@ -42,7 +42,7 @@ params! {
     ALL_NAMESPACES = "all-namespaces", Flag, "Include all namespaces.";
     STALE = "stale", Flag, "Read the node's local state, which may be stale. Works without a quorum.";
     MAX_AGE = "max-age", Duration,
-        "Fail if the state may be older than this. Reads also need `stale`. For streams, 0s means no limit.";
+        "Fail if the state may be older than this. Requires `stale`, except on streams, where 0s means no limit.";
     MIN_REVISION = "min-revision", Integer, "Wait until the node has reached this revision.";
     PAGE_SIZE = "page-size", Integer, "The maximum number of results: up to 5,000. The default is 500.";
     PAGE_TOKEN = "page-token", Text, "The `nextPageToken` of the previous page.";

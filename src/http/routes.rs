@@ -24,7 +24,8 @@ const SERVICES: &[Param] = &[SERVICE, PREFIX];
 const FILTERS: &[Param] = &[SERVING, STATUS, ZONE, REGION, TAG, META];
 const READ: &[Param] = &[STALE, MAX_AGE, MIN_REVISION];
 const PAGE: &[Param] = &[PAGE_SIZE, PAGE_TOKEN];
-/// A stream always reads the node's local state, so `stale` has no effect.
+/// The query parameters of a stream. `stale` is accepted but ignored, because a stream always reads the node's local
+/// state.
 const STREAM: &[Param] = &[STALE, MAX_AGE, PROGRESS_INTERVAL];
 const REGISTER: &[Param] = &[NAMESPACE, TTL, LEASE, PERMANENT, EXPECT];
 
@@ -91,7 +92,7 @@ pub(super) static ROUTES: [Route; 29] = [
         .with_body("UpdateRequest"),
     route(Method::DELETE, "/v1/services/{service}/{id}", "deregister", "Remove an instance",
         action!("Registry/Deregister", writes::deregister, [&[NAMESPACE, EXPECT, INCARNATION, LEASE]])),
-    route(Method::PUT, "/v1/services/{service}/{id}/drain", "drain", "Drain an instance, overriding its own status",
+    route(Method::PUT, "/v1/services/{service}/{id}/drain", "drain", "Drain an instance, whatever status it reports",
         action!("Registry/Drain", drains::drain, [&[NAMESPACE]])),
     route(Method::DELETE, "/v1/services/{service}/{id}/drain", "undrain", "End a drain",
         action!("Registry/Undrain", drains::undrain, [&[NAMESPACE]])),

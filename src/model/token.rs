@@ -88,13 +88,13 @@ impl ServicePattern {
             Some((namespace, services)) => (Namespace::parse(namespace), services),
             None => (Ok(Namespace::default()), text),
         };
-        let namespace = namespace.map_err(|error| format!("has a namespace that {error}"))?;
+        let namespace = namespace.map_err(|error| format!("has an invalid namespace: it {error}"))?;
         let services = Pattern::parse(services)?;
         let example = match &services {
             Pattern::Exact(name) => ServiceName::parse(name),
             Pattern::Prefix(prefix) => ServiceName::parse(&format!("{prefix}0")),
         };
-        example.map_err(|error| format!("has a service that {error}"))?;
+        example.map_err(|error| format!("has an invalid service: it {error}"))?;
         Ok(Self::Within(namespace, services))
     }
 

@@ -315,7 +315,8 @@ impl Mount {
             Some(canonical) if canonical == path => Ok(spec),
             Some(canonical) => Err(invalid(format!("write it as {canonical:?}"))),
             None => Err(invalid(
-                "the instance doesn't fit the mount's path: it has no port, another namespace or an unsuitable field"
+                "the instance doesn't fit the mount's path: its port is missing, its namespace differs, or one of \
+                 its fields can't be used in a path"
                     .into(),
             )),
         }

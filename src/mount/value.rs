@@ -89,7 +89,7 @@ impl ValueFormat {
                 };
                 object.into_iter().try_for_each(|(name, member)| {
                     let result = match (members.get(&name), member) {
-                        (None, _) => Err("add it to the mount's value, or map it to \"{_}\" to ignore it".into()),
+                        (None, _) => Err("not in the mount's value: add it, or map it to \"{_}\" to ignore it".into()),
                         (Some(template), member) => fields.set_member(template, member),
                     };
                     result.map_err(|reason| format!("JSON field {:?}: {reason}", truncate(&name)))

@@ -39,7 +39,7 @@ alarm_kinds! {
     NoQuorum = "NO_QUORUM":
         "Start the voters that are down, or repair the network between them.",
     StateMismatch = "STATE_MISMATCH":
-        "Copy the data directories of the nodes whose state differs, then replace those nodes and report a bug.",
+        "Back up the data directories of the nodes whose state differs. Then replace those nodes and report a bug.",
     MemberQuarantined = "MEMBER_QUARANTINED":
         "Replace the node: remove it, empty its data directory, and let it join again.",
     DiskFull = "DISK_FULL":

@@ -175,8 +175,8 @@ impl Node {
             if !self.raft().is_log_intact(id, LogIndex(request.last_log_index)) {
                 // Return a retryable error: the member may have acknowledged more entries since it sent this request.
                 return Err(JoinError::Unavailable(format!(
-                    "this data directory lacks log entries that {} has acknowledged: use the original directory, or \
-                     replace the node",
+                    "this data directory lacks log entries that this node ({}) has acknowledged: use the original \
+                     directory, or replace the node",
                     caller.name
                 )));
             }

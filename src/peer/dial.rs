@@ -27,7 +27,7 @@ use crate::{
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The additional time for the TLS handshake, which takes two round trips.
+/// The time added to [`CONNECT_TIMEOUT`] for the TLS handshake, which takes two round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The HTTP/2 keepalive interval. Idle connections are pinged too.
 const PING_INTERVAL: Duration = Duration::from_millis(500);

@@ -152,7 +152,7 @@ fn disk_full() -> Status {
     Status::resource_exhausted("no space left on this node's disk")
 }
 
-/// Verifies that the sender is the candidate or leader named in the message's vote, and that its term is plausible.
+/// Verifies that `vote` names the sender as the candidate or leader, and that the vote's term is within the term limit.
 fn check_vote(from: NodeId, vote: &Vote) -> Result<(), Status> {
     term_limit::check(vote)?;
     if vote.leader_id.voted_for == from.0 {

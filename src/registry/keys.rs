@@ -12,7 +12,7 @@ pub struct KeyChange {
     pub revision: Revision,
     /// The key before the change, or `None` if it didn't exist.
     pub before: Option<Arc<StoredKey>>,
-    /// The key after the change, or `None` if it was deleted.
+    /// The key-value pair after the change, or `None` if the key was deleted.
     pub after: Option<Arc<StoredKey>>,
 }
 

@@ -95,7 +95,7 @@ pub enum InvalidFieldReason {
     TooManyKeysExamined,
     #[error("covers more keys than are allowed while the cluster is busy; try again")]
     EntryBusy,
-    #[error("already belongs to a token; revoke that token first, or choose another")]
+    #[error("already belongs to a token; revoke that token first, or use a different value")]
     TokenExists,
     #[error("would exceed the token limit; at most {TOKENS_MAX} are allowed")]
     TooManyTokens,
@@ -103,7 +103,7 @@ pub enum InvalidFieldReason {
     NoAdminToken,
     #[error("would result in {0} elements; at most {SETTING_SCOPES_MAX} are allowed")]
     TooManyScopes(u64),
-    #[error("must be at most {0} bytes, because registered instances use too much memory; remove large instances")]
+    #[error("must be at most {0} bytes while the registered instances use too much memory; remove large instances")]
     RecordQuotaExceeded(u64),
 }
 

@@ -172,7 +172,7 @@ impl State {
             let is_upgrade = current.number > Format::FIRST;
             ensure!(
                 is_upgrade,
-                "invalid log format item: expected version 2 or higher, because version 1 omits this item"
+                "invalid log format version: must be 2 or higher if present"
             );
             format = current;
             first = items.next().transpose()?;
@@ -211,7 +211,7 @@ impl State {
         let state = builder.finish()?;
         for id in state.lease_owners.keys() {
             let is_shared = state.shared_lease_ttl(*id).is_ok();
-            ensure!(is_shared, "lease {id} has an owner, but isn't a shared lease");
+            ensure!(is_shared, "lease {id} belongs to a token, but isn't a shared lease");
         }
         Ok(state)
     }

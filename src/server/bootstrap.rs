@@ -193,7 +193,7 @@ impl Bootstrap {
                 }
                 if !hello.empty && cluster_id.is_none() && *name != self.name {
                     return bootstrap_error(format!(
-                        "{name} is left over from an unfinished attempt to form a cluster: stop all nodes, empty their \
+                        "{name} has data from an incomplete bootstrap: stop all nodes, empty their \
                          data directories, and start them again"
                     ));
                 }

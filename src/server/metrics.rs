@@ -178,7 +178,7 @@ fn add_leases(page: &mut Page, node: &Node) {
     let is_running = node.status().lease_clock_running;
     add_gauges(page, [
         ("leases", "Active leases", node.state().lease_count() as u64),
-        ("lease_clock_running", "1 if lease TTLs are known to be counting down", is_running.into()),
+        ("lease_clock_running", "1 if the lease clock is running, as far as this node knows", is_running.into()),
     ]);
     let renewals = node.renewal_counts();
     page.counters("renewals", "Lease renewals that this node's clients have sent", [
@@ -204,7 +204,7 @@ fn add_watches(page: &mut Page, node: &Node) {
         ("key_history_bytes", "The size of the old versions in the history of stored keys", keys.size_bytes()),
     ]);
     page.counter("watch_changes", "Instance changes delivered, counted once per watcher", hub.delivered_changes);
-    page.counter("watch_overflows", "Watch queues dropped for their size or their matching cost", hub.overflows);
+    page.counter("watch_overflows", "Watch queues dropped for being too long or slow to filter", hub.overflows);
     page.counters("watch_resets", "Snapshots sent to watchers in place of individual changes", [
         ([("reason", "compacted")], hub.resets.compacted),
         ([("reason", "lagged")], hub.resets.lagged),

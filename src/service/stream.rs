@@ -144,7 +144,7 @@ where
             status = &mut revoked => (Err(status), true),
             result = task => (result, false),
         };
-        // If the receiver is gone, this task is being aborted.
+        // Ignore a send error: the receiver is only dropped when this task is being aborted.
         let _ = result_tx.send(result);
         if !is_revoked {
             revoked.await;

@@ -309,7 +309,7 @@ pub(super) async fn wait_until_too_far_behind(replaced_bytes: impl Fn() -> u64) 
     with_quota(
         ApiError::new(Reason::Overloaded, message),
         "watch",
-        "memory for the superseded records of a slow watcher",
+        "memory for old records retained for a slow watcher",
     )
     .into()
 }

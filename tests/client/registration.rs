@@ -269,8 +269,8 @@ async fn pending_registration_closes_quickly() {
     let registration = Registration::spawn(new_client(&[&node]), instance(), Some(TTL));
     let started_at = Instant::now();
     let result = with_timeout("the registration to close", registration.close()).await;
-    // An in-flight registration may have been applied, so `close` tries to deregister the instance. The limit leaves
-    // time for that call to time out.
+    // An in-flight registration may have been applied, so `close` tries to deregister the instance. The bound of 3 s
+    // allows for that call's timeout.
     assert!(
         started_at.elapsed() < Duration::from_secs(3),
         "{:?}: {result:?}",

@@ -213,7 +213,7 @@ def blocked_log_output(harness):
         # Reading the pipe unblocks the log and clears the alarm, so start the reader only after the alarm has been seen
         # everywhere else.
         reader = functools.cache(lambda: PipeReader(pipe))
-        expect_raised(server, "LOG_OUTPUT_BLOCKED", "cannot write its log", log=lambda: reader().text())
+        expect_raised(server, "LOG_OUTPUT_BLOCKED", "cannot write log", log=lambda: reader().text())
         expect_cleared(server, "LOG_OUTPUT_BLOCKED", log=reader().text)
 
 

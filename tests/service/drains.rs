@@ -125,7 +125,7 @@ async fn wait_times_out_if_a_watcher_does_not_read() {
     }
     let output = run_roster(&cluster.endpoints(), &["drain", "web/a", "--wait", "--timeout=2s"]);
     let expected = "roster: 0 of 1 watchers have seen it; 1 still pending on n1\n\
-                    error: the change is in effect, but after 2s, 0 of 1 watchers have seen it; \
+                    error: the change is in effect, but waiting timed out after 2s: 0 of 1 watchers have seen it; \
                     1 still pending on n1\n";
     assert_eq!((output.code, output.err.as_str()), (Some(1), expected));
 

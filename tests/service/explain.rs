@@ -90,5 +90,5 @@ async fn explain_finds_history_that_its_endpoint_has_lost() {
         output.lines()[0].ends_with("the available history doesn't show why."),
         "{output:?}"
     );
-    assert!(output.err.contains("the history of n3 is not included"), "{output:?}");
+    assert!(output.err.contains("the history from node n3 is missing"), "{output:?}");
 }

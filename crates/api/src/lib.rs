@@ -14,7 +14,7 @@ pub mod transport;
 /// cluster, or to a cluster of the same lineage, such as one restored from the expected cluster's backup.
 pub const CLUSTER_ID_KEY: &str = "roster-cluster-id";
 
-/// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. A given
+/// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. If so, a
 /// lease id refers to the same lease in both clusters.
 #[must_use]
 pub fn is_same_lineage(cluster_id: &str, other: &str) -> bool {

@@ -118,10 +118,10 @@ impl Caller {
             Err(reason) => return text_response(StatusCode::BAD_REQUEST, format!("Host: {reason}")),
         }
         let Ok(Ok(body)) = timeout(READ_TIMEOUT, to_bytes(Body::new(body), REQUEST_MAX_BYTES)).await else {
-            let limits = format!("{REQUEST_MAX_BYTES} bytes and {} s", READ_TIMEOUT.as_secs());
+            let limits = format!("at most {REQUEST_MAX_BYTES} bytes within {} s", READ_TIMEOUT.as_secs());
             return text_response(
                 StatusCode::BAD_REQUEST,
-                format!("cannot read the body (the limits are {limits})"),
+                format!("cannot read the request body: expected {limits}"),
             );
         };
         self.eviction_guard.lock().take();

@@ -306,7 +306,7 @@ impl LocalState {
         tracing::info!(
             host,
             id,
-            "dropping a service: it was deregistered, or replaced through another agent"
+            "no longer managing a service: it was deregistered, or replaced through another agent"
         );
         self.with_host(host, |host| host.services.remove(id));
         Ok(self.save().await?)

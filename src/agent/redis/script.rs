@@ -54,6 +54,6 @@ fn is_known_script(hash: &str) -> bool {
 
 fn unknown_script() -> Error {
     Error::Invalid(
-        "scripts are not supported, except for those with which the Hertz framework registers services".into(),
+        "scripts are not supported, except for the Hertz framework's registration scripts".into(),
     )
 }

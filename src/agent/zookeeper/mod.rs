@@ -249,7 +249,7 @@ impl Handler<'_> {
                 Some(current) if !has_version(current, expected_version) => return Ok(Err(ErrorCode::BadVersion)),
                 Some(current) if *current.key() != spec.key => {
                     return Err(Error::Invalid(format!(
-                        "{path} belongs to instance {}, which has a different id",
+                        "{path} belongs to instance {}, but the new data describes another instance",
                         current.key()
                     )));
                 }

@@ -130,7 +130,7 @@ async fn query_all_nodes(
         (-revision, age.and_then(duration_from_proto).unwrap_or(Duration::MAX))
     });
     let missing = members.iter().filter(|member| !has_answered(&answers, &member.name));
-    notes.extend(missing.map(|member| format!("the history of {} is not included", member.name)));
+    notes.extend(missing.map(|member| format!("the history from node {} is missing", member.name)));
     Ok((answers, notes))
 }
 

@@ -35,7 +35,7 @@ pub(super) fn summary(
             let (status, age) = (status_name(instance), age_or_dash(instance.registered_at, now));
             let end = match (instance.lease_id, duration_or_dash(instance.ttl)) {
                 (0, _) => "it is deregistered".into(),
-                (lease, ttl) => format!("it is deregistered, or lease {lease} isn't renewed for {ttl}"),
+                (lease, ttl) => format!("it is deregistered, or lease {lease} goes {ttl} without a renewal"),
             };
             format!("{key} is {status}. It was registered {age} ago, and stays until {end}.")
         }

@@ -69,8 +69,8 @@ pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
 async fn replay_all(call: &Call, key: &[u8], page: &mut Page) -> Result<i64> {
     let (mut start, mut margin) = (1, 0_i64);
     while let Some(oldest) = replay(call, key, start, page).await? {
-        // A busy node may compact its history again before the retry, so start after the oldest available revision, by
-        // a margin that grows with each retry.
+        // A busy node may compact its history again before the retry, so skip ahead of the oldest available revision.
+        // The margin grows with each retry.
         start = oldest.saturating_add(margin).min(page.newest).max(oldest);
         margin = margin.saturating_mul(4).max(64);
         page.clear();

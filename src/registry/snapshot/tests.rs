@@ -145,7 +145,7 @@ fn format_item_comes_first_in_snapshot() {
     );
     assert_restore_result(
         vec![SnapshotItem::Format(Format::default()), state],
-        "version 2 or higher",
+        "must be 2 or higher",
     );
 }
 

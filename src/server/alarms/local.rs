@@ -31,7 +31,7 @@ pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration
         (AlarmKind::TooManyConnections, describe_connections(&sources.quotas.connections)),
         (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_expiry)),
         (AlarmKind::CertificateInvalid, tls.and_then(describe_reload_error)),
-        (AlarmKind::LogOutputBlocked, text_if(telemetry::is_blocked(), "cannot write its log to standard error")),
+        (AlarmKind::LogOutputBlocked, text_if(telemetry::is_blocked(), "cannot write log messages to standard error")),
     ];
     let name = node.name();
     let problem = |(kind, text): (_, Option<String>)| Some(Problem::new(kind, Some(name), format!("{name} {}", text?)));

@@ -114,7 +114,7 @@ impl LargeRevision {
         match self.reader.read(start).await? {
             Ok((events, _)) if events.as_bytes().len() == bytes => Ok(Some(events)),
             Ok(_) => Err(Status::internal(
-                "watch closed: a revision's events had a different size when they were read again",
+                "watch closed: the size of a revision's events changed while they were being sent",
             )),
             Err(_) => Err(Status::unavailable(
                 "watch closed: a revision was compacted while it was being sent",

@@ -107,7 +107,7 @@ impl AuthorizedCall {
         if is_conditional && !previous.as_ref().is_none_or(is_shown) {
             // The comparison was evaluated against the record that is visible at this key, but the put targets a
             // different record, so the write would be conditional on the wrong record's revision.
-            let reason = "it belongs to an instance with a different id: use a put without a comparison";
+            let reason = "it belongs to another instance: use a put without a comparison";
             return Err(Status::failed_precondition(format!("cannot compare-and-swap {key:?}: {reason}")).into());
         }
         let put = |incarnation| {

@@ -198,7 +198,8 @@ fn leading_rows_needed(request: &RangeRequest) -> usize {
     }
 }
 
-/// Returns true if the request sorts by value. Comparing large values is slow, even if there are only a few.
+/// Returns true if the request sorts by value. Such a request never counts as small, because comparing even a few large
+/// values is slow.
 fn sorts_by_value(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Value
 }

@@ -93,7 +93,7 @@ struct Watcher {
     position: Revision,
     /// The exclusive lower bound of the revision range in which `instance_watch` has reported instance changes.
     signalled_after: Revision,
-    /// The revision of the latest instance change that has been signalled to this watcher.
+    /// The revision of the latest instance change that `instance_watch` has reported.
     signalled_until: Revision,
 }
 

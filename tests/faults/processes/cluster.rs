@@ -71,7 +71,7 @@ pub(crate) struct ClusterConfig {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) servers: Vec<Server>,
-    /// The servers that aren't members, and don't run a node.
+    /// The indexes in `servers` of the spares, which are neither running nor cluster members.
     pub(crate) spares: BTreeSet<usize>,
     pub(crate) network: Network,
     pub(crate) launch_options: LaunchOptions,

@@ -46,7 +46,8 @@ impl RunKind {
     pub(crate) fn check_injections(self, history: &History, results: &RunResults) -> InjectionCheck {
         match self {
             Self::Scenario(scenario) => check_injections(&scenario.expected_fault_counts(), history, results),
-            // A random run only needs to have injected one fault. `required_coverage` checks the rest.
+            // A random run must inject at least one fault. `required_coverage` lists the other events that it must
+            // produce.
             Self::Random(_) if history.faults.is_empty() => {
                 InjectionCheck::FaultsMissing("no fault was injected".to_owned())
             }

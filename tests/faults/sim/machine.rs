@@ -252,7 +252,8 @@ impl Machine {
         std::future::pending().await
     }
 
-    /// Runs the node until it exits, and returns the reason for the exit. An error describes a violation.
+    /// Runs the node until it exits. Returns `Ok` with the reason for an expected exit, or `Err` with a description of
+    /// a violation.
     async fn run_process(&self, restart_count: u64) -> Result<String, String> {
         let peers = Peers::new(self.node_name(), Handle::current(), self.streams.connector(&self.name));
         let service = self.serve_peers(peers.nonce()).await.map_err(error_text)?;
