@@ -25,7 +25,7 @@ use crate::{
 /// The maximum number of attempts for a write that keeps conflicting with other writes.
 const ATTEMPTS_MAX: usize = 8;
 /// The number of concurrent writes for one request.
-pub(super) const CONCURRENCY: usize = 32;
+pub(super) const WRITE_CONCURRENCY: usize = 32;
 
 pub(super) struct Backend {
     pub(super) client: Client,
@@ -33,7 +33,7 @@ pub(super) struct Backend {
 }
 
 /// The result of renewing a lease.
-pub(super) enum Renewal {
+pub(super) enum RenewalResult {
     Renewed { ttl: Duration, has_instances: bool },
     NotFound,
     Unconfirmed,
@@ -79,7 +79,9 @@ impl Backend {
     /// Removes records. Each removal fails if its record has changed since it was read.
     pub(super) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
         stream::iter((0..records.len()).map(Ok))
-            .try_for_each_concurrent(CONCURRENCY, |index| self.deregister(requests::delete(&records[index])))
+            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| {
+                self.deregister(requests::delete(&records[index]))
+            })
             .await
             .map_err(fenced_to_conflict)
     }
@@ -104,18 +106,18 @@ impl Backend {
             .await
     }
 
-    pub(super) async fn renew(&self, lease_id: LeaseId, timeout: Duration) -> Renewal {
+    pub(super) async fn renew(&self, lease_id: LeaseId, timeout: Duration) -> RenewalResult {
         let response = self.client.with_timeout(timeout).renew(vec![lease_id.as_i64()]).await;
         let response = response.inspect_err(|error| tracing::debug!(%error, "renewal failed"));
         let result = response.ok().and_then(|mut response| response.results.pop());
         let result = result.unwrap_or_default();
         match (result.outcome(), result.ttl.and_then(duration_from_proto)) {
-            (Outcome::Renewed, Some(ttl)) => Renewal::Renewed {
+            (Outcome::Renewed, Some(ttl)) => RenewalResult::Renewed {
                 ttl,
                 has_instances: result.instances > 0,
             },
-            (Outcome::NotFound, _) => Renewal::NotFound,
-            _ => Renewal::Unconfirmed,
+            (Outcome::NotFound, _) => RenewalResult::NotFound,
+            _ => RenewalResult::Unconfirmed,
         }
     }
 

@@ -42,7 +42,7 @@ impl Protocol {
         }
     }
 
-    fn usual_port(self) -> u16 {
+    fn default_port(self) -> u16 {
         match self {
             Self::Consul => 8500,
             Self::Dns => 8600,
@@ -215,7 +215,7 @@ impl Settings {
         {
             let usual = self
                 .all
-                .then(|| SocketAddr::from(([127, 0, 0, 1], protocol.usual_port())));
+                .then(|| SocketAddr::from(([127, 0, 0, 1], protocol.default_port())));
             let Some(address) = address.or(usual) else { continue };
             if self.insecure != Some(true) && !address.ip().to_canonical().is_loopback() {
                 return Err(format!(

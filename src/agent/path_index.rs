@@ -65,8 +65,8 @@ impl PathIndex {
         let Some(mounts) = self.mounts.as_ref().filter(|_| record.is_serving()) else {
             return;
         };
-        let publishing = mounts.of(Adapter::RedisHash).filter(|mount| mount.publishes());
-        for mount in mounts.of(Adapter::Zookeeper).chain(publishing) {
+        let publishing = mounts.for_adapter(Adapter::RedisHash).filter(|mount| mount.publishes());
+        for mount in mounts.for_adapter(Adapter::Zookeeper).chain(publishing) {
             let Some(path) = mount.path_of(&record.spec) else {
                 continue;
             };

@@ -135,7 +135,7 @@ impl Snapshot {
     }
 
     pub(super) fn select<'a>(&'a self, selector: &'a Selector) -> Box<dyn Iterator<Item = &'a Arc<Instance>> + 'a> {
-        if let Some(key) = only_service(selector) {
+        if let Some(key) = single_service(selector) {
             return Box::new(self.service_instances(&key));
         }
         if selector.covers_nothing() {
@@ -152,13 +152,13 @@ impl Snapshot {
     /// Returns true if [`Self::select`] would visit at most `limit` services and return at most `limit` instances.
     pub(super) fn is_small_selection(&self, selector: &Selector, limit: usize) -> bool {
         let has_few_services =
-            self.services.len() <= limit || selector.covers_nothing() || only_service(selector).is_some();
+            self.services.len() <= limit || selector.covers_nothing() || single_service(selector).is_some();
         has_few_services && self.select(selector).nth(limit).is_none()
     }
 
     /// Returns an upper bound on the revision at which the selected instances last changed. The bound never decreases.
     pub(super) fn changed_at(&self, selector: &Selector) -> Revision {
-        only_service(selector).map_or(self.changed_at, |key| {
+        single_service(selector).map_or(self.changed_at, |key| {
             let service = self.services.get(&key);
             service.map_or(self.emptied_at, |service| service.changed_at)
         })
@@ -303,7 +303,7 @@ fn is_within(path: &str, ancestor: &str) -> bool {
     (path.strip_prefix(ancestor)).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn only_service(selector: &Selector) -> Option<ServiceKey> {
+fn single_service(selector: &Selector) -> Option<ServiceKey> {
     match (&selector.namespace, &selector.scope) {
         (Some(namespace), Scope::Services(names)) if names.len() == 1 => {
             Some((namespace.clone(), names.first()?.clone()))
@@ -363,7 +363,7 @@ mod tests {
     #[test]
     fn path_stays_while_another_record_shares_it() {
         let mounts = Mounts::new(MountConfig::agent_defaults()).unwrap();
-        let mount = mounts.of(Adapter::Zookeeper).next().unwrap();
+        let mount = mounts.for_adapter(Adapter::Zookeeper).next().unwrap();
         let mut snapshot = Snapshot::new(mounts.clone());
         for (id, exists, expected) in [
             ("a", true, Some([None, Some("a")])),

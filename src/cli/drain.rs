@@ -53,7 +53,7 @@ impl DrainArgs {
             format!("{name} is already drained")
         };
         session.output.print_response(&response, || [line])?;
-        self.wait.run(session, key, revision).await
+        self.wait.wait_for_watchers(session, key, revision).await
     }
 }
 
@@ -84,7 +84,7 @@ impl UndrainArgs {
             format!("nothing to undrain: {name} is not drained")
         };
         session.output.print_response(&response, || [line])?;
-        self.wait.run(session, key, revision).await
+        self.wait.wait_for_watchers(session, key, revision).await
     }
 }
 
@@ -97,7 +97,12 @@ struct WaitFlag {
 }
 
 impl WaitFlag {
-    async fn run(self, session: &mut Session, key: v1::InstanceKey, revision: i64) -> Result<(), Failure> {
+    async fn wait_for_watchers(
+        self,
+        session: &mut Session,
+        key: v1::InstanceKey,
+        revision: i64,
+    ) -> Result<(), Failure> {
         if !self.wait {
             return Ok(());
         }

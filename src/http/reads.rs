@@ -90,6 +90,6 @@ pub(super) async fn settings(call: Call) -> Result<Response> {
 }
 
 /// Handles a route whose gRPC request message has no fields.
-pub(super) async fn status(call: Call) -> Result<Response> {
+pub(super) async fn empty_request(call: Call) -> Result<Response> {
     call.respond(&()).await
 }

@@ -21,7 +21,9 @@ impl KeyRange {
         if self.is_single_key() {
             return mounts.is_mounted_key(&self.start);
         }
-        mounts.of(Adapter::Etcd).any(|mount| mount.reserves(self.prefix()))
+        mounts
+            .for_adapter(Adapter::Etcd)
+            .any(|mount| mount.reserves(self.prefix()))
     }
 
     /// Returns true if any key in the range could represent an instance in a mount.
@@ -70,7 +72,7 @@ impl KeyRange {
             let prefix = mount.literal_prefix().as_bytes();
             self.start.starts_with(prefix) || self.contains(prefix)
         };
-        let candidates = mounts.of(Adapter::Etcd).filter(is_within_bounds);
+        let candidates = mounts.for_adapter(Adapter::Etcd).filter(is_within_bounds);
         candidates.filter_map(|mount| Some((mount, mount.selector_for_prefix(self.prefix())?)))
     }
 

@@ -189,7 +189,7 @@ impl Mount {
 
     /// Returns the path template's next segment after `parent`, if that segment is a literal and isn't the last one.
     /// Such a segment names a child of `parent` that exists even when no instances are registered.
-    pub fn constant_child(&self, parent: &str) -> Option<&str> {
+    pub fn literal_child(&self, parent: &str) -> Option<&str> {
         let depth = parent.split('/').count();
         let child = self.segments.get(depth).filter(|_| depth + 1 < self.segments.len())?;
         child.as_literal().filter(|_| self.is_ancestor_path(parent))

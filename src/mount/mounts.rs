@@ -34,21 +34,21 @@ impl Mounts {
         Ok(Self(mounts.into()))
     }
 
-    pub fn of(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
+    pub fn for_adapter(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
         self.0.iter().filter(move |mount| mount.adapter() == adapter)
     }
 
     /// Returns true if an etcd key belongs to a mount. Any key outside the mounts is a stored key.
     pub fn is_mounted_key(&self, key: &[u8]) -> bool {
         let text = key.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-        self.of(Adapter::Etcd)
+        self.for_adapter(Adapter::Etcd)
             .any(|mount| text.starts_with(mount.literal_prefix()) && (mount.reserves(text) || mount.matches_key(text)))
     }
 
     /// Returns the mount that matches `key`. If there is none, the error explains how to configure one.
     pub fn find(&self, adapter: Adapter, key: &str) -> Result<&Mount, String> {
-        self.of(adapter).find(|mount| mount.matches_key(key)).ok_or_else(|| {
-            let paths: Vec<&str> = self.of(adapter).map(|mount| mount.config.path.as_str()).collect();
+        self.for_adapter(adapter).find(|mount| mount.matches_key(key)).ok_or_else(|| {
+            let paths: Vec<&str> = self.for_adapter(adapter).map(|mount| mount.config.path.as_str()).collect();
             let owner = if adapter == Adapter::Etcd {
                 "each node"
             } else {
@@ -66,7 +66,7 @@ impl Mounts {
     /// Returns a short hash of an adapter's mounts, which doesn't depend on their order.
     pub fn hash(&self, adapter: Adapter) -> String {
         let configs = self
-            .of(adapter)
+            .for_adapter(adapter)
             .map(|mount| serde_json::json!(mount.config).to_string());
         let mut configs: Vec<String> = configs.collect();
         configs.sort();

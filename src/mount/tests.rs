@@ -14,7 +14,7 @@ fn mounts(toml: &str) -> Result<Mounts, String> {
 
 fn etcd_mount(path: &str, value: &str) -> Mount {
     let mounts = mounts(&format!("{{ adapter = 'etcd', path = '{path}', value = {value} }}")).unwrap();
-    mounts.of(Adapter::Etcd).last().unwrap().clone()
+    mounts.for_adapter(Adapter::Etcd).last().unwrap().clone()
 }
 
 fn record(spec: InstanceSpec, revision: u64) -> Arc<Instance> {

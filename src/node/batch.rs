@@ -5,7 +5,7 @@
 //! flight, the target size is capped at the number of calls that were pending when the last batch completed. With a
 //! single sequential caller, the target is therefore one call, and the caller never waits for the window.
 //!
-//! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
+//! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal batcher each
 //! implement [`Batcher`]. See ADR 11.
 
 use std::{collections::VecDeque, pin::pin, time::Duration};

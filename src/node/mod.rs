@@ -45,7 +45,7 @@ use self::{
     error::Failure,
     forward::QUORUM_WAIT_TIMEOUT,
     proposer::{Proposer, ProposerHandle},
-    renewals::{ClientRenewals, RenewalCounts, RenewalMerger},
+    renewals::{ClientRenewals, RenewalBatcher, RenewalCounts},
     usage::Usage,
 };
 pub use self::{
@@ -121,7 +121,7 @@ impl Node {
     /// Starts the node's tasks.
     pub fn start(parts: NodeParts) -> Self {
         let (proposer_task, proposer) = Proposer::new(parts.raft.clone(), parts.clock.clone(), parts.quorum_timeout);
-        let (renewal_queue, renewals) = RenewalMerger::queue();
+        let (renewal_queue, renewals) = RenewalBatcher::queue();
         let (read_queue, barrier) = Barrier::queue();
         let node = Self(Arc::new(Inner {
             leadership: parts.raft.leadership(),
@@ -142,7 +142,7 @@ impl Node {
         let (tasks, pins, hub) = (&node.0.tasks, node.0.pins.clone(), node.hub().clone());
         let evict_pins = async move { pins.evict_periodically(|| hub.view().state.clone()).await };
         tasks.spawn(proposer_task.run(node.stopping()));
-        tasks.spawn(RenewalMerger::run(node.clone(), renewal_queue));
+        tasks.spawn(RenewalBatcher::run(node.clone(), renewal_queue));
         tasks.spawn(Barrier::run(node.clone(), read_queue));
         tasks.spawn(node.stopping().run_until_cancelled_owned(format::upgrade(node.clone())));
         tasks.spawn(node.stopping().run_until_cancelled_owned(evict_pins));

@@ -228,7 +228,7 @@ impl Batcher for Proposer {
         self.renewals.receive_ready();
         let last_ack = self.lead.as_ref().and_then(|_| self.raft.last_quorum_ack());
         let has_quorum = last_ack.is_some_and(|ack| ack.elapsed() <= self.quorum_timeout);
-        self.reject_calls(has_quorum);
+        self.reject_ineligible_calls(has_quorum);
         self.advance_lease_clock();
 
         let now = Instant::now();
@@ -319,7 +319,7 @@ impl Proposer {
     }
 
     /// Rejects queued calls whose preconditions no longer hold.
-    fn reject_calls(&mut self, has_quorum: bool) {
+    fn reject_ineligible_calls(&mut self, has_quorum: bool) {
         let (leader_term, now) = (self.lead.as_ref().map(|lead| lead.term), self.clock.now());
         // Report `DiskFull` only while this node is in contact with a quorum. Otherwise, the peers' disk reports may be
         // outdated, and this node may have been deposed.

@@ -89,7 +89,7 @@ impl Node {
     /// timeout is a quarter of the shortest TTL, capped at 2 s. On timeout, returns `None` for the outcomes, but the
     /// renewals may still take effect.
     ///
-    /// The [`RenewalMerger`] task passes the ids to [`Node::renew_on_leader`].
+    /// The [`RenewalBatcher`] task passes the ids to [`Node::renew_on_leader`].
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
         self.renew_with_permit(ids, None).await
     }
@@ -128,12 +128,12 @@ impl Node {
     }
 }
 
-pub(super) struct RenewalMerger {
+pub(super) struct RenewalBatcher {
     node: Node,
     queue: Queue<ClientRenewals>,
 }
 
-impl RenewalMerger {
+impl RenewalBatcher {
     pub(super) fn queue() -> (Queue<ClientRenewals>, Sender<ClientRenewals>) {
         Queue::new(QUEUE_CAPACITY, BATCH_THRESHOLDS)
     }
@@ -162,7 +162,7 @@ impl RenewalMerger {
     }
 }
 
-impl Batcher for RenewalMerger {
+impl Batcher for RenewalBatcher {
     type Output = (Vec<ClientRenewals>, Vec<LeaseId>, Result<RenewalResults, Failure>);
 
     async fn receive(&mut self) {

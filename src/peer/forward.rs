@@ -122,7 +122,7 @@ async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Rec
     let mut jobs = ReceiverStream::new(jobs).peekable();
     while Pin::new(&mut jobs).peek().await.is_some() {
         match open(client.clone(), &metadata).await {
-            Ok((outbound, inbound)) => serve(&mut jobs, outbound, inbound).await,
+            Ok((outbound, inbound)) => drive_stream(&mut jobs, outbound, inbound).await,
             Err(error) => {
                 let reopen_at = Instant::now() + REOPEN_DELAY;
                 while let Ok(Some(job)) = tokio::time::timeout_at(reopen_at, jobs.next()).await {
@@ -147,7 +147,7 @@ async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result
 }
 
 /// Sends requests and delivers their responses until the stream breaks.
-async fn serve(
+async fn drive_stream(
     jobs: &mut (impl Stream<Item = QueuedRequest> + Unpin),
     outbound: mpsc::Sender<ForwardRequest>,
     mut inbound: Streaming<ForwardResponse>,

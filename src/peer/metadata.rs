@@ -39,7 +39,7 @@ pub(super) fn cluster_id(metadata: &MetadataMap) -> Option<ClusterId> {
 /// read.
 pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
     static REJECTIONS: Throttle = Throttle::new(Duration::from_secs(5));
-    find_sender(metadata, cluster_id, node_id).inspect_err(|status| {
+    validated_sender(metadata, cluster_id, node_id).inspect_err(|status| {
         // Log at info level, because rejections are expected while members are being replaced or moved.
         if REJECTIONS.allow() {
             tracing::info!(target: "audit", reason = status.message(), "peer call rejected");
@@ -47,7 +47,7 @@ pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node
     })
 }
 
-fn find_sender(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
+fn validated_sender(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
     let text = |key: &'static str| {
         let value = metadata.get(key).and_then(|value| value.to_str().ok());
         value.ok_or_else(|| Status::failed_precondition(format!("missing metadata {key}")))

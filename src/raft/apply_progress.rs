@@ -75,7 +75,7 @@ struct GrowthCounters {
 }
 
 impl LogGrowth {
-    fn is_due(&self) -> bool {
+    fn is_snapshot_due(&self) -> bool {
         if self.in_progress.is_some() {
             return false;
         }
@@ -230,7 +230,7 @@ impl ApplyProgress {
         ) = (0, 0, 0);
     }
 
-    pub(super) fn record_snapshot(&self, bytes: u64) {
+    pub(super) fn snapshot_finished(&self, bytes: u64) {
         let mut growth = self.growth.lock();
         growth.last_snapshot_bytes = bytes;
         if let Some(counters) = growth.in_progress.take() {
@@ -274,14 +274,14 @@ impl ApplyProgress {
     }
 
     fn notify_if_due(&self, growth: &LogGrowth) {
-        if growth.is_due() {
+        if growth.is_snapshot_due() {
             self.snapshot_due.notify_one();
         }
     }
 
     /// Waits until a snapshot is due. Keeps returning immediately until that snapshot has been started.
     pub(super) async fn snapshot_due(&self) {
-        while !self.growth.lock().is_due() {
+        while !self.growth.lock().is_snapshot_due() {
             self.snapshot_due.notified().await;
         }
         let backoff_until = self.growth.lock().backoff_until.take();
@@ -315,13 +315,13 @@ mod tests {
         assert!(due());
         assert!(due(), "the snapshot stays due until it is started");
         progress.snapshot_started(1);
-        progress.record_snapshot(100 << 20);
+        progress.snapshot_finished(100 << 20);
         progress.record_growth(100 << 20, 0, 1);
         assert!(!due(), "the log must outgrow the last snapshot");
         progress.record_growth(1, 0, 1);
         assert!(due());
         progress.snapshot_started(1);
-        progress.record_snapshot(100 << 20);
+        progress.snapshot_finished(100 << 20);
         progress.record_growth(10, 4_999_999, 1);
         assert!(!due());
         progress.record_growth(10, 1, 1);
@@ -352,13 +352,13 @@ mod tests {
         let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
         let due = || progress.snapshot_due().now_or_never().is_some();
         progress.snapshot_started(1_000);
-        progress.record_snapshot(100 << 20);
+        progress.snapshot_finished(100 << 20);
         progress.record_growth(1 << 20, 0, 500);
         assert!(!due());
         progress.set_low_space(true);
         assert!(due());
         progress.snapshot_started(500);
-        progress.record_snapshot(50 << 20);
+        progress.snapshot_finished(50 << 20);
         progress.record_growth(1 << 20, 0, 495);
         assert!(!due(), "a snapshot would free too little");
     }
@@ -383,7 +383,7 @@ mod tests {
         apply(30, 50_000..100_000);
         progress.set_low_space(true);
         progress.snapshot_started(0);
-        progress.record_snapshot(6 << 20);
+        progress.snapshot_finished(6 << 20);
         apply(70, 0..0);
         assert!(progress.snapshot_due().now_or_never().is_none());
         assert!(
@@ -400,7 +400,7 @@ mod tests {
         let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
         progress.set_low_space(true);
         progress.snapshot_started(1_000);
-        progress.record_snapshot(100 << 20);
+        progress.snapshot_finished(100 << 20);
         progress.record_growth(1, 0, 500);
         assert!(progress.snapshot_due().now_or_never().is_some());
         progress.snapshot_started(500);
@@ -408,7 +408,7 @@ mod tests {
         assert!(next.as_mut().now_or_never().is_none());
         progress.record_growth(200 << 20, 0, 500);
         assert!(next.as_mut().now_or_never().is_none());
-        progress.record_snapshot(50 << 20);
+        progress.snapshot_finished(50 << 20);
         assert!(next.now_or_never().is_some());
     }
 
@@ -454,7 +454,7 @@ mod tests {
         assert_eq!(progress.next_snapshot_bytes(), 10, "a new leader sent entries instead");
         progress.set_rejected_snapshot_bytes(500);
         progress.snapshot_started(1);
-        progress.record_snapshot(300);
+        progress.snapshot_finished(300);
         assert_eq!(
             progress.next_snapshot_bytes(),
             500,

@@ -27,7 +27,7 @@ use crate::{
 const INDEX_OR_TERM_MAX: u64 = 1 << 60;
 
 /// The maximum length of an error message that is sent to another node.
-const MESSAGE_MAX_CHARS: usize = 1_024;
+const ERROR_MESSAGE_MAX_CHARS: usize = 1_024;
 
 /// A follower's response to an append: the last matching log id, or the reason for the rejection.
 pub(super) type AppendResult = StreamAppendResult<TypeConfig>;
@@ -69,7 +69,13 @@ impl From<CodecError> for std::io::Error {
 impl From<CodecError> for tonic::Status {
     fn from(error: CodecError) -> Self {
         // gRPC sends the message in a header, whose size is limited.
-        Self::invalid_argument(error.to_string().chars().take(MESSAGE_MAX_CHARS).collect::<String>())
+        Self::invalid_argument(
+            error
+                .to_string()
+                .chars()
+                .take(ERROR_MESSAGE_MAX_CHARS)
+                .collect::<String>(),
+        )
     }
 }
 

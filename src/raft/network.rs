@@ -104,7 +104,7 @@ impl Network {
         let result = codec::append_response_from_proto(&response)?;
         match &result {
             Ok(Some(matched)) => self.acknowledgements.record_ack(from, term, *matched),
-            Err(StreamAppendError::Conflict(id)) if self.acknowledgements.report_conflict(from, term, *id) => {
+            Err(StreamAppendError::Conflict(id)) if self.acknowledgements.handle_conflict(from, term, *id) => {
                 return Err(quarantine_error(from).into());
             }
             Err(StreamAppendError::HigherVote(vote)) => check_term(vote)?,

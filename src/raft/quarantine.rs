@@ -114,7 +114,7 @@ impl Acknowledgements {
     /// Handles a log conflict that a peer reported in `term`. If the peer had already acknowledged the conflicting
     /// index, quarantines the peer and returns true. Ignores a conflict from an earlier term: the peer may have caught
     /// up since.
-    pub(super) fn report_conflict(&self, peer: NodeId, term: u64, conflict: LogId) -> bool {
+    pub(super) fn handle_conflict(&self, peer: NodeId, term: u64, conflict: LogId) -> bool {
         let mut inner = self.0.lock();
         if term != inner.term {
             return false;
@@ -185,19 +185,19 @@ mod tests {
         let acks = Acknowledgements::default();
         acks.record_leadership(1, None);
         assert!(
-            !acks.report_conflict(PEER, 1, log_id(1, 9)),
+            !acks.handle_conflict(PEER, 1, log_id(1, 9)),
             "no acknowledgement yet: the leader is still probing"
         );
         acks.record_ack(PEER, 1, log_id(1, 5));
-        assert!(!acks.report_conflict(PEER, 1, log_id(1, 6)));
+        assert!(!acks.handle_conflict(PEER, 1, log_id(1, 6)));
         assert!(!acks.is_quarantined(PEER));
-        assert!(acks.report_conflict(PEER, 1, log_id(1, 5)));
+        assert!(acks.handle_conflict(PEER, 1, log_id(1, 5)));
         assert!(acks.is_quarantined(PEER));
         assert!(!acks.is_quarantined(NodeId(3)));
         acks.record_leadership(2, None);
         assert!(!acks.is_quarantined(PEER));
         assert!(
-            !acks.report_conflict(PEER, 2, log_id(1, 5)),
+            !acks.handle_conflict(PEER, 2, log_id(1, 5)),
             "uncommitted entries may be replaced"
         );
     }
@@ -210,8 +210,8 @@ mod tests {
         let acks = Acknowledgements::from_bytes(&acks.encode_if_changed().unwrap()).unwrap();
         assert_eq!(acks.encode_if_changed(), None, "nothing has changed");
         acks.record_leadership(3, Some(log_id(1, 4)));
-        assert!(!acks.report_conflict(PEER, 2, log_id(1, 5)));
-        assert!(acks.report_conflict(PEER, 3, log_id(1, 4)));
+        assert!(!acks.handle_conflict(PEER, 2, log_id(1, 5)));
+        assert!(acks.handle_conflict(PEER, 3, log_id(1, 4)));
     }
 
     #[test]
@@ -246,11 +246,11 @@ mod tests {
         acks.record_leadership(2, None);
         acks.record_ack(PEER, 1, log_id(1, 5));
         assert!(
-            !acks.report_conflict(PEER, 2, log_id(1, 5)),
+            !acks.handle_conflict(PEER, 2, log_id(1, 5)),
             "the entry wasn't committed and may have been replaced"
         );
         acks.record_ack(PEER, 2, log_id(2, 5));
-        assert!(!acks.report_conflict(PEER, 1, log_id(1, 5)));
+        assert!(!acks.handle_conflict(PEER, 1, log_id(1, 5)));
         assert!(!acks.is_quarantined(PEER));
     }
 
@@ -260,7 +260,7 @@ mod tests {
         acks.record_leadership(1, None);
         acks.record_leadership(2, Some(log_id(2, 6)));
         acks.record_ack(PEER, 2, log_id(2, 6));
-        assert!(!acks.report_conflict(PEER, 1, log_id(1, 5)));
+        assert!(!acks.handle_conflict(PEER, 1, log_id(1, 5)));
         assert!(!acks.is_quarantined(PEER));
     }
 
@@ -272,7 +272,7 @@ mod tests {
         acks.record_leadership(3, Some(log_id(3, 6)));
         acks.record_ack(PEER, 1, log_id(1, 5));
         assert_eq!(acks.last_acked_commit(PEER), None);
-        assert!(!acks.report_conflict(PEER, 3, log_id(1, 5)));
+        assert!(!acks.handle_conflict(PEER, 3, log_id(1, 5)));
         assert!(Acknowledgements::verify_voter_log(
             PEER,
             acks.last_acked_commit(PEER),
@@ -308,7 +308,7 @@ mod tests {
         );
         acks.record_leadership(2, Some(log_id(1, 9)));
         assert!(acks.is_log_intact(PEER, LogIndex(6)));
-        assert!(acks.report_conflict(PEER, 2, log_id(1, 4)));
+        assert!(acks.handle_conflict(PEER, 2, log_id(1, 4)));
         assert!(!acks.is_log_intact(PEER, LogIndex(6)), "quarantined");
     }
 

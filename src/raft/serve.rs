@@ -23,7 +23,7 @@ use crate::{
     blocking,
     model::NodeId,
     peer::{Consensus, MessageStream, ResponseFuture},
-    storage::{ReceivedSnapshot, SnapshotStore, is_disk_full},
+    storage::{IncomingSnapshot, SnapshotStore, is_disk_full},
     wire::internal::{
         self, AppendRequest, AppendResponse, SnapshotChunk, SnapshotHead, SnapshotResponse, TransferLeaderRequest,
         TransferLeaderResponse, snapshot_chunk::Chunk,
@@ -236,9 +236,9 @@ impl SharedState {
 
 /// Creates the file for an incoming snapshot. Fails if the disk lacks space for the whole snapshot. Performs blocking
 /// I/O.
-fn create_file(store: &SnapshotStore, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, Status> {
+fn create_file(store: &SnapshotStore, index: u64, size_bytes: u64) -> Result<IncomingSnapshot, Status> {
     let needed = size_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    if store.make_room(needed).is_err() {
+    if store.ensure_space(needed).is_err() {
         return Err(disk_full());
     }
     store.receive(index, size_bytes).map_err(|error| match error {
@@ -249,9 +249,9 @@ fn create_file(store: &SnapshotStore, index: u64, size_bytes: u64) -> Result<Rec
 
 /// Writes the chunks to the file as they arrive.
 async fn receive(
-    mut file: ReceivedSnapshot,
+    mut file: IncomingSnapshot,
     chunks: &mut MessageStream<SnapshotChunk>,
-) -> Result<ReceivedSnapshot, Status> {
+) -> Result<IncomingSnapshot, Status> {
     while let Some(chunk) = next_chunk(chunks).await? {
         let Some(Chunk::Data(data)) = chunk.chunk else {
             return Err(invalid_snapshot("expected a data chunk after the header"));
@@ -274,7 +274,7 @@ async fn next_chunk(chunks: &mut MessageStream<SnapshotChunk>) -> Result<Option<
 }
 
 /// Validates a received snapshot before installation by loading it exactly as a restart would.
-fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &FatalErrorSlot) -> Result<Snapshot, Status> {
+fn verify(mut file: IncomingSnapshot, expected: &SnapshotMeta, fatal: &FatalErrorSlot) -> Result<Snapshot, Status> {
     let damaged = |reason: String| Status::data_loss(format!("damaged snapshot: {reason}"));
     let verified_file = file.verify_and_sync().map_err(|error| match error {
         error if error.is_disk_full() => disk_full(),
@@ -363,7 +363,8 @@ impl IncomingAppends {
 
     fn decode_request(&mut self, request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         let vote = request.vote;
-        let request = codec::append_request_from_proto(request).map_err(|error| self.check_version(vote, error))?;
+        let request =
+            codec::append_request_from_proto(request).map_err(|error| self.report_if_leader_is_newer(vote, error))?;
         check_vote(self.from, &request.vote)?;
         let leader = Leader {
             term: request.vote.leader_id.term,
@@ -376,7 +377,7 @@ impl IncomingAppends {
 
     /// Stops the node if it can't decode the leader's entries because the leader runs a newer version. If the sender is
     /// a deposed leader, returns the error without stopping the node.
-    fn check_version(&self, vote: Option<internal::Vote>, error: CodecError) -> CodecError {
+    fn report_if_leader_is_newer(&self, vote: Option<internal::Vote>, error: CodecError) -> CodecError {
         let vote = codec::vote_from_proto(vote.as_ref()).ok();
         let is_leader =
             vote.is_some_and(|vote| check_vote(self.from, &vote).is_ok()) && vote >= self.raft.log.latest_vote();

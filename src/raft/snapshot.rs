@@ -30,7 +30,7 @@ use crate::{
     blocking,
     model::Revision,
     registry::{SnapshotItem, State},
-    storage::{ReceivedSnapshot, SnapshotFile, SnapshotStore, is_disk_full},
+    storage::{IncomingSnapshot, SnapshotFile, SnapshotStore, is_disk_full},
     wire::{
         DecodeError, internal,
         snapshot::{ItemReader, write_item},
@@ -59,7 +59,7 @@ pub(crate) enum SnapshotData {
     /// A snapshot in this node's store.
     Stored(SnapshotFile),
     /// A snapshot from another node, and the state it contains. The file is verified, but not yet committed.
-    Received(Box<ReceivedSnapshot>, Box<State>),
+    Received(Box<IncomingSnapshot>, Box<State>),
     /// A placeholder for a snapshot that was aborted because the disk was full.
     Aborted,
 }
@@ -232,7 +232,7 @@ fn find_space_shortage(
     size_cache: &mut Option<((Revision, u64), u64)>,
 ) -> Option<(u64, u64)> {
     let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    if store.make_room(needed).is_ok() {
+    if store.ensure_space(needed).is_ok() {
         return None;
     }
     // The estimate doesn't account for removals and can be far too high, so try again with the exact size. The cache
@@ -241,7 +241,7 @@ fn find_space_shortage(
     let cached = size_cache.filter(|(key, _)| *key == cache_key);
     let (_, bytes) = *size_cache.insert(cached.unwrap_or_else(|| (cache_key, encoded_bytes(state))));
     let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
-    let error = store.make_room(needed).err()?;
+    let error = store.ensure_space(needed).err()?;
     Some((error.available_bytes, needed))
 }
 
@@ -284,7 +284,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             Ok(file) => {
                 tracing::info!(index = file.index, bytes = file.size_bytes, "snapshot written");
                 *self.progress.stats.snapshot_duration.lock() = started_at.elapsed();
-                self.progress.record_snapshot(file.size_bytes);
+                self.progress.snapshot_finished(file.size_bytes);
                 (self.meta.clone(), SnapshotData::Stored(file))
             }
             Err(error) if is_disk_full(&error) => {

@@ -124,7 +124,7 @@ impl StateMachine {
         self.membership = meta.last_membership.clone();
         self.progress.update_from_registry(&mut self.registry);
         self.progress.snapshot_started(self.registry.state().instance_count());
-        self.progress.record_snapshot(file.size_bytes);
+        self.progress.snapshot_finished(file.size_bytes);
         self.progress.set_rejected_snapshot_bytes(0);
         self.current_snapshot = Some((meta.clone(), file.path));
         Ok(())

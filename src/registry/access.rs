@@ -42,7 +42,7 @@ impl AccessRules {
     }
 
     /// Returns true if there are no tokens, and anonymous callers have the admin role.
-    pub fn is_unused(&self) -> bool {
+    pub fn is_disabled(&self) -> bool {
         self.anonymous == Some(Role::Admin) && self.by_name.is_empty()
     }
 
@@ -81,7 +81,7 @@ pub enum AccessItem {
 
 impl State {
     /// Returns the initial state of a cluster that denies all access to callers without a token.
-    pub fn requiring_tokens() -> Self {
+    pub fn with_tokens_required() -> Self {
         let mut state = Self::default();
         Arc::make_mut(&mut state.access).anonymous = None;
         state
@@ -132,7 +132,7 @@ impl State {
         let (rules, owners) = (Arc::make_mut(&mut self.access), &self.lease_owners);
         match item {
             AccessItem::Anonymous(role) => {
-                let is_first = rules.is_unused() && owners.is_empty();
+                let is_first = rules.is_disabled() && owners.is_empty();
                 rules.anonymous = role;
                 is_first && role != Some(Role::Admin)
             }
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn snapshot_restores_items_only_in_canonical_order() {
-        let registry = &mut Registry::from_state(State::requiring_tokens());
+        let registry = &mut Registry::from_state(State::with_tokens_required());
         for command in [create("b", "x", &[]), create("a", "y", &[Grant::Admin]), grant(1)] {
             apply(registry, command).unwrap();
         }

@@ -345,7 +345,7 @@ impl Applier<'_> {
     fn deregister(&mut self, command: &Deregister) -> Result<Outcome, Rejection> {
         let key = &command.key;
         let Some(record) = self.state.instance(key).cloned() else {
-            self.raise_tombstone(command);
+            self.bump_tombstone_incarnation(command);
             return Ok(Outcome::Deregistered { existed: false });
         };
         if command.incarnation.0 > 0 {
@@ -391,14 +391,14 @@ impl Applier<'_> {
     /// recreate the instance.
     ///
     /// Does nothing if there is no tombstone, so that deregistering unknown instances can't grow the state.
-    fn raise_tombstone(&mut self, command: &Deregister) {
+    fn bump_tombstone_incarnation(&mut self, command: &Deregister) {
         let clock = self.state.clock;
         let existing = self.state.tombstones.get(&command.key, clock);
         if existing.is_some_and(|tombstone| tombstone < command.incarnation) && command.lease_id.is_none() {
             let limit = self.state.settings.max_tombstones;
             self.state
                 .tombstones
-                .raise(&command.key, command.incarnation, clock, limit);
+                .upsert(&command.key, command.incarnation, clock, limit);
         }
     }
 
@@ -461,7 +461,7 @@ impl Applier<'_> {
     }
 
     /// Updates the `drained` and `kept` flags of an existing record at the current revision.
-    pub(super) fn mark(&mut self, key: &InstanceKey, change: impl FnOnce(&mut Marks)) {
+    pub(super) fn update_marks(&mut self, key: &InstanceKey, change: impl FnOnce(&mut Marks)) {
         if let Some(before) = self.state.instance(key).cloned() {
             let mut marks = before.marks;
             change(&mut marks);
@@ -523,7 +523,7 @@ impl Applier<'_> {
         };
         if let Some(incarnation) = tombstone {
             let (clock, limit) = (self.state.clock, self.state.settings.max_tombstones);
-            self.state.tombstones.raise(key, incarnation, clock, limit);
+            self.state.tombstones.upsert(key, incarnation, clock, limit);
         }
         self.changes.push(Change {
             revision: self.state.revision,

@@ -178,7 +178,7 @@ impl Applier<'_> {
         match (self.state.instance(key).is_some(), changed) {
             (true, true) => {
                 self.state.revision = self.next_revision();
-                self.mark(key, |marks| marks.drained = true);
+                self.update_marks(key, |marks| marks.drained = true);
             }
             (true, false) => {}
             // A mistyped key must not look like a successful drain.
@@ -193,7 +193,7 @@ impl Applier<'_> {
         let changed = self.state.drains.remove(key);
         if changed {
             self.state.revision = self.next_revision();
-            self.mark(key, |marks| marks.drained = false);
+            self.update_marks(key, |marks| marks.drained = false);
         } else if self.state.instance(key).is_none() {
             return Err(Rejection::InstanceNotFound(key.clone()));
         }

@@ -153,7 +153,7 @@ impl Applier<'_> {
         self.state.revision = self.next_revision();
         self.state.leases_to_unmark.remove(&id);
         for key in &keys {
-            self.mark(key, |marks| marks.kept = true);
+            self.update_marks(key, |marks| marks.kept = true);
         }
         true
     }
@@ -193,7 +193,7 @@ impl Applier<'_> {
             .iter()
             .flat_map(|id| &self.state.marked_as_kept[id]);
         for key in BTreeSet::from_iter(marked.take(REMOVALS_PER_ENTRY as usize).cloned()) {
-            self.mark(&key, |marks| marks.kept = false);
+            self.update_marks(&key, |marks| marks.kept = false);
         }
     }
 

@@ -167,7 +167,7 @@ impl Applier<'_> {
         check_limit("max_total_key_bytes", max_total_key_bytes, || state.keys.size_bytes())?;
         for (namespace, quota) in namespace_quotas {
             let field = format!("namespace_quotas[{:?}]", namespace.as_str());
-            check_limit(&field, *quota, || state.summaries.instances_of_namespace(namespace))?;
+            check_limit(&field, *quota, || state.summaries.count_in_namespace(namespace))?;
         }
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
@@ -198,7 +198,7 @@ impl State {
                 continue;
             };
             let added = keys.iter().filter(|key| self.instance(key).is_none()).count() as u64;
-            if added > 0 && self.summaries.instances_of_namespace(namespace) + added > limit {
+            if added > 0 && self.summaries.count_in_namespace(namespace) + added > limit {
                 let namespace = namespace.clone();
                 return Err(Rejection::NamespaceFull { namespace, limit });
             }

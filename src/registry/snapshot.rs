@@ -170,10 +170,7 @@ impl State {
         let mut format = Format::default();
         if let Some(SnapshotItem::Format(current)) = first {
             let is_upgrade = current.number > Format::FIRST;
-            ensure!(
-                is_upgrade,
-                "invalid log format version: must be 2 or higher if present"
-            );
+            ensure!(is_upgrade, "invalid log format version: must be 2 or higher if present");
             format = current;
             first = items.next().transpose()?;
         }

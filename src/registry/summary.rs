@@ -155,7 +155,7 @@ impl InstanceCounts {
         }
     }
 
-    pub(super) fn instances_of_namespace(&self, namespace: &Namespace) -> u64 {
+    pub(super) fn count_in_namespace(&self, namespace: &Namespace) -> u64 {
         self.namespaces
             .get(namespace)
             .map_or(0, |counts| counts.instances.into())

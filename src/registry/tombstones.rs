@@ -46,7 +46,7 @@ impl Tombstones {
     /// Blocks all incarnations of `key` up to and including `incarnation` for [`TOMBSTONE_TTL`], counted from `clock`.
     /// If a higher incarnation is already blocked, it stays blocked. Evicts the oldest tombstones until at most `limit`
     /// remain.
-    pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
+    pub(super) fn upsert(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = incarnation.max(self.get(key, clock).unwrap_or_default());
         let expires_at = clock.after(TOMBSTONE_TTL);
         self.insert(
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn tombstone_expires_after_a_day() {
         let mut tombstones = Tombstones::default();
-        tombstones.raise(&key(1), Incarnation(7), LeaseTime(100), 10);
+        tombstones.upsert(&key(1), Incarnation(7), LeaseTime(100), 10);
         let expiry = LeaseTime(100).after(TOMBSTONE_TTL);
         assert_eq!(tombstones.get(&key(1), expiry), Some(Incarnation(7)));
         assert_eq!(tombstones.get(&key(1), LeaseTime(expiry.0 + 1)), None);
@@ -123,10 +123,10 @@ mod tests {
     #[test]
     fn fenced_incarnation_never_decreases() {
         let mut tombstones = Tombstones::default();
-        tombstones.raise(&key(1), Incarnation(7), LeaseTime(0), 10);
-        tombstones.raise(&key(1), Incarnation(5), LeaseTime(1), 10);
+        tombstones.upsert(&key(1), Incarnation(7), LeaseTime(0), 10);
+        tombstones.upsert(&key(1), Incarnation(5), LeaseTime(1), 10);
         assert_eq!(tombstones.get(&key(1), LeaseTime(1)), Some(Incarnation(7)));
-        tombstones.raise(&key(1), Incarnation(9), LeaseTime(2), 10);
+        tombstones.upsert(&key(1), Incarnation(9), LeaseTime(2), 10);
         assert_eq!(tombstones.get(&key(1), LeaseTime(2)), Some(Incarnation(9)));
         assert_eq!(tombstones.len(), 1);
         assert_indexes_consistent(&tombstones);
@@ -136,7 +136,7 @@ mod tests {
     fn oldest_tombstones_are_dropped_beyond_the_limit() {
         let mut tombstones = Tombstones::default();
         for n in 0..5 {
-            tombstones.raise(&key(n), Incarnation(1), LeaseTime(n), 3);
+            tombstones.upsert(&key(n), Incarnation(1), LeaseTime(n), 3);
         }
         let remaining: Vec<_> = tombstones.iter().map(|(key, _)| key.clone()).collect();
         assert_eq!(remaining, [key(2), key(3), key(4)]);
@@ -147,7 +147,7 @@ mod tests {
     fn expired_tombstones_are_dropped_over_several_entries() {
         let mut tombstones = Tombstones::default();
         for n in 0..1_500 {
-            tombstones.raise(&key(n), Incarnation(1), LeaseTime(0), 10_000);
+            tombstones.upsert(&key(n), Incarnation(1), LeaseTime(0), 10_000);
         }
         let after_expiry = LeaseTime(1).after(TOMBSTONE_TTL);
         tombstones.drop_expired(after_expiry);

@@ -329,7 +329,7 @@ async fn check_not_running<'a>(addresses: &'a [String], peers: &Peers) -> Result
 /// After a restart, asks the known members and the nodes in `--initial-cluster` for their cluster id. Fails if at least
 /// one reports a different cluster and none reports this node's, which means that this node has the wrong data
 /// directory.
-pub(super) async fn check_members(
+pub(super) async fn check_peer_cluster_ids(
     identity: &Identity,
     members: Vec<Member>,
     initial_cluster: &NodeList,

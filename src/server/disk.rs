@@ -123,7 +123,8 @@ pub(super) async fn monitor(node: Node, storage: NodeStorage) {
     }
 }
 
-/// Returns the free disk space. The node's preallocated reserve file counts as free space. Blocks on disk I/O.
+/// Returns the free disk space. The node's preallocated reserve file counts as free space. If `allocate_reserve` is
+/// set, tries to create that file first. Blocks on disk I/O.
 fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
     if allocate_reserve && let Err(error) = data_dir.allocate_reserve() {
         tracing::debug!(%error, "cannot reserve space for the log");

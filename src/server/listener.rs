@@ -168,7 +168,7 @@ async fn serve_client(
     stop: CancellationToken,
 ) {
     let pacing = PacedInput::new(Arc::clone(client));
-    match stop.run_until_cancelled(connection.open(pacing)).await {
+    match stop.run_until_cancelled(connection.finish_handshake(pacing)).await {
         Some(Ok(Handshake::Complete)) => serve_api(connection, Arc::clone(client), service, stop).await,
         Some(Ok(Handshake::TlsRequired)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));

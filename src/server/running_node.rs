@@ -152,7 +152,7 @@ impl RunningNode {
         }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         if has_log {
-            let check = bootstrap::check_members(&identity, raft.members(), &config.initial_cluster, &peers);
+            let check = bootstrap::check_peer_cluster_ids(&identity, raft.members(), &config.initial_cluster, &peers);
             timeout(CLUSTER_ID_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
         }
         ports.peer_service.set_handlers(PeerHandlers {
@@ -365,7 +365,7 @@ async fn obtain_identity(
 fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &NodeStorage) -> Result<(), ServerError> {
     let store = |state| store_initial_state(&state, members, &storage.snapshots);
     let Some(backup) = backup else {
-        store(State::requiring_tokens()).map_err(ServerError::system("cannot store the initial state"))?;
+        store(State::with_tokens_required()).map_err(ServerError::system("cannot store the initial state"))?;
         tracing::info!(
             "this cluster requires tokens: create the first with `roster auth token create NAME --admin --data-dir DIR`"
         );

@@ -83,7 +83,7 @@ impl Auth for AuthService {
         let may_ask = caller.has_recent_rules();
         let ask = async |node_id| members::query(node, may_ask.then_some(node_id)?, call()).await.ok();
         let responses = join_all(others.iter().map(|member| ask(member.node_id))).await;
-        let mut total = own_auth_status(node);
+        let mut total = local_auth_status(node);
         for (member, response) in others.iter().zip(responses) {
             match response.and_then(|response| response.auth_status) {
                 Some(status) => {
@@ -134,7 +134,7 @@ async fn change_access(request: Request<WriteRequest>) -> Result<(Option<v1::Hea
 }
 
 /// Returns this node's usage statistics for each token and anonymous caller.
-pub(super) fn own_auth_status(node: &Node) -> v1::GetAuthStatusResponse {
+pub(super) fn local_auth_status(node: &Node) -> v1::GetAuthStatusResponse {
     let (state, users) = (node.state(), node.usage().users());
     let usage = |caller: String, user: &User| {
         let activity = users.get(user);

@@ -37,7 +37,7 @@ pub(super) struct ClusterService {
     backups: Quota,
 }
 
-pub(super) fn own_status(node: &Node) -> v1::GetNodeStatusResponse {
+pub(super) fn local_status(node: &Node) -> v1::GetNodeStatusResponse {
     let header = Some(stale_header(node));
     let (status, health) = (node.status(), node.health());
     v1::GetNodeStatusResponse {
@@ -79,7 +79,7 @@ async fn member_statuses(node: &Node) -> Vec<v1::MemberStatus> {
 
 async fn member_status(node: &Node, member: Member) -> v1::MemberStatus {
     let result = if member.node_id == node.node_id() {
-        Ok(own_status(node))
+        Ok(local_status(node))
     } else {
         remote_status(node, &member).await
     };
@@ -127,7 +127,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::GetNodeStatusRequest>,
     ) -> RpcResult<v1::GetNodeStatusResponse> {
-        Ok(Response::new(own_status(
+        Ok(Response::new(local_status(
             Caller::of(&request).authorize_any(Role::Read)?,
         )))
     }

@@ -72,7 +72,7 @@ pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Re
         let held = if fits(used) {
             used
         } else {
-            estimate(token, limit, state, fits).await
+            estimate_token_usage(token, limit, state, fits).await
         };
         if !fits(held) {
             let (name, unit) = (&token.name, limit.unit());
@@ -89,7 +89,7 @@ pub(super) async fn admit(token: &Token, command: &Command, state: &State) -> Re
 
 /// Returns a token's usage of `limit`. May return a cached count if recounting is unlikely to change the result of
 /// `fits`.
-async fn estimate(token: &Token, limit: Limit, state: &State, fits: impl Fn(u64) -> bool) -> u64 {
+async fn estimate_token_usage(token: &Token, limit: Limit, state: &State, fits: impl Fn(u64) -> bool) -> u64 {
     static SCANS: SerialQueue = SerialQueue::new();
     let last_count = {
         let mut counts = COUNTS.lock();

@@ -88,7 +88,7 @@ async fn count_on_member(node: &Node, member: &Member, request: v1::CountWatcher
     };
     v1::WatcherCount {
         node: member.name.to_string(),
-        ..result.unwrap_or_else(failed_count)
+        ..result.unwrap_or_else(count_with_error)
     }
 }
 
@@ -102,11 +102,11 @@ pub(super) async fn count_locally(node: &Node, request: v1::CountWatchersRequest
             seen: count_to_proto(count.seen),
             ..Default::default()
         },
-        None => failed_count(format!("has not applied revision {revision}")),
+        None => count_with_error(format!("has not applied revision {revision}")),
     })
 }
 
-fn failed_count(error: String) -> v1::WatcherCount {
+fn count_with_error(error: String) -> v1::WatcherCount {
     v1::WatcherCount {
         error,
         ..Default::default()

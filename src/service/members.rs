@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
-    auth::own_auth_status,
-    cluster::own_status,
+    auth::local_auth_status,
+    cluster::local_status,
     drains::count_locally,
     status::{invalid_write_error, read_error, with_outcome},
 };
@@ -196,9 +196,9 @@ pub(super) async fn serve_forwarded(node: &Node, request: ClusterRequest) -> Res
     let mut response = ClusterResponse::default();
     let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(CALL_TIMEOUT);
     match request.request.ok_or_else(missing)? {
-        ClusterCall::NodeStatus(_) => response.node_status = Some(own_status(node)),
+        ClusterCall::NodeStatus(_) => response.node_status = Some(local_status(node)),
         ClusterCall::ListMembers(_) => response.members = Some(list_locally(node)),
-        ClusterCall::AuthStatus(_) => response.auth_status = Some(own_auth_status(node)),
+        ClusterCall::AuthStatus(_) => response.auth_status = Some(local_auth_status(node)),
         ClusterCall::CheckIn(_) => node.request_check_in(),
         ClusterCall::CountWatchers(request) => response.watcher_count = Some(count_locally(node, request).await?),
         ClusterCall::StateHashAt(index) => {

@@ -16,10 +16,10 @@ pub(super) struct Holder(pub(super) u64);
 
 /// Tracks each `Holder`'s usage of a limited resource. The counts are shared by all nodes that run in the same process.
 #[derive(Debug)]
-pub(super) struct Shares(Mutex<Amounts>);
+pub(super) struct Shares(Mutex<Usage>);
 
 #[derive(Debug)]
-struct Amounts {
+struct Usage {
     /// The usage of each holder. Callers that are exempt from the per-token limit are counted under the key `None`.
     by_holder: BTreeMap<Option<Holder>, usize>,
     total: usize,
@@ -35,7 +35,7 @@ pub struct Share {
 
 impl Shares {
     pub(super) const fn new() -> Self {
-        Self(Mutex::new(Amounts {
+        Self(Mutex::new(Usage {
             by_holder: BTreeMap::new(),
             total: 0,
         }))
@@ -50,7 +50,7 @@ impl Shares {
 
     /// Adds `amount` to a holder's usage unconditionally. Returns the share, the holder's new usage and the new total.
     pub(super) fn add(&'static self, holder: Option<Holder>, amount: usize) -> (Share, usize, usize) {
-        let Amounts { by_holder, total } = &mut *self.0.lock();
+        let Usage { by_holder, total } = &mut *self.0.lock();
         let (held, shares) = (by_holder.entry(holder).or_default(), self);
         *held += amount;
         *total += amount;
@@ -60,7 +60,7 @@ impl Shares {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let Amounts { by_holder, total } = &mut *self.shares.0.lock();
+        let Usage { by_holder, total } = &mut *self.shares.0.lock();
         *total -= self.amount;
         if let Some(held) = by_holder.remove(&self.holder).filter(|held| *held > self.amount) {
             by_holder.insert(self.holder, held - self.amount);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_token_gets_half_of_what_the_others_have_left() {
+    fn each_token_gets_half_of_remaining_capacity() {
         static SHARES: Shares = Shares::new();
         let acquire = |holder| SHARES.try_acquire(holder, 10, 1_000);
         let take_all = |holder| Vec::from_iter(iter::from_fn(|| acquire(Some(Holder(holder)))));

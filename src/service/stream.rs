@@ -117,10 +117,10 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let connection = Arc::clone(caller.connection());
-    spawn_until(connection, caller.revoked().map(Status::from), capacity, task)
+    spawn_until_revoked(connection, caller.revoked().map(Status::from), capacity, task)
 }
 
-fn spawn_until<T, F>(
+fn spawn_until_revoked<T, F>(
     connection: Arc<Connection>,
     revoked: impl Future<Output = Status> + Send + 'static,
     capacity: usize,
@@ -178,7 +178,7 @@ mod tests {
     ) -> (ResponseStream<u32>, oneshot::Receiver<()>) {
         let (running, ended) = oneshot::channel();
         let revoked = sleep(revoked_after).map(|()| Status::unauthenticated("revoked"));
-        let stream = spawn_until(connection, revoked, 2, |tx| async move {
+        let stream = spawn_until_revoked(connection, revoked, 2, |tx| async move {
             let _running = running;
             for number in 0..5 {
                 tx.send("test", 0, number).await?;

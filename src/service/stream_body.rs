@@ -77,19 +77,19 @@ pub(super) fn respond_with<T, M: 'static>(
     let mut response = tonic::Response::new(stream::empty());
     response
         .extensions_mut()
-        .insert(Replacement(Arc::new(Mutex::new(body))));
+        .insert(ReplacementBody(Arc::new(Mutex::new(body))));
     response
 }
 
 /// If the response was created by [`respond`], replaces its empty placeholder body with the actual streaming body.
 pub(super) fn replace_body(response: &mut http::Response<Body>) {
-    if let Some(Replacement(body)) = response.extensions_mut().remove() {
+    if let Some(ReplacementBody(body)) = response.extensions_mut().remove() {
         std::mem::swap(response.body_mut(), &mut body.lock());
     }
 }
 
 #[derive(Clone)]
-struct Replacement(Arc<Mutex<Body>>);
+struct ReplacementBody(Arc<Mutex<Body>>);
 
 struct StreamBody<T> {
     /// The stream of response messages, or `None` once the stream has ended.

@@ -71,7 +71,7 @@ pub(super) fn reserve_stream(
     if !has_request_stream(path) {
         return Ok(Reservation::default());
     }
-    let limit = || exhausted("node", format!("{BIDIRECTIONAL_STREAMS_MAX} streams"));
+    let limit = || limit_reached("node", format!("{BIDIRECTIONAL_STREAMS_MAX} streams"));
     let share = SHARES.try_acquire(holder(), 1, BIDIRECTIONAL_STREAMS_MAX);
     Ok(Reservation {
         node_permit: Some(BIDIRECTIONAL_STREAMS.try_acquire().map_err(|_| limit())?),
@@ -103,7 +103,7 @@ pub(super) fn reserve_public_stream(path: &str, connection: &Connection) -> Resu
     if is_reflection || path == HEALTH_WATCH_PATH {
         let permit = Arc::clone(&connection.public_streams).try_acquire_owned();
         let limit = || {
-            exhausted(
+            limit_reached(
                 "connection",
                 format!("{PUBLIC_STREAMS_PER_CONNECTION_MAX} health check and reflection streams"),
             )
@@ -111,7 +111,7 @@ pub(super) fn reserve_public_stream(path: &str, connection: &Connection) -> Resu
         reservation.connection_permit = Some(permit.map_err(|_| limit())?);
     }
     if is_reflection {
-        let limit = || exhausted("node", format!("{REFLECTION_STREAMS_MAX} reflection streams"));
+        let limit = || limit_reached("node", format!("{REFLECTION_STREAMS_MAX} reflection streams"));
         reservation.node_permit = Some(REFLECTION_STREAMS.try_acquire().map_err(|_| limit())?);
     }
     Ok(reservation)
@@ -126,7 +126,7 @@ pub(super) fn reserve_memory(bytes: usize, holder: Option<Holder>) -> Result<Res
     let share = SHARES.try_acquire(holder, bytes, SUBSCRIPTIONS_MAX_BYTES);
     let permit = SUBSCRIPTION_BYTES.try_acquire_many(bytes.try_into().unwrap_or(u32::MAX));
     let limit = || {
-        exhausted(
+        limit_reached(
             "node",
             format!(
                 "{} MiB of selectors and xDS subscriptions",
@@ -146,7 +146,7 @@ fn share_exceeded(what: &str) -> Box<ApiError> {
     with_quota(ApiError::new(Reason::TooManyWatches, message), "token", what).into()
 }
 
-fn exhausted(subject: &str, limit: String) -> Box<ApiError> {
+fn limit_reached(subject: &str, limit: String) -> Box<ApiError> {
     let message = format!("this {subject} has reached its limit of {limit}");
     with_quota(ApiError::new(Reason::TooManyWatches, message), subject, limit).into()
 }

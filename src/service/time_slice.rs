@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn token_does_not_wait_for_the_burst_of_another() {
+    async fn burst_does_not_delay_other_tokens() {
         let burst = burst(11);
         spawn(12, async {}).await.unwrap();
         assert!(burst.iter().filter(|task| task.is_finished()).count() < 10);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn long_poll_costs_as_many_rounds_as_it_has_taken_slices() {
+    fn slow_poll_yields_once_per_slice_used() {
         let slice = TimeSlice::new();
         slice.used_ns.store(30 * SLICE_NS, Relaxed);
         let mut wait = slice.wait().boxed();

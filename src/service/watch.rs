@@ -203,7 +203,7 @@ impl RunningWatch {
         }
         drop(changes);
         let window = batching_window(self.node.hub().watch_count(), busy);
-        if self.watch.is_drained() && window >= MIN_BATCH_WINDOW {
+        if self.watch.reached_end() && window >= MIN_BATCH_WINDOW {
             tokio::time::sleep(time_until_window_end(self.node.uptime(), window)).await;
         }
         Ok(())

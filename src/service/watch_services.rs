@@ -40,7 +40,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(200);
 const SERVICES_PER_MESSAGE_MAX: usize = 1_000;
 const SMALL_PAGE_MAX_SERVICES: usize = 256;
 
-static SUMMARIES: SerialQueue = SerialQueue::new();
+static SUMMARY_QUEUE: SerialQueue = SerialQueue::new();
 
 type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
 
@@ -136,7 +136,7 @@ impl ServicesStream {
     /// progress message instead.
     async fn send_changes(&self, sent: ServiceCountsView) -> Result<(Sample, ServiceCountsView)> {
         let (node, namespace) = (self.node.clone(), self.request.selector.namespace.clone());
-        let step = SUMMARIES.run(move || {
+        let step = SUMMARY_QUEUE.run(move || {
             let (sample, state) = Sample::take(&node);
             (
                 sample,
@@ -200,7 +200,7 @@ pub(super) async fn read_services(
 ) -> Result<Vec<ServiceSummary>, NodeError> {
     admit_page(count.min(state.service_count(namespace.as_ref()))).await;
     let read = move || state.services(namespace.as_ref(), after.as_ref()).take(count).collect();
-    SUMMARIES.run(read).await.map_err(|_| NodeError::ShuttingDown)
+    SUMMARY_QUEUE.run(read).await.map_err(|_| NodeError::ShuttingDown)
 }
 
 /// Waits for admission if the page contains many services, because pages are encoded on the async worker threads.

@@ -47,7 +47,7 @@ pub use identity::Identity;
 pub use log_store::{LogLimits, LogStats, LogStorage, LogStore};
 pub use log_writer::WriteCallback;
 pub use snapshot_file::{SnapshotEncoder, SnapshotFile};
-pub use snapshot_store::{InsufficientSpace, ReceivedSnapshot, SnapshotStore, SnapshotWriter};
+pub use snapshot_store::{IncomingSnapshot, InsufficientSpace, SnapshotStore, SnapshotWriter};
 pub use stopped_node::StoppedNode;
 
 /// Checks that the latest snapshot covers all purged log entries, so that no part of the history is missing. Must be

@@ -111,7 +111,7 @@ impl SnapshotStore {
     /// # Errors
     /// [`InsufficientSpace`] if the snapshot wouldn't fit even without the reserve file. In that case, the reserve file
     /// isn't deleted.
-    pub fn make_room(&self, size_bytes: u64) -> Result<(), InsufficientSpace> {
+    pub fn ensure_space(&self, size_bytes: u64) -> Result<(), InsufficientSpace> {
         let data_dir = &self.0.data_dir;
         // If the free space is unknown, assume that the snapshot fits.
         let Ok(free_bytes) = data_dir.free_bytes() else {
@@ -149,13 +149,13 @@ impl SnapshotStore {
     }
 
     /// Starts receiving a snapshot file from another node. `size_bytes` includes the footer.
-    pub fn receive(&self, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
+    pub fn receive(&self, index: u64, size_bytes: u64) -> Result<IncomingSnapshot, StorageError> {
         let Some(body_bytes) = size_bytes.checked_sub(FOOTER_BYTES as u64) else {
             return Err(damaged_snapshot_error(
                 "file is too short to contain a footer".to_owned(),
             ));
         };
-        Ok(ReceivedSnapshot {
+        Ok(IncomingSnapshot {
             writer: self.create(index)?,
             body_bytes,
             footer: Vec::with_capacity(FOOTER_BYTES),
@@ -284,7 +284,7 @@ impl Drop for SnapshotWriter {
 /// Writes a snapshot to a file as it arrives from another node. The file is deleted if this value is dropped before the
 /// snapshot is committed.
 #[derive(Debug)]
-pub struct ReceivedSnapshot {
+pub struct IncomingSnapshot {
     writer: SnapshotWriter,
     /// The expected size of the body, as announced by the sender.
     body_bytes: u64,
@@ -293,7 +293,7 @@ pub struct ReceivedSnapshot {
     file: Option<SnapshotFile>,
 }
 
-impl ReceivedSnapshot {
+impl IncomingSnapshot {
     /// Verifies and syncs the snapshot. The returned file can be read before the snapshot is committed.
     pub fn verify_and_sync(&mut self) -> Result<SnapshotFile, StorageError> {
         if let Some(file) = &self.file {
@@ -333,7 +333,7 @@ impl ReceivedSnapshot {
     }
 }
 
-impl Write for ReceivedSnapshot {
+impl Write for IncomingSnapshot {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let remaining = usize::try_from(self.body_bytes - self.writer.body_bytes).unwrap_or(usize::MAX);
         if remaining > 0 {

@@ -175,7 +175,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Waits for the handshake to complete, then installs `filter` on the socket. All further input passes through the
     /// filter before decryption.
-    pub(crate) async fn open(&mut self, filter: impl ReadFilter + Send + 'static) -> io::Result<Handshake> {
+    pub(crate) async fn finish_handshake(&mut self, filter: impl ReadFilter + Send + 'static) -> io::Result<Handshake> {
         future::poll_fn(|cx| self.poll_accepted(cx).map_ok(drop)).await?;
         let accepted = self.accepted()?;
         accepted.filter_socket(filter);

@@ -85,7 +85,7 @@ impl Authority {
     pub(crate) fn issue(&self, name: &NodeName, hosts: &[String], validity: Duration) -> Result<PathBuf, TlsError> {
         let directory = self.directory.join(name.as_str());
         let hosts = match hosts {
-            [] => hosts_of(&directory.join(CERTIFICATE_FILE)).unwrap_or_default(),
+            [] => read_hosts(&directory.join(CERTIFICATE_FILE)).unwrap_or_default(),
             hosts => hosts.to_vec(),
         };
         let (certificate, key) = self.sign(name, &hosts, validity).map_err(TlsError::at(&directory))?;
@@ -113,7 +113,7 @@ impl Authority {
 }
 
 /// Returns the host names and IP addresses in a certificate file, or `None` if it is missing or invalid.
-fn hosts_of(path: &Path) -> Option<Vec<String>> {
+fn read_hosts(path: &Path) -> Option<Vec<String>> {
     let chain = parse_certificates(&fs::read(path).ok()?).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
     let host = |name: &GeneralName<'_>| match *name {

@@ -331,13 +331,13 @@ impl WatcherGroup {
     pub(super) fn enforce_limits(&mut self, history: &mut History, limits: &HubLimits) -> u64 {
         let mut count = 0;
         while self.unread.len() > limits.queue_changes || self.unread_bytes > limits.queue_bytes {
-            count += self.mark_lagged_until(self.unread[0].offset, history);
+            count += self.mark_lagged_through(self.unread[0].offset, history);
         }
         count
     }
 
     /// Marks a watcher as lagged if it has an unread change at or before `last`. Returns the number of watchers marked.
-    pub(super) fn mark_lagged_until(&mut self, last: Offset, history: &mut History) -> u64 {
+    pub(super) fn mark_lagged_through(&mut self, last: Offset, history: &mut History) -> u64 {
         let slowest: Vec<_> = self
             .watchers
             .iter()
@@ -366,7 +366,7 @@ impl WatcherGroup {
             .find_map(|change| Some((change.offset, change.diff_base.clone()?)));
         if let Some((offset, base)) = last {
             bases.push(base);
-            self.mark_lagged_until(offset, history);
+            self.mark_lagged_through(offset, history);
         }
         for (_, watcher) in &mut self.watchers {
             if let WatcherState::Lagged(point) = &mut watcher.state {

@@ -16,7 +16,7 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 use super::{
-    Delivery, HubLimits, HubStats, KeyHistory, ResetReason, Resets, Start, WatchError, WatcherCount, filter,
+    Delivery, HubLimits, HubStats, KeyHistory, ResetCounts, ResetReason, Start, WatchError, WatcherCount, filter,
     group::{ChangeRef, ResumePoint, WatcherGroup, WatcherId, WatcherState, key_hash},
     history::{Entry, History, HistoryRange, Offset},
     index::{GroupId, GroupIndex},
@@ -69,7 +69,7 @@ struct Inner {
     groups: Slab<WatcherGroup>,
     index: GroupIndex,
     overflows: u64,
-    resets: Resets,
+    resets: ResetCounts,
     delivered_changes: u64,
     /// The number of times that an installed snapshot has replaced the state.
     replacements: u64,
@@ -175,7 +175,7 @@ impl Hub {
     }
 
     /// Waits until `revision` is visible to readers. Cancel-safe.
-    pub async fn wait_revision(&self, revision: Revision) {
+    pub async fn wait_for_revision(&self, revision: Revision) {
         let mut rx = self.applied_tx.subscribe();
         let result = rx.wait_for(|_| self.revision() >= revision).await;
         drop(result.expect("the channel should stay open while `self` holds its sender"));
@@ -302,7 +302,7 @@ impl Hub {
             lagged_after: Revision(0),
             initial_snapshot: None,
             diff_base: None,
-            is_drained: false,
+            reached_end: false,
             coalesces: true,
             replacements: inner.replacements,
             unsent_after: Some(Revision(0)),
@@ -443,7 +443,7 @@ impl Inner {
         while total(history) > limit - limit / 8
             && let Some((1.., id)) = groups.pop()
         {
-            self.overflows += self.groups[id].mark_lagged_until(history.end, history);
+            self.overflows += self.groups[id].mark_lagged_through(history.end, history);
         }
     }
 
@@ -527,7 +527,7 @@ pub struct Watch {
     /// The state that the last snapshot or catch-up was built from. If the history is compacted while that delivery is
     /// being sent, the watcher receives a diff against this state instead of another snapshot.
     diff_base: Option<Arc<View>>,
-    is_drained: bool,
+    reached_end: bool,
     coalesces: bool,
     /// The value of `Inner::replacements` when this watch last read from the hub. Used to detect installed snapshots.
     replacements: u64,
@@ -602,7 +602,7 @@ impl Watch {
 
     /// Returns the next delivery if one is ready. Call this only after sending the previous delivery to the client.
     pub fn try_next(&mut self) -> Option<Delivery> {
-        self.is_drained = false;
+        self.reached_end = false;
         if let Some((view, reset)) = self.initial_snapshot.take() {
             self.unsent_after = Some(Revision(0));
             return Some(self.snapshot_delivery(&view, reset));
@@ -634,7 +634,7 @@ impl Watch {
             Err(point) => return self.catch_up(point.revision, point.diff_base.or(diff_base)),
         };
         self.position = step.revision;
-        self.is_drained = step.reaches_end;
+        self.reached_end = step.reaches_end;
         Some(Delivery::Changes {
             changes: step.changes,
             revision: step.revision,
@@ -737,8 +737,8 @@ impl Watch {
     }
 
     /// Returns true if no unread changes remained after the last delivery. Always false after a snapshot or a catch-up.
-    pub fn is_drained(&self) -> bool {
-        self.is_drained
+    pub fn reached_end(&self) -> bool {
+        self.reached_end
     }
 
     pub fn selector(&self) -> &Arc<Selector> {

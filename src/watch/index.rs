@@ -67,7 +67,7 @@ impl GroupIndex {
     pub(super) fn candidates(&self, key: &InstanceKey, cost: &Cell<usize>) -> impl Iterator<Item = GroupId> {
         let groups = [Some(key.namespace.clone()), None].into_iter().flat_map(|namespace| {
             let prefixes = self.by_prefix.get(&namespace).into_iter();
-            let by_prefix = prefixes.flat_map(|prefixes| with_prefix_of(prefixes, key.service.as_str(), cost));
+            let by_prefix = prefixes.flat_map(|prefixes| matching_groups(prefixes, key.service.as_str(), cost));
             self.by_service
                 .get(&(namespace, key.service.clone()))
                 .into_iter()
@@ -79,7 +79,7 @@ impl GroupIndex {
 
 /// Finds the keys in `prefixes` that are a prefix of `name`, and returns their groups. Uses range lookups to skip the
 /// other keys. `name` must be ASCII.
-fn with_prefix_of<'a>(
+fn matching_groups<'a>(
     prefixes: &'a GroupsByPrefix,
     name: &str,
     cost: &Cell<usize>,
@@ -177,7 +177,7 @@ mod tests {
         fn all_prefixes_of_a_name_are_found(texts in proptest::collection::btree_set("[a-c]{0,4}", 0..30), name in "[a-c]{1,5}") {
             let prefixes = GroupsByPrefix::from_iter(texts.into_iter().zip((0..).map(|id| [id].into())));
             let expected = prefixes.iter().rev().filter(|(prefix, _)| name.starts_with(*prefix));
-            assert!(with_prefix_of(&prefixes, &name, &Cell::new(0)).eq(expected.map(|(_, groups)| groups)));
+            assert!(matching_groups(&prefixes, &name, &Cell::new(0)).eq(expected.map(|(_, groups)| groups)));
         }
     }
 
@@ -185,7 +185,7 @@ mod tests {
     fn prefixes_that_almost_match_count_towards_the_cost() {
         let prefixes = GroupsByPrefix::from_iter((0..200).map(|len| ("b".repeat(len) + "a", [len].into())));
         let cost = Cell::new(0);
-        assert_eq!(with_prefix_of(&prefixes, &"b".repeat(200), &cost).count(), 0);
+        assert_eq!(matching_groups(&prefixes, &"b".repeat(200), &cost).count(), 0);
         assert_eq!(cost.get(), 199 * 200 / 2);
     }
 }

@@ -141,11 +141,11 @@ impl KeyHistory {
 
     /// Returns the keys in `range` as of the history position `cursor`, in ascending order.
     pub fn range_at(&self, cursor: KeyCursor, range: &KeyRange) -> Result<Vec<Arc<StoredKey>>, Revision> {
-        self.leading_keys_at(cursor, range, usize::MAX)
+        self.first_keys_at(cursor, range, usize::MAX)
     }
 
     /// Like [`Self::range_at`], but returns only the first `limit` keys and doesn't iterate over the remaining keys.
-    pub fn leading_keys_at(
+    pub fn first_keys_at(
         &self,
         cursor: KeyCursor,
         range: &KeyRange,
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn value_that_a_put_keeps_is_not_counted() {
+    fn unchanged_value_is_not_counted() {
         let touch = KeyWrite::Put(PutKey {
             key: b"a"[..].into(),
             value: None,

@@ -37,4 +37,4 @@ pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, St
 pub use hub::{Hub, View, Watch};
 pub use key_history::{KeyCursor, KeyHistory};
 pub use limits::HubLimits;
-pub use stats::{HubStats, Resets, WatcherCount};
+pub use stats::{HubStats, ResetCounts, WatcherCount};

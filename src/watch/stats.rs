@@ -8,7 +8,7 @@ pub struct HubStats {
     /// The number of times that a watcher was marked as lagged because a limit was exceeded, either on unread changes
     /// or on the cost of matching selectors.
     pub overflows: u64,
-    pub resets: Resets,
+    pub resets: ResetCounts,
     /// The number of changes that were delivered, counted once per watcher.
     pub delivered_changes: u64,
     /// The encoded size of the unread changes, counted once per watcher group.
@@ -30,7 +30,7 @@ pub struct WatcherCount {
 
 /// The number of times that a watcher was reset with a snapshot, for each [reason](super::ResetReason).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Resets {
+pub struct ResetCounts {
     pub compacted: u64,
     pub lagged: u64,
     pub other_cluster: u64,

@@ -158,7 +158,7 @@ impl<T, U: Message + Default + 'static> Decoder for LenientCodec<T, U> {
     type Error = Status;
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        decode_lenient(buf.copy_to_bytes(buf.remaining())).map(Some)
+        decode_ignoring_unknown_fields(buf.copy_to_bytes(buf.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -166,7 +166,7 @@ impl<T, U: Message + Default + 'static> Decoder for LenientCodec<T, U> {
     }
 }
 
-fn decode_lenient<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
+fn decode_ignoring_unknown_fields<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
     let is_large_txn =
         bytes.len() > element_count::UNCHECKED_MAX_BYTES && TypeId::of::<U>() == TypeId::of::<TxnRequest>();
     if is_large_txn && element_count::exceeds_txn_limits(&bytes) {
@@ -308,7 +308,7 @@ mod tests {
             request.encode_to_vec()
         };
         let bytes = [encode("a".repeat(1 << 20)), encode("b".into())].concat();
-        for request in [decode_request(&bytes), decode_lenient(bytes.into())] {
+        for request in [decode_request(&bytes), decode_ignoring_unknown_fields(bytes.into())] {
             let v1::DeregisterRequest { request_id, .. } = request.unwrap();
             assert_eq!(request_id, "b");
             assert!(request_id.capacity() < OVERWRITTEN_FIELDS_MAX_BYTES);

@@ -23,7 +23,9 @@ use prost::Message as _;
 use roster::wire::internal::log_record;
 use serde::{Deserialize, Serialize};
 
-pub use call::{Answer, Call, Hold, Overview, Record, RenewOutcome, RenewResult, Reply, Request, Row, Selector};
+pub use call::{
+    Call, CallResult, LeaseMode, Overview, Record, RenewOutcome, RenewResult, Reply, Request, Row, Selector,
+};
 pub use digest::digest;
 pub use file::{History, write_event};
 pub use membership::{Configuration, Member, MembershipView, is_quorum};

@@ -144,7 +144,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::history::{Answer, Call, Request};
+    use crate::history::{Call, CallResult, Request};
 
     fn test_run() -> Run {
         Run {
@@ -167,7 +167,7 @@ mod tests {
             deadline_ns: 0,
             request: Request::Grant { lease: 1, ttl_ms: 1 },
             request_digest: 0,
-            answer: Answer::Unknown { reason: "test".into() },
+            answer: CallResult::Unknown { reason: "test".into() },
         })
     }
 

@@ -38,7 +38,7 @@ async fn grant(client: &mut LeasesClient<Channel>, ttl: Duration, count: usize) 
 }
 
 /// Opens a KeepAlive stream.
-async fn keep_alive(node: &Node) -> (mpsc::Sender<RenewRequest>, Streaming<RenewResponse>) {
+async fn open_keep_alive_stream(node: &Node) -> (mpsc::Sender<RenewRequest>, Streaming<RenewResponse>) {
     let (sender, requests) = mpsc::channel(1_000);
     let responses = node.leases().await.keep_alive(ReceiverStream::new(requests)).await;
     (sender, responses.expect("the stream opens").into_inner())
@@ -54,7 +54,7 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     let leader = cluster.leader().await;
     let node = &cluster.nodes[leader];
     let leases = grant(&mut node.leases().await, Duration::from_secs(4), 3).await;
-    let (renewals, mut responses) = keep_alive(node).await;
+    let (renewals, mut responses) = open_keep_alive_stream(node).await;
     let renew = |seq: i64| RenewRequest {
         seq,
         lease_ids: vec![leases[usize::try_from(seq).expect("the number fits into usize") % 3]],
@@ -116,7 +116,7 @@ async fn deposed_leader_does_not_renew_revoked_leases() {
     let (old_leader, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
     let mut client = other.leases().await;
     let leases = grant(&mut client, Duration::from_secs(60), 100).await;
-    let (renewals, mut responses) = keep_alive(old_leader).await;
+    let (renewals, mut responses) = open_keep_alive_stream(old_leader).await;
     let renew_all = |seq| RenewRequest {
         seq,
         lease_ids: leases.clone(),

@@ -66,7 +66,7 @@ async fn record_that_is_written_back_keeps_the_owners_status() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wait_counts_the_watchers_on_all_nodes() {
+async fn drain_wait_counts_watchers_on_all_nodes() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     put(&mut cluster.nodes[leader].registry().await, new_instance("web", "a", 0)).await;
@@ -111,7 +111,7 @@ async fn wait_counts_the_watchers_on_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wait_times_out_if_a_watcher_does_not_read() {
+async fn drain_wait_times_out_if_watcher_stalls() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     let mut stalled = cluster.nodes[0].registry().await;

@@ -104,7 +104,7 @@ async fn only_one_concurrent_create_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unguarded_transaction_changes_nothing() {
+async fn rejected_transaction_changes_nothing() {
     let cluster = Cluster::start(1).await;
     let mut client = connect(&cluster, 0).await;
     let future = Some(GetOptions::new().with_revision(1 << 30));

@@ -106,22 +106,22 @@ fn tls_dir(cluster: &Cluster, index: usize) -> PathBuf {
     cluster.directory.path().join(format!("tls-{index}"))
 }
 
-fn write(cluster: &Cluster, index: usize, name: &str, contents: &str) {
+fn write_tls_file(cluster: &Cluster, index: usize, name: &str, contents: &str) {
     let directory = tls_dir(cluster, index);
     fs::create_dir_all(&directory).expect("the directory can be created");
     fs::write(directory.join(name), contents).expect("the directory is writable");
 }
 
 fn install(cluster: &Cluster, index: usize, pair: &CertAndKey) {
-    write(cluster, index, "tls.key", &pair.key);
-    write(cluster, index, "tls.crt", &pair.certificate);
+    write_tls_file(cluster, index, "tls.key", &pair.key);
+    write_tls_file(cluster, index, "tls.crt", &pair.certificate);
 }
 
 async fn start(count: usize, ca: &Ca) -> Cluster {
     let mut cluster = Cluster::stopped(count);
     cluster.check_logs = false;
     for index in 0..count {
-        write(&cluster, index, "ca.crt", &ca.0.pem());
+        write_tls_file(&cluster, index, "ca.crt", &ca.0.pem());
         install(&cluster, index, &ca.issue(|_| {}));
         let flag = format!("--tls={}", tls_dir(&cluster, index).display());
         cluster.nodes[index].flags.push(flag);
@@ -345,11 +345,11 @@ async fn replacing_the_ca_excludes_old_certificates() {
     let open_connection = channel(cluster.nodes[0].addresses.peer, stolen);
     hello(open_connection.clone()).await.expect("the old CA is trusted");
 
-    (0..3).for_each(|index| write(&cluster, index, "ca.crt", &both));
+    (0..3).for_each(|index| write_tls_file(&cluster, index, "ca.crt", &both));
     wait_for_reloads(&cluster, 0..3, 1).await;
     (0..2).for_each(|index| install(&cluster, index, &new.issue(|_| {})));
     wait_for_reloads(&cluster, 0..2, 2).await;
-    (0..2).for_each(|index| write(&cluster, index, "ca.crt", &new.0.pem()));
+    (0..2).for_each(|index| write_tls_file(&cluster, index, "ca.crt", &new.0.pem()));
     wait_for_reloads(&cluster, 0..2, 3).await;
 
     eventually("the connection is closed", async || {
@@ -374,7 +374,7 @@ async fn invalid_files_leave_the_old_certificate_in_use() {
         let has_value = async || (metric(cluster, 0, r#"alarm{kind="CERTIFICATE_INVALID"}"#)? == value).then_some(());
         eventually("the metric", has_value).await;
     };
-    write(&cluster, 0, "tls.key", &other.key);
+    write_tls_file(&cluster, 0, "tls.key", &other.key);
     wait_until_failing(&cluster, 1.0).await;
     cluster.nodes[0]
         .wait_for_log("tls.key: the key doesn't match tls.crt")
@@ -382,14 +382,14 @@ async fn invalid_files_leave_the_old_certificate_in_use() {
     ca.client(&cluster).node_status().await.expect("new connections work");
     install(&cluster, 0, &pair);
     wait_until_failing(&cluster, 0.0).await;
-    write(&cluster, 0, "tls.crt", &pair.certificate[..200]);
+    write_tls_file(&cluster, 0, "tls.crt", &pair.certificate[..200]);
     wait_until_failing(&cluster, 1.0).await;
     ca.client(&cluster).node_status().await.expect("new connections work");
 
     // At startup, an invalid key is fatal, because the node has no previous key to fall back on.
     cluster.nodes[0].kill();
     install(&cluster, 0, &pair);
-    write(&cluster, 0, "tls.key", &pair.key.replacen("KEY-----\n", "KEY----", 1));
+    write_tls_file(&cluster, 0, "tls.key", &pair.key.replacen("KEY-----\n", "KEY----", 1));
     cluster.nodes[0].start();
     assert_eq!(cluster.nodes[0].wait_for_exit_code().await, Some(1));
     cluster.nodes[0]
@@ -468,7 +468,7 @@ async fn broken_client_certificate_does_not_delay_a_new_ca() {
 
     let expired = old.issue(|params| params.not_after = (SystemTime::now() - HOUR).into());
     install(&cluster, 1, &expired);
-    write(&cluster, 0, "ca.crt", &new.0.pem());
+    write_tls_file(&cluster, 0, "ca.crt", &new.0.pem());
     install(&cluster, 0, &new.issue(|_| {}));
     let as_node_of = |ca: &Ca| {
         channel(

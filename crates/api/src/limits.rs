@@ -78,9 +78,9 @@ pub const PAGE_SIZE_DEFAULT: usize = 500;
 /// The maximum number of instances on a page.
 pub const PAGE_SIZE_MAX: usize = 5_000;
 /// The default number of events in an ExplainInstance response.
-pub const EVENTS_DEFAULT: usize = 100;
+pub const EXPLAIN_EVENTS_DEFAULT: usize = 100;
 /// The maximum number of events in an ExplainInstance response.
-pub const EVENTS_MAX: usize = 1_000;
+pub const EXPLAIN_EVENTS_MAX: usize = 1_000;
 /// The maximum number of watches on a stream.
 pub const WATCHES_PER_STREAM_MAX: usize = 1_000;
 /// The maximum number of watches on a node.

@@ -39,7 +39,7 @@ impl Client {
         let endpoints = addresses.filter_map(|address| node.endpoint.parse_member_address(address).ok());
         // An advertised address may include a scheme. Don't let it turn TLS off or point to a local Unix socket.
         let endpoints: Vec<_> = endpoints
-            .filter(|endpoint| endpoint.has_scheme_of(&node.endpoint))
+            .filter(|endpoint| endpoint.has_same_scheme(&node.endpoint))
             .collect();
         let Ok(cluster_id) = cluster_id.parse() else {
             return Ok(());

@@ -80,7 +80,7 @@ impl Endpoint {
         self.scheme == Scheme::Unix
     }
 
-    pub(crate) fn has_scheme_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_scheme(&self, other: &Self) -> bool {
         self.scheme == other.scheme
     }
 

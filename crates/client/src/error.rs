@@ -8,7 +8,7 @@ use roster_api::{
 };
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 
-use crate::token::Replacement;
+use crate::token::TokenReplacement;
 
 /// A failed call.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Error {
     /// Indicates whether a failed write may have been applied. Unused for `ErrorKind::Api`, which stores the outcome in
     /// its `ApiError`.
     outcome: Option<WriteOutcome>,
-    pub(crate) token_replacement: Replacement,
+    pub(crate) token_replacement: TokenReplacement,
 }
 
 /// The cause of a failed call.
@@ -89,7 +89,7 @@ impl Error {
             endpoint: endpoint.to_string(),
             kind,
             outcome: None,
-            token_replacement: Replacement::Impossible,
+            token_replacement: TokenReplacement::Impossible,
         }
     }
 
@@ -147,7 +147,7 @@ impl Error {
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded)
             || matches!(self.reason(), Some(Reason::Overloaded | Reason::TooManyWatches))
-            || self.token_replacement == Replacement::Available
+            || self.token_replacement == TokenReplacement::Available
     }
 
     /// Returns true if retrying the request can never succeed. Registrations and watches stop on such errors.
@@ -165,7 +165,7 @@ impl Error {
     /// Returns true if the token was rejected, but a replacement may become available because the token is read from a
     /// file.
     pub(crate) fn may_get_new_token(&self) -> bool {
-        self.token_replacement != Replacement::Impossible
+        self.token_replacement != TokenReplacement::Impossible
     }
 
     /// Returns true if the server doesn't implement the method, or doesn't allow this client to call it.

@@ -229,7 +229,7 @@ pub fn new_incarnation() -> i64 {
 
 /// Returns true if a permission error may be temporary, given that the instance has been registered before. A token
 /// file may have been replaced with the wrong token, which an operator can still correct.
-fn may_regain_grant(client: &Client, error: &Error) -> bool {
+fn is_temporary_permission_error(client: &Client, error: &Error) -> bool {
     let has_file = client.options().token.as_ref().is_some_and(crate::Token::has_file);
     has_file && error.reason() == Some(Reason::NotAllowed)
 }
@@ -317,7 +317,7 @@ impl RegistrationTask {
             } else {
                 self.pending_request = Some(request);
             }
-            if error.is_permanent() && !(self.has_succeeded && may_regain_grant(&self.client, &error)) {
+            if error.is_permanent() && !(self.has_succeeded && is_temporary_permission_error(&self.client, &error)) {
                 return Err(error);
             }
             if lease_deadline.is_none_or(ClockInstant::has_passed) {
@@ -393,7 +393,7 @@ impl RegistrationTask {
                             )
                         });
                     }
-                    StopReason::Rejected(error) if may_regain_grant(&self.client, &error) => {
+                    StopReason::Rejected(error) if is_temporary_permission_error(&self.client, &error) => {
                         let last_error = Some(Arc::new(error));
                         self.state.send_replace(RegistrationState::Registering { last_error });
                         tokio::time::sleep(backoff.next_delay()).await;

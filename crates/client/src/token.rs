@@ -14,7 +14,7 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The grace period after a token change. A call that is rejected during this period may have been sent with the old
 /// token.
-const REPLACEMENT_PERIOD: Duration = Duration::from_secs(1);
+const REPLACEMENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A token, or a file that holds one. Clones share their state. `Debug` doesn't show the secret.
 #[derive(Clone)]
@@ -59,13 +59,13 @@ impl Token {
     }
 
     /// Reads the file again, because a node has rejected the token.
-    pub(crate) fn on_rejection(&self) -> Replacement {
+    pub(crate) fn on_rejection(&self) -> TokenReplacement {
         let mut state = self.state();
         state.reload();
         match state.replaced_at {
-            Some(time) if time.elapsed() < REPLACEMENT_PERIOD => Replacement::Available,
-            _ if state.file.is_some() => Replacement::Possible,
-            _ => Replacement::Impossible,
+            Some(time) if time.elapsed() < REPLACEMENT_GRACE_PERIOD => TokenReplacement::Available,
+            _ if state.file.is_some() => TokenReplacement::Possible,
+            _ => TokenReplacement::Impossible,
         }
     }
 
@@ -80,7 +80,7 @@ impl Token {
 
 /// Indicates whether a replacement for a rejected token is available, or may become available later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Replacement {
+pub(crate) enum TokenReplacement {
     Impossible,
     Possible,
     Available,

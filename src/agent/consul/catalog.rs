@@ -66,7 +66,7 @@ pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -
         params.flag("passing")?,
         params.all("tag").map(String::from).collect::<Vec<_>>(),
     );
-    let snapshot = wait(context, &selector, params).await?;
+    let snapshot = wait_for_index(context, &selector, params).await?;
     let is_small = snapshot.is_small_selection(&selector, INLINE_INSTANCES_MAX);
     let is_short = matches!(selector.scope, Scope::Services(_))
         && snapshot.is_small_selection(&selector, SHORT_READ_INSTANCES_MAX);
@@ -101,7 +101,7 @@ fn index(snapshot: &Snapshot, selector: &Selector) -> u64 {
 
 /// Returns the snapshot from which to serve a query. A query with an `index` parameter blocks until the result's index
 /// exceeds that value, or until the wait times out.
-async fn wait(context: &Context, selector: &Selector, params: &Params) -> Result<Arc<Snapshot>> {
+async fn wait_for_index(context: &Context, selector: &Selector, params: &Params) -> Result<Arc<Snapshot>> {
     let invalid = |name: &str, text: &str| Error::Invalid(format!("invalid {name} {:?}", truncate(text)));
     let seen = params
         .first("index")

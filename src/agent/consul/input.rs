@@ -64,7 +64,7 @@ impl Object {
         serde_json::from_value(value).map_err(|error| format!("{name}: {}", truncate(&error.to_string())))
     }
 
-    fn text(&mut self, key: &str) -> Result<Option<String>> {
+    fn take_text(&mut self, key: &str) -> Result<Option<String>> {
         match self.take::<String>(key)? {
             Some(text) if text.len() > TEXT_MAX_BYTES => Err(format!("{key}: exceeds {TEXT_MAX_BYTES} bytes")),
             text => Ok(text),
@@ -73,7 +73,7 @@ impl Object {
 
     /// Removes the field `key` and parses it as a duration: either a string such as "1m30s" or a number of nanoseconds.
     /// Zero means unset.
-    fn duration(&mut self, key: &str) -> Result<Option<Duration>> {
+    fn take_duration(&mut self, key: &str) -> Result<Option<Duration>> {
         let duration = match self.take(key)? {
             None => return Ok(None),
             Some(Json::String(text)) => parse_duration(&text).ok(),
@@ -110,9 +110,9 @@ fn is_empty(value: &Json) -> bool {
 /// Parses a service registration. `address` is the default for a service without an address.
 pub(super) fn parse_service(body: &[u8], address: &str) -> Result<Registration> {
     let mut object = Object::parse(body)?;
-    let name = object.text("name")?.ok_or("Name: is required")?;
-    let id = object.text("id")?.unwrap_or_else(|| name.clone());
-    let address = object.text("address")?.unwrap_or_else(|| address.into());
+    let name = object.take_text("name")?.ok_or("Name: is required")?;
+    let id = object.take_text("id")?.unwrap_or_else(|| name.clone());
+    let address = object.take_text("address")?.unwrap_or_else(|| address.into());
     let mut checks = Vec::from_iter(object.take::<Json>("check")?);
     checks.extend(object.take::<Vec<Json>>("checks")?.unwrap_or_default());
     if checks.len() > CHECKS_PER_SERVICE_MAX {
@@ -127,8 +127,10 @@ pub(super) fn parse_service(body: &[u8], address: &str) -> Result<Registration> 
         } else {
             String::new()
         };
-        let check_id = check.text("checkid")?.or(check.text("id")?);
-        let check_name = check.text("name")?.unwrap_or_else(|| format!("Service '{name}' check"));
+        let check_id = check.take_text("checkid")?.or(check.take_text("id")?);
+        let check_name = check
+            .take_text("name")?
+            .unwrap_or_else(|| format!("Service '{name}' check"));
         parse_check_spec(
             check,
             check_id.unwrap_or_else(|| format!("service:{id}{suffix}")),
@@ -167,12 +169,15 @@ fn parse_weight(json: Json) -> Result<Option<u32>> {
 /// Parses a standalone check registration. Returns the id of the associated service, if any, and the check.
 pub(super) fn parse_check(body: &[u8], address: &str) -> Result<(Option<String>, CheckSpec)> {
     let mut object = Object::parse(body)?;
-    let name = object.text("name")?.ok_or("Name: is required")?;
+    let name = object.take_text("name")?.ok_or("Name: is required")?;
     let id = object
-        .text("id")?
-        .or(object.text("checkid")?)
+        .take_text("id")?
+        .or(object.take_text("checkid")?)
         .unwrap_or_else(|| name.clone());
-    Ok((object.text("serviceid")?, parse_check_spec(object, id, name, address)?))
+    Ok((
+        object.take_text("serviceid")?,
+        parse_check_spec(object, id, name, address)?,
+    ))
 }
 
 /// Parses the new status and the output of a TTL check.
@@ -194,12 +199,16 @@ fn parse_check_spec(mut object: Object, id: String, name: String, address: &str)
     if commands.iter().any(|key| object.0.contains_key(*key)) {
         return Err("script and Docker checks are not supported: use HTTP, TCP, GRPC or TTL".into());
     }
-    let (interval, timeout) = (object.duration("interval")?, object.duration("timeout")?);
+    let (interval, timeout) = (object.take_duration("interval")?, object.take_duration("timeout")?);
     let (fall, rise) = (
         object.take("failuresbeforecritical")?,
         object.take("successbeforepassing")?,
     );
-    let kind = match (parse_probe(&mut object, address)?, object.duration("ttl")?, interval) {
+    let kind = match (
+        parse_probe(&mut object, address)?,
+        object.take_duration("ttl")?,
+        interval,
+    ) {
         (None, Some(ttl), None) => CheckKind::Ttl(ttl),
         (Some(probe), None, Some(interval)) => {
             let mut check = HealthCheck::new(probe, interval.max(INTERVAL_MIN), timeout.unwrap_or(TIMEOUT_DEFAULT));
@@ -208,11 +217,11 @@ fn parse_check_spec(mut object: Object, id: String, name: String, address: &str)
         }
         _ => return Err("expected either TTL, or Interval together with HTTP, TCP or GRPC".into()),
     };
-    let deregister_after = object.duration("deregistercriticalserviceafter")?;
+    let deregister_after = object.take_duration("deregistercriticalserviceafter")?;
     let spec = CheckSpec {
         id,
         name,
-        notes: object.text("notes")?.unwrap_or_default(),
+        notes: object.take_text("notes")?.unwrap_or_default(),
         kind,
         status: object.take("status")?.unwrap_or_default(),
         deregister_after: deregister_after.map(|duration| duration.max(DEREGISTER_AFTER_MIN)),
@@ -222,13 +231,17 @@ fn parse_check_spec(mut object: Object, id: String, name: String, address: &str)
 
 fn parse_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
     if object
-        .text("method")?
+        .take_text("method")?
         .is_some_and(|method| !method.eq_ignore_ascii_case("GET"))
     {
         return Err("Method: only GET is supported".into());
     }
     Ok(Some(
-        match (object.text("http")?, object.text("tcp")?, object.text("grpc")?) {
+        match (
+            object.take_text("http")?,
+            object.take_text("tcp")?,
+            object.take_text("grpc")?,
+        ) {
             (None, None, None) => return Ok(None),
             (Some(url), None, None) => {
                 let spec = url.parse().ok().filter(|spec| matches!(spec, ProbeSpec::Http { .. }));

@@ -43,7 +43,7 @@ const VERSION: &str = "1.17.0";
 /// a request fails if it arrives just as the connection is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(337);
 const HEADERS_MAX_BYTES: usize = 32 << 10;
-const WRITES_MAX: usize = 1_024;
+const CONCURRENT_WRITES_MAX: usize = 1_024;
 
 #[derive(Default)]
 struct JsonResponse {
@@ -151,7 +151,7 @@ impl Caller {
             return self.read(&path, &params).await;
         }
         // A write changes both the agent and the registry, so it runs to completion even if the client disconnects.
-        static WRITES: Semaphore = Semaphore::const_new(WRITES_MAX);
+        static WRITES: Semaphore = Semaphore::const_new(CONCURRENT_WRITES_MAX);
         let permit = WRITES.acquire().await.expect("the semaphore is never closed");
         // Run on the main runtime, so that probes started by this write don't time out when the adapter is busy.
         let runtime = self.context.main_runtime.clone();

@@ -160,7 +160,7 @@ impl Check {
 
     /// Returns a short reason if the check is critical. The reason omits the output that a client has set for a TTL
     /// check, because that output may differ with each update.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn failure_reason(&self) -> Option<String> {
         let (status, output) = self.status();
         (status == CheckStatus::Critical).then(|| match self.spec.kind {
             CheckKind::Probe(_) if output.is_empty() => "no result yet".into(),
@@ -228,7 +228,7 @@ mod tests {
             deregister_after: Some(seconds(60)),
             ..CheckSpec::new("a".into(), CheckKind::Ttl(seconds(10)))
         });
-        assert_eq!(check.failure().as_deref(), Some("TTL check is critical"));
+        assert_eq!(check.failure_reason().as_deref(), Some("TTL check is critical"));
         assert!(check.update(CheckStatus::Warning, "slow".into()));
         for (elapsed, failure, is_due_for_deregistration) in [
             (9, None, false),
@@ -237,7 +237,7 @@ mod tests {
         ] {
             tokio::time::advance(seconds(elapsed)).await;
             assert_eq!(
-                (check.failure().as_deref(), check.is_due_for_deregistration()),
+                (check.failure_reason().as_deref(), check.is_due_for_deregistration()),
                 (failure, is_due_for_deregistration)
             );
         }
@@ -256,7 +256,7 @@ mod tests {
             ..CheckSpec::new("a".into(), CheckKind::Probe(HealthCheck::new(probe, second, second)))
         });
         check.discard_saved_status();
-        assert_eq!(check.failure().as_deref(), Some("no result yet"));
+        assert_eq!(check.failure_reason().as_deref(), Some("no result yet"));
     }
 
     #[test]

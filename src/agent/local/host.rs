@@ -262,7 +262,9 @@ impl Host {
             return Some(Action::Deregister);
         }
         let checks = || service.checks.values().chain(self.checks.values());
-        let health = checks().find_map(Check::failure).map_or(Health::Up, Health::Down);
+        let health = checks()
+            .find_map(Check::failure_reason)
+            .map_or(Health::Up, Health::Down);
         let is_draining = service.maintenance.is_some() || self.maintenance.is_some();
         let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
         let current = match own {

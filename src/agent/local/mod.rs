@@ -227,7 +227,7 @@ impl LocalState {
     /// lease, so the record expires.
     pub(super) async fn deregister(&self, host: &str, id: &str) -> Result<()> {
         let _guard = self.lock(host, id).await?;
-        self.remove(host, id).await
+        self.deregister_locked(host, id).await
     }
 
     /// Turns maintenance mode on or off for one service, or for all services on the host if `id` is `None`.
@@ -279,7 +279,7 @@ impl LocalState {
         self.reconcile_all(host, affected).await
     }
 
-    async fn remove(&self, host: &str, id: &str) -> Result<()> {
+    async fn deregister_locked(&self, host: &str, id: &str) -> Result<()> {
         let service = self.with_host(host, |host| host.services.remove(id));
         let service = service.ok_or_else(|| unknown_id_error("service", id))?;
         let saved = self.save().await;

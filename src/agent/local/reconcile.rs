@@ -16,7 +16,7 @@ use super::{
     host::{Action, TTL},
 };
 use crate::{
-    agent::{backend::CONCURRENCY, error::Result, snapshot::Snapshot},
+    agent::{backend::WRITE_CONCURRENCY, error::Result, snapshot::Snapshot},
     health_check::REASON_KEY,
     model::{InstanceKey, LeaseMode},
     mount::requests,
@@ -94,7 +94,9 @@ impl LocalState {
                     sleep(RETRY_DELAY).await;
                 }
             };
-            stream::iter(outdated).for_each_concurrent(CONCURRENCY, update).await;
+            stream::iter(outdated)
+                .for_each_concurrent(WRITE_CONCURRENCY, update)
+                .await;
             sleep(RECONCILE_INTERVAL).await;
         }
     }
@@ -127,7 +129,7 @@ impl LocalState {
         let update = |id: String| async move { self.reconcile(host, &id).await };
         stream::iter(ids)
             .map(Ok)
-            .try_for_each_concurrent(CONCURRENCY, update)
+            .try_for_each_concurrent(WRITE_CONCURRENCY, update)
             .await
     }
 
@@ -186,7 +188,7 @@ impl LocalState {
                 }
                 Some((key, Action::Deregister)) => {
                     tracing::info!(%key, "deregistering a service: a check has been critical for too long");
-                    self.remove(host, id).await
+                    self.deregister_locked(host, id).await
                 }
                 Some((_, Action::Forget)) => self.forget(host, id).await,
                 None => Ok(()),

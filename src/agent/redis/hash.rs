@@ -12,7 +12,7 @@ use roster_api::time::duration_from_proto;
 use super::{ConnectionState, keys, resp::Reply, unknown_command};
 use crate::{
     agent::{
-        backend::{Backend, CONCURRENCY, lease_id_for},
+        backend::{Backend, WRITE_CONCURRENCY, lease_id_for},
         error::{Error, Result},
         snapshot::Snapshot,
     },
@@ -106,7 +106,7 @@ impl Hash<'_> {
             added += usize::from(self.backend.retry_on_conflict(attempt).await?);
         }
         if let Some(ttl) = ttl.filter(|_| self.mount.expire() == Expire::Key) {
-            self.expire(ttl, &[]).await?;
+            self.set_ttl(ttl, &[]).await?;
         }
         Ok(added)
     }
@@ -133,7 +133,7 @@ impl Hash<'_> {
                 LeaseMode::Dedicated { ttl }
             }
             (Expire::Key, Some(ttl)) => {
-                let lease_id = self.grant(snapshot, &spec.key.namespace, ttl).await?;
+                let lease_id = self.grant_or_renew(snapshot, &spec.key.namespace, ttl).await?;
                 LeaseMode::Shared { lease_id }
             }
             (Expire::Key, None) => {
@@ -154,7 +154,7 @@ impl Hash<'_> {
 
     /// Sets the TTL of the hash. If the mount has `expire = "field"`, the TTL applies only to the fields in
     /// `last_written`. Returns true if the key exists.
-    pub(super) async fn expire(self, ttl: Ttl, last_written: &[String]) -> Result<bool> {
+    pub(super) async fn set_ttl(self, ttl: Ttl, last_written: &[String]) -> Result<bool> {
         let attempt = |snapshot: Arc<Snapshot>| async move {
             let records = self.records(&snapshot);
             let exists = records.iter().any(|(_, record)| record.is_serving());
@@ -171,7 +171,7 @@ impl Hash<'_> {
                 (_, None) => return Ok(exists),
                 (Expire::Field, _) => LeaseMode::Dedicated { ttl },
                 (Expire::Key, Some(first)) => {
-                    let lease_id = self.grant(&snapshot, &first.key().namespace, ttl).await?;
+                    let lease_id = self.grant_or_renew(&snapshot, &first.key().namespace, ttl).await?;
                     moves.retain(|record| record.lease_id() != Some(lease_id));
                     LeaseMode::Shared { lease_id }
                 }
@@ -185,7 +185,7 @@ impl Hash<'_> {
             let put = |record: Arc<Instance>| async move { self.backend.put(snapshot, &record.spec, lease).await };
             stream::iter(moves)
                 .map(Ok)
-                .try_for_each_concurrent(CONCURRENCY, put)
+                .try_for_each_concurrent(WRITE_CONCURRENCY, put)
                 .await?;
             Ok(exists)
         };
@@ -228,7 +228,7 @@ impl Hash<'_> {
     }
 
     /// Renews the key's current lease if its TTL equals `ttl`. Otherwise, grants a new lease.
-    async fn grant(self, snapshot: &Snapshot, namespace: &Namespace, ttl: Ttl) -> Result<LeaseId> {
+    async fn grant_or_renew(self, snapshot: &Snapshot, namespace: &Namespace, ttl: Ttl) -> Result<LeaseId> {
         let prefix = self.lease_prefix(namespace, ttl);
         let current = self
             .current_lease(snapshot)

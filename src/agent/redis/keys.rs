@@ -30,7 +30,7 @@ impl ConnectionState {
                 Some(ttl) => {
                     let (written_key, fields) = &self.last_written;
                     let fields = if written_key == key { &fields[..] } else { &[] };
-                    Reply::Integer(self.hash(key)?.expire(ttl, fields).await?.into())
+                    Reply::Integer(self.hash(key)?.set_ttl(ttl, fields).await?.into())
                 }
             },
             ("ttl", [key]) => match self.hash(key) {
@@ -128,7 +128,9 @@ impl ConnectionState {
 
 fn mounts(context: &Context) -> impl Iterator<Item = &Mount> {
     let mounts = &context.config.mounts;
-    mounts.of(Adapter::RedisHash).chain(mounts.of(Adapter::RedisZset))
+    mounts
+        .for_adapter(Adapter::RedisHash)
+        .chain(mounts.for_adapter(Adapter::RedisZset))
 }
 
 /// Removes each record under `key` for which `is_selected(path, record)` is true. Returns the number of hash fields or

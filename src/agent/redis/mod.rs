@@ -122,7 +122,7 @@ impl ConnectionState {
             // PUBLISH is a no-op, because the messages for subscribers are generated from changes to the registry.
             ("publish", [_, _]) => Reply::Integer(0),
             ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {
-                self.subscriptions.change(&self.context, name, arguments)?
+                self.subscriptions.run_command(&self.context, name, arguments)?
             }
             ("eval" | "evalsha" | "script", _) => self.run_script_command(name, arguments).await?,
             (_, [key, rest @ ..]) if name.starts_with('h') => self.run_hash_command(name, key, rest).await?,

@@ -50,7 +50,7 @@ impl Subscriptions {
     }
 
     /// Runs `subscribe`, `psubscribe`, `unsubscribe` or `punsubscribe`.
-    pub(super) fn change(&mut self, context: &Context, command: &str, names: &[&str]) -> Result<Reply> {
+    pub(super) fn run_command(&mut self, context: &Context, command: &str, names: &[&str]) -> Result<Reply> {
         let (is_pattern, is_removal) = (command.starts_with('p'), command.ends_with("unsubscribe"));
         if !is_removal {
             if self.count() + names.len() > SUBSCRIPTIONS_MAX || names.iter().any(|name| name.len() > PATTERN_MAX_BYTES)
@@ -160,7 +160,7 @@ impl Subscriptions {
 
 /// Returns the pub/sub messages for the changes between two snapshots, as (channel, payload) pairs.
 fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Vec<(String, String)> {
-    let (mounts, mut messages) = (context.config.mounts.of(Adapter::RedisHash), Vec::new());
+    let (mounts, mut messages) = (context.config.mounts.for_adapter(Adapter::RedisHash), Vec::new());
     for mount in mounts.filter(|mount| mount.publishes()) {
         for PathChange { before, after, .. } in newer.path_changes(older, mount, |_| true) {
             messages.extend(match (before, after) {

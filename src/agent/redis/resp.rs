@@ -90,7 +90,7 @@ impl Reply {
     pub(super) fn encode(self, version: Version, out: &mut String) {
         let is_resp3 = version == Version::Resp3;
         let mut aggregate = |marker, length: usize, items: Vec<Self>| {
-            line(
+            write_line(
                 out,
                 if is_resp3 { marker } else { '*' },
                 if is_resp3 { length } else { items.len() },
@@ -111,18 +111,18 @@ impl Reply {
             Self::Pushes(messages) => messages
                 .into_iter()
                 .for_each(|items| aggregate('>', items.len(), items)),
-            Self::Status(text) => line(out, '+', text),
-            Self::Error(text) => line(out, '-', text.replace(char::is_control, " ")),
-            Self::Integer(number) => line(out, ':', number),
-            Self::Double(number) if is_resp3 => line(out, ',', number),
+            Self::Status(text) => write_line(out, '+', text),
+            Self::Error(text) => write_line(out, '-', text.replace(char::is_control, " ")),
+            Self::Integer(number) => write_line(out, ':', number),
+            Self::Double(number) if is_resp3 => write_line(out, ',', number),
             Self::Double(number) => Self::Text(number.to_string()).encode(version, out),
-            Self::Text(text) => line(out, '$', format_args!("{}\r\n{text}", text.len())),
+            Self::Text(text) => write_line(out, '$', format_args!("{}\r\n{text}", text.len())),
             Self::Null => out.push_str(if is_resp3 { "_\r\n" } else { "$-1\r\n" }),
         }
     }
 }
 
-fn line(out: &mut String, marker: char, contents: impl std::fmt::Display) {
+fn write_line(out: &mut String, marker: char, contents: impl std::fmt::Display) {
     write!(out, "{marker}{contents}\r\n").expect("writing to a string can't fail");
 }
 

@@ -7,9 +7,9 @@ use super::{ConnectionState, is_one_of, parse_ttl, resp::Reply, unknown_command}
 use crate::agent::error::{Error, Result};
 
 /// The SHA-1 hash of the Hertz framework's registration script, which runs HSET and EXPIRE.
-const HERTZ_REGISTER: &str = "4bd117fec1b841554056d0dedc0b94d25af7f399";
+const HERTZ_REGISTER_SHA1: &str = "4bd117fec1b841554056d0dedc0b94d25af7f399";
 /// The SHA-1 hash of the Hertz framework's deregistration script, which runs HDEL.
-const HERTZ_DEREGISTER: &str = "754453807129723dd74624bc436513113d4e9345";
+const HERTZ_DEREGISTER_SHA1: &str = "754453807129723dd74624bc436513113d4e9345";
 
 impl ConnectionState {
     pub(super) async fn run_script_command(&self, name: &str, arguments: &[&str]) -> Result<Reply> {
@@ -33,11 +33,11 @@ impl ConnectionState {
 
     async fn run_script(&self, hash: &str, arguments: &[&str]) -> Result<Reply> {
         match (hash, arguments) {
-            (HERTZ_REGISTER, ["1", key, field, value, seconds]) => {
+            (HERTZ_REGISTER_SHA1, ["1", key, field, value, seconds]) => {
                 let ttl = parse_ttl(seconds)?.ok_or_else(|| Error::Invalid("the TTL must be positive".into()))?;
                 self.hash(key)?.set(&[[field, value]], Some(ttl)).await?
             }
-            (HERTZ_DEREGISTER, ["1", key, field]) => self.hash(key)?.remove(&[field]).await?,
+            (HERTZ_DEREGISTER_SHA1, ["1", key, field]) => self.hash(key)?.remove(&[field]).await?,
             _ => return Err(unknown_script()),
         };
         Ok(Reply::Null)
@@ -49,11 +49,9 @@ fn sha1(script: &str) -> String {
 }
 
 fn is_known_script(hash: &str) -> bool {
-    is_one_of(hash, &[HERTZ_REGISTER, HERTZ_DEREGISTER])
+    is_one_of(hash, &[HERTZ_REGISTER_SHA1, HERTZ_DEREGISTER_SHA1])
 }
 
 fn unknown_script() -> Error {
-    Error::Invalid(
-        "scripts are not supported, except for the Hertz framework's registration scripts".into(),
-    )
+    Error::Invalid("scripts are not supported, except for the Hertz framework's registration scripts".into())
 }

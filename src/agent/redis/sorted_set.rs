@@ -24,7 +24,7 @@ use crate::{
 
 /// The largest score that is interpreted as seconds. Larger scores are interpreted as milliseconds, because in seconds
 /// they would be timestamps after the year 5000.
-const SECONDS_MAX: f64 = 1e11;
+const SCORE_SECONDS_MAX: f64 = 1e11;
 const TTL_STEP_MS: u64 = 100;
 /// The tolerance for TTL updates. A lease keeps its current TTL if that TTL exceeds the requested TTL by at most this
 /// amount. The requested TTL depends on when a heartbeat arrives, so without a tolerance, each heartbeat would change
@@ -123,7 +123,7 @@ impl ScoreRange {
 fn parse_score(text: &str) -> Result<(f64, f64)> {
     let score = text.parse::<f64>().ok().filter(|score| !score.is_nan());
     let score = score.ok_or_else(|| Error::Invalid("value is not a valid float".into()))?;
-    let scale = if score.is_finite() && score > SECONDS_MAX {
+    let scale = if score.is_finite() && score > SCORE_SECONDS_MAX {
         1_000.0
     } else {
         1.0

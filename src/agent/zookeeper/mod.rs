@@ -158,7 +158,7 @@ impl Handler<'_> {
         if let Request::SetWatches { zxid, watches } = request {
             return Ok(self.restore_watches(zxid, watches).await.map(|()| Writer::default()));
         }
-        Ok(written.and_then(|()| self.read(request)))
+        Ok(written.and_then(|()| self.build_response(request)))
     }
 
     async fn restore_watches(&mut self, zxid: i64, mut watches: Vec<RestoredWatch>) -> Result<(), ErrorCode> {
@@ -173,7 +173,7 @@ impl Handler<'_> {
         reservation.map(drop).ok_or(ErrorCode::BadArguments)
     }
 
-    fn read(&mut self, request: Request) -> Result<Writer, ErrorCode> {
+    fn build_response(&mut self, request: Request) -> Result<Writer, ErrorCode> {
         let (writer, watches) = (Writer::default(), &mut self.watches);
         let tree = Tree {
             mounts: &self.context.config.mounts,

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::wire::{Connect, encode_connect_response};
 use crate::{
     agent::{
-        backend::{Backend, Renewal, lease_id_for},
+        backend::{Backend, RenewalResult, lease_id_for},
         error::Error,
     },
     model::{LeaseId, Ttl},
@@ -106,9 +106,9 @@ impl Session {
             return Ok(None);
         } else {
             match backend.renew(lease_id, RESUME_TIMEOUT).await {
-                Renewal::Renewed { ttl, has_instances } => (ttl, has_instances),
-                Renewal::NotFound => return Ok(None),
-                Renewal::Unconfirmed => return Err(io::Error::other("cannot renew the session")),
+                RenewalResult::Renewed { ttl, has_instances } => (ttl, has_instances),
+                RenewalResult::NotFound => return Ok(None),
+                RenewalResult::Unconfirmed => return Err(io::Error::other("cannot renew the session")),
             }
         };
         // The client must not see an older state than it saw through its previous agent.
@@ -158,17 +158,17 @@ impl Session {
             let deadline = Instant::now() + self.timeout / 3;
             loop {
                 match backend.renew(self.lease_id, self.timeout / 6).await {
-                    Renewal::Renewed { .. } => break,
-                    Renewal::NotFound => return io::Error::other("the session has expired"),
-                    Renewal::Unconfirmed if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                    RenewalResult::Renewed { .. } => break,
+                    RenewalResult::NotFound => return io::Error::other("the session has expired"),
+                    RenewalResult::Unconfirmed if Instant::now() < deadline => sleep(RETRY_DELAY).await,
                     // Disconnect while the client still has time to resume the session on another agent and keep its
                     // ephemeral nodes.
-                    Renewal::Unconfirmed if self.has_ephemeral_nodes.load(Ordering::Relaxed) => {
+                    RenewalResult::Unconfirmed if self.has_ephemeral_nodes.load(Ordering::Relaxed) => {
                         return io::Error::other("cannot renew the session");
                     }
                     // The session has no ephemeral nodes to lose, so the client can stay connected and read the last
                     // known state.
-                    Renewal::Unconfirmed => break,
+                    RenewalResult::Unconfirmed => break,
                 }
             }
             sleep(self.timeout / 8).await;

@@ -29,7 +29,11 @@ pub(super) struct Tree<'a> {
 
 impl<'a> Tree<'a> {
     pub(super) fn node(self, path: &str) -> Option<Node<'a>> {
-        match self.mounts.of(Adapter::Zookeeper).find(|mount| mount.matches_key(path)) {
+        match self
+            .mounts
+            .for_adapter(Adapter::Zookeeper)
+            .find(|mount| mount.matches_key(path))
+        {
             Some(mount) => Some(leaf(mount, self.snapshot.paths.visible(mount, path)?)),
             None => self.inner_node(path),
         }
@@ -38,8 +42,8 @@ impl<'a> Tree<'a> {
     /// Returns true if the non-leaf node at `path` appears when a client lists the children of its parent.
     pub(super) fn is_listed(self, path: &str) -> bool {
         let (parent, name) = path.rsplit_once('/').unwrap_or_default();
-        self.mounts.of(Adapter::Zookeeper).any(|mount| {
-            mount.constant_child(parent) == Some(name) || self.snapshot.paths.children(mount, path).next().is_some()
+        self.mounts.for_adapter(Adapter::Zookeeper).any(|mount| {
+            mount.literal_child(parent) == Some(name) || self.snapshot.paths.children(mount, path).next().is_some()
         })
     }
 
@@ -48,7 +52,7 @@ impl<'a> Tree<'a> {
         let prefix = if path == "/" { "" } else { path };
         let mounts = self
             .mounts
-            .of(Adapter::Zookeeper)
+            .for_adapter(Adapter::Zookeeper)
             .filter(|mount| mount.is_ancestor_path(prefix));
         let mounts: Vec<&Mount> = mounts.collect();
         if path != "/" && (path.is_empty() || mounts.is_empty()) {
@@ -56,7 +60,7 @@ impl<'a> Tree<'a> {
         }
         let (mut children, mut stat) = (Vec::new(), Stat::default());
         for mount in mounts {
-            if let Some(child) = mount.constant_child(prefix) {
+            if let Some(child) = mount.literal_child(prefix) {
                 children.push(child);
                 continue;
             }

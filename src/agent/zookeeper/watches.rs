@@ -82,7 +82,7 @@ impl Watches {
     pub(super) fn fire(&mut self, tree: Tree<'_>, older: &Snapshot) {
         let is_watched = |path: &str| self_and_ancestors(path).any(|path| self.kinds.contains_key(path));
         let find_changes = |is_wanted: &dyn Fn(&str) -> bool| {
-            let mounts = tree.mounts.of(Adapter::Zookeeper);
+            let mounts = tree.mounts.for_adapter(Adapter::Zookeeper);
             Vec::from_iter(mounts.flat_map(|mount| tree.snapshot.path_changes(older, mount, is_wanted)))
         };
         let changes = if older.sequence + 1 == tree.snapshot.sequence {

@@ -190,7 +190,7 @@ impl Reader {
                     ],
                 },
             },
-            code @ (101 | 105) => self.set_watches(code == 105)?,
+            code @ (101 | 105) => self.set_watches_request(code == 105)?,
             106 => Request::AddWatch {
                 path: self.string()?,
                 kind: if self.int()? == 0 {
@@ -204,7 +204,7 @@ impl Reader {
         })
     }
 
-    fn set_watches(&mut self, has_persistent: bool) -> Option<Request> {
+    fn set_watches_request(&mut self, has_persistent: bool) -> Option<Request> {
         let (zxid, mut watches) = (self.long()?, Vec::new());
         let lists = [
             (WatchKind::Data, true),

@@ -93,7 +93,7 @@ impl KeyWatch {
             Err(status) => {
                 let error = Error::new(endpoint, ErrorKind::from_status(&status, Duration::ZERO));
                 self.stream = None;
-                interrupted(error, true)
+                on_error(error, true)
             }
         }
     }
@@ -108,7 +108,7 @@ impl KeyWatch {
             Ok((_, endpoint)) => Err(Failure::Other(format!(
                 "cannot resume the watch: {endpoint} belongs to another cluster; read the keys again"
             ))),
-            Err(error) => interrupted(error, false),
+            Err(error) => on_error(error, false),
         }
     }
 
@@ -131,7 +131,7 @@ impl KeyWatch {
     }
 }
 
-fn interrupted(error: Error, is_stream_error: bool) -> Result<Update, Failure> {
+fn on_error(error: Error, is_stream_error: bool) -> Result<Update, Failure> {
     // If an open stream fails with an invalid token, reconnect: the token file may hold a new token by now.
     if error.is_permanent() && !(is_stream_error && error.reason() == Some(Reason::TokenInvalid)) {
         return Err(error.into());
@@ -156,7 +156,7 @@ impl Stream {
                 let mut metadata = probe.metadata().clone();
                 metadata.remove("grpc-timeout");
                 let read = kv_stub(channel.clone()).range(probe).await?.into_inner();
-                Self::open_after(channel, metadata, &read, create.clone())
+                Self::open_after_read(channel, metadata, &read, create.clone())
                     .await
                     .map(Response::new)
             })
@@ -164,7 +164,7 @@ impl Stream {
         client.call_idempotent(key_only_request(&create.key), attempt).await
     }
 
-    async fn open_after(
+    async fn open_after_read(
         channel: Channel,
         mut metadata: MetadataMap,
         read: &RangeResponse,

@@ -32,7 +32,7 @@ pub(super) async fn run(
     Signals::listen(&[Signal::CHILD, Signal::TTIN])?;
     let mut watchdog = Watchdog::start(holder.valid_until()?).await?;
     let result = async {
-        let deadline = extend(&mut holder, &mut watchdog, grace)?;
+        let deadline = extend_watchdog(&mut holder, &mut watchdog, grace)?;
         let cannot_start = |error| Failure::Other(format!("cannot start the command: {error}"));
         let mut starter = Starter::new().map_err(cannot_start)?;
         let child = starter
@@ -65,7 +65,7 @@ pub(super) async fn run(
 
 /// Sends the lease's deadline to the watchdog, and returns that deadline. Fails if the command must stop, for example
 /// because the lease expires within `grace`.
-fn extend(holder: &mut Candidate, watchdog: &mut Watchdog, grace: Duration) -> Result<ClockInstant, Failure> {
+fn extend_watchdog(holder: &mut Candidate, watchdog: &mut Watchdog, grace: Duration) -> Result<ClockInstant, Failure> {
     let deadline = holder.valid_until()?;
     if deadline.remaining() <= grace {
         return Err(Failure::LockLost(NOT_RENEWED.into()));
@@ -97,7 +97,7 @@ impl RunningCommand<'_> {
                     }
                     return Ok(process::exit_code(status));
                 }
-                () = holder.changed() => self.deadline = extend(holder, self.watchdog, self.grace)?,
+                () = holder.changed() => self.deadline = extend_watchdog(holder, self.watchdog, self.grace)?,
                 () = sleep_until_remaining(self.deadline, self.grace) => return Err(Failure::LockLost(NOT_RENEWED.into())),
                 () = self.watchdog.exited() => return Err(Failure::LockLost("its watchdog process has exited".into())),
                 signal = signals.next() => self.forward(signal),

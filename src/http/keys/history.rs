@@ -52,7 +52,7 @@ pub(in crate::http) async fn versions(call: Call) -> Result<Response> {
         ..Page::default()
     };
     let replay = tokio::time::timeout(REPLAY_TIMEOUT, replay_all(&call, &key, &mut page)).await;
-    let first_revision = replay.map_err(|_| replay_failed(Reason::Overloaded, "it took too long; try again"))??;
+    let first_revision = replay.map_err(|_| replay_error(Reason::Overloaded, "it took too long; try again"))??;
     if !page.has_events {
         page.push_version(current);
     }
@@ -100,17 +100,17 @@ async fn replay(call: &Call, key: &[u8], start: i64, page: &mut Page) -> Result<
             return Ok(Some(response.compact_revision));
         }
         if response.canceled {
-            return Err(replay_failed(Reason::TooManyWatches, &response.cancel_reason));
+            return Err(replay_error(Reason::TooManyWatches, &response.cancel_reason));
         }
         if !response.created && response.events.is_empty() {
             return Ok(None);
         }
         response.events.into_iter().for_each(|event| page.add(event));
     }
-    Err(replay_failed(Reason::ShuttingDown, "the watch ended; try another node"))
+    Err(replay_error(Reason::ShuttingDown, "the watch ended; try another node"))
 }
 
-fn replay_failed(reason: Reason, cause: &str) -> Error {
+fn replay_error(reason: Reason, cause: &str) -> Error {
     let message = format!("cannot read the history of the key: {cause}");
     ApiError::new(reason, message).into_status().into()
 }

@@ -24,7 +24,7 @@ use crate::{
 /// The maximum number of chunks that are read for one page. Each large folder requires a separate chunk read.
 const PAGE_MAX_CHUNKS: usize = 64;
 /// The maximum total size of the values that are read to build the previews on one page.
-const PREVIEWED_MAX_BYTES: usize = 16 << 20;
+const PREVIEW_READ_MAX_BYTES: usize = 16 << 20;
 
 pub(in crate::http) async fn key(call: Call) -> Result<Response> {
     let key = required_key(&call)?;
@@ -56,7 +56,7 @@ pub(in crate::http) async fn keys(call: Call) -> Result<Response> {
         revision: reader.revision,
         total: to_i32(reader.count(Cursor::new(&prefix, &prefix)).await?),
         folders: folders.collect(),
-        keys: Previews::new(&reader).add_to(&page.keys).await?,
+        keys: Previews::new(&reader).read(&page.keys).await?,
         next_page_token: page_token(next_start),
     };
     respond(&call, list).await
@@ -162,12 +162,12 @@ impl<'a> Previews<'a> {
         Self { reader, read_bytes: 0 }
     }
 
-    pub(super) async fn add_to(&mut self, keys: &[KeyValue]) -> Result<Vec<StoredKey>> {
+    pub(super) async fn read(&mut self, keys: &[KeyValue]) -> Result<Vec<StoredKey>> {
         let mut previewed = Vec::new();
         for kv in keys {
             // These reads rarely yield on their own, so yield periodically to let the thread serve renewals.
             tokio::task::consume_budget().await;
-            if self.read_bytes < PREVIEWED_MAX_BYTES
+            if self.read_bytes < PREVIEW_READ_MAX_BYTES
                 && let Some(kv) = self.reader.get(&kv.key).await?
             {
                 self.read_bytes += kv.value.len();

@@ -60,7 +60,7 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     }
     let (mut locks, mut previews, mut leases) = (Vec::new(), Previews::new(&reader), BTreeMap::new());
     for (name, queue) in &page.queues {
-        let keys = previews.add_to(&queue.oldest).await?;
+        let keys = previews.read(&queue.oldest).await?;
         let blocker = match queue.oldest.first().filter(|first| first.key != *name) {
             Some(first) => reader.key_older_than(name, first.create_revision).await?,
             None => None,
@@ -68,7 +68,7 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
         locks.push(Lock {
             name: format_key(name),
             kind: kind(name, &keys).into(),
-            contenders: with_leases(&call, keys, &mut leases).await?,
+            contenders: read_contenders(&call, keys, &mut leases).await?,
             waiters: to_i32(queue.len - usize::from(blocker.is_none())),
             blocked_by: blocker.map(|key| format_key(&key)).unwrap_or_default(),
         });
@@ -100,7 +100,7 @@ fn kind(name: &[u8], keys: &[StoredKey]) -> Kind {
     }
 }
 
-async fn with_leases(
+async fn read_contenders(
     call: &Call,
     keys: Vec<StoredKey>,
     known: &mut BTreeMap<i64, Option<v1::Lease>>,

@@ -93,7 +93,10 @@ impl Reader {
             ..Default::default()
         };
         let response: RangeResponse = call_etcd(&call.api, RANGE, &request).await?;
-        let prefixes = call.mounts.of(Adapter::Etcd).filter_map(Mount::reserved_prefix);
+        let prefixes = call
+            .mounts
+            .for_adapter(Adapter::Etcd)
+            .filter_map(Mount::reserved_prefix);
         Ok(Self {
             api: call.api.clone(),
             mounts: prefixes.map(Vec::from).collect(),

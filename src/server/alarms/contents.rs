@@ -9,10 +9,10 @@ const THRESHOLD_PERCENT: u64 = 90;
 pub(super) fn problems(state: &State) -> impl Iterator<Item = Problem> + use<> {
     let text = "an expiry guard is keeping instances registered even though their leases have run out";
     let kept = (state.kept_instance_count() > 0).then(|| Problem::new(AlarmKind::InstancesKept, None, text));
-    kept.into_iter().chain(almost_reached_limits(state))
+    kept.into_iter().chain(check_usage(state))
 }
 
-fn almost_reached_limits(state: &State) -> Option<Problem> {
+fn check_usage(state: &State) -> Option<Problem> {
     let settings = state.settings();
     let limits = [
         ("instances", state.instance_count() as u64, settings.max_instances),

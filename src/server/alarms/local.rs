@@ -29,17 +29,21 @@ pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration
         (AlarmKind::DiskSlow, text_if(disk.is_slow, "has waited more than 2 s for a write to its disk")),
         (AlarmKind::Overloaded, text_if(service::is_overloaded(), "is overloaded: it delays or rejects new calls")),
         (AlarmKind::TooManyConnections, describe_connections(&sources.quotas.connections)),
-        (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_expiry)),
+        (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_cert_expiry)),
         (AlarmKind::CertificateInvalid, tls.and_then(describe_reload_error)),
         (AlarmKind::LogOutputBlocked, text_if(telemetry::is_blocked(), "cannot write log messages to standard error")),
     ];
     let name = node.name();
     let problem = |(kind, text): (_, Option<String>)| Some(Problem::new(kind, Some(name), format!("{name} {}", text?)));
-    texts.into_iter().filter_map(problem).chain(full_disks(node)).collect()
+    texts
+        .into_iter()
+        .filter_map(problem)
+        .chain(check_quorum_disk_space(node))
+        .collect()
 }
 
 /// Returns a problem if this node is the leader, and rejects the writes that add data.
-fn full_disks(node: &Node) -> Option<Problem> {
+fn check_quorum_disk_space(node: &Node) -> Option<Problem> {
     let status = node.status();
     // Without a quorum, the followers' reports may be outdated.
     let is_full = status.role == Role::Leader && status.lease_clock_running && !node.raft().quorum_has_space();
@@ -66,7 +70,7 @@ fn describe_disk_space(space: DiskSpace, disk: DiskStatus) -> Option<String> {
     }
 }
 
-fn describe_expiry(tls: &Tls) -> String {
+fn describe_cert_expiry(tls: &Tls) -> String {
     match tls.time_until_expiry().as_secs().div_ceil(3_600) {
         0 => "has a certificate that has expired".into(),
         hours => format!("has a certificate that expires within {hours} h"),

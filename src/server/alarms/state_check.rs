@@ -39,7 +39,7 @@ pub(crate) struct StateCheckCounts {
     pub(crate) incomplete: Counter,
 }
 
-enum Answer {
+enum HashResult {
     Hash(Vec<u8>),
     /// The member had already applied entries beyond the requested index.
     PastIndex,
@@ -89,7 +89,7 @@ async fn compare(node: &Node) -> Comparison {
     for distance in INDEX_OFFSETS {
         let index = LogIndex(node.raft().status().last_log_index.0 + distance);
         let answers = join_all(members.iter().map(|member| fetch_hash(node, member, index))).await;
-        let has_passed = answers.iter().any(|answer| matches!(answer, Answer::PastIndex));
+        let has_passed = answers.iter().any(|answer| matches!(answer, HashResult::PastIndex));
         comparison = Comparison::new(index, members.iter().map(|member| member.name.clone()).zip(answers));
         if !has_passed || comparison.groups.len() > 1 {
             break;
@@ -98,13 +98,13 @@ async fn compare(node: &Node) -> Comparison {
     comparison
 }
 
-async fn fetch_hash(node: &Node, member: &Member, index: LogIndex) -> Answer {
+async fn fetch_hash(node: &Node, member: &Member, index: LogIndex) -> HashResult {
     if member.node_id == node.node_id() {
         let deadline = Instant::now() + Duration::from_millis(CATCH_UP_TIMEOUT_MS);
         return match node.state_hash(Some(index), deadline).await {
-            Ok(Ok((_, hash))) => Answer::Hash(hash.to_vec()),
-            Ok(Err(_)) => Answer::PastIndex,
-            Err(_) => Answer::Missing,
+            Ok(Ok((_, hash))) => HashResult::Hash(hash.to_vec()),
+            Ok(Err(_)) => HashResult::PastIndex,
+            Err(_) => HashResult::Missing,
         };
     }
     let request = ClusterRequest {
@@ -116,22 +116,22 @@ async fn fetch_hash(node: &Node, member: &Member, index: LogIndex) -> Answer {
         .forward_cluster_call(member.node_id, request, RESPONSE_TIMEOUT)
         .await
     {
-        Ok(response) if response.state_hash.is_empty() => Answer::PastIndex,
-        Ok(response) => Answer::Hash(response.state_hash),
+        Ok(response) if response.state_hash.is_empty() => HashResult::PastIndex,
+        Ok(response) => HashResult::Hash(response.state_hash),
         Err(error) => {
             tracing::debug!(node = %member.name, %error, "cannot check a member's state");
-            Answer::Missing
+            HashResult::Missing
         }
     }
 }
 
 impl Comparison {
-    fn new(index: LogIndex, answers: impl Iterator<Item = (NodeName, Answer)>) -> Self {
+    fn new(index: LogIndex, answers: impl Iterator<Item = (NodeName, HashResult)>) -> Self {
         let (mut by_hash, mut unchecked) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for (name, answer) in answers {
             match answer {
-                Answer::Hash(hash) => by_hash.entry(hash).or_default().push(name),
-                Answer::PastIndex | Answer::Missing => unchecked.push(name),
+                HashResult::Hash(hash) => by_hash.entry(hash).or_default().push(name),
+                HashResult::PastIndex | HashResult::Missing => unchecked.push(name),
             }
         }
         let mut groups: Vec<_> = by_hash.into_values().collect();
@@ -180,9 +180,9 @@ mod tests {
     fn comparison(hashes: &str) -> Comparison {
         let answer = |hash| {
             if hash == b'-' {
-                Answer::Missing
+                HashResult::Missing
             } else {
-                Answer::Hash(vec![hash])
+                HashResult::Hash(vec![hash])
             }
         };
         let names = (1..).map(|number| format!("n{number}").parse().unwrap());

@@ -54,9 +54,9 @@ const LARGE_PAGE_COST: u32 = 12;
 const LARGE_PAGE_LINGER: Duration = Duration::from_millis(200);
 /// The time for which connections may exceed their memory limit before eviction starts. A client that keeps reading its
 /// responses drains them well within this time.
-const UNREAD_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// The period after an eviction during which further evictions skip `UNREAD_GRACE_PERIOD`. Repeated grace periods would
-/// be costly, because all requests for large pages are blocked during a grace period.
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// The period after an eviction during which further evictions skip `EVICTION_GRACE_PERIOD`. Repeated grace periods
+/// would be costly, because all requests for large pages are blocked during a grace period.
 const IMMEDIATE_EVICTION_PERIOD: Duration = Duration::from_secs(30);
 
 static RATE_LIMIT: Mutex<RateLimit> = Mutex::new(RateLimit::new());
@@ -287,7 +287,7 @@ pub async fn monitor_load() -> Infallible {
             evict_at = if now < strict_until {
                 now
             } else {
-                now + UNREAD_GRACE_PERIOD
+                now + EVICTION_GRACE_PERIOD
             };
         } else if unread > 2 * CHARGED_MAX_BYTES || now >= evict_at {
             strict_until = now + IMMEDIATE_EVICTION_PERIOD;

@@ -100,7 +100,7 @@ impl Caller {
     /// Returns true if the cluster has neither TLS nor tokens, as far as this node knows.
     pub(in crate::service) fn is_cluster_unsecured(&self) -> bool {
         let node = &self.0.node;
-        node.hub().view().state.access().is_unused() && !node.peers().uses_tls()
+        node.hub().view().state.access().is_disabled() && !node.peers().uses_tls()
     }
 
     /// Catches up with the leader if this node's access rules may be too stale for the call, and then identifies the

@@ -23,7 +23,7 @@ const NEW_CONNECTIONS_DIVISOR: usize = 8;
 pub struct EvictionQueue {
     /// The connections that might still be unauthenticated, oldest first.
     unchecked: VecDeque<(Instant, Weak<Connection>)>,
-    /// The authenticated connections that exceed their token's share of the connection limit, oldest first.
+    /// The authenticated connections that exceed their token's share of the connection limit, roughly oldest first.
     surplus: Vec<Weak<Connection>>,
 }
 
@@ -75,7 +75,7 @@ impl EvictionQueue {
     }
 
     fn upgrade_if_evictable(connection: &Weak<Connection>) -> Option<Arc<Connection>> {
-        connection.upgrade().filter(|connection| !connection.try_protect())
+        connection.upgrade().filter(|connection| !connection.try_reserve_slot())
     }
 }
 

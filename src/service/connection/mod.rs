@@ -160,13 +160,13 @@ impl Connection {
                 holder,
                 time_slice: holder.map(TimeSlice::of),
             });
-            self.try_protect();
+            self.try_reserve_slot();
         }
     }
 
     /// Tries to reserve a slot for this connection in its token's share of the connection limit. Returns true on
     /// success, in which case the connection can't be evicted in favor of a new connection.
-    fn try_protect(&self) -> bool {
+    fn try_reserve_slot(&self) -> bool {
         static SHARES: Shares = Shares::new();
         if let (None, Some(caller)) = (self.share.get(), self.first_caller.get())
             && let Some(share) = SHARES.try_acquire(caller.holder, 1, self.limit)

@@ -149,8 +149,11 @@ impl Lease for EtcdApi {
                         .lease_instances(lease.lease_id, None)
                         .filter_map(|key| state.instance(key));
                     let serving = records.filter(|record| record.is_serving());
-                    let keys = serving
-                        .flat_map(|record| mounts.of(Adapter::Etcd).filter_map(|mount| mount.path_of(&record.spec)));
+                    let keys = serving.flat_map(|record| {
+                        mounts
+                            .for_adapter(Adapter::Etcd)
+                            .filter_map(|mount| mount.path_of(&record.spec))
+                    });
                     let stored = state.keys().of_lease(lease.lease_id).map(|stored| stored.key.to_vec());
                     let mut bytes = 0;
                     let keys = keys.map(String::into_bytes).chain(stored).map(|key| {

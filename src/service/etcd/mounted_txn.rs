@@ -137,7 +137,7 @@ impl AuthorizedCall {
             request.revision = reached.as_i64();
         }
         let state = if reached > start.revision() {
-            let applied = timeout_at(deadline, self.node.hub().wait_revision(reached)).await;
+            let applied = timeout_at(deadline, self.node.hub().wait_for_revision(reached)).await;
             applied.map_err(|_| error::timed_out())?;
             self.node.state()
         } else {

@@ -89,7 +89,7 @@ impl AuthorizedCall {
                     let limit = if request.skip_count { needed } else { usize::MAX };
                     let found = hub
                         .key_history()
-                        .leading_keys_at(KeyCursor::after(revision), &range, limit);
+                        .first_keys_at(KeyCursor::after(revision), &range, limit);
                     found.map_err(|_| error::compacted())?
                 }
             };

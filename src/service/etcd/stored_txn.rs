@@ -170,7 +170,7 @@ impl AuthorizedCall {
                     })
                 }
                 Operation::RequestRange(read) => {
-                    self.node.hub().wait_revision(revision).await;
+                    self.node.hub().wait_for_revision(revision).await;
                     OpResponse::ResponseRange(self.read_stored_in_txn(read, revision, cursor).await?)
                 }
                 Operation::RequestTxn(_) => unreachable!("the transaction has been flattened"),
@@ -200,7 +200,7 @@ impl AuthorizedCall {
         if !with_previous || count == 0 {
             return Ok(Vec::new());
         }
-        self.node.hub().wait_revision(start.revision).await;
+        self.node.hub().wait_for_revision(start.revision).await;
         let history = self.node.hub().key_history();
         let read = move || {
             let changes = history.changes_from(start).map_err(|_| error::timed_out())?.take(count);

@@ -49,7 +49,7 @@ const UPDATE_PAUSE: Duration = Duration::from_millis(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The queue of jobs that build xDS resources, shared by all streams.
-static BUILDS: SerialQueue = SerialQueue::new();
+static BUILD_QUEUE: SerialQueue = SerialQueue::new();
 
 pub(super) struct XdsService;
 
@@ -123,9 +123,9 @@ async fn serve(
             }
         };
         let node = node.clone();
-        let build = BUILDS.run(move || {
+        let build = BUILD_QUEUE.run(move || {
             (
-                session.responses(&node.state(), &changed),
+                session.build_responses(&node.state(), &changed),
                 session.estimated_bytes(),
                 session,
             )

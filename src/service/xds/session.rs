@@ -70,7 +70,7 @@ struct Subscription {
 
 impl Session {
     /// Applies a discovery request. Returns true if a subscription changed, in which case the caller must call
-    /// [`Session::responses`]. On error, the caller must close the stream.
+    /// [`Session::build_responses`]. On error, the caller must close the stream.
     pub(super) fn subscribe(&mut self, request: DiscoveryRequest) -> Result<bool, FieldErrors> {
         let invalid = |field, description: String| FieldErrors::single(&Path::Root.field(field), description);
         let Some(kind) = ResourceType::ALL
@@ -149,15 +149,15 @@ impl Session {
         names.find_map(|(name, target)| Some((name, target.as_ref().err()?)))
     }
 
-    /// Returns true if some resources haven't been built yet. In that case, the caller must call [`Session::responses`]
-    /// again before applying the next request.
+    /// Returns true if some resources haven't been built yet. In that case, the caller must call
+    /// [`Session::build_responses`] again before applying the next request.
     pub(super) fn has_backlog(&self) -> bool {
         self.subscriptions.values().any(|it| !it.backlog.is_empty())
     }
 
     /// Returns the responses that bring the client up to date with `state`. If the endpoint resources don't fit in one
     /// batch, the remaining resources stay in the backlog for the next call.
-    pub(super) fn responses(&mut self, state: &State, changed: &ChangedServices) -> Vec<DiscoveryResponse> {
+    pub(super) fn build_responses(&mut self, state: &State, changed: &ChangedServices) -> Vec<DiscoveryResponse> {
         let mut responses = Vec::new();
         let mut changed_clusters = Vec::new();
         for (&kind, subscription) in &mut self.subscriptions {

@@ -91,7 +91,7 @@ impl Fixture {
 
     fn responses(&mut self) -> Vec<DiscoveryResponse> {
         let changed = ChangedServices::Services(std::mem::take(&mut self.changed));
-        self.session.responses(self.registry.state(), &changed)
+        self.session.build_responses(self.registry.state(), &changed)
     }
 
     /// Subscribes to the endpoints of `web`, and returns one line for each locality.
@@ -341,7 +341,7 @@ fn lagged_stream_notices_a_short_lived_instance() {
     hub.publish(fixture.registry.state().clone(), LogIndex(2), fixture.history, &[]);
     let responses = fixture
         .session
-        .responses(fixture.registry.state(), &changed_services(take_deliveries(&mut watch)));
+        .build_responses(fixture.registry.state(), &changed_services(take_deliveries(&mut watch)));
     assert_eq!(summary(&responses), ["Endpoints: web"]);
 }
 
@@ -365,7 +365,7 @@ proptest! {
             }
             let mut fresh = Session::default();
             fresh.subscribe(request(Cluster, &names)).unwrap();
-            let expected = fresh.responses(fixture.registry.state(), &ChangedServices::All).remove(0).resources;
+            let expected = fresh.build_responses(fixture.registry.state(), &ChangedServices::All).remove(0).resources;
             if names.contains(&"*") {
                 prop_assert_eq!(&received, &expected);
             } else if !names.is_empty() {

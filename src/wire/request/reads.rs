@@ -7,7 +7,7 @@ use prost::Message as _;
 use crate::{
     model::{
         InstanceId, InstanceKey, LeaseId, LogIndex, Namespace, Revision, Selector, ServiceKey, ServiceName,
-        limits::{EVENTS_DEFAULT, EVENTS_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
+        limits::{EXPLAIN_EVENTS_DEFAULT, EXPLAIN_EVENTS_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
     },
     registry::DrainScope,
     wire::{
@@ -153,7 +153,7 @@ pub struct ExplainInstance {
 
 pub fn explain_instance(request: v1::ExplainInstanceRequest) -> Result<ExplainInstance> {
     Validator::run(|validator| {
-        let limit = validator.count("limit", request.limit, EVENTS_DEFAULT, EVENTS_MAX);
+        let limit = validator.count("limit", request.limit, EXPLAIN_EVENTS_DEFAULT, EXPLAIN_EVENTS_MAX);
         let path = Path::Root.field("key");
         let key = validator.required(&path, request.key)?;
         let namespace = validator.namespace(&path.field("namespace"), &key.namespace);

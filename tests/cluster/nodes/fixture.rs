@@ -96,7 +96,7 @@ impl TestCluster {
     }
 
     /// Fills a node's disk, so that the node can't write anything.
-    pub(crate) fn exhaust_disk(&self, node: &Node) {
+    pub(crate) fn fill_disk(&self, node: &Node) {
         let mut raft_nodes = self.cluster.running_nodes();
         let raft_node = raft_nodes.find(|raft_node| raft_node.node_id == node.node_id());
         raft_node.expect("the node is running").set_disk_full(true);

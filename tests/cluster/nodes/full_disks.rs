@@ -16,7 +16,7 @@ use crate::{
 fn leader_without_disk_space_forwards_writes_to_successor() {
     run_test(3, HubLimits::default(), 2, async |cluster| {
         let (old_leader, _, _) = cluster.leader_and_follower().await;
-        cluster.exhaust_disk(old_leader);
+        cluster.fill_disk(old_leader);
         eventually("the former leader knows its successor", async || {
             let leader = old_leader.raft().leadership().borrow().leader;
             leader.filter(|leader| *leader != old_leader.node_id())

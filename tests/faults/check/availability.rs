@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{CheckInput, Findings, options::ns, order::linearizable_revision, quorum};
 use crate::{
     description::{Description, format_time},
-    history::{Answer, Call, ClientImpact, Request, RunNanos},
+    history::{Call, CallResult, ClientImpact, Request, RunNanos},
 };
 
 /// The availability check (A1) always tolerates this many failed calls, because healing a fault can break connections
@@ -142,9 +142,11 @@ fn check_with_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], find
                 continue;
             };
             match &call.answer {
-                Answer::Done { .. } | Answer::Rejected { .. } => successes += 1,
-                Answer::Failed { reason } | Answer::Unknown { reason } if is_expected_failure(reason) => successes += 1,
-                Answer::Failed { .. } | Answer::Unknown { .. } => failures.push(call),
+                CallResult::Done { .. } | CallResult::Rejected { .. } => successes += 1,
+                CallResult::Failed { reason } | CallResult::Unknown { reason } if is_expected_failure(reason) => {
+                    successes += 1;
+                }
+                CallResult::Failed { .. } | CallResult::Unknown { .. } => failures.push(call),
             }
         }
     }
@@ -234,8 +236,8 @@ fn check_latency(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
 }
 
 /// Returns true if the client itself decided to stop waiting.
-fn client_gave_up(answer: &Answer) -> bool {
-    matches!(answer, Answer::Failed { reason } | Answer::Unknown { reason }
+fn client_gave_up(answer: &CallResult) -> bool {
+    matches!(answer, CallResult::Failed { reason } | CallResult::Unknown { reason }
         if ["GIVEN_UP", "LEFT", "NO_ROOM"].contains(&reason.as_str()))
 }
 
@@ -288,7 +290,7 @@ fn check_recovery(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     let attempts: Vec<&Call> = input.history.calls.iter().filter(is_write).collect();
     let any_succeeded = attempts
         .iter()
-        .any(|call| matches!(call.answer, Answer::Done { .. } | Answer::Rejected { .. }));
+        .any(|call| matches!(call.answer, CallResult::Done { .. } | CallResult::Rejected { .. }));
     if attempts.len() >= MIN_WRITES_AFTER_RECOVERY && !any_succeeded {
         let description = Description::new(format!(
             "the last fault ended at {}, but none of the {} writes between then and {} succeeded",

@@ -5,7 +5,7 @@ use std::fmt;
 use super::{CheckInput, Findings, KeyCoverage, timeline::SNAPSHOT_INSTALLED};
 use crate::{
     description::Description,
-    history::{Answer, Start},
+    history::{CallResult, Start},
     replay::EventKind,
 };
 
@@ -111,17 +111,17 @@ impl Coverage {
         for call in &input.history.calls {
             self.calls += 1;
             match call.answer {
-                Answer::Done { .. } | Answer::Rejected { .. } => {
+                CallResult::Done { .. } | CallResult::Rejected { .. } => {
                     self.completed_calls += 1;
                     let faulty = !input.timeline.is_fault_free(call.sent, call.ended);
                     self.completed_during_faults += usize::from(faulty);
                 }
-                Answer::Failed { .. } => self.failed_calls += 1,
-                Answer::Unknown { .. } => self.unknown_outcomes += 1,
+                CallResult::Failed { .. } => self.failed_calls += 1,
+                CallResult::Unknown { .. } => self.unknown_outcomes += 1,
             }
         }
         for group in input.matches.groups.values() {
-            let unknown = |call: &Answer| matches!(call, Answer::Unknown { .. });
+            let unknown = |call: &CallResult| matches!(call, CallResult::Unknown { .. });
             let all_unknown = group.attempts.iter().all(|it| unknown(&it.call.answer));
             if all_unknown && !group.attempts.is_empty() {
                 self.unknown_committed += usize::from(!group.commands.is_empty());

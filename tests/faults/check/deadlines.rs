@@ -14,7 +14,7 @@ use roster::wire::Reason;
 use super::{CheckInput, Findings, options::ns};
 use crate::{
     description::{Description, format_time},
-    history::{Answer, Call, ClientImpact, Fault, RunNanos},
+    history::{Call, CallResult, ClientImpact, Fault, RunNanos},
     replay::{Attempt, Position, WriteGroup},
 };
 
@@ -106,14 +106,14 @@ fn latest_proposal_time(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos>
     let allowed = (call.deadline_ns.min(ns(QUORUM_TIMEOUT)) as f64 * (1.0 + input.options.drift)) as u64;
     let until = call.sent + allowed + ns(input.options.deadline_slack);
     match &call.answer {
-        Answer::Failed { .. } => None,
+        CallResult::Failed { .. } => None,
         // A completed write was proposed before its response arrived.
-        Answer::Done { .. } | Answer::Rejected { .. } => Some(call.ended),
-        Answer::Unknown { .. } if may_be_delayed(input, call, until) => Some(RunNanos::MAX),
-        Answer::Unknown { reason } if call.request_id.is_none() && reason == Reason::LeaderChanged.name() => {
+        CallResult::Done { .. } | CallResult::Rejected { .. } => Some(call.ended),
+        CallResult::Unknown { .. } if may_be_delayed(input, call, until) => Some(RunNanos::MAX),
+        CallResult::Unknown { reason } if call.request_id.is_none() && reason == Reason::LeaderChanged.name() => {
             Some(until.min(call.ended + ns(input.options.deadline_slack)))
         }
-        Answer::Unknown { .. } => Some(until),
+        CallResult::Unknown { .. } => Some(until),
     }
 }
 

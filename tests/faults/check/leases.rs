@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use super::{CheckInput, Findings, options::ns, order::NEVER};
 use crate::{
     description::{Description, format_time},
-    history::{Answer, Hold, LeaseHeldPeriod, RenewOutcome, Reply, Request, RunNanos},
+    history::{CallResult, LeaseHeldPeriod, LeaseMode, RenewOutcome, Reply, Request, RunNanos},
     replay::{EventKind, Lease, LeaseEnd, Position},
 };
 
@@ -103,7 +103,7 @@ fn check_held_period(input: &CheckInput<'_>, period: &LeaseHeldPeriod, findings:
 fn acknowledged_renewals(input: &CheckInput<'_>) -> BTreeMap<i64, Vec<AcknowledgedRenewal>> {
     let mut by_lease: BTreeMap<i64, Vec<AcknowledgedRenewal>> = BTreeMap::new();
     for (call_index, call) in input.history.calls.iter().enumerate() {
-        let (Some(position), Answer::Done { reply, .. }) = (input.order.position[call_index], &call.answer) else {
+        let (Some(position), CallResult::Done { reply, .. }) = (input.order.position[call_index], &call.answer) else {
             continue;
         };
         let mut add = |lease: i64| by_lease.entry(lease).or_default().push((call_index, position));
@@ -111,7 +111,7 @@ fn acknowledged_renewals(input: &CheckInput<'_>) -> BTreeMap<i64, Vec<Acknowledg
             (Request::Register { .. }, Reply::Record(record)) if record.lease != 0 => add(record.lease),
             (
                 Request::BatchRegister {
-                    hold: Hold::Lease(lease),
+                    hold: LeaseMode::Lease(lease),
                     ..
                 }
                 | Request::Grant { lease, .. },

@@ -80,7 +80,7 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
     if replay.log_entries == 0 {
         let description = Description::new("can't check the history: it contains no node logs");
         findings.add_violation("I1", description);
-        return findings.report(Coverage::default());
+        return findings.into_report(Coverage::default());
     }
     findings.count_checked("I1", replay.log_entries);
     for violation in &replay.violations {
@@ -88,7 +88,7 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
     }
     if !replay.is_complete {
         findings.note("log entries are missing, so nothing else was checked".to_owned());
-        return findings.report(Coverage::default());
+        return findings.into_report(Coverage::default());
     }
     let matches = Matches::new(history, &replay);
     let timeline = Timeline::new(history, options);
@@ -121,7 +121,7 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
     if history.truncated {
         findings.note("the history is truncated: calls that were still in flight are missing".to_owned());
     }
-    findings.report(coverage)
+    findings.into_report(coverage)
 }
 
 #[cfg(test)]

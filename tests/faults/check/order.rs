@@ -21,7 +21,8 @@ use super::Findings;
 use crate::{
     description::Description,
     history::{
-        Answer, Call, History, RenewOutcome, RenewResult, Reply, Request, RunNanos, Step, WatchStream, keys::KeyAnswer,
+        Call, CallResult, History, RenewOutcome, RenewResult, Reply, Request, RunNanos, Step, WatchStream,
+        keys::KeyCallResult,
     },
     replay::{Attempt, EventKind, LogReplay, Matches, Position, WriteGroup},
 };
@@ -167,7 +168,7 @@ enum SweepEvent {
 fn key_responses(history: &History) -> Vec<(RunNanos, SweepEvent)> {
     let mut events = Vec::new();
     for (index, call) in history.key_calls.iter().enumerate() {
-        if let KeyAnswer::Done { revision, .. } = call.answer {
+        if let KeyCallResult::Done { revision, .. } = call.answer {
             events.push((call.ended, SweepEvent::KeyResponse(Observer::KeyCall(index), revision)));
         }
     }
@@ -214,7 +215,7 @@ impl OrderChecker<'_, '_, '_> {
             (request, _) if request.is_read() => self.check_read(at, index, call, request.is_stale_read()),
             (
                 Request::Renew { .. },
-                Answer::Done {
+                CallResult::Done {
                     revision,
                     reply: Reply::Renewed(results),
                     ..
@@ -222,7 +223,7 @@ impl OrderChecker<'_, '_, '_> {
             ) => {
                 self.check_renewal(at, index, *revision, results);
             }
-            (_, Answer::Done { .. } | Answer::Rejected { .. }) => self.check_write(at, index),
+            (_, CallResult::Done { .. } | CallResult::Rejected { .. }) => self.check_write(at, index),
             _ => {}
         }
     }
@@ -291,9 +292,11 @@ impl OrderChecker<'_, '_, '_> {
 
     fn check_read(&mut self, at: RunNanos, index: usize, call: &Call, stale: bool) {
         let revision = match &call.answer {
-            Answer::Done { revision, .. } => Some(*revision),
-            Answer::Rejected { revision, .. } if *revision > 0 => Some(*revision),
-            Answer::Rejected { reason, .. } | Answer::Failed { reason } if reason == "INSTANCE_NOT_FOUND" => None,
+            CallResult::Done { revision, .. } => Some(*revision),
+            CallResult::Rejected { revision, .. } if *revision > 0 => Some(*revision),
+            CallResult::Rejected { reason, .. } | CallResult::Failed { reason } if reason == "INSTANCE_NOT_FOUND" => {
+                None
+            }
             _ => return,
         };
         match revision {
@@ -546,7 +549,7 @@ impl OrderChecker<'_, '_, '_> {
 
 /// Returns, in send order, the attempts that may have been committed without the client seeing a response.
 fn ambiguous_attempts<'g, 'h>(group: &'g WriteGroup<'h>) -> Vec<&'g Attempt<'h>> {
-    let unknown = |attempt: &&Attempt<'_>| matches!(attempt.call.answer, Answer::Unknown { .. });
+    let unknown = |attempt: &&Attempt<'_>| matches!(attempt.call.answer, CallResult::Unknown { .. });
     let unknown: Vec<_> = group.attempts.iter().filter(unknown).collect();
     if unknown.is_empty() && group.may_have_unrecorded_retries() {
         return group.attempts.iter().collect();
@@ -570,7 +573,7 @@ pub(super) fn linearizable_revision(call: &Call) -> Option<i64> {
         (request, _) if request.is_stale_read() => None,
         (
             Request::Renew { .. },
-            Answer::Done {
+            CallResult::Done {
                 revision,
                 reply: Reply::Renewed(results),
                 ..
@@ -582,8 +585,10 @@ pub(super) fn linearizable_revision(call: &Call) -> Option<i64> {
             let confirmed = results.any(|result| result.outcome != RenewOutcome::Unconfirmed);
             confirmed.then_some(*revision)
         }
-        (_, Answer::Done { revision, .. }) => Some(*revision),
-        (_, Answer::Rejected { revision, reason }) if *revision > 0 && reason != "REVISION_MISMATCH" => Some(*revision),
+        (_, CallResult::Done { revision, .. }) => Some(*revision),
+        (_, CallResult::Rejected { revision, reason }) if *revision > 0 && reason != "REVISION_MISMATCH" => {
+            Some(*revision)
+        }
         _ => None,
     }
 }

@@ -14,7 +14,7 @@ use super::{CheckInput, Findings, options::ns, overviews};
 use crate::{
     description::Description,
     history::{
-        Answer, Call, Key, Overview, Record, RenewOutcome, RenewResult, Reply, Request, Selector, Step, StepKind,
+        Call, CallResult, Key, Overview, Record, RenewOutcome, RenewResult, Reply, Request, Selector, Step, StepKind,
         WatchStream,
     },
     replay::{ExpectedRecord, LeaseEnd, LogReplay, is_same_record, matches},
@@ -46,7 +46,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         match &call.request {
             Request::Get { key, .. } => check_get(input, call, key, findings),
             Request::List { selector, .. } => {
-                if let Answer::Done {
+                if let CallResult::Done {
                     revision,
                     reply: Reply::Read { records, .. },
                     ..
@@ -56,10 +56,10 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
                 }
             }
             Request::Overview { kind, .. } => match &call.answer {
-                Answer::Done { revision, reply, .. } => {
+                CallResult::Done { revision, reply, .. } => {
                     checks.push((*revision, ReadCheck::Overview(call, *kind, reply)));
                 }
-                Answer::Rejected { revision, .. } if *revision > 0 => {
+                CallResult::Rejected { revision, .. } if *revision > 0 => {
                     checks.push((*revision, ReadCheck::Overview(call, *kind, &EMPTY_REPLY)));
                 }
                 _ => {}
@@ -231,12 +231,12 @@ fn find_out_of_order(records: &[Record]) -> Option<Mismatch<'_>> {
 
 fn check_get(input: &CheckInput<'_>, call: &Call, key: &Key, findings: &mut Findings<'_>) {
     let (revision, seen) = match &call.answer {
-        Answer::Done {
+        CallResult::Done {
             revision,
             reply: Reply::Read { records, .. },
             ..
         } => (*revision, records.first()),
-        Answer::Rejected { revision, .. } if *revision > 0 => (*revision, None),
+        CallResult::Rejected { revision, .. } if *revision > 0 => (*revision, None),
         _ => return,
     };
     if revision > input.replay.last_revision() {
@@ -301,7 +301,7 @@ fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: 
 
 /// Reports a response that claims to be linearizable even though some of its renewals weren't confirmed by a quorum.
 fn check_unconfirmed_renewals(call: &Call, findings: &mut Findings<'_>) {
-    let Answer::Done {
+    let CallResult::Done {
         reply: Reply::Renewed(results),
         ..
     } = &call.answer
@@ -320,7 +320,7 @@ fn check_unconfirmed_renewals(call: &Call, findings: &mut Findings<'_>) {
 
 /// Checks a response against its reported age and the caller's freshness requirements.
 fn check_freshness(input: &CheckInput<'_>, call: &Call, findings: &mut Findings<'_>) {
-    let Answer::Done {
+    let CallResult::Done {
         revision,
         reply: Reply::Read { stale, age_ns, .. },
         ..

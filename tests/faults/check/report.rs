@@ -120,7 +120,7 @@ impl<'a> Findings<'a> {
         self.notes.push(note);
     }
 
-    pub(super) fn report(self, coverage: Coverage) -> Report {
+    pub(super) fn into_report(self, coverage: Coverage) -> Report {
         let count = |checker: &&'static str| (*checker, self.checked.get(checker).copied().unwrap_or(0));
         Report {
             checked: CHECKERS.iter().map(count).collect(),

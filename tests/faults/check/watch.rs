@@ -131,12 +131,12 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             let description = description.step(self.stream, &self.stream.steps[pending.step]);
             findings.add_violation(
                 pending.invariant_if_missing,
-                self.add_event(pending.revision, description),
+                self.describe_event(pending.revision, description),
             );
         }
     }
 
-    fn add_event(&self, revision: i64, description: Description) -> Description {
+    fn describe_event(&self, revision: i64, description: Description) -> Description {
         match self.input.replay.event_for_revision(revision) {
             Some((position, _)) => description.event(self.input.replay, position),
             None => description,
@@ -264,7 +264,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             .map_or(change.revision, |record| record.mod_revision);
         let violation = match &change.put {
             Some(record) => self.find_put_violation(step, change, record),
-            None => self.removal_violation(step, change),
+            None => self.find_removal_violation(step, change),
         };
         if let Some((checker, message)) = violation {
             self.add_violation(checker, step, message, findings);
@@ -286,7 +286,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             self.overdue.remove(key);
         }
         let message = format!("the change to {key} at revision {revision} {message}: the position was {position}");
-        let description = self.add_event(revision, Description::new(message).step(self.stream, step));
+        let description = self.describe_event(revision, Description::new(message).step(self.stream, step));
         findings.add_violation(checker, description);
         ChangeStatus::Outdated
     }
@@ -333,7 +333,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         None
     }
 
-    fn removal_violation(&self, step: &Step, change: &Change) -> Option<(&'static str, String)> {
+    fn find_removal_violation(&self, step: &Step, change: &Change) -> Option<(&'static str, String)> {
         let (key, revision) = (&change.key, change.revision);
         let records = &self.input.replay.records;
         let selected = |version: &crate::replay::Version| {

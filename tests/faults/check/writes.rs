@@ -15,7 +15,7 @@ use roster::registry::Rejection;
 use super::{CheckInput, Findings};
 use crate::{
     description::Description,
-    history::{Answer, Call},
+    history::{Call, CallResult},
     replay::{EventKind, Position, WriteGroup, WriteIdentity},
 };
 
@@ -25,7 +25,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         let acknowledged = group
             .attempts
             .iter()
-            .filter(|it| matches!(it.call.answer, Answer::Done { .. }));
+            .filter(|it| matches!(it.call.answer, CallResult::Done { .. }));
         findings.count_checked("D1", acknowledged.clone().count());
         findings.count_checked("N2", acknowledged.count());
         check_responses(input, identity, group, findings);
@@ -45,8 +45,8 @@ fn check_responses(
     let share_outcome = matches!(identity, WriteIdentity::Request(_));
     let mut response_counts: BTreeMap<(Position, usize), usize> = BTreeMap::new();
     for attempt in &group.attempts {
-        let is_done = matches!(attempt.call.answer, Answer::Done { .. });
-        if !is_done && !matches!(attempt.call.answer, Answer::Rejected { .. }) {
+        let is_done = matches!(attempt.call.answer, CallResult::Done { .. });
+        if !is_done && !matches!(attempt.call.answer, CallResult::Rejected { .. }) {
             continue;
         }
         if let (Some(first), candidates) = (attempt.matching_commands.first(), attempt.matching_commands.len()) {
@@ -99,7 +99,7 @@ fn check_command_count(
     group: &WriteGroup<'_>,
     findings: &mut Findings<'_>,
 ) {
-    let may_be_applied = |call: &Call| !matches!(call.answer, Answer::Failed { .. });
+    let may_be_applied = |call: &Call| !matches!(call.answer, CallResult::Failed { .. });
     let sent = group.attempts.iter().filter(|it| may_be_applied(it.call)).count();
     let commands = group.commands.len();
     let headline = if group.attempts.is_empty() {

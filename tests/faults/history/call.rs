@@ -34,7 +34,7 @@ pub struct Call {
     #[serde(default)]
     pub request_digest: u64,
     /// The result.
-    pub answer: Answer,
+    pub answer: CallResult,
 }
 
 /// A request, reduced to the fields that the checkers need.
@@ -48,7 +48,7 @@ pub enum Request {
         /// The incarnation, or 0 to disable fencing.
         incarnation: i64,
         /// The lease to attach the instance to, if any.
-        hold: Hold,
+        hold: LeaseMode,
         /// A unique tag that identifies this write in the log.
         mark: Mark,
         /// The required `mod_revision` of the record, or 0 if the record must not exist.
@@ -61,8 +61,8 @@ pub enum Request {
         keys: Vec<Key>,
         /// The incarnation of each instance.
         incarnation: i64,
-        /// The shared lease to attach the instances to, or [`Hold::Permanent`].
-        hold: Hold,
+        /// The shared lease to attach the instances to, or [`LeaseMode::Permanent`].
+        hold: LeaseMode,
         /// A unique value that identifies this write in the log. It is stored in every instance of the batch.
         mark: Mark,
     },
@@ -188,7 +188,7 @@ pub enum Overview {
 /// The lease that keeps an instance registered, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Hold {
+pub enum LeaseMode {
     /// A dedicated lease, which is created and removed with the instance.
     Own {
         /// The TTL in milliseconds.
@@ -220,7 +220,7 @@ pub struct Selector {
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
+pub enum CallResult {
     /// A success.
     Done {
         /// The revision in the response's header.

@@ -26,7 +26,7 @@ pub struct KeyCall {
     /// The call's role in the lock or queue protocol, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purpose: Option<Purpose>,
-    pub answer: KeyAnswer,
+    pub answer: KeyCallResult,
 }
 
 /// A transaction: runs `success` if all comparisons hold, and `failure` otherwise.
@@ -190,7 +190,7 @@ pub enum Purpose {
 /// The result of a key-value call.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum KeyAnswer {
+pub enum KeyCallResult {
     /// A success, with the revision in the response's header.
     Done { revision: i64, reply: TxnReply },
     /// A rejection by the state machine. It has no revision, because etcd's errors don't include one.

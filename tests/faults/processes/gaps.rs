@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use super::test_run::RECOVERY_SUFFIX;
 use crate::{
     description::format_time,
-    history::{Answer, Fault, History, RenewOutcome, RenewResult, Reply, Request, RunNanos},
+    history::{CallResult, Fault, History, RenewOutcome, RenewResult, Reply, Request, RunNanos},
 };
 
 /// Gaps within this window after a fault begins are attributed to that fault.
@@ -212,7 +212,7 @@ fn format_median_and_max(durations: &[Duration]) -> String {
 
 /// Returns the sorted acknowledgement times of the matching calls. Also includes the end of the last call, even if it
 /// failed, so that an outage that lasts until the end of the run shows up as a gap.
-fn ack_times(history: &History, filter: fn(&Request) -> bool, succeeded: fn(&Answer) -> bool) -> Vec<RunNanos> {
+fn ack_times(history: &History, filter: fn(&Request) -> bool, succeeded: fn(&CallResult) -> bool) -> Vec<RunNanos> {
     let calls = history.calls.iter().filter(|call| filter(&call.request));
     let mut times: Vec<RunNanos> = calls
         .clone()
@@ -254,8 +254,8 @@ fn is_write(request: &Request) -> bool {
     )
 }
 
-fn is_success(answer: &Answer) -> bool {
-    matches!(answer, Answer::Done { .. })
+fn is_success(answer: &CallResult) -> bool {
+    matches!(answer, CallResult::Done { .. })
 }
 
 fn is_renewal(request: &Request) -> bool {
@@ -263,8 +263,8 @@ fn is_renewal(request: &Request) -> bool {
 }
 
 /// Returns true if at least one lease was renewed. A successful response may contain only unconfirmed renewals.
-pub(crate) fn renewed_any_lease(answer: &Answer) -> bool {
-    let Answer::Done {
+pub(crate) fn renewed_any_lease(answer: &CallResult) -> bool {
+    let CallResult::Done {
         reply: Reply::Renewed(renewed),
         ..
     } = answer

@@ -22,7 +22,7 @@ const CONCURRENT_FAULTS_MAX: usize = 3;
 const FAULTS_PER_BURST: std::ops::RangeInclusive<u32> = 1..=5;
 /// The maximum duration of a burst.
 const BURST_DURATION_MAX: Duration = Duration::from_secs(18);
-const CHANGES_PER_BURST: u32 = 3;
+const MEMBER_CHANGES_PER_BURST: u32 = 3;
 const FAULT_INTERVAL: Duration = Duration::from_secs(4);
 /// The duration of a long fault in ms.
 const LONG_FAULT_MS: std::ops::RangeInclusive<u64> = 9_000..=14_000;
@@ -33,7 +33,7 @@ pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: b
     let until = Instant::now() + duration;
     let mut rng = super::campaign::schedule_rng(test.seed());
     loop {
-        for _ in 0..if members { CHANGES_PER_BURST } else { 0 } {
+        for _ in 0..if members { MEMBER_CHANGES_PER_BURST } else { 0 } {
             change_members_randomly(test, &mut rng).await?;
         }
         inject_burst(test, &mut rng, until.min(Instant::now() + BURST_DURATION_MAX)).await?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::gaps::AvailabilityGaps;
-use crate::history::{Answer, History};
+use crate::history::{CallResult, History};
 
 /// The checker name used for harness failures and inconclusive runs.
 pub(crate) const HARNESS_FAILURE: &str = "harness-failure";
@@ -102,7 +102,7 @@ impl RunResults {
         let done = history
             .calls
             .iter()
-            .filter(|call| matches!(call.answer, Answer::Done { .. }));
+            .filter(|call| matches!(call.answer, CallResult::Done { .. }));
         self.acknowledged = done.count() as u64;
         self.steps = history.watches.iter().map(|watch| watch.steps.len() as u64).sum();
     }

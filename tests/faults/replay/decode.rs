@@ -72,7 +72,7 @@ pub(super) fn request_to_command(request: &Request) -> Result<Command, String> {
             expected,
         } => Command::Register(Register {
             instance: instance_spec(key, *incarnation, mark)?,
-            lease_mode: hold_to_model(*hold)?,
+            lease_mode: lease_mode_to_model(*hold)?,
             expected_mod_revision: expected.map(to_revision),
         }),
         Request::BatchRegister {
@@ -85,7 +85,7 @@ pub(super) fn request_to_command(request: &Request) -> Result<Command, String> {
                 .iter()
                 .map(|key| instance_spec(key, *incarnation, mark))
                 .collect::<Result<_, _>>()?,
-            lease_mode: hold_to_model(*hold)?,
+            lease_mode: lease_mode_to_model(*hold)?,
         }),
         Request::Update {
             key,
@@ -139,15 +139,15 @@ fn parse_ttl(ms: u64) -> Result<Ttl, String> {
     Ttl::from_ms(ms).map_err(|error| error.to_string())
 }
 
-fn hold_to_model(hold: history::Hold) -> Result<LeaseMode, String> {
+fn lease_mode_to_model(hold: history::LeaseMode) -> Result<LeaseMode, String> {
     Ok(match hold {
-        history::Hold::Own { ttl_ms } => LeaseMode::Dedicated {
+        history::LeaseMode::Own { ttl_ms } => LeaseMode::Dedicated {
             ttl: parse_ttl(ttl_ms)?,
         },
-        history::Hold::Lease(lease) => LeaseMode::Shared {
+        history::LeaseMode::Lease(lease) => LeaseMode::Shared {
             lease_id: LeaseId(lease.unsigned_abs()),
         },
-        history::Hold::Permanent => LeaseMode::Permanent,
+        history::LeaseMode::Permanent => LeaseMode::Permanent,
     })
 }
 
@@ -190,14 +190,14 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         Command::Register(register) => Request::Register {
             key: register.instance.key.to_string(),
             incarnation: register.instance.incarnation.as_i64(),
-            hold: hold_from_model(register.lease_mode),
+            hold: lease_mode_from_model(register.lease_mode),
             mark: mark(&register.instance),
             expected: expected(register.expected_mod_revision),
         },
         Command::BatchRegister(batch) => Request::BatchRegister {
             keys: batch.instances.iter().map(|spec| spec.key.to_string()).collect(),
             incarnation: batch.instances.first().map_or(0, |spec| spec.incarnation.as_i64()),
-            hold: hold_from_model(batch.lease_mode),
+            hold: lease_mode_from_model(batch.lease_mode),
             mark: batch.instances.first().map(mark).unwrap_or_default(),
         },
         Command::Update(update) => Request::Update {
@@ -231,10 +231,10 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
     })
 }
 
-fn hold_from_model(hold: LeaseMode) -> history::Hold {
+fn lease_mode_from_model(hold: LeaseMode) -> history::LeaseMode {
     match hold {
-        LeaseMode::Dedicated { ttl } => history::Hold::Own { ttl_ms: ttl.as_ms() },
-        LeaseMode::Shared { lease_id } => history::Hold::Lease(lease_id.as_i64()),
-        LeaseMode::Permanent => history::Hold::Permanent,
+        LeaseMode::Dedicated { ttl } => history::LeaseMode::Own { ttl_ms: ttl.as_ms() },
+        LeaseMode::Shared { lease_id } => history::LeaseMode::Lease(lease_id.as_i64()),
+        LeaseMode::Permanent => history::LeaseMode::Permanent,
     }
 }

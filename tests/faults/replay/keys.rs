@@ -45,7 +45,7 @@ impl Keys {
         check_lease: impl Fn(i64) -> Result<(), KeyRejection>,
     ) -> Result<bool, KeyRejection> {
         let before = self.state_at(revision);
-        for operation in branch(txn, &before).1 {
+        for operation in select_branch(txn, &before).1 {
             if let Operation::Put { key, value, lease } = operation {
                 if (value.is_none() || lease.is_none()) && !before.contains_key(key) {
                     return Err(KeyRejection::KeyNotFound);
@@ -98,7 +98,7 @@ impl Keys {
     /// Runs a transaction on the state at `revision`. Returns its reply and the resulting state.
     fn run(&self, txn: &Txn, revision: i64, with_previous: bool) -> (TxnReply, Keyspace) {
         let mut state = self.state_at(revision);
-        let (succeeded, operations) = branch(txn, &state);
+        let (succeeded, operations) = select_branch(txn, &state);
         let mut results = Vec::new();
         for operation in operations {
             let pairs = match operation {
@@ -125,7 +125,7 @@ impl Keys {
 
 /// Evaluates the transaction's comparisons. Returns whether they all succeeded, and the operations of the selected
 /// branch.
-fn branch<'t>(txn: &'t Txn, state: &Keyspace) -> (bool, &'t [Operation]) {
+fn select_branch<'t>(txn: &'t Txn, state: &Keyspace) -> (bool, &'t [Operation]) {
     let succeeded = txn.compares.iter().all(|compare| {
         let pairs = select(state, &compare.range);
         if pairs.is_empty() {

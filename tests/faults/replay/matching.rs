@@ -10,7 +10,7 @@ use roster::{
 use super::{
     EventKind, ExpectedRecord, LogReplay, Position, decode::request_to_command, is_same_record, rejection_name,
 };
-use crate::history::{self, Answer, Call, History, Request};
+use crate::history::{self, Call, CallResult, History, Request};
 
 /// The key used to match a command to its call.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,13 +160,13 @@ fn response_matches(call: &Call, replay: &LogReplay, position: Position) -> bool
         return false;
     };
     match &call.answer {
-        Answer::Done {
+        CallResult::Done {
             revision,
             reply: reported,
             ..
         } => *revision == reply.revision.as_i64() && is_same_reply(reported, reply),
-        Answer::Rejected { revision, reason } => is_same_rejection(*revision, reason, reply),
-        Answer::Failed { .. } | Answer::Unknown { .. } => false,
+        CallResult::Rejected { revision, reason } => is_same_rejection(*revision, reason, reply),
+        CallResult::Failed { .. } | CallResult::Unknown { .. } => false,
     }
 }
 

@@ -22,7 +22,7 @@ use super::{
     lease_model::LeaseModel,
     naive::NaiveModel,
 };
-use crate::history::{Hold, Key, NodeLogEntry, Payload, Request, command_digest, keys::KeyRejection};
+use crate::history::{Key, LeaseMode, NodeLogEntry, Payload, Request, command_digest, keys::KeyRejection};
 
 /// The state of the replay.
 struct Replayer<'w> {
@@ -314,7 +314,7 @@ impl Replayer<'_> {
                     let is_dedicated = matches!(
                         request,
                         Request::Register {
-                            hold: Hold::Own { .. },
+                            hold: LeaseMode::Own { .. },
                             ..
                         }
                     );
@@ -327,7 +327,7 @@ impl Replayer<'_> {
             Ok(Outcome::BatchRegistered { changed }) => {
                 creates_revision = *changed;
                 if let Request::BatchRegister { keys, hold, .. } = &request {
-                    let lease = if let Hold::Lease(id) = hold {
+                    let lease = if let LeaseMode::Lease(id) = hold {
                         Some(id.unsigned_abs())
                     } else {
                         None
@@ -387,7 +387,8 @@ impl Replayer<'_> {
             (
                 Ok(Outcome::BatchRegistered { .. }),
                 Request::BatchRegister {
-                    hold: Hold::Lease(id), ..
+                    hold: LeaseMode::Lease(id),
+                    ..
                 },
             ) => Some(id.unsigned_abs()),
             _ => None,

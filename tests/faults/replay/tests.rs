@@ -14,7 +14,7 @@ use roster::{
 
 use super::{EventKind, LeaseEnd, LogReplay, ReplayOptions, decode::parse_key};
 use crate::history::{
-    Entry, History, Hold, NodeLogEntry, Payload, Request, Run,
+    Entry, History, LeaseMode, NodeLogEntry, Payload, Request, Run,
     keys::{KeyRejection, Operation, Txn},
 };
 
@@ -55,7 +55,7 @@ fn register(key: &str) -> Request {
     Request::Register {
         key: key.into(),
         incarnation: 1,
-        hold: Hold::Own { ttl_ms: TTL_MS },
+        hold: LeaseMode::Own { ttl_ms: TTL_MS },
         mark: key.into(),
         expected: None,
     }

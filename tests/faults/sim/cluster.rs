@@ -229,7 +229,7 @@ impl SimCluster {
             self.restart_exited_nodes();
         }
         if self.steps.is_multiple_of(SAMPLE_INTERVAL_STEPS) {
-            committed_log::sample(&self.machines, self.now(), &self.recorder);
+            committed_log::record_samples(&self.machines, self.now(), &self.recorder);
         }
         Ok(finished)
     }

@@ -45,7 +45,7 @@ pub(super) fn decode(machine: &Machine, index: u64, bytes: &[u8]) -> NodeLogEntr
 }
 
 /// Records the status and the content hash of every running node.
-pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
+pub(super) fn record_samples(machines: &[Machine], now: Duration, recorder: &Recorder) {
     let at = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
     for machine in machines {
         let Some(running) = machine.running() else { continue };

@@ -63,7 +63,7 @@ use self::{
 };
 use crate::{
     check::count_membership_changes,
-    history::{Answer, Event, History, NodeHash, Run, hex},
+    history::{CallResult, Event, History, NodeHash, Run, hex},
     recorder::Recorder,
     simulate::{Report, Seed},
     traffic::{self, ClientKind, Target},
@@ -175,10 +175,10 @@ impl SimulationResult {
         }
         for call in &self.history.calls {
             let outcome = match call.answer {
-                Answer::Done { .. } => "done",
-                Answer::Rejected { .. } => "rejected",
-                Answer::Failed { .. } => "failed",
-                Answer::Unknown { .. } => "unknown",
+                CallResult::Done { .. } => "done",
+                CallResult::Rejected { .. } => "rejected",
+                CallResult::Failed { .. } => "failed",
+                CallResult::Unknown { .. } => "unknown",
             };
             *report.calls.entry(outcome.to_owned()).or_default() += 1;
         }
@@ -230,11 +230,11 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
     start_clients(config, &mut cluster, &recorder, &stop);
     let violation = run_safety_phase(config, &mut cluster, &mut nemesis, operator.as_mut())
         .and_then(|()| run_later_phases(config, &mut cluster, &mut nemesis, &stop, &mut recovery_time))
-        .and_then(|()| final_reads(config, &mut cluster, &recorder))
+        .and_then(|()| run_final_reads(config, &mut cluster, &recorder))
         .err();
     let mut membership = operator.as_ref().map(Operator::counts).unwrap_or_default();
     let mut checked = std::mem::take(&mut cluster.invariants.configurations.checked);
-    checked.extend(operator.iter().flat_map(Operator::check_counts));
+    checked.extend(operator.iter().flat_map(Operator::checks_performed));
     nemesis.record_active_faults();
     committed_log::record_logs(&cluster.machines, &recorder);
     let (simulated_time, committed, leaders) = (
@@ -282,7 +282,7 @@ fn run_safety_phase(
     while cluster.now() < config.random_faults_duration {
         nemesis.update_and_inject(cluster);
         if let Some(operator) = &mut operator {
-            operator.update_and_plan(cluster, nemesis)?;
+            operator.update_and_act(cluster, nemesis)?;
         }
         cluster.step()?;
     }
@@ -466,7 +466,7 @@ fn wait_for_convergence(cluster: &mut SimCluster) -> Result<(), String> {
 }
 
 /// Asks every node for its state hash and a list of all instances.
-fn final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &Recorder) -> Result<(), String> {
+fn run_final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder: &Recorder) -> Result<(), String> {
     let (target, options, recorder) = (
         target(cluster, "last", cluster.nodes()),
         options(config),

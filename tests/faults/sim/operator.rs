@@ -23,7 +23,7 @@ use crate::{
     traffic::MemberChange,
 };
 
-const FIRST_PLAN_AT: Duration = Duration::from_secs(1);
+const FIRST_ACTION_AT: Duration = Duration::from_secs(1);
 const CONCURRENT_CALLS_MAX: usize = 3;
 /// The timeout for every machine to reach its desired role once the faults have ended. A single lost Join response
 /// causes a delay of 5 s.
@@ -60,7 +60,7 @@ pub(super) struct Operator {
     goals: Vec<DesiredRole>,
     voters_min: usize,
     pause_ms: u64,
-    next_plan_at: Duration,
+    next_action_at: Duration,
     next_call_at: Duration,
     calls: Calls,
     /// The log index of the last joint configuration that the operator saw, and the time at which to interrupt it with
@@ -85,8 +85,8 @@ impl Operator {
             goals,
             voters_min: *[1, 2, 3, 3].choose(&mut cluster.rng).expect("never empty"),
             pause_ms: *[300, 600, 1_200].choose(&mut cluster.rng).expect("never empty"),
-            next_plan_at: FIRST_PLAN_AT,
-            next_call_at: FIRST_PLAN_AT,
+            next_action_at: FIRST_ACTION_AT,
+            next_call_at: FIRST_ACTION_AT,
             calls: Calls::new(cluster, recorder.clone()),
             joint: (0, None),
             joint_checks: 0,
@@ -110,17 +110,17 @@ impl Operator {
     }
 
     /// Returns the number of checks that each checker has performed.
-    pub(super) fn check_counts(&self) -> [(&'static str, u64); 2] {
+    pub(super) fn checks_performed(&self) -> [(&'static str, u64); 2] {
         [("M4", self.joint_checks), ("M5", self.removals.exits.len() as u64)]
     }
 
     /// Plans new membership changes and advances those in progress. Call this before each simulation step while random
     /// faults are being injected.
-    pub(super) fn update_and_plan(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis) -> Result<(), String> {
+    pub(super) fn update_and_act(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis) -> Result<(), String> {
         self.update(cluster)?;
-        if cluster.now() >= self.next_plan_at {
-            self.plan(cluster, nemesis);
-            self.next_plan_at = cluster.now() + random_ms(cluster, 0..2 * self.pause_ms);
+        if cluster.now() >= self.next_action_at {
+            self.take_random_action(cluster, nemesis);
+            self.next_action_at = cluster.now() + random_ms(cluster, 0..2 * self.pause_ms);
         }
         self.interrupt_joint_configuration(cluster, nemesis);
         Ok(())
@@ -203,7 +203,7 @@ impl Operator {
 
     /// Picks a random action: add, promote, remove, wipe or move a node, or transfer the leadership. Does nothing if
     /// the action isn't safe now.
-    fn plan(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis) {
+    fn take_random_action(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis) {
         let node = cluster.leader_or_random_node();
         let is_in_desired_state = self.is_in_desired_state(cluster, node);
         match cluster.rng.random_range(0..12) {

@@ -13,7 +13,7 @@ use super::{
     session::Session,
     test_data,
 };
-use crate::history::{Answer, Hold, Key, Request};
+use crate::history::{CallResult, Key, LeaseMode, Request};
 
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 3;
@@ -43,7 +43,7 @@ async fn register_instances(session: &mut Session) -> Option<SharedLease> {
     let (lease, ttl_ms) = (session.next_lease_id(), session.random_ttl_ms());
     let mut grant = session.new_call(Request::Grant { lease, ttl_ms });
     let granted = session.call_with_retries(&mut grant, ATTEMPTS_MAX).await;
-    if !matches!(granted, Answer::Done { .. }) {
+    if !matches!(granted, CallResult::Done { .. }) {
         return None;
     }
     let incarnation = session.next_incarnation();
@@ -58,7 +58,7 @@ async fn register_instances(session: &mut Session) -> Option<SharedLease> {
         // Another client may already have registered this key. If so, the batch takes the instance over.
         keys.push(test_data::contended_key(&mut session.rng, &session.options));
     }
-    let mut batch = session.new_batch_register(keys.clone(), incarnation, Hold::Lease(lease));
+    let mut batch = session.new_batch_register(keys.clone(), incarnation, LeaseMode::Lease(lease));
     session.call_with_retries(&mut batch, ATTEMPTS_MAX).await;
     attach_key(session, lease).await;
     Some(SharedLease {
@@ -83,7 +83,7 @@ async fn keep_alive(session: &mut Session, mut shared: SharedLease) {
     );
     let change_loop = async {
         while session.is_running() && active_leases.contains(shared.lease) && Instant::now() < until {
-            random_write(session, &mut shared).await;
+            send_random_write(session, &mut shared).await;
             session.think().await;
             let pause = session.rng.random_range(Duration::ZERO..shared.ttl / 8);
             session.sleep(pause).await;
@@ -98,7 +98,7 @@ async fn keep_alive(session: &mut Session, mut shared: SharedLease) {
 }
 
 /// Changes one of the instances attached to the lease, or several of them in one batch.
-async fn random_write(session: &mut Session, shared: &mut SharedLease) {
+async fn send_random_write(session: &mut Session, shared: &mut SharedLease) {
     if shared.keys.is_empty() {
         return;
     }
@@ -110,13 +110,13 @@ async fn random_write(session: &mut Session, shared: &mut SharedLease) {
             session.call_with_retries(&mut update, 1).await;
         }
         4..6 => {
-            let mut register = session.new_register(&key, shared.incarnation, Hold::Lease(shared.lease), None);
+            let mut register = session.new_register(&key, shared.incarnation, LeaseMode::Lease(shared.lease), None);
             session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
         }
         6..8 => {
             let count = session.rng.random_range(1..=shared.keys.len());
             let keys = shared.keys[..count].to_vec();
-            let mut batch = session.new_batch_register(keys, shared.incarnation, Hold::Lease(shared.lease));
+            let mut batch = session.new_batch_register(keys, shared.incarnation, LeaseMode::Lease(shared.lease));
             session.call_with_retries(&mut batch, ATTEMPTS_MAX).await;
         }
         8 => {

@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Options, Target, session::Session};
 use crate::{
-    history::{Answer, Request},
+    history::{CallResult, Request},
     recorder::Recorder,
 };
 
@@ -24,6 +24,6 @@ pub async fn grant_background_lease(target: Target, options: Options, recorder: 
     let mut grant = session.new_call(Request::Grant { lease, ttl_ms: TTL_MS });
     matches!(
         session.call_with_retries(&mut grant, ATTEMPTS_MAX).await,
-        Answer::Done { .. }
+        CallResult::Done { .. }
     )
 }

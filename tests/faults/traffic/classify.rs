@@ -8,7 +8,7 @@ use std::error::Error as _;
 use roster::wire::{ApiError, Reason, WriteOutcome};
 use tonic::{ConnectError, Status};
 
-use crate::history::Answer;
+use crate::history::CallResult;
 
 /// The failure reason if the client couldn't connect, so nothing was sent.
 pub(super) const UNREACHABLE: &str = "UNREACHABLE";
@@ -34,32 +34,32 @@ const REJECTION_REASONS: [Reason; 8] = [
 
 /// Classifies a failed write. A `REVISION_MISMATCH` carries the record's revision (0 if it doesn't exist), which the
 /// caller needs in order to retry. All other rejections carry the registry's revision.
-pub(super) fn classify_write(status: &Status) -> Answer {
+pub(super) fn classify_write(status: &Status) -> CallResult {
     let reason = reason(status);
     let Some(detail) = ApiError::from_status(status) else {
         return if reason == UNREACHABLE {
-            Answer::Failed { reason }
+            CallResult::Failed { reason }
         } else {
-            Answer::Unknown { reason }
+            CallResult::Unknown { reason }
         };
     };
     if let Some(rejected) = as_rejection(&detail) {
         return rejected;
     }
     match detail.outcome {
-        Some(WriteOutcome::NotApplied) => Answer::Failed { reason },
-        Some(WriteOutcome::Unknown) | None => Answer::Unknown { reason },
+        Some(WriteOutcome::NotApplied) => CallResult::Failed { reason },
+        Some(WriteOutcome::Unknown) | None => CallResult::Unknown { reason },
     }
 }
 
 /// Classifies a failed read. Reads have no side effects, so the result is never `Unknown`.
-pub(super) fn classify_read(status: &Status) -> Answer {
+pub(super) fn classify_read(status: &Status) -> CallResult {
     let rejected = ApiError::from_status(status).and_then(|detail| as_rejection(&detail));
-    rejected.unwrap_or_else(|| Answer::Failed { reason: reason(status) })
+    rejected.unwrap_or_else(|| CallResult::Failed { reason: reason(status) })
 }
 
 /// Classifies the error that the client library returned once it stopped retrying.
-pub(super) fn classify_library_call(error: &roster_client::Error, is_read: bool) -> Answer {
+pub(super) fn classify_library_call(error: &roster_client::Error, is_read: bool) -> CallResult {
     if let Some(rejected) = error.detail().and_then(as_rejection) {
         return rejected;
     }
@@ -68,18 +68,20 @@ pub(super) fn classify_library_call(error: &roster_client::Error, is_read: bool)
         None => format!("{}: {error}", roster_client::code_name(error.code())),
     };
     if is_read || error.outcome() == Some(WriteOutcome::NotApplied) {
-        Answer::Failed { reason }
+        CallResult::Failed { reason }
     } else {
-        Answer::Unknown { reason }
+        CallResult::Unknown { reason }
     }
 }
 
-fn as_rejection(detail: &ApiError) -> Option<Answer> {
+fn as_rejection(detail: &ApiError) -> Option<CallResult> {
     let revision = i64::try_from(detail.revision?).ok()?;
-    REJECTION_REASONS.contains(&detail.reason).then(|| Answer::Rejected {
-        revision,
-        reason: detail.reason.name().to_owned(),
-    })
+    REJECTION_REASONS
+        .contains(&detail.reason)
+        .then(|| CallResult::Rejected {
+            revision,
+            reason: detail.reason.name().to_owned(),
+        })
 }
 
 /// Returns the API's reason code, or the transport's error.
@@ -130,8 +132,8 @@ mod tests {
     #[test]
     fn only_definite_failures_count_as_not_applied() {
         use WriteOutcome::{NotApplied, Unknown};
-        let failed = |status| matches!(classify_write(&status), Answer::Failed { .. });
-        let unknown = |status| matches!(classify_write(&status), Answer::Unknown { .. });
+        let failed = |status| matches!(classify_write(&status), CallResult::Failed { .. });
+        let unknown = |status| matches!(classify_write(&status), CallResult::Unknown { .. });
         assert!(failed(status(Reason::NoLeader, Some(NotApplied), None)));
         assert!(failed(status(Reason::InvalidField, Some(NotApplied), None)));
         assert!(unknown(status(Reason::NoQuorum, Some(Unknown), None)));
@@ -144,15 +146,15 @@ mod tests {
     #[test]
     fn rejection_carries_registry_revision() {
         let fenced = status(Reason::Fenced, Some(WriteOutcome::NotApplied), Some(7));
-        let rejected = Answer::Rejected {
+        let rejected = CallResult::Rejected {
             revision: 7,
             reason: "FENCED".into(),
         };
         assert_eq!(classify_write(&fenced), rejected);
         let missing = classify_read(&status(Reason::InstanceNotFound, None, Some(8)));
-        assert!(matches!(missing, Answer::Rejected { revision: 8, .. }));
+        assert!(matches!(missing, CallResult::Rejected { revision: 8, .. }));
         let no_quorum = classify_read(&status(Reason::NoQuorum, None, Some(8)));
-        assert!(matches!(no_quorum, Answer::Failed { .. }));
+        assert!(matches!(no_quorum, CallResult::Failed { .. }));
     }
 
     #[tokio::test]
@@ -168,7 +170,7 @@ mod tests {
         let answer = classify_write(&refused.await.unwrap_err());
         assert_eq!(
             answer,
-            Answer::Failed {
+            CallResult::Failed {
                 reason: UNREACHABLE.into()
             }
         );

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Options, Target, keys, session::Session};
 use crate::{
-    history::{Answer, Request, Selector},
+    history::{CallResult, Request, Selector},
     recorder::Recorder,
 };
 
@@ -33,7 +33,7 @@ pub async fn final_reads(target: Target, options: Options, recorder: Recorder) -
         let deadline = Instant::now() + TIMEOUT;
         loop {
             session.use_node(node);
-            let has_instances = matches!(session.attempt(&mut list).await, Answer::Done { .. });
+            let has_instances = matches!(session.attempt(&mut list).await, CallResult::Done { .. });
             session.use_node(node);
             if has_instances && keys::read_all(&mut session).await {
                 break;

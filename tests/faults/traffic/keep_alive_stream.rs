@@ -18,7 +18,7 @@ use super::{
     send::renew_results_from_wire,
     session::{PendingAttempt, Session},
 };
-use crate::history::{Answer, RenewOutcome, Reply, Request};
+use crate::history::{CallResult, RenewOutcome, Reply, Request};
 
 /// The maximum number of in-flight messages per stream.
 const IN_FLIGHT_MAX: usize = 48;
@@ -63,7 +63,7 @@ enum StreamEnd {
     /// The client decided to switch nodes, although the stream was healthy.
     SwitchedNode,
     /// The stream couldn't be opened. Holds the result to record for the messages that were already queued.
-    Refused(Answer),
+    Refused(CallResult),
     /// The stream failed with the given reason.
     Broken(String),
 }
@@ -83,7 +83,7 @@ pub(super) async fn renew(
     while !cancel.is_cancelled() && session.is_running() {
         let mut in_flight: BTreeMap<i64, PendingAttempt> = BTreeMap::new();
         let end = run_stream(&mut session, &active_leases, period, &cancel, &mut in_flight).await;
-        let unknown = |reason: &str| Answer::Unknown {
+        let unknown = |reason: &str| CallResult::Unknown {
             reason: reason.to_owned(),
         };
         let answer = match end {
@@ -204,7 +204,7 @@ fn send_renewals(
                 in_flight.insert(*seq, open);
             }
             Err(_full) => {
-                open.end(Answer::Failed {
+                open.end(CallResult::Failed {
                     reason: "NO_ROOM".to_owned(),
                 });
                 return;
@@ -229,7 +229,7 @@ fn handle_response(
     }
     let header = response.header.unwrap_or_default();
     session.last_revision = session.last_revision.max(header.revision);
-    open.end(Answer::Done {
+    open.end(CallResult::Done {
         revision: header.revision,
         term: header.term,
         reply: Reply::Renewed(results),

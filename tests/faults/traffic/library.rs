@@ -21,7 +21,9 @@ use super::{
     steps::{AssemblyResult, StepAssembler, WatchRecording},
     test_data::{contended_key, key, key_to_wire, random_selector, random_service, record_from_wire, selector_to_wire},
 };
-use crate::history::{Answer, Event, Hold, LeaseHeldPeriod, MARK_KEY, Reply, Request, RunNanos, Selector, Start};
+use crate::history::{
+    CallResult, Event, LeaseHeldPeriod, LeaseMode, MARK_KEY, Reply, Request, RunNanos, Selector, Start,
+};
 
 /// The interval for polling the registration's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -93,7 +95,7 @@ struct LibraryRegistration {
 
 impl LibraryRegistration {
     fn begin(session: &mut Session, client: &Client, key: String, incarnation: i64, ttl_ms: u64) -> Self {
-        let mut call = session.new_register(&key, incarnation, Hold::Own { ttl_ms }, None);
+        let mut call = session.new_register(&key, incarnation, LeaseMode::Own { ttl_ms }, None);
         let open = session.begin_attempt(&mut call, None);
         let instance = call.fields.instance(&key, incarnation, mark_of(&call.request));
         Self {
@@ -110,7 +112,7 @@ impl LibraryRegistration {
     /// Changes the instance that the library should keep registered.
     fn update_instance(&mut self, session: &mut Session) {
         let ttl_ms = self.ttl_ms;
-        let mut call = session.new_register(&self.key, self.incarnation, Hold::Own { ttl_ms }, None);
+        let mut call = session.new_register(&self.key, self.incarnation, LeaseMode::Own { ttl_ms }, None);
         let open = session.begin_attempt(&mut call, None);
         let desired = call
             .fields
@@ -130,14 +132,14 @@ impl LibraryRegistration {
                     .as_ref()
                     .is_some_and(|previous| Arc::ptr_eq(previous, response));
                 if !known {
-                    self.end_held_period(session);
+                    self.end_lease_held_period(session);
                     self.last_response = Some(Arc::clone(response));
                     self.record_response(session, response);
                 }
                 self.extend_lease_held_period(session, polled_at, response);
             }
             RegistrationState::Registering { .. } | RegistrationState::Lost | RegistrationState::Failed(_) => {
-                self.end_held_period(session);
+                self.end_lease_held_period(session);
             }
         }
         matches!(state, RegistrationState::Failed(_))
@@ -155,7 +157,7 @@ impl LibraryRegistration {
         // Each Register stores a unique value (`mark`) in the instance's metadata. If the value in the response isn't
         // one of ours, another client has updated the record, and the response can't be attributed to a call.
         let Some((call, open)) = matching else { return };
-        session.begin_attempt_at(call, None, open.sent()).end(Answer::Done {
+        session.begin_attempt_at(call, None, open.sent()).end(CallResult::Done {
             revision: header.revision,
             term: header.term,
             reply: Reply::Record(record_from_wire(instance)),
@@ -177,7 +179,7 @@ impl LibraryRegistration {
     }
 
     /// Ends and records the current [`LeaseHeldPeriod`], if any.
-    fn end_held_period(&mut self, session: &Session) {
+    fn end_lease_held_period(&mut self, session: &Session) {
         if let Some(period) = self.held_period.take() {
             session.recorder.record(Event::LeaseHeld(period));
         }
@@ -185,7 +187,7 @@ impl LibraryRegistration {
 
     /// Deregisters the instance or lets it expire.
     async fn end(mut self, session: &mut Session) {
-        self.end_held_period(session);
+        self.end_lease_held_period(session);
         if session.rng.random_bool(0.6) {
             let mut deregister = session.new_call(Request::Deregister {
                 key: self.key.clone(),
@@ -198,26 +200,26 @@ impl LibraryRegistration {
             drop(self.registration);
         }
         for (_, open) in self.registers {
-            open.end(Answer::Unknown {
+            open.end(CallResult::Unknown {
                 reason: HIDDEN_BY_LIBRARY.to_owned(),
             });
         }
     }
 }
 
-async fn close_registration(registration: Registration) -> Answer {
+async fn close_registration(registration: Registration) -> CallResult {
     match registration.close().await {
         Ok(v1::DeregisterResponse {
             header: Some(header),
             existed,
-        }) => Answer::Done {
+        }) => CallResult::Done {
             revision: header.revision,
             term: header.term,
             reply: Reply::Removed { existed },
         },
         // Either a newer incarnation has replaced the instance, or it was never registered. The library doesn't say
         // which.
-        Ok(_) => Answer::Unknown {
+        Ok(_) => CallResult::Unknown {
             reason: HIDDEN_BY_LIBRARY.to_owned(),
         },
         Err(error) => classify_library_call(&error, false),
@@ -328,7 +330,7 @@ async fn read_repeatedly(mut session: Session, client: Client) {
     }
 }
 
-fn answer_from_read(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> Answer {
+fn answer_from_read(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> CallResult {
     let reply = Reply::Read {
         stale: header.as_ref().is_some_and(|header| header.stale),
         age_ns: header.as_ref().and_then(age_ns),
@@ -336,7 +338,7 @@ fn answer_from_read(header: Option<v1::Header>, instances: Vec<v1::Instance>) ->
         rows: Vec::new(),
         partial: false,
     };
-    Answer::Done {
+    CallResult::Done {
         revision: header.as_ref().map_or(INVALID_REVISION, |header| header.revision),
         term: header.map_or(0, |header| header.term),
         reply,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::{Rng as _, seq::IndexedRandom as _};
 
 use super::{session::Session, test_data};
-use crate::history::{Answer, Overview, Reply, Request, Row};
+use crate::history::{CallResult, Overview, Reply, Request, Row};
 
 /// The fraction of reads that request leases, services or namespaces rather than instances.
 const NON_INSTANCE_READ_FRACTION: f64 = 0.2;
@@ -20,7 +20,7 @@ pub(super) async fn run(mut session: Session) {
         if session.rng.random_bool(0.5) {
             session.switch_node();
         }
-        random_read(&mut session, &mut leases).await;
+        send_random_read(&mut session, &mut leases).await;
         session.think().await;
     }
 }
@@ -55,7 +55,7 @@ impl ReadOptions {
 }
 
 /// Performs one random read. `leases` holds the most recently seen lease ids.
-async fn random_read(session: &mut Session, leases: &mut Vec<i64>) {
+async fn send_random_read(session: &mut Session, leases: &mut Vec<i64>) {
     let ReadOptions {
         stale,
         max_age_ns,
@@ -86,7 +86,7 @@ async fn random_read(session: &mut Session, leases: &mut Vec<i64>) {
     let mut call = session.new_call(request);
     // Use small pages, so that pagination races with other clients' writes.
     call.page_size = session.rng.random_range(0..3) * session.rng.random_range(1..8);
-    if let Answer::Done {
+    if let CallResult::Done {
         reply: Reply::Read { rows, .. },
         ..
     } = session.attempt(&mut call).await

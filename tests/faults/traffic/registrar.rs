@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::session::{LogicalCall, Session, first_record, is_rejected};
 use super::test_data;
-use crate::history::{Answer, Hold, Key, RenewOutcome, Reply, Request};
+use crate::history::{CallResult, Key, LeaseMode, RenewOutcome, Reply, Request};
 
 /// The maximum number of instances that the client owns at once.
 const INSTANCES_MAX: usize = 5;
@@ -51,7 +51,7 @@ pub(super) async fn run(mut session: Session) {
         {
             renew(&mut session, &mut instances).await;
         } else {
-            random_action(&mut session, &mut instances).await;
+            take_random_action(&mut session, &mut instances).await;
         }
         session.think().await;
     }
@@ -74,7 +74,7 @@ async fn race_with_expiry(session: &mut Session, mut instance: OwnedInstance) {
 }
 
 /// Takes one random action.
-async fn random_action(session: &mut Session, instances: &mut Vec<OwnedInstance>) {
+async fn take_random_action(session: &mut Session, instances: &mut Vec<OwnedInstance>) {
     let roll = session.rng.random_range(0..100);
     let target = (!instances.is_empty()).then(|| session.rng.random_range(0..instances.len()));
     match (roll, target) {
@@ -106,8 +106,8 @@ async fn register_instance(session: &mut Session) -> Option<OwnedInstance> {
     let incarnation = session.next_incarnation();
     let ttl_ms = session.random_ttl_ms();
     let hold = match session.rng.random_range(0..10) {
-        0 => Hold::Permanent,
-        _ => Hold::Own { ttl_ms },
+        0 => LeaseMode::Permanent,
+        _ => LeaseMode::Own { ttl_ms },
     };
     let expected = match session.rng.random_range(0..10) {
         0..2 => Some(0),
@@ -137,7 +137,7 @@ async fn send_register(session: &mut Session, instance: &mut OwnedInstance, max_
     }
     let answer = session.call_with_retries(&mut instance.register, max_attempts).await;
     match &answer {
-        Answer::Done { .. } => {
+        CallResult::Done { .. } => {
             instance.lease = first_record(&answer).map_or(0, |record| record.lease);
             instance.due = sent_at + instance.ttl / 3;
             if let Request::Register { expected, .. } = &mut instance.register.request
@@ -147,14 +147,14 @@ async fn send_register(session: &mut Session, instance: &mut OwnedInstance, max_
                 // date, so replace the request with one that has no expected revision.
                 let (key, incarnation, ttl_ms) = (instance.key.clone(), instance.incarnation, millis(instance.ttl));
                 let fields = instance.register.fields.clone();
-                instance.register = session.new_register(&key, incarnation, Hold::Own { ttl_ms }, None);
+                instance.register = session.new_register(&key, incarnation, LeaseMode::Own { ttl_ms }, None);
                 instance.register.fields = fields;
             }
             true
         }
         // Either a newer incarnation has taken over, or the expected revision didn't match.
-        Answer::Rejected { .. } => false,
-        Answer::Failed { .. } | Answer::Unknown { .. } => {
+        CallResult::Rejected { .. } => false,
+        CallResult::Failed { .. } | CallResult::Unknown { .. } => {
             instance.due = Instant::now();
             true
         }
@@ -202,8 +202,8 @@ async fn renew(session: &mut Session, instances: &mut Vec<OwnedInstance>) {
     }
 }
 
-fn renew_outcome(answer: &Answer, lease: i64) -> Option<RenewOutcome> {
-    let Answer::Done {
+fn renew_outcome(answer: &CallResult, lease: i64) -> Option<RenewOutcome> {
+    let CallResult::Done {
         reply: Reply::Renewed(results),
         ..
     } = answer
@@ -226,9 +226,10 @@ async fn reregister(session: &mut Session, instance: &mut OwnedInstance) {
     let ttl_ms = millis(instance.ttl);
     let hold = match instance.register.request {
         Request::Register {
-            hold: Hold::Permanent, ..
-        } => Hold::Permanent,
-        _ => Hold::Own { ttl_ms },
+            hold: LeaseMode::Permanent,
+            ..
+        } => LeaseMode::Permanent,
+        _ => LeaseMode::Own { ttl_ms },
     };
     instance.register = session.new_register(&instance.key, instance.incarnation, hold, None);
     if !send_register(session, instance, ATTEMPTS_MAX).await {
@@ -244,11 +245,12 @@ async fn deregister_instance(session: &mut Session, instance: OwnedInstance) {
         expected: None,
     });
     let answer = session.call_with_retries(&mut deregister, ATTEMPTS_MAX).await;
-    let ended = matches!(answer, Answer::Done { .. }) || is_rejected(&answer, "FENCED");
+    let ended = matches!(answer, CallResult::Done { .. }) || is_rejected(&answer, "FENCED");
     if ended && session.rng.random_bool(0.3) {
         // The server must reject this incarnation even though its record is gone.
         let ttl_ms = millis(instance.ttl);
-        let mut late_register = session.new_register(&instance.key, instance.incarnation, Hold::Own { ttl_ms }, None);
+        let mut late_register =
+            session.new_register(&instance.key, instance.incarnation, LeaseMode::Own { ttl_ms }, None);
         session.call_with_retries(&mut late_register, ATTEMPTS_MAX).await;
     }
 }

@@ -15,7 +15,7 @@ use super::{
     session::Session,
     test_data,
 };
-use crate::history::{Answer, Hold, Request};
+use crate::history::{CallResult, LeaseMode, Request};
 
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 2;
@@ -112,7 +112,7 @@ async fn grant(session: &mut Session, active_leases: &ActiveLeases, leases: &mut
     let (lease, ttl_ms) = (session.next_lease_id(), session.random_ttl_ms());
     let mut grant = session.new_call(Request::Grant { lease, ttl_ms });
     let answer = session.call_with_retries(&mut grant, ATTEMPTS_MAX).await;
-    if !matches!(answer, Answer::Done { .. }) {
+    if !matches!(answer, CallResult::Done { .. }) {
         return;
     }
     active_leases.add(lease);
@@ -124,7 +124,7 @@ async fn grant(session: &mut Session, active_leases: &ActiveLeases, leases: &mut
             &format!("r{}-{}", session.client_id, session.rng.random_range(0..20)),
         );
         let incarnation = session.next_incarnation();
-        let mut register = session.new_register(&key, incarnation, Hold::Lease(lease), None);
+        let mut register = session.new_register(&key, incarnation, LeaseMode::Lease(lease), None);
         session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
     }
 }

@@ -17,7 +17,7 @@ use super::{
     session::LogicalCall,
     test_data::{key_to_wire, record_from_wire},
 };
-use crate::history::{Answer, Hold, RenewOutcome, RenewResult, Reply, Request};
+use crate::history::{CallResult, LeaseMode, RenewOutcome, RenewResult, Reply, Request};
 
 /// The client keeps waiting for a response this long past the request's deadline.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ pub(super) const INVALID_REVISION: i64 = -1;
 
 /// The result of an attempt.
 pub(super) struct AttemptResult {
-    pub(super) answer: Answer,
+    pub(super) answer: CallResult,
     /// The cluster id in the response's header.
     pub(super) cluster_id: Option<String>,
 }
@@ -43,7 +43,7 @@ pub(super) async fn send(channel: Channel, call: &LogicalCall, timeout: Duration
     let is_read = call.request.is_read();
     match tokio::time::timeout(timeout + GRACE_PERIOD, call_rpc(channel, call, timeout)).await {
         Ok(Ok(ApiResponse { header, reply })) => AttemptResult {
-            answer: Answer::Done {
+            answer: CallResult::Done {
                 revision: header.revision,
                 term: header.term,
                 reply,
@@ -62,9 +62,9 @@ pub(super) async fn send(channel: Channel, call: &LogicalCall, timeout: Duration
             let reason = DEADLINE.to_owned();
             AttemptResult {
                 answer: if is_read {
-                    Answer::Failed { reason }
+                    CallResult::Failed { reason }
                 } else {
-                    Answer::Unknown { reason }
+                    CallResult::Unknown { reason }
                 },
                 cluster_id: None,
             }
@@ -170,11 +170,11 @@ fn register_to_wire(call: &LogicalCall) -> v1::RegisterRequest {
         return v1::RegisterRequest::default();
     };
     let hold = match *hold {
-        Hold::Own { ttl_ms } => RegisterHold::OwnLease(v1::OwnLease {
+        LeaseMode::Own { ttl_ms } => RegisterHold::OwnLease(v1::OwnLease {
             ttl: Some(duration_to_proto(Duration::from_millis(ttl_ms))),
         }),
-        Hold::Lease(id) => RegisterHold::LeaseId(id),
-        Hold::Permanent => RegisterHold::Permanent(true),
+        LeaseMode::Lease(id) => RegisterHold::LeaseId(id),
+        LeaseMode::Permanent => RegisterHold::Permanent(true),
     };
     v1::RegisterRequest {
         instance: Some(call.fields.instance(key, *incarnation, mark)),
@@ -198,10 +198,10 @@ fn batch_to_wire(call: &LogicalCall) -> v1::BatchRegisterRequest {
     v1::BatchRegisterRequest {
         instances: keys.iter().map(instance).collect(),
         hold: match *hold {
-            Hold::Lease(id) => Some(BatchHold::LeaseId(id)),
-            Hold::Permanent => Some(BatchHold::Permanent(true)),
+            LeaseMode::Lease(id) => Some(BatchHold::LeaseId(id)),
+            LeaseMode::Permanent => Some(BatchHold::Permanent(true)),
             // Batches can't use dedicated leases, so the server rejects this request.
-            Hold::Own { .. } => None,
+            LeaseMode::Own { .. } => None,
         },
         request_id: call.request_id.clone().unwrap_or_default(),
     }

@@ -16,7 +16,7 @@ use super::{
     test_data::InstanceFields,
 };
 use crate::{
-    history::{Answer, Call, Event, Hold, Key, Mark, Reply, Request, RunNanos, request_digest},
+    history::{Call, CallResult, Event, Key, LeaseMode, Mark, Reply, Request, RunNanos, request_digest},
     recorder::Recorder,
 };
 
@@ -261,7 +261,7 @@ impl Session {
         &mut self,
         key: &str,
         incarnation: i64,
-        hold: Hold,
+        hold: LeaseMode,
         expected: Option<i64>,
     ) -> LogicalCall {
         let mark = self.next_mark();
@@ -275,7 +275,7 @@ impl Session {
     }
 
     /// Creates a BatchRegister call, tagged with a unique [`Mark`], without sending it.
-    pub(super) fn new_batch_register(&mut self, keys: Vec<Key>, incarnation: i64, hold: Hold) -> LogicalCall {
+    pub(super) fn new_batch_register(&mut self, keys: Vec<Key>, incarnation: i64, hold: LeaseMode) -> LogicalCall {
         let mark = self.next_mark();
         self.new_call(Request::BatchRegister {
             keys,
@@ -297,7 +297,7 @@ impl Session {
     }
 
     /// Makes one attempt. After a failure, the client usually switches to another node.
-    pub(super) async fn attempt(&mut self, call: &mut LogicalCall) -> Answer {
+    pub(super) async fn attempt(&mut self, call: &mut LogicalCall) -> CallResult {
         let timeout = self.random_timeout();
         let answer = self.send(call, timeout).await;
         self.finish_attempt(has_failed(&answer)).await;
@@ -313,7 +313,7 @@ impl Session {
         }
     }
 
-    async fn send(&mut self, call: &mut LogicalCall, timeout: Duration) -> Answer {
+    async fn send(&mut self, call: &mut LogicalCall, timeout: Duration) -> CallResult {
         let (node, channel) = self.node();
         let open = self.begin_attempt(call, Some(node)).with_timeout(timeout);
         let AttemptResult { answer, cluster_id } = send(channel, call, timeout).await;
@@ -321,7 +321,7 @@ impl Session {
         if let Some(cluster_id) = cluster_id {
             self.cluster_id = cluster_id;
         }
-        if let Answer::Done { revision, .. } | Answer::Rejected { revision, .. } = &answer {
+        if let CallResult::Done { revision, .. } | CallResult::Rejected { revision, .. } = &answer {
             self.last_revision = self.last_revision.max(*revision);
         }
         answer
@@ -329,13 +329,13 @@ impl Session {
 
     /// Retries a call on different nodes until its outcome is known. Calls without a request id are limited
     /// to `max_attempts`; pass 1 if the call isn't idempotent.
-    pub(super) async fn call_with_retries(&mut self, call: &mut LogicalCall, max_attempts: u32) -> Answer {
+    pub(super) async fn call_with_retries(&mut self, call: &mut LogicalCall, max_attempts: u32) -> CallResult {
         if call.request_id.is_some() {
-            return self.retry(call).await;
+            return self.retry_round_robin(call).await;
         }
         let mut answer = self.attempt(call).await;
         for _ in 1..max_attempts {
-            if matches!(answer, Answer::Done { .. } | Answer::Rejected { .. }) || !self.is_running() {
+            if matches!(answer, CallResult::Done { .. } | CallResult::Rejected { .. }) || !self.is_running() {
                 break;
             }
             self.switch_node();
@@ -345,16 +345,16 @@ impl Session {
     }
 
     /// Retries a write that has a request id. Tries the nodes round-robin, backing off after each full round.
-    async fn retry(&mut self, call: &mut LogicalCall) -> Answer {
+    async fn retry_round_robin(&mut self, call: &mut LogicalCall) -> CallResult {
         let until = Instant::now() + RETRY_DURATION;
         let (mut failed, mut pause) = (0, *BACKOFF_BETWEEN_ROUNDS.start());
         loop {
             let timeout = self.random_timeout().min(ATTEMPT_TIMEOUT);
             let answer = self.send(call, timeout).await;
             let is_retryable = match &answer {
-                Answer::Done { .. } | Answer::Rejected { .. } => false,
-                Answer::Failed { reason } => RETRYABLE_REASONS.contains(&reason.as_str()),
-                Answer::Unknown { .. } => true,
+                CallResult::Done { .. } | CallResult::Rejected { .. } => false,
+                CallResult::Failed { reason } => RETRYABLE_REASONS.contains(&reason.as_str()),
+                CallResult::Unknown { .. } => true,
             };
             if !is_retryable || !self.is_running() || Instant::now() >= until {
                 self.choose_next_node(has_failed(&answer));
@@ -397,7 +397,7 @@ impl Session {
                 node,
                 request_digest: call.digest(),
                 request: call.request.clone(),
-                answer: Answer::Unknown {
+                answer: CallResult::Unknown {
                     reason: GIVEN_UP.to_owned(),
                 },
             }),
@@ -437,7 +437,7 @@ impl PendingAttempt {
     }
 
     /// Ends the attempt with its result.
-    pub(super) fn end(mut self, answer: Answer) {
+    pub(super) fn end(mut self, answer: CallResult) {
         if let Some(call) = &mut self.call {
             call.answer = answer;
         }
@@ -454,27 +454,27 @@ impl Drop for PendingAttempt {
         if let Some(mut call) = self.call.take() {
             call.ended = self.recorder.now();
             let is_read = call.request.is_read();
-            if let (true, Answer::Unknown { reason }) = (is_read, &mut call.answer) {
+            if let (true, CallResult::Unknown { reason }) = (is_read, &mut call.answer) {
                 let reason = std::mem::take(reason);
-                call.answer = Answer::Failed { reason };
+                call.answer = CallResult::Failed { reason };
             }
             self.recorder.record(Event::Call(call));
         }
     }
 }
 
-fn has_failed(answer: &Answer) -> bool {
-    matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. })
+fn has_failed(answer: &CallResult) -> bool {
+    matches!(answer, CallResult::Failed { .. } | CallResult::Unknown { .. })
 }
 
 /// Returns the first record in a response, if any.
-pub(super) fn first_record(answer: &Answer) -> Option<&crate::history::Record> {
+pub(super) fn first_record(answer: &CallResult) -> Option<&crate::history::Record> {
     match answer {
-        Answer::Done {
+        CallResult::Done {
             reply: Reply::Record(record),
             ..
         } => Some(record),
-        Answer::Done {
+        CallResult::Done {
             reply: Reply::Read { records, .. },
             ..
         } => records.first(),
@@ -483,6 +483,6 @@ pub(super) fn first_record(answer: &Answer) -> Option<&crate::history::Record> {
 }
 
 /// Returns true if the state machine rejected the call for this reason.
-pub(super) fn is_rejected(answer: &Answer, name: &str) -> bool {
-    matches!(answer, Answer::Rejected { reason, .. } if reason == name)
+pub(super) fn is_rejected(answer: &CallResult, name: &str) -> bool {
+    matches!(answer, CallResult::Rejected { reason, .. } if reason == name)
 }

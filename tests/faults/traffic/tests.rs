@@ -14,7 +14,7 @@ use super::{ClientKind, Options, Target, final_reads, run_client};
 use crate::{
     check::{CheckOptions, check},
     harness::processes::{Cluster, Node},
-    history::{Answer, Call, Event, Fault, History, Overview, RenewOutcome, Reply, Request, Run, Start},
+    history::{Call, CallResult, Event, Fault, History, Overview, RenewOutcome, Reply, Request, Run, Start},
     processes::committed_log,
     recorder::Recorder,
 };
@@ -154,10 +154,10 @@ fn event_counts(history: &History) -> BTreeMap<String, usize> {
     for call in &history.calls {
         let request = request_name(&call.request);
         let answer = match &call.answer {
-            Answer::Done { reply, .. } => format!("done {}", describe_reply(reply)),
-            Answer::Rejected { reason, .. } => format!("rejected {reason}"),
-            Answer::Failed { reason } => format!("failed {}", reason_code(reason)),
-            Answer::Unknown { reason } => format!("unknown {}", reason_code(reason)),
+            CallResult::Done { reply, .. } => format!("done {}", describe_reply(reply)),
+            CallResult::Rejected { reason, .. } => format!("rejected {reason}"),
+            CallResult::Failed { reason } => format!("failed {}", reason_code(reason)),
+            CallResult::Unknown { reason } => format!("unknown {}", reason_code(reason)),
         };
         count(format!("{request}: {answer}"));
         if call.attempt > 0 {
@@ -297,7 +297,7 @@ async fn traffic_covers_all_expected_events() {
     let unknown = history
         .calls
         .iter()
-        .filter(|call| matches!(call.answer, Answer::Unknown { .. }));
+        .filter(|call| matches!(call.answer, CallResult::Unknown { .. }));
     assert!(
         unknown.count() > 0,
         "a node was killed, but no call has an unknown outcome"

@@ -7,7 +7,7 @@ use super::{
     session::{Session, first_record},
     test_data,
 };
-use crate::history::{Answer, Key, Record, Reply, Request, Selector};
+use crate::history::{CallResult, Key, Record, Reply, Request, Selector};
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
@@ -45,7 +45,7 @@ async fn list_keys(session: &mut Session) -> Vec<Key> {
         min_revision: 0,
     });
     match session.call_with_retries(&mut list, 2).await {
-        Answer::Done {
+        CallResult::Done {
             reply: Reply::Read { records, .. },
             ..
         } => records.into_iter().map(|record| record.key).collect(),
@@ -88,5 +88,5 @@ async fn update_record(session: &mut Session, record: &Record) -> bool {
         _ => (record.incarnation, Some(record.create_revision)),
     };
     let mut update = session.new_update(&record.key, incarnation, expected);
-    matches!(session.call_with_retries(&mut update, 1).await, Answer::Done { .. })
+    matches!(session.call_with_retries(&mut update, 1).await, CallResult::Done { .. })
 }

@@ -16,7 +16,7 @@ use super::{
     steps::{AssemblyResult, StepAssembler, WatchRecording},
     test_data::{random_selector, selector_to_wire},
 };
-use crate::history::{Answer, Request, Selector, Start};
+use crate::history::{CallResult, Request, Selector, Start};
 
 /// The base timeout for receiving the next message. [`WatchSpec::silence_timeout`] adds four progress intervals to it.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -129,7 +129,7 @@ async fn new_watch(session: &mut Session, old_positions: &[i64]) -> WatchSpec {
                 max_age_ns: None,
                 min_revision: 0,
             });
-            if let Answer::Done { revision, .. } = session.attempt(&mut list).await {
+            if let CallResult::Done { revision, .. } = session.attempt(&mut list).await {
                 spec.start = Start::After(revision);
             }
         }

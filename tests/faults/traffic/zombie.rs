@@ -4,7 +4,7 @@
 use rand::Rng as _;
 
 use super::{session::Session, test_data};
-use crate::history::{Answer, Hold, Key, Request};
+use crate::history::{CallResult, Key, LeaseMode, Request};
 
 /// The maximum number of attempts for an idempotent call.
 const ATTEMPTS_MAX: u32 = 3;
@@ -61,7 +61,7 @@ async fn send_late_writes(session: &mut Session, key: Key) {
 
 async fn register(session: &mut Session, key: &str, incarnation: i64) {
     let ttl_ms = session.random_ttl_ms();
-    let mut register = session.new_register(key, incarnation, Hold::Own { ttl_ms }, None);
+    let mut register = session.new_register(key, incarnation, LeaseMode::Own { ttl_ms }, None);
     session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
 }
 
@@ -72,7 +72,7 @@ async fn deregister(session: &mut Session, key: &str, incarnation: i64) {
         expected: None,
     });
     let answer = session.call_with_retries(&mut deregister, 1).await;
-    if matches!(answer, Answer::Unknown { .. }) && session.rng.random_bool(0.5) {
+    if matches!(answer, CallResult::Unknown { .. }) && session.rng.random_bool(0.5) {
         // Retry, as a shutdown hook might.
         session.attempt(&mut deregister).await;
     }

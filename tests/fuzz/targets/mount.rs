@@ -36,7 +36,7 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
         Adapter::RedisZset,
     ];
     let mut verdict = Verdict::Rejected;
-    for mount in adapters.into_iter().flat_map(|adapter| mounts.of(adapter)) {
+    for mount in adapters.into_iter().flat_map(|adapter| mounts.for_adapter(adapter)) {
         let Ok(spec) = mount.parse_record(path, value.as_bytes()) else {
             continue;
         };

@@ -175,7 +175,7 @@ impl NaiveModel {
             if ended > 0 && removals + more > REMOVALS_PER_ENTRY as usize {
                 break;
             }
-            if !self.keep_lease(id, &mut verdicts) {
+            if !self.try_keep_lease(id, &mut verdicts) {
                 self.remove_lease(id, RemoveReason::Expired);
             }
             (ended, removals) = (ended + 1, removals + more);
@@ -224,7 +224,7 @@ impl NaiveModel {
 
     /// Returns true, and marks the lease as `kept`, if the expiry guard keeps the lease alive past its deadline.
     /// `verdicts` caches the result of `is_mass_expiry` for each service while the current entry is applied.
-    fn keep_lease(&mut self, id: LeaseId, verdicts: &mut BTreeMap<roster::model::ServiceKey, bool>) -> bool {
+    fn try_keep_lease(&mut self, id: LeaseId, verdicts: &mut BTreeMap<roster::model::ServiceKey, bool>) -> bool {
         let (keys, lease) = (self.attached_keys(id), &self.leases[&id]);
         let is_too_soon = lease
             .restored_at

@@ -84,8 +84,8 @@ async fn run_watcher(
     };
     loop {
         let end = *finished.borrow_and_update();
-        if end.is_some_and(|end| watcher.watch_position() >= end) {
-            return watcher.watch_position();
+        if end.is_some_and(|end| watcher.checked_position() >= end) {
+            return watcher.checked_position();
         }
         tokio::select! {
             _ = watcher.next() => {}

@@ -183,7 +183,7 @@ impl CheckedWatcher {
     }
 
     /// Returns the watch's resume position, after checking that the view matches the registry at that revision.
-    pub(crate) fn watch_position(&self) -> Revision {
+    pub(crate) fn checked_position(&self) -> Revision {
         let position = self.watch.position();
         assert!(position >= self.position, "the watch position moved backwards");
         if self.has_view {
@@ -282,7 +282,7 @@ impl CheckedWatcher {
             self.position
         );
         drop(expected);
-        self.watch_position();
+        self.checked_position();
         outcome
     }
 
@@ -315,7 +315,7 @@ impl CheckedWatcher {
     /// Closes the watch, and returns the selector, position and view needed to resume it.
     pub(crate) fn close(self) -> (Selector, Revision, InstanceMap) {
         assert!(self.has_view, "a watcher without a view can't resume");
-        let position = self.watch_position();
+        let position = self.checked_position();
         (Selector::clone(self.watch.selector()), position, self.view)
     }
 

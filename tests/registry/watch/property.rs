@@ -248,7 +248,7 @@ impl Simulation {
     /// Checks the invariants after each event.
     fn check_invariants(&self) {
         for watcher in &self.watchers {
-            watcher.watch_position();
+            watcher.checked_position();
         }
         let stats = self.fixture.hub.stats();
         assert_eq!(stats.watches, self.watchers.len());
@@ -264,7 +264,7 @@ impl Simulation {
         let current = self.fixture.revision();
         for watcher in &mut self.watchers {
             watcher.drain();
-            assert_eq!(watcher.watch_position(), current);
+            assert_eq!(watcher.checked_position(), current);
         }
         assert_eq!(self.fixture.hub.stats().queued_bytes, 0);
         self.watchers.clear();

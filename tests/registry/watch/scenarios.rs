@@ -55,7 +55,7 @@ fn next_removals(watch: &mut roster::watch::Watch) -> Vec<(String, Option<Remova
 fn watch_sends_snapshot_then_changes() {
     let mut fixture = fixture_with_instances(one_revision_per_step(), 3);
     let mut watcher = fixture.open(select_services(&["web"]), Start::Snapshot).unwrap();
-    assert_eq!(watcher.watch_position(), Revision(0));
+    assert_eq!(watcher.checked_position(), Revision(0));
     fixture.apply(
         0,
         vec![put("web", "i4", "z1"), put("api", "i1", "z1"), put("web", "i5", "z1")],
@@ -206,18 +206,18 @@ fn position_never_passes_undelivered_changes() {
     watcher.drain();
     fixture.apply(0, vec![put("web", "i3", "z1")]);
     fixture.apply(0, vec![grant(1, 1_000)]);
-    assert_eq!(watcher.watch_position(), Revision(4));
+    assert_eq!(watcher.checked_position(), Revision(4));
     fixture.apply(
         0,
         vec![put("web", "i4", "z1"), put("api", "a", "z1"), put("web", "i5", "z1")],
     );
     assert_eq!(
-        watcher.watch_position(),
+        watcher.checked_position(),
         Revision(5),
         "revision 6 hasn't been delivered"
     );
     assert_eq!(watcher.drain(), [step(6)]);
-    assert_eq!(watcher.watch_position(), Revision(7));
+    assert_eq!(watcher.checked_position(), Revision(7));
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn slow_watcher_receives_coalesced_changes() {
     }
     fixture.apply(0, vec![put("web", "i9", "a"), deregister(key("default", "web", "i9"))]);
     fixture.apply(0, vec![deregister(key("default", "web", "i2"))]);
-    assert_eq!(watcher.watch_position(), Revision(2));
+    assert_eq!(watcher.checked_position(), Revision(2));
     assert_eq!(watcher.drain(), [step(9)]);
     let stats = fixture.hub.stats();
     assert_eq!((stats.overflows, stats.resets.lagged, stats.queued_bytes), (1, 0, 0));
@@ -253,7 +253,7 @@ fn slow_watcher_receives_nothing_if_changes_cancel_out() {
     fixture.apply(0, vec![put("web", "i9", "z1"), put("web", "i9", "z2")]);
     assert_eq!(fixture.hub.stats().overflows, 1);
     assert_eq!(watcher.drain(), []);
-    assert_eq!(watcher.watch_position(), fixture.revision());
+    assert_eq!(watcher.checked_position(), fixture.revision());
 }
 
 #[test]
@@ -310,15 +310,15 @@ fn installed_snapshot_is_delivered_atomically() {
     }
     fixture.apply_unpublished(0, vec![deregister(key("default", "web", "i1"))]);
     fixture.apply_unpublished(0, vec![deregister(key("default", "web", "i6"))]);
-    assert_eq!(all_watcher.watch_position(), Revision(6));
+    assert_eq!(all_watcher.checked_position(), Revision(6));
     fixture.install_snapshot();
 
     assert_eq!(zone_watcher.drain(), [step(13)]);
     // The snapshot diff exceeds the queue limit of `all_watcher`. The watcher was up to date, so it must not be reset.
-    assert_eq!(all_watcher.watch_position(), Revision(6));
+    assert_eq!(all_watcher.checked_position(), Revision(6));
     assert_eq!(all_watcher.drain(), [step(13)]);
     assert_eq!(other.drain(), []);
-    assert_eq!(other.watch_position(), Revision(13));
+    assert_eq!(other.checked_position(), Revision(13));
     let stats = fixture.hub.stats();
     assert_eq!(
         (stats.resets.lagged, stats.compacted_revision, stats.history_changes),
@@ -361,7 +361,7 @@ fn queued_changes_precede_installed_snapshot() {
     fixture.apply(0, vec![put("web", "i6", "z1")]);
     assert_eq!(watcher.poll(), step(3));
     assert_eq!(
-        watcher.watch_position(),
+        watcher.checked_position(),
         Revision(3),
         "the step from revision 3 to 5 hasn't been delivered"
     );
@@ -508,7 +508,7 @@ fn watchers_at_same_position_share_one_delivery() {
     let changes = next_changes(&mut one);
     assert_eq!((changes.len(), next_changes(&mut early).len()), (2, 1));
     assert!(std::ptr::eq(&*changes, &*next_changes(&mut other)));
-    assert!(other.is_drained());
+    assert!(other.reached_end());
     assert_eq!(fixture.hub.stats().queued_bytes, 0);
 }
 
@@ -523,7 +523,7 @@ fn lagged_watcher_does_not_affect_its_group() {
     assert_eq!(fixture.hub.stats().overflows, 1);
     assert_eq!(watchers[0].drain(), [step(5)]);
     assert_eq!(watchers[1].drain(), [3, 4, 5].map(step));
-    assert_eq!(watchers[2].watch_position(), Revision(1));
+    assert_eq!(watchers[2].checked_position(), Revision(1));
     assert_eq!(watchers[2].drain(), [step(5)]);
 }
 

@@ -242,7 +242,7 @@ async fn compressed_request_is_rejected() {
         let block = request_headers("/roster.v1.Registry/ListNamespaces", &[("grpc-encoding", encoding)]);
         let frames = [headers(1, END_HEADERS, &block), data(1, END_STREAM, &request)];
         connection.send(&frames.concat()).await.expect("the connection is open");
-        let result = tokio::time::timeout(TIMEOUT, connection.receives_message()).await;
+        let result = tokio::time::timeout(TIMEOUT, connection.response_has_message()).await;
         assert_eq!(result, Ok(is_served), "{encoding}");
     }
 }

@@ -182,7 +182,7 @@ impl RawConnection {
     }
 
     /// Reads the response to the only call on this connection, and returns whether it contains a message.
-    pub(crate) async fn receives_message(&mut self) -> bool {
+    pub(crate) async fn response_has_message(&mut self) -> bool {
         while let Some((kind, flags, payload)) = self.next_frame().await {
             match kind {
                 DATA if !payload.is_empty() => return true,

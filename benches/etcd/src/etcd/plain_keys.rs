@@ -39,11 +39,11 @@ impl PlainKeys {
     ) -> Result<(), CallError> {
         match self.write {
             KeyWrite::Put => with_timeout(timeout, client.put(key, value, None)).await.map(drop),
-            KeyWrite::CompareAndSwap => self.swap(client, timeout, key, value).await,
+            KeyWrite::CompareAndSwap => self.compare_and_swap(client, timeout, key, value).await,
         }
     }
 
-    async fn swap(
+    async fn compare_and_swap(
         &mut self,
         client: &mut Client,
         timeout: Duration,

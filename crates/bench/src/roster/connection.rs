@@ -24,12 +24,12 @@ use crate::{
     measure::{CallError, WriteTag},
 };
 
-pub(super) type Transport = InterceptedService<Channel, AddToken>;
+pub(super) type Transport = InterceptedService<Channel, TokenInterceptor>;
 
 #[derive(Clone)]
-pub(super) struct AddToken(Option<Token>);
+pub(super) struct TokenInterceptor(Option<Token>);
 
-impl Interceptor for AddToken {
+impl Interceptor for TokenInterceptor {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
         if let Some(token) = &self.0 {
             token.add_to(request.metadata_mut());
@@ -49,7 +49,7 @@ pub struct RosterConnection {
 
 impl RosterConnection {
     pub(super) fn new(channel: Channel, token: Option<Token>, namespace: String, timeout: Duration) -> Self {
-        let channel = InterceptedService::new(channel, AddToken(token));
+        let channel = InterceptedService::new(channel, TokenInterceptor(token));
         Self {
             registry: RegistryClient::new(channel.clone()),
             leases: LeasesClient::new(channel),

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use super::{CheckInput, Findings};
 use crate::{
     description::Description,
-    history::keys::{KeyAnswer, KeyCall, KeyRejection, Txn},
+    history::keys::{KeyCall, KeyCallResult, KeyRejection, Txn},
     replay::{EventKind, Position},
 };
 
@@ -51,7 +51,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) -> KeyC
         check_response(input, call, logged, findings);
         check_order(input, call, logged, findings);
         let outcome = match (&call.answer, logged) {
-            (KeyAnswer::Done { revision, reply }, _) => Some((*revision, reply.succeeded)),
+            (KeyCallResult::Done { revision, reply }, _) => Some((*revision, reply.succeeded)),
             (_, Some(LoggedTxn { position, result })) => {
                 result.ok().map(|held| (input.replay.revision_at(position), held))
             }
@@ -99,20 +99,24 @@ fn logged_transactions<'a>(input: &CheckInput<'a>, findings: &mut Findings<'_>) 
 fn check_response(input: &CheckInput<'_>, call: &KeyCall, logged: Option<LoggedTxn>, findings: &mut Findings<'_>) {
     let is_write = call.txn.without_reads().is_some();
     findings.count_checked("K1", usize::from(is_write));
-    findings.count_checked("K2", usize::from(matches!(call.answer, KeyAnswer::Done { .. })));
+    findings.count_checked("K2", usize::from(matches!(call.answer, KeyCallResult::Done { .. })));
     let replay = input.replay;
     let (checker, headline) = match (&call.answer, logged) {
-        (KeyAnswer::Failed(_), Some(_)) => ("K1", "a write was reported as not applied, but it is in the log".into()),
-        (KeyAnswer::Done { .. }, None) if is_write => ("K1", "an acknowledged write is missing from the log".into()),
-        (KeyAnswer::Rejected(reason), _) if logged.is_none_or(|it| it.result != Err(*reason)) => {
+        (KeyCallResult::Failed(_), Some(_)) => {
+            ("K1", "a write was reported as not applied, but it is in the log".into())
+        }
+        (KeyCallResult::Done { .. }, None) if is_write => {
+            ("K1", "an acknowledged write is missing from the log".into())
+        }
+        (KeyCallResult::Rejected(reason), _) if logged.is_none_or(|it| it.result != Err(*reason)) => {
             ("K2", "a write was rejected, but not in the log".into())
         }
-        (KeyAnswer::Done { revision, .. }, Some(LoggedTxn { position, result }))
+        (KeyCallResult::Done { revision, .. }, Some(LoggedTxn { position, result }))
             if result.is_err() || *revision != replay.revision_at(position) =>
         {
             ("K2", "the response to a write does not match the log".into())
         }
-        (KeyAnswer::Done { revision, reply }, _) => {
+        (KeyCallResult::Done { revision, reply }, _) => {
             let before = logged.map_or(*revision, |it| replay.revision_at(it.position - 1));
             let expected = replay.keys.reply_at(&call.txn, before, call.with_previous);
             if *reply == expected {
@@ -131,7 +135,7 @@ fn check_order(input: &CheckInput<'_>, call: &KeyCall, logged: Option<LoggedTxn>
     // The highest log position that clients could have observed before the call took effect.
     let preceding = match (&call.answer, logged) {
         (_, Some(logged)) => logged.position - 1,
-        (KeyAnswer::Done { revision, .. }, None) => input.replay.last_position_at(*revision),
+        (KeyCallResult::Done { revision, .. }, None) => input.replay.last_position_at(*revision),
         (_, None) => return,
     };
     findings.count_checked("K3", 1);

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     description::Description,
-    history::keys::{KeyAnswer, KeyCall, Purpose},
+    history::keys::{KeyCall, KeyCallResult, Purpose},
 };
 
 pub(super) fn check(input: &CheckInput<'_>, executed: &[ExecutedTxn<'_>], findings: &mut Findings<'_>) {
@@ -36,7 +36,7 @@ pub(super) fn check(input: &CheckInput<'_>, executed: &[ExecutedTxn<'_>], findin
                     findings.add_violation("K7", description.key_call(first).key_call(call));
                 }
             }
-            (Some(Purpose::ListQueue), KeyAnswer::Done { reply, .. }) => {
+            (Some(Purpose::ListQueue), KeyCallResult::Done { reply, .. }) => {
                 findings.count_checked("K8", pending.len());
                 pending.retain(|item, added| {
                     let is_listed = reply.pairs().any(|pair| pair.key == *item);

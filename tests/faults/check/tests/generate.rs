@@ -11,8 +11,8 @@ use roster::{
 
 use crate::{
     history::{
-        Answer, Call, Change, Entry, History, Hold, NodeLogEntry, Overview, Payload, Record, RenewOutcome, RenewResult,
-        Reply, Request, Row, Run, RunNanos, Selector, Start, Step, StepKind, WatchStream,
+        Call, CallResult, Change, Entry, History, LeaseMode, NodeLogEntry, Overview, Payload, Record, RenewOutcome,
+        RenewResult, Reply, Request, Row, Run, RunNanos, Selector, Start, Step, StepKind, WatchStream,
     },
     replay::{ExpectedRecord, NaiveModel, decode_entry, reason_name, rejection_name},
 };
@@ -46,7 +46,7 @@ struct ModelChange {
 struct PendingCall {
     call: Call,
     /// The response, once the call has taken effect.
-    answer: Option<Answer>,
+    answer: Option<CallResult>,
     /// True if the client has stopped waiting for the response.
     abandoned: bool,
 }
@@ -223,7 +223,7 @@ impl Generator {
             deadline_ns: 0,
             request,
             request_digest: 0,
-            answer: Answer::Unknown { reason: "LOST".into() },
+            answer: CallResult::Unknown { reason: "LOST".into() },
         };
         self.pending.push(PendingCall {
             call,
@@ -243,9 +243,9 @@ impl Generator {
                 // Occasionally use the previous incarnation, as a stale process would.
                 let incarnation = (*latest - i64::from(mark.ends_with('3'))).max(1);
                 let hold = match self.leases.choose(&mut self.rng) {
-                    Some(lease) if mark.ends_with('7') => Hold::Lease(*lease),
-                    _ if mark.ends_with('9') => Hold::Permanent,
-                    _ => Hold::Own { ttl_ms },
+                    Some(lease) if mark.ends_with('7') => LeaseMode::Lease(*lease),
+                    _ if mark.ends_with('9') => LeaseMode::Permanent,
+                    _ => LeaseMode::Own { ttl_ms },
                 };
                 Request::Register {
                     key: key.into(),
@@ -261,7 +261,7 @@ impl Generator {
                 Request::Grant { lease, ttl_ms: 1_500 }
             }
             7 if !self.leases.is_empty() => {
-                let hold = Hold::Lease(*self.leases.choose(&mut self.rng).unwrap());
+                let hold = LeaseMode::Lease(*self.leases.choose(&mut self.rng).unwrap());
                 let keys = KEYS[..3].iter().map(|&key| key.to_owned()).collect();
                 let incarnation = self.incarnations.values().max().copied().unwrap_or(1);
                 for key in &KEYS[..3] {
@@ -366,9 +366,9 @@ impl Generator {
             request if request.is_read() => self.read(request, request.is_stale_read()),
             Request::Renew { leases, .. } => {
                 let applied = self.apply(leases.clone(), None);
-                renewal_answer(leases, &applied)
+                renewal_result(leases, &applied)
             }
-            _ => answer_for_write(&self.apply(Vec::new(), Some(&call))),
+            _ => write_result(&self.apply(Vec::new(), Some(&call))),
         };
         self.pending[at].answer = Some(answer);
         // Nobody is waiting for the response to an abandoned call, so drop it.
@@ -378,7 +378,7 @@ impl Generator {
         }
     }
 
-    fn read(&mut self, request: &Request, stale: bool) -> Answer {
+    fn read(&mut self, request: &Request, stale: bool) -> CallResult {
         let lag = if stale { self.rng.random_range(0..4) } else { 0 };
         let at = self.versions.len() - 1 - lag.min(self.versions.len() - 1);
         let until = self.versions.get(at + 1).map_or(self.now, |(until, ..)| *until);
@@ -389,7 +389,7 @@ impl Generator {
             rows = overview_rows(*kind, &records, leases);
             if rows.is_empty() && matches!(kind, Overview::Lease(_)) {
                 let reason = "LEASE_NOT_FOUND".into();
-                return Answer::Rejected { revision, reason };
+                return CallResult::Rejected { revision, reason };
             }
         }
         let records: Vec<Record> = match request {
@@ -398,12 +398,12 @@ impl Generator {
                 if found.is_empty() {
                     // Cover both forms of the error: with a revision and without one.
                     return if self.rng.random_bool(0.5) {
-                        Answer::Rejected {
+                        CallResult::Rejected {
                             revision,
                             reason: "INSTANCE_NOT_FOUND".into(),
                         }
                     } else {
-                        Answer::Failed {
+                        CallResult::Failed {
                             reason: "INSTANCE_NOT_FOUND".into(),
                         }
                     };
@@ -414,7 +414,7 @@ impl Generator {
             _ => Vec::new(),
         };
         let age_ns = stale.then(|| self.now - until.min(self.now));
-        Answer::Done {
+        CallResult::Done {
             revision,
             term: 1,
             reply: Reply::Read {
@@ -444,13 +444,13 @@ impl Generator {
         let mut call = self.pending[at].call.clone();
         call.ended = self.now;
         if call.request.is_read() {
-            call.answer = Answer::Failed { reason: "LOST".into() };
+            call.answer = CallResult::Failed { reason: "LOST".into() };
             self.pending.remove(at);
         } else if self.pending[at].answer.is_some() {
             self.pending.remove(at);
         } else if self.rng.random_bool(0.2) {
             // The node reports that the write was not applied.
-            call.answer = Answer::Failed {
+            call.answer = CallResult::Failed {
                 reason: "NO_LEADER".into(),
             };
             self.pending.remove(at);
@@ -629,7 +629,7 @@ fn selects(selector: &Selector, key: &str) -> bool {
             .is_none_or(|prefix| service.starts_with(prefix.as_str()))
 }
 
-fn renewal_answer(leases: &[i64], applied: &ApplyResult) -> Answer {
+fn renewal_result(leases: &[i64], applied: &ApplyResult) -> CallResult {
     let mut sorted_ids = leases.to_vec();
     sorted_ids.sort_unstable();
     sorted_ids.dedup();
@@ -646,14 +646,14 @@ fn renewal_answer(leases: &[i64], applied: &ApplyResult) -> Answer {
             stale: Some(false),
         }
     };
-    Answer::Done {
+    CallResult::Done {
         revision: applied.revision.as_i64(),
         term: 1,
         reply: Reply::Renewed(leases.iter().map(result).collect()),
     }
 }
 
-fn answer_for_write(applied: &ApplyResult) -> Answer {
+fn write_result(applied: &ApplyResult) -> CallResult {
     let reply = &applied.replies[0];
     let outcome = match &reply.result {
         Ok(outcome) => outcome,
@@ -662,7 +662,7 @@ fn answer_for_write(applied: &ApplyResult) -> Answer {
                 roster::registry::Rejection::RevisionMismatch { current, .. } => current.as_i64(),
                 _ => reply.revision.as_i64(),
             };
-            return Answer::Rejected {
+            return CallResult::Rejected {
                 revision,
                 reason: rejection_name(rejection).into(),
             };
@@ -689,7 +689,7 @@ fn answer_for_write(applied: &ApplyResult) -> Answer {
             panic!("no request has the outcome {outcome:?}")
         }
     };
-    Answer::Done {
+    CallResult::Done {
         revision: reply.revision.as_i64(),
         term: 1,
         reply: body,

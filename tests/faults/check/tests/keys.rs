@@ -5,7 +5,7 @@ use crate::{
     check::{CheckOptions, KeyCoverage, RequiredCoverage, check},
     history::{
         History,
-        keys::{KeyAnswer, KeyRejection, KeyWatchResponse, Purpose, TxnReply},
+        keys::{KeyCallResult, KeyRejection, KeyWatchResponse, Purpose, TxnReply},
     },
 };
 
@@ -30,7 +30,7 @@ const DEFECTS: &[Defect] = &[
         it.key_calls[1].with_previous = true;
     }),
     ("an applied write is rejected", "K2", |it| {
-        it.key_calls[1].answer = KeyAnswer::Rejected(KeyRejection::LeaseNotFound);
+        it.key_calls[1].answer = KeyCallResult::Rejected(KeyRejection::LeaseNotFound);
     }),
     ("a write precedes an earlier one in the log", "K3", |it| {
         (it.key_calls[0].sent, it.key_calls[0].ended) = (50_000_000, 60_000_000);
@@ -68,7 +68,7 @@ const DEFECTS: &[Defect] = &[
 
 fn txn_response_mut(history: &mut History, call: usize) -> (&mut i64, &mut TxnReply) {
     match &mut history.key_calls[call].answer {
-        KeyAnswer::Done { revision, reply } => (revision, reply),
+        KeyCallResult::Done { revision, reply } => (revision, reply),
         other => panic!("the call didn't succeed: {other:?}"),
     }
 }

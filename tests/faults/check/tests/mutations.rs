@@ -5,7 +5,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use super::generate::generate;
 use crate::{
     check::{CheckOptions, check},
-    history::{Answer, Call, Entry, History, NodeLogEntry, Payload, RenewOutcome, Reply, Request, Row, StepKind},
+    history::{Call, CallResult, Entry, History, NodeLogEntry, Payload, RenewOutcome, Reply, Request, Row, StepKind},
     replay::{EventKind, LogReplay, ReplayOptions},
 };
 
@@ -374,7 +374,7 @@ fn change_incarnation(history: &mut History, rng: &mut StdRng) -> bool {
 
 fn read_result_mut(call: &mut Call) -> Option<(&mut i64, &mut Vec<crate::history::Record>)> {
     match &mut call.answer {
-        Answer::Done {
+        CallResult::Done {
             revision,
             reply: Reply::Read { records, .. },
             ..
@@ -384,7 +384,7 @@ fn read_result_mut(call: &mut Call) -> Option<(&mut i64, &mut Vec<crate::history
 }
 
 fn is_successful_list(call: &Call) -> bool {
-    matches!(call.request, Request::List { .. }) && matches!(call.answer, Answer::Done { .. })
+    matches!(call.request, Request::List { .. }) && matches!(call.answer, CallResult::Done { .. })
 }
 
 fn drop_list_record(history: &mut History, rng: &mut StdRng) -> bool {
@@ -402,7 +402,7 @@ fn drop_list_record(history: &mut History, rng: &mut StdRng) -> bool {
 /// is no suitable response.
 fn mutate_overview_rows(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
     let rows = |call: &mut Call| match &mut call.answer {
-        Answer::Done {
+        CallResult::Done {
             reply: Reply::Read { rows, .. },
             ..
         } => change(rows),
@@ -419,7 +419,7 @@ fn mutate_overview_row(history: &mut History, rng: &mut StdRng, change: fn(&mut 
 fn make_list_stale(history: &mut History, _rng: &mut StdRng) -> bool {
     let all = |call: &Call| {
         matches!(&call.request, Request::List { selector, stale: false, .. } if selector.services.is_empty())
-            && matches!(call.answer, Answer::Done { .. })
+            && matches!(call.answer, CallResult::Done { .. })
     };
     let first = history.calls.iter().position(all);
     let last = history.calls.iter().rposition(all);
@@ -433,7 +433,7 @@ fn make_list_stale(history: &mut History, _rng: &mut StdRng) -> bool {
 }
 
 fn is_successful_register(call: &Call) -> bool {
-    matches!(call.request, Request::Register { .. }) && matches!(call.answer, Answer::Done { .. })
+    matches!(call.request, Request::Register { .. }) && matches!(call.answer, CallResult::Done { .. })
 }
 
 /// Simulates the loss of the Register call whose unique tag (mark) equals `lost`. Alters the mark in each matching
@@ -471,7 +471,7 @@ fn report_applied_as_failed(history: &mut History, rng: &mut StdRng) -> bool {
     let Some(call) = pick_random(&mut history.calls, rng, is_successful_register) else {
         return false;
     };
-    call.answer = Answer::Failed {
+    call.answer = CallResult::Failed {
         reason: "NO_LEADER".into(),
     };
     true
@@ -491,7 +491,7 @@ fn append_late_attempt(history: &mut History, _rng: &mut StdRng) -> bool {
     let end = history.calls.iter().map(|call| call.sent).max().unwrap();
     let given_up = |call: &&Call| {
         let writes = !call.request.is_read() && !matches!(call.request, Request::Renew { .. });
-        writes && matches!(call.answer, Answer::Unknown { .. }) && call.sent + 3_000_000_000 < end
+        writes && matches!(call.answer, CallResult::Unknown { .. }) && call.sent + 3_000_000_000 < end
     };
     let Some(late) = history.calls.iter().find(given_up).cloned() else {
         return false;
@@ -520,7 +520,7 @@ fn decrement_register_revision(history: &mut History, rng: &mut StdRng) -> bool 
     let Some(call) = pick_random(&mut history.calls, rng, is_successful_register) else {
         return false;
     };
-    if let Answer::Done { revision, .. } = &mut call.answer {
+    if let CallResult::Done { revision, .. } = &mut call.answer {
         *revision -= 1;
     }
     true
@@ -528,7 +528,7 @@ fn decrement_register_revision(history: &mut History, rng: &mut StdRng) -> bool 
 
 fn fake_renewal(history: &mut History, rng: &mut StdRng) -> bool {
     let refused = |call: &Call| match &call.answer {
-        Answer::Done {
+        CallResult::Done {
             reply: Reply::Renewed(results),
             ..
         } => results.iter().any(|result| result.outcome == RenewOutcome::NotFound),
@@ -537,7 +537,7 @@ fn fake_renewal(history: &mut History, rng: &mut StdRng) -> bool {
     let Some(call) = pick_random(&mut history.calls, rng, refused) else {
         return false;
     };
-    if let Answer::Done {
+    if let CallResult::Done {
         reply: Reply::Renewed(results),
         ..
     } = &mut call.answer
@@ -567,7 +567,7 @@ fn understate_age(history: &mut History, _rng: &mut StdRng) -> bool {
     let last = history.calls.iter().map(|call| call.ended).max().unwrap();
     let stale = |call: &&mut Call| {
         let stale = matches!(call.request, Request::List { stale: true, .. });
-        stale && matches!(call.answer, Answer::Done { .. }) && call.sent < last / 2
+        stale && matches!(call.answer, CallResult::Done { .. }) && call.sent < last / 2
     };
     let Some(call) = history.calls.iter_mut().find(stale) else {
         return false;

@@ -4,7 +4,7 @@
 use super::generate::generate;
 use crate::{
     check::{CheckOptions, check},
-    history::{Answer, ClientImpact, Fault, History, LeaseHeldPeriod, Reply, Request, RunNanos, Sample, StepKind},
+    history::{CallResult, ClientImpact, Fault, History, LeaseHeldPeriod, Reply, Request, RunNanos, Sample, StepKind},
     replay::{LogReplay, ReplayOptions},
 };
 
@@ -42,7 +42,7 @@ fn fault(kind: &str, node: &str, from: RunNanos, until: RunNanos) -> Fault {
 fn history_with_slow_call(predicate: fn(&Request) -> bool, elapsed: RunNanos) -> (History, String, RunNanos) {
     let mut history = generate(3, ITERATIONS);
     let call = history.calls.iter_mut().find(|call| {
-        let unknown = matches!(call.answer, Answer::Unknown { .. });
+        let unknown = matches!(call.answer, CallResult::Unknown { .. });
         unknown && call.node.is_some() && predicate(&call.request)
     });
     let call = call.unwrap();
@@ -82,7 +82,7 @@ fn renewals_have_a_shorter_time_limit() {
 fn dropped_request_field_is_reported() {
     let mut history = generate(4, ITERATIONS);
     let is_first_attempt = |call: &&mut crate::history::Call| {
-        is_register(&call.request) && call.attempt == 0 && matches!(call.answer, Answer::Done { .. })
+        is_register(&call.request) && call.attempt == 0 && matches!(call.answer, CallResult::Done { .. })
     };
     history.calls.iter_mut().find(is_first_attempt).unwrap().request_digest = 7;
     assert_eq!(rejecting_checkers(&history), ["I2"]);
@@ -112,9 +112,9 @@ fn invalid_revision_is_reported_without_panic() {
     for invalid_revision in [-1, i64::MIN, i64::MAX] {
         let mut history = generate(6, ITERATIONS);
         let list = history.calls.iter_mut().rev().find(|call| {
-            matches!(call.request, Request::List { stale: false, .. }) && matches!(call.answer, Answer::Done { .. })
+            matches!(call.request, Request::List { stale: false, .. }) && matches!(call.answer, CallResult::Done { .. })
         });
-        if let Answer::Done {
+        if let CallResult::Done {
             revision,
             reply: Reply::Read { .. },
             ..

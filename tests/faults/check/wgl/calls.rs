@@ -10,7 +10,7 @@ use roster::registry::Outcome;
 use super::state::{Operation, RecordVersion, State};
 use crate::{
     check::CheckInput,
-    history::{Answer, Call, Key, Record, Reply, Request, RunNanos, Selector},
+    history::{Call, CallResult, Key, Record, Reply, Request, RunNanos, Selector},
     replay::{EventKind, ExpectedRecord, Position, RecordChange, service_of},
 };
 
@@ -175,7 +175,7 @@ fn collect_keys<'a>(call: &'a Call, names: &mut BTreeSet<&'a str>) {
         Request::BatchRegister { keys, .. } => names.extend(keys.iter().map(String::as_str)),
         _ => {}
     }
-    if let Answer::Done {
+    if let CallResult::Done {
         reply: Reply::Read { records, .. },
         ..
     } = &call.answer
@@ -279,7 +279,7 @@ fn call_to_operation(keys: &mut Interner, call: &Call, ranges: &mut KeyRangeCach
         (Request::Get { key, .. }, answer) => read_operation(keys, key, answer),
         (
             Request::List { selector, .. },
-            Answer::Done {
+            CallResult::Done {
                 reply: Reply::Read { records, .. },
                 ..
             },
@@ -295,20 +295,20 @@ fn call_to_operation(keys: &mut Interner, call: &Call, ranges: &mut KeyRangeCach
         }
         (
             Request::Deregister { key, .. },
-            Answer::Done {
+            CallResult::Done {
                 reply: Reply::Removed { existed: false },
                 ..
             },
         ) => Some(Operation::Absent(keys.key_index(key))),
-        (request, Answer::Done { .. }) => write_operation(keys, request),
-        (Request::Update { key, .. }, Answer::Rejected { reason, .. }) if reason == "INSTANCE_NOT_FOUND" => {
+        (request, CallResult::Done { .. }) => write_operation(keys, request),
+        (Request::Update { key, .. }, CallResult::Rejected { reason, .. }) if reason == "INSTANCE_NOT_FOUND" => {
             Some(Operation::Absent(keys.key_index(key)))
         }
         (
             Request::Register { key, incarnation, .. }
             | Request::Update { key, incarnation, .. }
             | Request::Deregister { key, incarnation, .. },
-            Answer::Rejected { reason, .. },
+            CallResult::Rejected { reason, .. },
         ) if reason == "FENCED" => Some(Operation::Fenced {
             key: keys.key_index(key),
             incarnation: *incarnation,
@@ -317,9 +317,9 @@ fn call_to_operation(keys: &mut Interner, call: &Call, ranges: &mut KeyRangeCach
     }
 }
 
-fn read_operation(keys: &mut Interner, key: &Key, answer: &Answer) -> Option<Operation> {
+fn read_operation(keys: &mut Interner, key: &Key, answer: &CallResult) -> Option<Operation> {
     match answer {
-        Answer::Done {
+        CallResult::Done {
             reply: Reply::Read { records, .. },
             ..
         } => {
@@ -330,7 +330,7 @@ fn read_operation(keys: &mut Interner, key: &Key, answer: &Answer) -> Option<Ope
                 exhaustive: true,
             })
         }
-        Answer::Rejected { reason, .. } | Answer::Failed { reason } if reason == "INSTANCE_NOT_FOUND" => {
+        CallResult::Rejected { reason, .. } | CallResult::Failed { reason } if reason == "INSTANCE_NOT_FOUND" => {
             Some(Operation::Absent(keys.key_index(key)))
         }
         _ => None,

@@ -8,7 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{FAULT_INTERVAL, copy_dir, kill_nodes, leader_and_followers, print_detail, restart_nodes, start_and_wait};
+use super::{
+    FAULT_INTERVAL, copy_dir, kill_nodes, leader_and_followers, print_detail, restart_nodes, start_and_wait_for_exit,
+};
 use crate::processes::{
     fault_kind::LinkChange,
     network::{Flow, LinkEnd, Mode},
@@ -89,7 +91,7 @@ pub(crate) async fn corrupt_files(test: &mut TestRun) -> io::Result<()> {
             let offset = fs::metadata(&file)?.len() / 2;
             flip_byte(&file, offset)?;
             flipped.insert(kind);
-            let exit_output = start_and_wait(test, node, &data).await?;
+            let exit_output = start_and_wait_for_exit(test, node, &data).await?;
             check_startup_result(test, node, (&file, offset), expected, exit_output.as_deref());
             test.cluster.kill(&[node]);
             fs::remove_dir_all(&data)?;

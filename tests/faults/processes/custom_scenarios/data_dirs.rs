@@ -4,7 +4,7 @@ use std::{fs, io, time::Duration};
 
 use super::{
     FAULT_INTERVAL, copy_dir, expect_startup_failure, kill_nodes, leader_and_followers, print_detail, restart_nodes,
-    start_and_wait,
+    start_and_wait_for_exit,
 };
 use crate::processes::test_run::TestRun;
 
@@ -121,7 +121,7 @@ pub(crate) async fn roll_back_data_dir(test: &mut TestRun) -> io::Result<()> {
         fs::rename(&data, &current)?;
         fs::rename(&old, &data)?;
         let logs: Vec<u64> = test.cluster.servers.iter().map(|server| server.log_bytes()).collect();
-        let exit_output = start_and_wait(test, node, &data).await?;
+        let exit_output = start_and_wait_for_exit(test, node, &data).await?;
         // Only a current or former leader knows which entries the node acknowledged. Give that leader time to detect
         // that the node has lost them.
         test.wait(Duration::from_secs(4)).await;

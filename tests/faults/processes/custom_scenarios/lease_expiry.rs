@@ -9,7 +9,7 @@ use tonic::{Code, transport::Channel};
 
 use super::print_detail;
 use crate::{
-    history::{Answer, Call, Event, RenewOutcome, RenewResult, Reply, Request},
+    history::{Call, CallResult, Event, RenewOutcome, RenewResult, Reply, Request},
     processes::test_run::{HARNESS_CLIENT_ID, TestRun},
     recorder::Recorder,
 };
@@ -168,7 +168,7 @@ async fn grant(mut client: LeasesClient<Channel>, recorder: Recorder, lease: i64
     let answer = match client.grant_lease(rpc).await {
         Ok(granted) => {
             let header = granted.into_inner().header.unwrap_or_default();
-            Answer::Done {
+            CallResult::Done {
                 revision: header.revision,
                 term: header.term,
                 reply: Reply::Lease { lease, ttl_ms },
@@ -176,7 +176,7 @@ async fn grant(mut client: LeasesClient<Channel>, recorder: Recorder, lease: i64
         }
         Err(status) => unknown_outcome(&status),
     };
-    let granted = matches!(answer, Answer::Done { .. });
+    let granted = matches!(answer, CallResult::Done { .. });
     record_call(&recorder, sent, request, answer);
     granted.then_some(lease)
 }
@@ -213,7 +213,7 @@ async fn renew(client: &LeasesClient<Channel>, recorder: &Recorder, ids: &[i64])
                     .iter()
                     .filter(|renewal| renewal.outcome == RenewOutcome::Renewed)
                     .count();
-                Answer::Done {
+                CallResult::Done {
                     revision: header.revision,
                     term: header.term,
                     reply: Reply::Renewed(renewed),
@@ -243,13 +243,13 @@ async fn lease_state(mut client: LeasesClient<Channel>, lease_id: i64) -> LeaseS
     }
 }
 
-fn unknown_outcome(status: &tonic::Status) -> Answer {
-    Answer::Unknown {
+fn unknown_outcome(status: &tonic::Status) -> CallResult {
+    CallResult::Unknown {
         reason: status.message().to_owned(),
     }
 }
 
-fn record_call(recorder: &Recorder, sent: u64, request: Request, answer: Answer) {
+fn record_call(recorder: &Recorder, sent: u64, request: Request, answer: CallResult) {
     recorder.record(Event::Call(Call {
         id: recorder.next_id(),
         attempt: 0,

@@ -74,7 +74,7 @@ async fn expect_startup_failure(
     patterns: &[&str],
     reason: &str,
 ) -> io::Result<Option<String>> {
-    let exit_output = start_and_wait(test, node, data).await?;
+    let exit_output = start_and_wait_for_exit(test, node, data).await?;
     let name = test.cluster.servers[node].name.clone();
     match exit_output {
         Some(output) => {
@@ -97,7 +97,7 @@ async fn expect_startup_failure(
 }
 
 /// Starts a node on `data`. Returns its output if it exits, or `None` if it starts responding or the wait times out.
-async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Result<Option<String>> {
+async fn start_and_wait_for_exit(test: &mut TestRun, node: usize, data: &Path) -> io::Result<Option<String>> {
     let launch_options = test.cluster.launch_options.clone();
     let server = &mut test.cluster.servers[node];
     let before = server.log_bytes();

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{ActiveFault, FaultKind, apply::FILL_TIME_MAX};
 use crate::{
-    history::{Answer, Call, Request, RunNanos},
+    history::{Call, CallResult, Request, RunNanos},
     processes::{gaps::renewed_any_lease, test_run::TestRun},
 };
 
@@ -155,7 +155,7 @@ impl ActiveFault {
 }
 
 fn failed_with_disk_full(call: &Call, from: RunNanos) -> bool {
-    call.sent >= from && matches!(&call.answer, Answer::Failed { reason } if reason == DISK_FULL_REASON)
+    call.sent >= from && matches!(&call.answer, CallResult::Failed { reason } if reason == DISK_FULL_REASON)
 }
 
 /// Returns true if a call shows that the cluster is still serving. Normally that requires a successful registration. If
@@ -173,7 +173,7 @@ fn shows_progress(call: &Call, from: RunNanos, quorum_lacks_disk_space: bool) ->
     let accepted = if renews {
         renewed_any_lease(&call.answer)
     } else {
-        matches!(call.answer, Answer::Done { .. })
+        matches!(call.answer, CallResult::Done { .. })
     };
     is_relevant && accepted && call.sent >= from
 }

@@ -43,7 +43,7 @@ impl TestRun {
     }
 
     /// Records the snapshots that a node has installed, according to its log output.
-    pub(super) fn record_snapshots(&self, node: &str, log: &str) {
+    pub(super) fn record_snapshot_installs(&self, node: &str, log: &str) {
         for line in log.lines().filter(|line| line.contains("snapshot installed")) {
             let at = line
                 .split_whitespace()

@@ -250,7 +250,7 @@ impl TestRun {
         self.samplers.clear();
         for server in &self.cluster.servers {
             let log = server.log();
-            self.record_snapshots(&server.name, &log);
+            self.record_snapshot_installs(&server.name, &log);
             if let Some(panicked) = log.lines().find(|line| line.contains("panicked at")) {
                 self.results
                     .add_violation("no-panic", format!("{}: {panicked}", server.name));

@@ -3,7 +3,7 @@
 use rand::{Rng as _, seq::IndexedRandom as _};
 
 use super::{super::session::Session, send::call, think, unique_value};
-use crate::history::keys::{Compare, CompareTarget, KeyAnswer, KeyRange, KeyValue, Operation, Relation, Txn};
+use crate::history::keys::{Compare, CompareTarget, KeyCallResult, KeyRange, KeyValue, Operation, Relation, Txn};
 
 /// The common prefix of the keys.
 pub(super) const DIRECTORY: &str = "config";
@@ -15,7 +15,7 @@ pub(super) async fn run(mut session: Session) {
     let (mut seen, mut last_revision): (Option<KeyValue>, i64) = (None, 0);
     while session.is_running() {
         let txn = random_txn(&mut session, seen.as_ref(), last_revision);
-        if let KeyAnswer::Done { revision, reply } = call(&mut session, txn, None).await {
+        if let KeyCallResult::Done { revision, reply } = call(&mut session, txn, None).await {
             seen = reply.pairs().max_by_key(|pair| pair.mod_revision).cloned().or(seen);
             last_revision = revision;
         }

@@ -16,9 +16,9 @@ use super::{
         session::Session,
     },
     send::{await_response, classify, revision_of},
-    wire::convert_lease,
+    wire::convert_lease_id,
 };
-use crate::history::{Answer, RenewOutcome, RenewResult, Reply, Request, RunNanos};
+use crate::history::{CallResult, RenewOutcome, RenewResult, Reply, Request, RunNanos};
 
 /// The TTL in seconds, which is etcd's unit.
 const TTL_S: std::ops::RangeInclusive<u64> = 1..=2;
@@ -39,10 +39,10 @@ impl EtcdLease {
         let (id, ttl_s) = (session.next_lease_id(), session.rng.random_range(TTL_S));
         let (ttl_ms, renewed) = (ttl_s * 1_000, session.recorder.now());
         let grant = move |mut client: LeaseClient<Channel>, timeout| async move {
-            let (ttl, id) = (ttl_s.cast_signed(), convert_lease(id));
+            let (ttl, id) = (ttl_s.cast_signed(), convert_lease_id(id));
             let request = with_timeout(etcd::LeaseGrantRequest { ttl, id }, timeout);
             let response = into_message(client.lease_grant(request)).await?;
-            let (lease, ttl_ms) = (convert_lease(response.id), response.ttl.cast_unsigned() * 1_000);
+            let (lease, ttl_ms) = (convert_lease_id(response.id), response.ttl.cast_unsigned() * 1_000);
             Ok((response.header, Reply::Lease { lease, ttl_ms }))
         };
         call(session, Request::Grant { lease: id, ttl_ms }, grant).await?;
@@ -61,13 +61,13 @@ impl EtcdLease {
             return true;
         }
         let renew = move |mut client: LeaseClient<Channel>, _| async move {
-            let id = convert_lease(lease);
+            let id = convert_lease_id(lease);
             let requests = tokio_stream::once(etcd::LeaseKeepAliveRequest { id });
             let mut responses = into_message(client.lease_keep_alive(requests)).await?;
             let response = responses.message().await?;
             let response = response.ok_or_else(|| Status::unknown("the stream ended without a response"))?;
             let result = RenewResult {
-                lease: convert_lease(response.id),
+                lease: convert_lease_id(response.id),
                 outcome: match response.ttl {
                     0 => RenewOutcome::NotFound,
                     _ => RenewOutcome::Renewed,
@@ -94,7 +94,7 @@ impl EtcdLease {
 
     /// Makes one attempt to revoke the lease, unless it may have expired.
     pub(super) async fn revoke(self, session: &mut Session) {
-        let id = convert_lease(self.id);
+        let id = convert_lease_id(self.id);
         let revoke = move |mut client: LeaseClient<Channel>, timeout| async move {
             let request = with_timeout(etcd::LeaseRevokeRequest { id }, timeout);
             let response = into_message(client.lease_revoke(request)).await?;
@@ -120,7 +120,7 @@ where
     let pending = session.begin_attempt(&mut call, None);
     let result = await_response(timeout, rpc(client, timeout)).await;
     pending.end(match &result {
-        Ok((header, reply)) => Answer::Done {
+        Ok((header, reply)) => CallResult::Done {
             revision: revision_of(*header),
             term: header.map_or(0, |header| header.raft_term.cast_signed()),
             reply: reply.clone(),

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::history::{
     Event,
-    keys::{KeyAnswer, KeyRange, KeyWatchResponse, LockHeldPeriod, Operation, Purpose, Txn},
+    keys::{KeyCallResult, KeyRange, KeyWatchResponse, LockHeldPeriod, Operation, Purpose, Txn},
 };
 
 const LOCK_KEY: &str = "locks/a";
@@ -46,7 +46,7 @@ async fn acquire(session: &mut Session, lease: &mut EtcdLease) -> Option<i64> {
             success: vec![Operation::put(LOCK_KEY, unique_value(session), lease.id)],
             failure: vec![Operation::get(KeyRange::key(LOCK_KEY))],
         };
-        let KeyAnswer::Done { revision, reply } = call(session, txn, None).await else {
+        let KeyCallResult::Done { revision, reply } = call(session, txn, None).await else {
             continue;
         };
         if reply.succeeded {
@@ -59,7 +59,7 @@ async fn acquire(session: &mut Session, lease: &mut EtcdLease) -> Option<i64> {
         let is_released = |response: &KeyWatchResponse| response.changes.iter().any(|it| it.after.is_none());
         let mut watcher = Watcher::after(KeyRange::key(LOCK_KEY), revision);
         let until_renewal = Duration::from_millis(lease.ttl_ms / 3);
-        watcher.stream(session, until_renewal, is_released).await;
+        watcher.run_stream(session, until_renewal, is_released).await;
     }
     None
 }

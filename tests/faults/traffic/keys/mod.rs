@@ -18,7 +18,7 @@ mod wire;
 use rand::Rng as _;
 
 use super::session::Session;
-use crate::history::keys::{Compare, CompareTarget, KeyAnswer, KeyRange, Operation, Purpose, Relation, Txn};
+use crate::history::keys::{Compare, CompareTarget, KeyCallResult, KeyRange, Operation, Purpose, Relation, Txn};
 
 /// The multiplier for the pause between calls. The key-value tasks pause longer than other clients do, to limit their
 /// CPU usage.
@@ -39,7 +39,7 @@ pub(super) async fn run(mut session: Session) {
 pub(super) async fn read_all(session: &mut Session) -> bool {
     let txn = Txn::single(Operation::get(KeyRange::all_stored_keys()));
     let answer = send::call(session, txn, Some(Purpose::ListQueue)).await;
-    matches!(answer, KeyAnswer::Done { .. })
+    matches!(answer, KeyCallResult::Done { .. })
 }
 
 /// Attaches a key to a lease that also has instances attached. When the lease expires or is revoked, the key and the

@@ -5,7 +5,7 @@
 use rand::Rng as _;
 
 use super::{super::session::Session, create_revision_equals, lease::EtcdLease, send::call, think, unique_value};
-use crate::history::keys::{Compare, KeyAnswer, KeyRange, Operation, Purpose, Relation, Txn};
+use crate::history::keys::{Compare, KeyCallResult, KeyRange, Operation, Purpose, Relation, Txn};
 
 /// The common prefix of the items and their claims.
 const DIRECTORY: &str = "queue";
@@ -43,11 +43,11 @@ async fn work(session: &mut Session, lease: &EtcdLease) -> bool {
     }
     let Some(item) = unclaimed.first() else { return true };
     let token = match claim(session, item, lease).await {
-        KeyAnswer::Done { revision, reply } if reply.succeeded => revision,
-        KeyAnswer::Done { .. } | KeyAnswer::Failed(_) => return true,
+        KeyCallResult::Done { revision, reply } if reply.succeeded => revision,
+        KeyCallResult::Done { .. } | KeyCallResult::Failed(_) => return true,
         // If the outcome is unknown, the claim may have succeeded. Abandon the lease, so that its expiry releases the
         // claim.
-        KeyAnswer::Rejected(_) | KeyAnswer::Unknown(_) => return false,
+        KeyCallResult::Rejected(_) | KeyCallResult::Unknown(_) => return false,
     };
     match session.rng.random_range(0..10) {
         0 => return false,
@@ -65,7 +65,7 @@ async fn work(session: &mut Session, lease: &EtcdLease) -> bool {
 
 async fn list_unclaimed(session: &mut Session) -> Option<Vec<String>> {
     let list = Txn::single(Operation::get(KeyRange::directory(DIRECTORY)));
-    let KeyAnswer::Done { reply, .. } = call(session, list, Some(Purpose::ListQueue)).await else {
+    let KeyCallResult::Done { reply, .. } = call(session, list, Some(Purpose::ListQueue)).await else {
         return None;
     };
     let keys: Vec<String> = reply.pairs().map(|pair| pair.key.clone()).collect();
@@ -73,7 +73,7 @@ async fn list_unclaimed(session: &mut Session) -> Option<Vec<String>> {
     Some(keys.iter().filter(is_unclaimed).cloned().collect())
 }
 
-async fn claim(session: &mut Session, item: &str, lease: &EtcdLease) -> KeyAnswer {
+async fn claim(session: &mut Session, item: &str, lease: &EtcdLease) -> KeyCallResult {
     let owner = format!("{item}{CLAIM_SUFFIX}");
     let exists = Compare {
         relation: Relation::Greater,
@@ -101,5 +101,5 @@ async fn complete(session: &mut Session, item: &str, token: i64) -> bool {
         failure: Vec::new(),
     };
     let answer = call(session, txn, Some(Purpose::Complete(item.to_owned()))).await;
-    matches!(answer, KeyAnswer::Done { .. })
+    matches!(answer, KeyCallResult::Done { .. })
 }

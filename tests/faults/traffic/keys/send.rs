@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     history::{
-        Answer, Event,
-        keys::{KeyAnswer, KeyCall, KeyRejection, Purpose, Txn, TxnReply},
+        CallResult, Event,
+        keys::{KeyCall, KeyCallResult, KeyRejection, Purpose, Txn, TxnReply},
     },
     recorder::Recorder,
 };
@@ -44,7 +44,7 @@ impl Drop for PendingCall {
 }
 
 /// Sends a transaction to the session's current node. After a failure, the session usually switches to another node.
-pub(super) async fn call(session: &mut Session, txn: Txn, purpose: Option<Purpose>) -> KeyAnswer {
+pub(super) async fn call(session: &mut Session, txn: Txn, purpose: Option<Purpose>) -> KeyCallResult {
     let ((node, channel), timeout) = (session.node(), session.random_timeout());
     let (is_write, with_previous) = (txn.without_reads().is_some(), session.rng.random_bool(0.5));
     let (request, sent) = (wire::txn_to_wire(&txn, with_previous), session.recorder.now());
@@ -58,21 +58,21 @@ pub(super) async fn call(session: &mut Session, txn: Txn, purpose: Option<Purpos
             txn,
             with_previous,
             purpose,
-            answer: KeyAnswer::Unknown(GIVEN_UP.to_owned()),
+            answer: KeyCallResult::Unknown(GIVEN_UP.to_owned()),
         },
     };
     let answer = match await_response(timeout, call_rpc(channel, request, timeout)).await {
-        Ok((revision, reply)) => KeyAnswer::Done { revision, reply },
+        Ok((revision, reply)) => KeyCallResult::Done { revision, reply },
         Err(status) => match (status.message(), classify(&status)) {
-            ("etcdserver: requested lease not found", _) => KeyAnswer::Rejected(KeyRejection::LeaseNotFound),
-            ("etcdserver: key not found", _) => KeyAnswer::Rejected(KeyRejection::KeyNotFound),
-            (_, Answer::Unknown { reason }) if is_write => KeyAnswer::Unknown(reason),
-            (message, _) => KeyAnswer::Failed(message.to_owned()),
+            ("etcdserver: requested lease not found", _) => KeyCallResult::Rejected(KeyRejection::LeaseNotFound),
+            ("etcdserver: key not found", _) => KeyCallResult::Rejected(KeyRejection::KeyNotFound),
+            (_, CallResult::Unknown { reason }) if is_write => KeyCallResult::Unknown(reason),
+            (message, _) => KeyCallResult::Failed(message.to_owned()),
         },
     };
     pending.call.answer = answer.clone();
     drop(pending);
-    let has_failed = matches!(answer, KeyAnswer::Failed(_) | KeyAnswer::Unknown(_));
+    let has_failed = matches!(answer, KeyCallResult::Failed(_) | KeyCallResult::Unknown(_));
     session.finish_attempt(has_failed).await;
     answer
 }
@@ -87,10 +87,10 @@ pub(super) async fn await_response<T>(
 }
 
 /// Classifies the error from a write sent through etcd's API.
-pub(super) fn classify(status: &Status) -> Answer {
+pub(super) fn classify(status: &Status) -> CallResult {
     if DEFINITE_ERRORS.contains(&status.message()) {
         let reason = status.message().to_owned();
-        return Answer::Failed { reason };
+        return CallResult::Failed { reason };
     }
     classify_write(status)
 }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::history::{
     Event,
-    keys::{KeyAnswer, KeyRange, KeyWatch, KeyWatchResponse, Operation, Txn},
+    keys::{KeyCallResult, KeyRange, KeyWatch, KeyWatchResponse, Operation, Txn},
 };
 
 /// The time that the task keeps a watch open on one node before switching to another node.
@@ -44,7 +44,7 @@ impl Watcher {
     /// Runs and records a watch stream on the current node for `duration`, or until `is_last` returns true for a
     /// response. Returns false if the node canceled the watch, for example because the start revision has been
     /// compacted.
-    pub(super) async fn stream(
+    pub(super) async fn run_stream(
         &mut self,
         session: &Session,
         duration: Duration,
@@ -87,14 +87,14 @@ pub(super) async fn run(mut session: Session) {
         )
         .await;
         think(&mut session).await;
-        let KeyAnswer::Done { revision, .. } = answer else {
+        let KeyCallResult::Done { revision, .. } = answer else {
             continue;
         };
         let mut watcher = Watcher::after(range, revision);
         while session.is_running() {
             session.switch_node();
             let duration = session.rng.random_range(STREAM_DURATION);
-            if !watcher.stream(&session, duration, |_| false).await {
+            if !watcher.run_stream(&session, duration, |_| false).await {
                 break;
             }
             think(&mut session).await;

@@ -10,7 +10,7 @@ use crate::history::keys::{
 };
 
 /// Converts a Roster lease id to an etcd lease id, or vice versa. In both APIs, 0 means no lease.
-pub(super) fn convert_lease(id: i64) -> i64 {
+pub(super) fn convert_lease_id(id: i64) -> i64 {
     if id == 0 {
         0
     } else {
@@ -47,7 +47,7 @@ fn compare_to_wire(compare: &Compare) -> etcd::Compare {
         CompareTarget::CreateRevision(it) => (target, message.create_revision) = (compare::CompareTarget::Create, it),
         CompareTarget::ModRevision(it) => (target, message.mod_revision) = (compare::CompareTarget::Mod, it),
         CompareTarget::Value(it) => (target, message.value) = (compare::CompareTarget::Value, it.into()),
-        CompareTarget::Lease(it) => (target, message.lease) = (compare::CompareTarget::Lease, convert_lease(it)),
+        CompareTarget::Lease(it) => (target, message.lease) = (compare::CompareTarget::Lease, convert_lease_id(it)),
     }
     message.set_target(target);
     message
@@ -66,7 +66,7 @@ fn operation_to_wire(operation: &Operation, prev_kv: bool) -> Request {
             ignore_value: value.is_none(),
             value: value.unwrap_or_default().into(),
             ignore_lease: lease.is_none(),
-            lease: lease.map_or(0, convert_lease),
+            lease: lease.map_or(0, convert_lease_id),
             prev_kv,
         }),
         Operation::Delete(range) => Request::RequestDeleteRange(etcd::DeleteRangeRequest {
@@ -108,7 +108,7 @@ fn pair_from_wire(pair: &etcd::KeyValue) -> KeyValue {
     KeyValue {
         key: String::from_utf8_lossy(&pair.key).into_owned(),
         value: String::from_utf8_lossy(&pair.value).into_owned(),
-        lease: convert_lease(pair.lease),
+        lease: convert_lease_id(pair.lease),
         create_revision: pair.create_revision,
         mod_revision: pair.mod_revision,
         version: pair.version,
