@@ -204,7 +204,7 @@ fn add_watches(page: &mut Page, node: &Node) {
         ("key_history_bytes", "The size of the old versions in the history of stored keys", keys.size_bytes()),
     ]);
     page.counter("watch_changes", "Instance changes delivered, counted once per watcher", hub.delivered_changes);
-    page.counter("watch_overflows", "Watch queues dropped for being too long or slow to filter", hub.overflows);
+    page.counter("watch_overflows", "Watch queues dropped to limit memory or filtering time", hub.overflows);
     page.counters("watch_resets", "Snapshots sent to watchers in place of individual changes", [
         ([("reason", "compacted")], hub.resets.compacted),
         ([("reason", "lagged")], hub.resets.lagged),

@@ -138,9 +138,6 @@ pub(super) struct Step {
     /// True if this batch includes the group's newest change.
     pub(super) reaches_end: bool,
     last_offset: Offset,
-    /// Keeps the pre-snapshot state alive, so that it isn't dropped while the hub is locked. Dropping a large state can
-    /// take seconds.
-    _diff_base: Option<Arc<View>>,
 }
 
 impl WatcherGroup {
@@ -216,7 +213,6 @@ impl WatcherGroup {
             revision: history.get(last.offset).revision,
             reaches_end: end == self.unread.len(),
             last_offset: last.offset,
-            _diff_base: last.diff_base.clone(),
         }
     }
 
@@ -355,25 +351,18 @@ impl WatcherGroup {
         count
     }
 
-    /// Releases the states from before installed snapshots. The watchers that needed them for a diff will be reset.
-    /// Returns those states, so that the caller can drop them outside the hub's lock.
-    pub(super) fn take_diff_bases(&mut self, history: &mut History) -> Vec<Arc<View>> {
-        let mut bases = Vec::new();
-        let last = self
-            .unread
-            .iter()
-            .rev()
-            .find_map(|change| Some((change.offset, change.diff_base.clone()?)));
-        if let Some((offset, base)) = last {
-            bases.push(base);
-            self.mark_lagged_through(offset, history);
-        }
+    /// Releases the state from before an installed snapshot, so its watchers can no longer catch up with a diff against
+    /// that state. Returns the number of watchers that this marks as lagged.
+    pub(super) fn release_diff_base(&mut self, history: &mut History) -> u64 {
+        let last = self.unread.iter().rfind(|change| change.diff_base.is_some());
+        let last_offset = last.map(|change| change.offset);
+        let count = last_offset.map_or(0, |offset| self.mark_lagged_through(offset, history));
         for (_, watcher) in &mut self.watchers {
             if let WatcherState::Lagged(point) = &mut watcher.state {
-                bases.extend(point.diff_base.take());
+                point.diff_base = None;
             }
         }
-        bases
+        count
     }
 
     pub(super) fn unread_count(&self) -> usize {

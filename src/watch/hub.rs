@@ -4,8 +4,9 @@ use std::{
     cell::Cell,
     collections::BinaryHeap,
     fmt,
+    ops::{Deref, DerefMut},
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
@@ -73,6 +74,30 @@ struct Inner {
     delivered_changes: u64,
     /// The number of times that an installed snapshot has replaced the state.
     replacements: u64,
+    /// The state from before the latest installed snapshot. It lives as long as a watcher needs it for a diff.
+    diff_base: Weak<View>,
+}
+
+/// The hub's lock. It keeps [`Inner::diff_base`] alive until the lock is released, because freeing a large state can
+/// take seconds.
+struct InnerGuard<'a> {
+    // Fields are dropped in declaration order.
+    inner: MutexGuard<'a, Inner>,
+    old_state: Option<Arc<View>>,
+}
+
+impl Deref for InnerGuard<'_> {
+    type Target = Inner;
+
+    fn deref(&self) -> &Inner {
+        &self.inner
+    }
+}
+
+impl DerefMut for InnerGuard<'_> {
+    fn deref_mut(&mut self) -> &mut Inner {
+        &mut self.inner
+    }
 }
 
 impl Hub {
@@ -92,20 +117,17 @@ impl Hub {
             history.append(&state, key_changes, &self.limits);
             self.key_history.store(Arc::new(history));
         }
-        let mut inner = self.inner.lock();
+        let mut inner = self.lock();
         let start = inner.history.end;
         inner.history.append(changes.into_iter().map(Entry::from));
         let to_wake = inner.index_changes(start, None, &self.limits);
-        self.finish_publish(inner, View { state, applied }, to_wake);
-        if !key_changes.is_empty() {
-            self.keys_changed_tx.send_replace(());
-        }
+        self.finish_publish(inner, View { state, applied }, to_wake, !key_changes.is_empty());
     }
 
     /// Initializes the instance and key histories to start at the revision of a restored snapshot. Must be called
     /// before anything is published.
     pub fn start_history_at(&self, state: &State) {
-        self.inner.lock().history.compact_all(state.revision());
+        self.lock().history.compact_all(state.revision());
         self.key_history.store(Arc::new(KeyHistory::starting_at(state)));
     }
 
@@ -115,15 +137,18 @@ impl Hub {
         self.key_history.store(Arc::new(KeyHistory::starting_at(&state)));
         let previous = self.view();
         let mut diff = Vec::new();
-        let mut inner = self.inner.lock();
+        let mut inner = self.lock();
         if !inner.groups.is_empty() {
             drop(inner);
             diff.extend(state.changes_since(&previous.state).into_iter().map(Entry::from));
-            inner = self.inner.lock();
+            inner = self.lock();
         }
-        // Keep only the state from before this snapshot. Otherwise, blocked watchers could retain one per snapshot.
+        // The groups keep only the state from before this snapshot. Otherwise, they could retain one per snapshot.
         let Inner { groups, history, .. } = &mut *inner;
-        let _older_bases = Vec::from_iter(groups.iter_mut().flat_map(|(_, group)| group.take_diff_bases(history)));
+        let release = |(_, group): (_, &mut WatcherGroup)| group.release_diff_base(history);
+        let lagged: u64 = groups.iter_mut().map(release).sum();
+        inner.overflows += lagged;
+        inner.diff_base = Arc::downgrade(&previous);
         let start = inner.history.end;
         inner.history.append(diff.into_iter());
         inner.index_changes(start, Some(&previous), &self.limits);
@@ -133,11 +158,11 @@ impl Hub {
         inner.replacements += 1;
         let groups = inner.groups.iter();
         let to_wake = groups.map(|(_, group)| Arc::clone(&group.notify)).collect();
-        self.finish_publish(inner, View { state, applied }, to_wake);
-        self.keys_changed_tx.send_replace(());
+        self.finish_publish(inner, View { state, applied }, to_wake, true);
     }
 
-    fn finish_publish(&self, mut inner: MutexGuard<'_, Inner>, view: View, to_wake: Vec<Arc<Notify>>) {
+    fn finish_publish(&self, guard: InnerGuard<'_>, view: View, to_wake: Vec<Arc<Notify>>, keys_changed: bool) {
+        let InnerGuard { mut inner, old_state } = guard;
         let (applied, revision) = (view.applied, view.state.revision());
         let previous = self.view.swap(Arc::new(view));
         debug_assert!(previous.state.revision() <= revision, "the revision must not decrease");
@@ -151,8 +176,11 @@ impl Hub {
         for notify in to_wake {
             notify.notify_waiters();
         }
+        if keys_changed {
+            self.keys_changed_tx.send_replace(());
+        }
         // Freeing memory can be slow, so readers and watchers are woken first.
-        drop((previous, segments));
+        drop((previous, segments, old_state));
     }
 
     /// Returns the most recently published state. The caller may keep it indefinitely.
@@ -264,7 +292,7 @@ impl Hub {
     /// catch up from `position`.
     fn add_watch(
         self: &Arc<Self>,
-        mut inner: MutexGuard<'_, Inner>,
+        mut inner: InnerGuard<'_>,
         selector: Selector,
         position: Revision,
         backlog: Option<Vec<ChangeRef>>,
@@ -313,7 +341,7 @@ impl Hub {
     /// revision: the history contains only changes after that revision.
     pub fn recent_changes(&self, is_selected: impl Fn(&InstanceKey) -> bool, limit: usize) -> (Vec<Change>, Revision) {
         let (range, since) = {
-            let history = &self.inner.lock().history;
+            let history = &self.lock().history;
             (history.since(history.compacted_revision), history.compacted_revision)
         };
         let changes = range.iter().flat_map(HistoryRange::newest_first);
@@ -325,7 +353,7 @@ impl Hub {
     /// state. If any change after that revision has been compacted, returns the compaction revision as the error.
     pub fn changes_after(&self, after: Revision, selector: &Selector) -> Result<(Vec<Change>, State), Revision> {
         let (range, view) = {
-            let history = &self.inner.lock().history;
+            let history = &self.lock().history;
             (history.since(after).ok_or(history.compacted_revision)?, self.view())
         };
         let changes = range
@@ -337,7 +365,7 @@ impl Hub {
 
     /// Returns the approximate number of changes after a revision, or 0 if any of them have been compacted.
     pub fn history_len_after(&self, after: Revision) -> usize {
-        let range = self.inner.lock().history.since(after);
+        let range = self.lock().history.since(after);
         range.map_or(0, |range| range.approximate_len())
     }
 
@@ -347,7 +375,7 @@ impl Hub {
         let view = Some(self.view()).filter(|view| view.state.revision() >= revision)?;
         let record = view.state.instance(key);
         let groups: Vec<_> = {
-            let inner = self.inner.lock();
+            let inner = self.lock();
             let search_cost = Cell::new(0);
             let groups = inner.index.candidates(key, &search_cost).map(|id| &inner.groups[id]);
             groups
@@ -373,7 +401,7 @@ impl Hub {
 
     /// Returns true if the changes of a revision are no longer in the history.
     pub fn is_compacted(&self, revision: Revision) -> bool {
-        revision <= self.inner.lock().history.compacted_revision
+        revision <= self.lock().history.compacted_revision
     }
 
     pub fn watch_count(&self) -> usize {
@@ -381,7 +409,7 @@ impl Hub {
     }
 
     pub fn stats(&self) -> HubStats {
-        let inner = self.inner.lock();
+        let inner = self.lock();
         HubStats {
             watches: self.watch_count(),
             overflows: inner.overflows,
@@ -398,8 +426,14 @@ impl Hub {
         self.view.load().state.revision()
     }
 
-    fn lock_for_new_watch(&self) -> Result<MutexGuard<'_, Inner>, WatchError> {
-        let (inner, limit) = (self.inner.lock(), self.limits.watches);
+    fn lock(&self) -> InnerGuard<'_> {
+        let inner = self.inner.lock();
+        let old_state = inner.diff_base.upgrade();
+        InnerGuard { inner, old_state }
+    }
+
+    fn lock_for_new_watch(&self) -> Result<InnerGuard<'_>, WatchError> {
+        let (inner, limit) = (self.lock(), self.limits.watches);
         if self.watch_count() >= limit {
             return Err(WatchError::TooManyWatches { limit });
         }
@@ -551,7 +585,7 @@ impl Watch {
     /// has changed.
     #[must_use]
     pub fn uncounted(self) -> Self {
-        self.hub.inner.lock().groups[self.group_id].exclude_from_count(self.id);
+        self.hub.lock().groups[self.group_id].exclude_from_count(self.id);
         self
     }
 
@@ -597,7 +631,7 @@ impl Watch {
     /// Returns true if the watcher has fallen behind. Building its next delivery then requires a catch-up, which may be
     /// slow.
     pub fn is_lagged(&self) -> bool {
-        self.group_has_lagged.load(Ordering::Relaxed) && self.hub.inner.lock().groups[self.group_id].is_lagged(self.id)
+        self.group_has_lagged.load(Ordering::Relaxed) && self.hub.lock().groups[self.group_id].is_lagged(self.id)
     }
 
     /// Returns the next delivery if one is ready. Call this only after sending the previous delivery to the client.
@@ -609,7 +643,7 @@ impl Watch {
         }
         let diff_base = self.diff_base.take();
         let result = {
-            let inner = &mut *self.hub.inner.lock();
+            let inner = &mut *self.hub.lock();
             let is_replaced = std::mem::replace(&mut self.replacements, inner.replacements) < inner.replacements;
             let result = if is_replaced && !self.coalesces {
                 Err(ResumePoint {
@@ -645,7 +679,7 @@ impl Watch {
     /// if the watcher's view is unchanged.
     fn catch_up(&mut self, after: Revision, diff_base: Option<Arc<View>>) -> Option<Delivery> {
         let (view, range) = {
-            let Inner { groups, history, .. } = &mut *self.hub.inner.lock();
+            let Inner { groups, history, .. } = &mut *self.hub.lock();
             groups[self.group_id].set_state(self.id, WatcherState::Active(history.end), history);
             (self.hub.view(), history.since(after))
         };
@@ -672,7 +706,7 @@ impl Watch {
         if changes.is_empty() {
             return None;
         }
-        self.hub.inner.lock().delivered_changes += changes.len() as u64;
+        self.hub.lock().delivered_changes += changes.len() as u64;
         self.pin(&view);
         Some(Delivery::Changes {
             changes: changes.into(),
@@ -682,7 +716,7 @@ impl Watch {
 
     fn snapshot_delivery(&mut self, view: &View, reset: Option<ResetReason>) -> Delivery {
         if let Some(reason) = reset {
-            let resets = &mut self.hub.inner.lock().resets;
+            let resets = &mut self.hub.lock().resets;
             match reason {
                 ResetReason::Compacted => resets.compacted += 1,
                 ResetReason::Lagged => resets.lagged += 1,
@@ -717,7 +751,7 @@ impl Watch {
         if self.initial_snapshot.is_some() {
             return self.position;
         }
-        let inner = self.hub.inner.lock();
+        let inner = self.hub.lock();
         let point = inner.groups[self.group_id].resume_point(self.id, &inner.history);
         let revision = point.map_or_else(|| self.hub.revision(), |point| point.revision);
         revision.max(self.position)
@@ -748,19 +782,15 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let mut inner = self.hub.inner.lock();
+        let mut inner = self.hub.lock();
         let Inner { groups, history, .. } = &mut *inner;
         let group = &mut groups[self.group_id];
-        let point = group.resume_point(self.id, history);
         group.leave(self.id, history);
         if group.is_empty() {
             groups.remove(self.group_id);
             inner.index.remove(&self.selector, self.group_id);
         }
         self.hub.watch_count.fetch_sub(1, Ordering::Relaxed);
-        drop(inner);
-        // The resume point may hold the last reference to an old state, and freeing it under the lock is too slow.
-        drop(point);
     }
 }
 
@@ -822,7 +852,7 @@ mod tests {
             hub.publish(State::default(), LogIndex(0), changes, &[]);
         };
         publish(1..1_001);
-        let range = hub.inner.lock().history.since(Revision(0)).unwrap();
+        let range = hub.lock().history.since(Revision(0)).unwrap();
         let backlog = hub.scan(&select_all(), &range, Vec::new());
         publish(1_001..1_500);
 
@@ -1011,9 +1041,25 @@ mod tests {
                 watch
             });
             assert_eq!(watches.map(|watch| watch.is_lagged()), [false, true, true, false]);
-            let history = &hub.inner.lock().history;
+            let history = &hub.lock().history;
             assert_eq!((history.pins, history.retained_bytes), (0, 0));
         }
+    }
+
+    #[test]
+    fn old_state_is_not_freed_under_the_lock() {
+        let (hub, mut registry) = (Hub::new(HubLimits::default()), Registry::new());
+        let watch = hub.watch(select_all(), Start::Now).unwrap();
+        let (old_state, leader) = (Arc::downgrade(&hub.view()), Hub::new(HubLimits::default()));
+        publish_weight(&leader, &mut registry, 1);
+        hub.replace(leader.view().state.clone(), leader.view().applied);
+
+        let mut guard = hub.lock();
+        let Inner { groups, history, .. } = &mut *guard;
+        groups[watch.group_id].set_state(watch.id, WatcherState::Active(history.end), history);
+        assert_eq!(old_state.strong_count(), 1, "only the guard should hold the old state");
+        drop(guard);
+        assert_eq!(old_state.strong_count(), 0);
     }
 
     #[test]

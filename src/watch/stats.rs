@@ -5,8 +5,8 @@ use crate::model::Revision;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HubStats {
     pub watches: usize,
-    /// The number of times that a watcher was marked as lagged because a limit was exceeded, either on unread changes
-    /// or on the cost of matching selectors.
+    /// The number of times that a watcher was marked as lagged because a limit was exceeded, whether on unread changes,
+    /// on the cost of matching selectors, or on the states retained for diffs.
     pub overflows: u64,
     pub resets: ResetCounts,
     /// The number of changes that were delivered, counted once per watcher.
