@@ -21,6 +21,7 @@ use tonic::{Status, Streaming, transport::Channel};
 use crate::{
     Client, ClockInstant, Error, ErrorKind,
     nodes::{Node, next_message, stream_closed},
+    retry::ATTEMPT_TIMEOUT_MIN,
 };
 
 /// The maximum time that a node waits for a renewal to commit before it responds with `UNCONFIRMED`. For short leases,
@@ -115,6 +116,12 @@ impl RenewalStream {
     }
 }
 
+/// Limits a backoff delay, so that one more attempt fits into the lease's `remaining` time. If it is too late for that,
+/// the delay ends with the lease.
+fn limit_delay(delay: Duration, remaining: Duration) -> Duration {
+    delay.min(remaining.checked_sub(ATTEMPT_TIMEOUT_MIN).unwrap_or(remaining))
+}
+
 impl LeaseRenewer {
     /// Keeps renewing the lease. Stops if the lease no longer exists, if no renewal is acknowledged in time, or if a
     /// node permanently rejects a renewal. Emits only `Renewed` and `NodeFailed` events.
@@ -139,8 +146,7 @@ impl LeaseRenewer {
                 return StopReason::Overdue;
             }
             client.nodes.fail_over(&node);
-            delay = backoff.on_failure().unwrap_or_default();
-            delay = delay.min(self.valid_until().remaining());
+            delay = limit_delay(backoff.on_failure().unwrap_or_default(), self.valid_until().remaining());
         }
     }
 
@@ -308,5 +314,18 @@ async fn keep_alive(mut renewer: LeaseRenewer, events: mpsc::Sender<KeepAliveEve
     // Wait for queue capacity, because the last event must not be dropped.
     if events.send(last_event).await.is_err() {
         tracing::debug!("dropping keep-alive event: receiver is closed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_leaves_time_for_a_last_attempt() {
+        let ms = Duration::from_millis;
+        for (remaining, expected) in [(5_000, 800), (500, 400), (99, 99)] {
+            assert_eq!(limit_delay(ms(800), ms(remaining)), ms(expected));
+        }
     }
 }

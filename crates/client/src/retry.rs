@@ -14,7 +14,7 @@ use crate::{Error, ErrorKind, Options, random::random_u64};
 /// The initial backoff delay.
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 /// The maximum backoff of a unary call. It is short because an election takes well under a second.
-const BACKOFF_MAX: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// The longest retry delay that the client honors when an overloaded node asks it to back off.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 /// The maximum timeout for one attempt. It keeps an unresponsive node from using up the call's whole deadline.
@@ -25,7 +25,7 @@ pub(crate) const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(50);
 /// capacity, so under heavy load an id may be evicted before the 60 s deduplication window ends.
 const DEDUPLICATION_WINDOW_MIN: Duration = Duration::from_secs(10);
 /// The minimum timeout for an attempt. If less time remains, the call fails without another attempt.
-const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+pub(crate) const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// The maximum number of attempts per call. This is a backstop; the deadline normally expires first.
 const ATTEMPTS_MAX: usize = 1_000;
 
@@ -49,12 +49,14 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new(node_count: usize, max_delay: Duration, jitter_seed: Option<u64>) -> Self {
+        // The jitter adds up to 100% to a delay, after the builder's maximum has been applied.
+        let max_before_jitter = max_delay / 2;
         let delays = ExponentialBuilder::new()
             .with_jitter()
             // Without its `std` feature, the `backon` crate would use the same seed in every process.
             .with_jitter_seed(jitter_seed.unwrap_or_else(random_u64))
-            .with_min_delay(BACKOFF_MIN.min(max_delay))
-            .with_max_delay(max_delay)
+            .with_min_delay(BACKOFF_MIN.min(max_before_jitter))
+            .with_max_delay(max_before_jitter)
             .without_max_times()
             .build();
         Self {
@@ -332,6 +334,14 @@ mod tests {
             attempts.next_timeout(now + Duration::from_secs(9)),
             Duration::from_secs(1)
         );
+    }
+
+    #[test]
+    fn jitter_does_not_exceed_the_maximum_delay() {
+        for max_delay in [10, 100, 2_000].map(Duration::from_millis) {
+            let longest = Backoff::new(1, max_delay, Some(7)).delays.take(100).max().unwrap();
+            assert!((max_delay / 2..=max_delay).contains(&longest), "{longest:?}");
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ const LIST_ATTEMPTS_MAX: u32 = 5;
 /// A safety limit on the number of pages per list, far above what a real cluster returns.
 const PAGES_MAX: usize = 100_000;
 /// The maximum backoff before unconfirmed renewals are retried.
-const RENEW_BACKOFF_MAX: Duration = Duration::from_millis(400);
+const RENEW_BACKOFF_MAX: Duration = Duration::from_millis(800);
 
 /// Wraps a method of a generated stub for [`Client::call`].
 macro_rules! stub {
