@@ -176,18 +176,38 @@ async fn set_anonymous_access(session: &mut Session, role: v1::grant::Role) -> R
     // not prevent the change.
     let before = match role {
         v1::grant::Role::Admin | v1::grant::Role::Write => None,
-        _ => session.client.with_timeout(WARNING_TIMEOUT).auth_status().await.ok(),
+        _ => Some(session.client.with_timeout(WARNING_TIMEOUT).auth_status().await),
     };
     let response = session.client.set_anonymous_access(role).await?;
-    let callers = before.map(|status| status.anonymous_callers).unwrap_or_default();
-    if let Some(example) = callers.iter().find(|usage| usage.open_streams > 0) {
-        session.output.print_note(&format!(
-            "callers without a token, such as {}, had open streams. They can no longer renew leases, so their \
-             instances will expire. To restore their access, run `roster auth anonymous write`",
-            example.caller
-        ));
+    let note = before.and_then(|before| match before {
+        Ok(status) => open_streams_warning(&status, role).or_else(|| {
+            let names = status.unreachable_members.join(", ");
+            (!names.is_empty()).then(|| format!("cannot check for open streams: no response from {names}"))
+        }),
+        Err(error) => Some(format!("cannot check for open streams: {error}")),
+    });
+    if let Some(note) = note {
+        session.output.print_note(&note);
     }
     session.output.print_response(&response, || [describe_anonymous(role)])
+}
+
+/// Returns a warning if `role` takes away access that the open streams of anonymous callers may need.
+fn open_streams_warning(before: &v1::GetAuthStatusResponse, role: v1::grant::Role) -> Option<String> {
+    use v1::grant::Role::{Admin, None as NoAccess, Read, Write};
+    let effect = match (before.anonymous(), role) {
+        (Admin | Write, Read) => "If they renew leases, their instances will expire",
+        (Admin | Write, NoAccess) => "Their watches are closed. If they renew leases, their instances will expire",
+        (Read, NoAccess) => "Their watches are closed",
+        _ => return None,
+    };
+    let example = before.anonymous_callers.iter().find(|usage| usage.open_streams > 0)?;
+    Some(format!(
+        "callers without a token, such as {}, had open streams. {effect}. To undo this change, run \
+         `roster auth anonymous {}`",
+        example.caller,
+        before.anonymous().as_str_name().to_ascii_lowercase()
+    ))
 }
 
 async fn revoke(session: &mut Session, name: &TokenName) -> Result<(), Failure> {

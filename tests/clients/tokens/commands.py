@@ -62,12 +62,12 @@ def restricting_anonymous_access_warns_about_open_streams(harness):
     with closing(harness.new_cluster("streams", size=1).start()) as cluster:
         cluster.create_admin_token()
 
-        def warns(role: str) -> bool:
+        def warning(role: str) -> str:
             result = run_cli(cluster.binary, cluster.endpoints, "auth", "anonymous", role, token=cluster.token)
             assert_equal(result.returncode, 0, "exit code")
-            return "such as 127.0.0.1, had open streams" in result.stderr
+            return result.stderr
 
-        require(not warns("read"), "a warning without an open stream")
+        assert_equal(warning("read"), "", "warning without an open stream")
         cluster.cli("auth", "anonymous", "write")
         run = harness.new_process("anonymous-run")
         try:
@@ -75,8 +75,10 @@ def restricting_anonymous_access_warns_about_open_streams(harness):
             run.spawn([harness.binary, "run", "open/a", *flags, "--", "sleep", "600"])
             callers = lambda: json.loads(cluster.cli("-o", "json", "auth", "status")).get("anonymousCallers", [])
             poll("a stream is open", lambda: any(int(it.get("openStreams", 0)) for it in callers()), TIMEOUT_S)
-            require(not warns("write"), "a warning although renewals remain allowed")
-            require(warns("read"), "no warning about the open stream")
+            assert_equal(warning("write"), "", "warning while renewals remain allowed")
+            text = warning("read")
+            parts = ["such as 127.0.0.1", "instances will expire", "run `roster auth anonymous write`"]
+            require(all(part in text for part in parts) and "watches" not in text, f"unexpected warning: {text!r}")
         finally:
             kill_group(run)
 
