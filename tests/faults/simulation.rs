@@ -24,7 +24,7 @@ struct Arguments {
     #[arg(long)]
     members: bool,
     /// Number of clients
-    #[arg(long, default_value_t = 11)]
+    #[arg(long, default_value_t = 12)]
     clients: usize,
     /// Duration of the random fault phase, in simulated seconds
     #[arg(long, default_value_t = 12)]

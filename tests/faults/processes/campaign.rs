@@ -184,7 +184,13 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<RunResults> {
         Some(minutes) => {
             let duration = Duration::from_secs_f64(minutes * 60.0);
             for round in 0.. {
-                let remaining = duration.saturating_sub(started_at.elapsed());
+                // The length of a round decides which coverage it requires, so a replay must not shorten the first one.
+                let elapsed = if round == 0 {
+                    Duration::ZERO
+                } else {
+                    started_at.elapsed()
+                };
+                let remaining = duration.saturating_sub(elapsed);
                 if remaining < ROUND_DURATION / 4 && round > 0 {
                     break;
                 }

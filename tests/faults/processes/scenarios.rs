@@ -180,8 +180,7 @@ impl Scenario {
     pub(crate) fn required_coverage(&self) -> RequiredCoverage {
         let any = |predicate: fn(FaultKind) -> bool| self.fault_steps().iter().any(|step| predicate(step.0));
         RequiredCoverage {
-            // Require fewer calls if the clients are stopped during the faults, because they then run only briefly
-            // before and after the faults.
+            // Require fewer calls if the clients are stopped during the faults, because they then run only briefly.
             completed_calls: if self.has_traffic_during_faults { 200 } else { 50 },
             leader_hit: any(|fault| {
                 let all = matches!(

@@ -69,8 +69,10 @@ pub enum ClientKind {
     /// Sends linearizable and stale reads to all nodes: Get, paginated List, and reads of leases, services and
     /// namespaces.
     Reader,
-    /// Runs one watch at a time and resumes it on random nodes. Some of these clients read slowly.
+    /// Runs one watch at a time and resumes it on random nodes.
     Watcher,
+    /// Like [`Self::Watcher`], but sometimes stops reading for a few seconds.
+    SlowWatcher,
     /// Multiplexes many watches on one stream.
     MultiWatcher,
     /// Registers, watches and reads through the client library.
@@ -86,7 +88,7 @@ pub enum ClientKind {
 
 impl ClientKind {
     /// All kinds.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Registrar,
         Self::Agent,
         Self::Updater,
@@ -97,16 +99,16 @@ impl ClientKind {
         Self::Zombie,
         Self::Renewer,
         Self::KeyUser,
+        Self::SlowWatcher,
     ];
 
-    /// Returns a kind for each client, in a mix that is chosen to exercise every checker. The first ten clients cover
-    /// all kinds. The eleventh is a second `KeyUser`, so that two clients contend for the lock and the queue.
+    /// Returns a kind for each client, in a mix that is chosen to exercise every checker. The first eleven clients
+    /// cover all kinds. The twelfth is a second `KeyUser`, so that two clients contend for the lock and the queue.
     #[must_use]
     pub fn mix(clients: usize) -> Vec<Self> {
         let extra_kinds = [
             Self::Registrar,
             Self::Reader,
-            Self::Watcher,
             Self::Registrar,
             Self::Updater,
             Self::Watcher,
@@ -182,7 +184,7 @@ pub async fn run_client(
         ClientKind::Agent => agent::run(session).await,
         ClientKind::Updater => updater::run(session).await,
         ClientKind::Reader => reader::run(session).await,
-        ClientKind::Watcher => watcher::run(session).await,
+        ClientKind::Watcher | ClientKind::SlowWatcher => watcher::run(session, kind == ClientKind::SlowWatcher).await,
         ClientKind::MultiWatcher => multi_watcher::run(session).await,
         ClientKind::LibraryUser => library::run(session).await,
         ClientKind::Zombie => zombie::run(session).await,

@@ -22,9 +22,9 @@ const WATCHES_PER_STREAM: std::ops::Range<i64> = 2..7;
 const REQUEST_QUEUE_CAPACITY: usize = 32;
 /// The timeout for opening the stream and for receiving each message.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
-/// The time after which the client closes its first stream. Later streams only end by chance or because of a fault, so
-/// without this limit, a short run might never resume a watch.
-const FIRST_STREAM_DURATION: Duration = Duration::from_secs(3);
+/// The time after which the client closes a stream that resumes no watch. Other streams only end by chance or because
+/// of a fault, so without this limit, a short run might never resume a watch.
+const FRESH_STREAM_DURATION: Duration = Duration::from_secs(3);
 /// The pause before the next stream.
 const RECONNECT_DELAY: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(300);
 
@@ -38,12 +38,11 @@ struct RunningWatch {
 /// Runs the client until it is stopped. Each stream resumes the watches of the previous one.
 pub(super) async fn run(mut session: Session) {
     let mut to_resume: Vec<WatchSpec> = Vec::new();
-    let mut leave_at = Some(Instant::now() + FIRST_STREAM_DURATION);
     while session.is_running() {
         while i64::try_from(to_resume.len()).unwrap_or(i64::MAX) < session.rng.random_range(WATCHES_PER_STREAM) {
             to_resume.push(WatchSpec::random(&mut session));
         }
-        to_resume = run_stream(&mut session, to_resume, leave_at.take()).await;
+        to_resume = run_stream(&mut session, to_resume).await;
         session.switch_node();
         let pause = session.rng.random_range(RECONNECT_DELAY);
         session.sleep(pause).await;
@@ -51,7 +50,9 @@ pub(super) async fn run(mut session: Session) {
 }
 
 /// Runs one stream on one node. Returns its watches, for the next stream to resume.
-async fn run_stream(session: &mut Session, watches: Vec<WatchSpec>, leave_at: Option<Instant>) -> Vec<WatchSpec> {
+async fn run_stream(session: &mut Session, watches: Vec<WatchSpec>) -> Vec<WatchSpec> {
+    let resumes = watches.iter().any(|spec| matches!(spec.start, Start::After(_)));
+    let leave_at = (!resumes).then(|| Instant::now() + FRESH_STREAM_DURATION);
     let (requests, outgoing) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let mut running: BTreeMap<i64, RunningWatch> = BTreeMap::new();
     let mut next_id = 1;

@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// The total time to keep retrying a write that has a request id. This value, [`ATTEMPT_TIMEOUT`] and
-/// [`BACKOFF_BETWEEN_ROUNDS`] match the client library's retry policy (`crates/client/src/retry.rs`).
+/// [`BACKOFF_BETWEEN_ROUNDS`] match the client library's retry policy (`crates/client/src/retry.rs`), without its
+/// jitter.
 const RETRY_DURATION: Duration = Duration::from_secs(10);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_BETWEEN_ROUNDS: std::ops::RangeInclusive<Duration> =

@@ -55,7 +55,8 @@ const EXPECTED_CALLS: [&str; 27] = [
 ];
 /// The watch events that must occur. The test can't wait for them as it does for calls, because a watch is only
 /// recorded once it ends.
-const EXPECTED_WATCH_EVENTS: [&str; 11] = [
+const EXPECTED_WATCH_EVENTS: [&str; 12] = [
+    "slow watch",
     "watch from snapshot",
     "watch from after",
     "watch from now",
@@ -173,6 +174,9 @@ fn event_counts(history: &History) -> BTreeMap<String, usize> {
                 Start::Now => "now",
             }
         ));
+        if watch.slow {
+            count("slow watch".into());
+        }
         match &watch.ended {
             Some(ended) => count(format!("watch ended {}", reason_code(&ended.reason))),
             None => count("watch open".into()),

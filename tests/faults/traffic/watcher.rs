@@ -91,9 +91,8 @@ impl WatchSpec {
     }
 }
 
-/// Runs the client until it is stopped.
-pub(super) async fn run(mut session: Session) {
-    let slow = session.client_id.is_multiple_of(3);
+/// Runs the client until it is stopped. A `slow` client sometimes stops reading for a while.
+pub(super) async fn run(mut session: Session, slow: bool) {
     let mut old_positions: Vec<i64> = Vec::new();
     let mut spec = new_watch(&mut session, &old_positions).await;
     if slow {
