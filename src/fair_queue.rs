@@ -55,7 +55,7 @@ pub(crate) fn for_client<F: Future>(client_key: u64, work: F) -> impl Future<Out
 /// Like [`for_client`], but calls `client_key` each time `work` waits for a turn. Use this if `work` authenticates the
 /// client, because authentication changes the client's key.
 #[cfg(feature = "server")]
-pub(crate) fn for_client_with<F: Future>(
+pub(crate) fn for_dynamic_client<F: Future>(
     client_key: impl Fn() -> u64 + Send + 'static,
     work: F,
 ) -> impl Future<Output = F::Output> {

@@ -92,7 +92,7 @@ pub struct Settings {
     /// Answer DNS queries with SERVFAIL after this long without contact with the cluster [default: no limit]
     #[arg(long, value_name = "DURATION")]
     pub dns_max_age: Option<String>,
-    /// Log level or filter: error, warn, info, debug, or for example info,roster::agent=debug
+    /// Log level (error, warn, info or debug), or a filter such as info,roster::agent=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Log one JSON object per line

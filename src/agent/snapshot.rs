@@ -328,7 +328,7 @@ mod tests {
 
     /// Returns the snapshot that results from registering the instance `id` at the address `h:1`, or from removing it
     /// if `exists` is false.
-    fn after(snapshot: &Snapshot, id: &str, exists: bool) -> Snapshot {
+    fn after_change(snapshot: &Snapshot, id: &str, exists: bool) -> Snapshot {
         after_change_in(snapshot, "shop.Web", id, exists)
     }
 
@@ -371,7 +371,7 @@ mod tests {
             ("a", false, None),
             ("b", false, Some([Some("b"), None])),
         ] {
-            let next = after(&snapshot, id, exists);
+            let next = after_change(&snapshot, id, exists);
             let change = next.path_changes(&snapshot, mount, |_| true).pop();
             let sides = change.as_ref().map(|change| [&change.before, &change.after]);
             let ids = sides.map(|sides| sides.map(|side| side.as_ref().map(|it| it.key().id.as_str())));
@@ -400,7 +400,7 @@ mod tests {
 
     #[test]
     fn suffixes_match_whole_labels_of_existing_services() {
-        let snapshot = after(&Snapshot::default(), "a", true);
+        let snapshot = after_change(&Snapshot::default(), "a", true);
         assert!(snapshot.has_service_with_suffix("default", "web"));
         for (namespace, suffix) in [("default", "eb"), ("default", "shop.web"), ("a", "web")] {
             assert!(
@@ -408,6 +408,6 @@ mod tests {
                 "{namespace} {suffix}"
             );
         }
-        assert!(!after(&snapshot, "a", false).has_service_with_suffix("default", "web"));
+        assert!(!after_change(&snapshot, "a", false).has_service_with_suffix("default", "web"));
     }
 }

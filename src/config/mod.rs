@@ -96,7 +96,7 @@ pub struct Settings {
     /// Interval at which the leader checks that all members have the same state [default: 1h]
     #[arg(long, env = "ROSTER_STATE_CHECK_INTERVAL", value_name = "DURATION")]
     pub state_check_interval: Option<String>,
-    /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
+    /// Log level (error, warn, info or debug), or a filter such as info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Log one JSON object per line

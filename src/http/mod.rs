@@ -56,7 +56,7 @@ use tracing::Instrument as _;
 use self::error::{Error, Result};
 use crate::{
     allowed_hosts::AllowedHosts,
-    fair_queue::for_client_with,
+    fair_queue::for_dynamic_client,
     metrics::http_responses,
     mount::Mounts,
     quota::Quota,
@@ -172,7 +172,7 @@ where
         let span = tracing::debug_span!("http", method = %request.method(), path = request.uri().path());
         let response = self.clone().serve_http(request.map(Body::new));
         let connection = Arc::clone(self.api.connection());
-        let response = for_client_with(move || connection.client_key(), response);
+        let response = for_dynamic_client(move || connection.client_key(), response);
         Box::pin(async { Ok(response.await.map(tonic::body::Body::new)) }.instrument(span))
     }
 }

@@ -23,7 +23,7 @@ use super::types::TypeConfig;
 const EMPTY_APPEND_DELAY_MAX: Duration = Duration::from_millis(1);
 /// The threshold for delaying empty appends. A delay only pays off if new entries follow the empty append within
 /// `EMPTY_APPEND_DELAY_MAX`, so the leader starts delaying only after that has happened this many times in a row.
-const MERGEABLE_NOTICES_MIN: u32 = 8;
+const EMPTY_APPEND_STREAK_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -81,7 +81,7 @@ impl<S: Stream<Item = Append> + Unpin> EmptyAppendFilter<S> {
                 return Some(append);
             }
             self.first_notice_at.get_or_insert_with(Instant::now);
-            if self.streak < MERGEABLE_NOTICES_MIN {
+            if self.streak < EMPTY_APPEND_STREAK_MIN {
                 return Some(append);
             }
             self.pending_notice = Some(append);
@@ -151,7 +151,7 @@ mod tests {
         /// index). Returns the stream and the last commit index sent.
         async fn start_delaying_notices() -> (Self, u64) {
             let mut stream = Self::start().await;
-            let last = u64::from(MERGEABLE_NOTICES_MIN);
+            let last = u64::from(EMPTY_APPEND_STREAK_MIN);
             for index in 1..=last {
                 stream.send(commit_notice(index));
                 assert_eq!(stream.drain().await, [(0, index)], "notices aren't delayed yet");

@@ -99,7 +99,7 @@ impl State {
         }
     }
 
-    pub fn counts_view(&self) -> ServiceCountsView {
+    pub fn service_counts_view(&self) -> ServiceCountsView {
         ServiceCountsView(self.summaries.services.clone())
     }
 

@@ -59,7 +59,7 @@ pub struct DevOptions {
     /// The agent's TOML file; its etcd mounts are served by the nodes
     #[arg(long, value_name = "FILE", requires = "agent")]
     config: Option<PathBuf>,
-    /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
+    /// Log level (error, warn, info or debug), or a filter such as info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     log: Option<String>,
     /// Log one JSON object per line

@@ -450,9 +450,8 @@ pub(super) fn batching_window(watches: usize, busy: bool) -> Duration {
     per_watch.saturating_mul(watches).min(max)
 }
 
-/// Returns the time until the current batching window ends. `window` is the length of a window, and a window ends
-/// whenever the node's `uptime` reaches a multiple of that length. If no more than a quarter of the current window is
-/// left, returns the time until the next one ends.
+/// Returns the time until the next batching boundary that is more than `window / 4` away. The boundaries fall where the
+/// node's `uptime` is a multiple of `window`.
 ///
 /// Because all watches share these boundaries, watchers with the same selector read at the same time and share one
 /// encoded response.

@@ -99,7 +99,7 @@ impl ServicesStream {
             result = self.send_snapshot(&sample, &state) => result?,
             error = wait_until_too_far_behind(|| self.node.hub().view().state.replaced_bytes_since(&state)) => return Err(error),
         }
-        let mut counts = state.counts_view();
+        let mut counts = state.service_counts_view();
         drop(state);
         loop {
             sleep(STEP_INTERVAL).await;
@@ -140,7 +140,7 @@ impl ServicesStream {
             let (sample, state) = Sample::take(&node);
             (
                 sample,
-                state.counts_view(),
+                state.service_counts_view(),
                 state.services_changed_since(&sent, namespace.as_ref()),
             )
         });

@@ -154,8 +154,8 @@ impl Tls {
                 tracing::info!("certificates reloaded");
             }
             if matches!(results, [Ok(true), _]) || reconnects.allow() {
-                // Skip re-verifying the certificates of open connections in this iteration, so that calls on the old
-                // connections have time to finish.
+                // Reconnect now, but wait until a later iteration to re-verify the old connections, so that their calls
+                // have time to finish.
                 reconnect();
             } else {
                 self.0.verifications.send_replace(());

@@ -504,8 +504,8 @@ impl Inner {
             // lagged.
             let gives_up = cost > 4 * limits.publish_cost;
             if gives_up {
-                // Skip watches that cover only stored keys. They never run a catch-up, so if they were marked as
-                // lagged, they would retain their resume points forever.
+                // Skip empty selectors, which belong to watches on stored keys only. These watches never catch up, so
+                // once marked as lagged, they would retain their resume points forever.
                 let groups = self.groups.iter().filter(|(_, group)| !group.selector.covers_nothing());
                 group_ids = groups.map(|(id, _)| id).collect();
             }

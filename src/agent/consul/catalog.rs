@@ -93,8 +93,8 @@ pub(super) async fn serve(context: &Arc<Context>, read: Read, params: &Params) -
     }
 }
 
-/// Returns the index of a result: the revision of its last change, plus one. An index of 0 would make clients spin, and
-/// using 1 for both revision 0 and revision 1 would hide the first registration from them.
+/// Returns Consul's blocking-query index for a result: the revision of its last change, plus one. Clients busy-loop on
+/// index 0. Clamping to 1 instead would hide the first registration, because revisions 0 and 1 would share an index.
 fn index(snapshot: &Snapshot, selector: &Selector) -> u64 {
     snapshot.changed_at(selector).0 + 1
 }

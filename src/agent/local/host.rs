@@ -166,8 +166,8 @@ impl Host {
         self.services.is_empty() && self.checks.is_empty() && self.maintenance.is_none()
     }
 
-    /// Turns maintenance mode on or off for the service `id`, or for the whole host if `id` is `None`. Returns the ids
-    /// of the affected services.
+    /// Enables maintenance mode if `reason` is set, and disables it otherwise. Applies to the service `id`, or to the
+    /// whole host if `id` is `None`. Returns the ids of the affected services.
     pub(super) fn set_maintenance(&mut self, id: Option<&str>, reason: Option<String>) -> Option<Vec<String>> {
         let maintenance = match id {
             Some(id) => &mut self.services.get_mut(id)?.maintenance,

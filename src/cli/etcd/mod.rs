@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefix_ends_after_last_byte_that_can_grow() {
+    fn prefix_end_increments_last_non_ff_byte() {
         for (prefix, key, range_end) in [
             (&b"a/"[..], &b"a/"[..], &b"a0"[..]),
             (b"a\xff", b"a\xff", b"b"),

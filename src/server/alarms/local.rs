@@ -28,7 +28,7 @@ pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration
         (AlarmKind::DiskSpaceLow, describe_disk_space(node.raft().disk_space(), disk)),
         (AlarmKind::DiskSlow, text_if(disk.is_slow, "has waited more than 2 s for a write to its disk")),
         (AlarmKind::Overloaded, text_if(service::is_overloaded(), "is overloaded: it delays or rejects new calls")),
-        (AlarmKind::TooManyConnections, describe_connections(&sources.quotas.connections)),
+        (AlarmKind::TooManyConnections, describe_high_connection_usage(&sources.quotas.connections)),
         (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_cert_expiry)),
         (AlarmKind::CertificateInvalid, tls.and_then(describe_reload_error)),
         (AlarmKind::LogOutputBlocked, text_if(telemetry::is_blocked(), "cannot write log messages to standard error")),
@@ -51,7 +51,7 @@ fn check_quorum_disk_space(node: &Node) -> Option<Problem> {
     is_full.then(|| Problem::new(AlarmKind::DiskFull, None, text))
 }
 
-fn describe_connections(connections: &Quota) -> Option<String> {
+fn describe_high_connection_usage(connections: &Quota) -> Option<String> {
     let limit = connections.limit();
     (connections.used() * 10 >= limit * 9).then(|| format!("has used 90 % of its {limit} client connections"))
 }

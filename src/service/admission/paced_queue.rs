@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn client_does_not_wait_behind_all_waiters_of_another() {
+    async fn busy_client_does_not_starve_others() {
         let queue = PacedQueue::new();
         let keys = [1; 100].into_iter().chain([2]);
         let waiters: FuturesUnordered<_> = keys.map(|key| queue.wait(key).map(move |()| key)).collect();

@@ -102,8 +102,8 @@ fn choose_victims(connections: &[Arc<Connection>], target_bytes: usize) -> Vec<&
             .or_default()
             .push((connection.charged_bytes.load(Relaxed), &**connection));
     }
-    // Sort each client's connections by charged memory, smallest first, and use the running total as each connection's
-    // rank. The highest-ranked connections are evicted first.
+    // Rank each connection by the memory that its client would still be charged after losing its larger connections.
+    // Evicting in descending order then always takes the largest connection of the most heavily charged client.
     let (mut ranked, mut total) = (Vec::new(), 0);
     for mut connections in clients.into_values() {
         connections.sort_unstable_by_key(|(bytes, _)| *bytes);

@@ -40,9 +40,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal_time(input, it.call)).collect();
         let unchecked = latest.iter().filter(|latest| **latest == RunNanos::MAX).count();
         findings.count_checked("I7", group.commands.len().saturating_sub(unchecked));
-        // Each command comes from a different attempt. So when the nth command from the end was proposed, at least n
-        // attempts must still have been within their deadline: one for that command, and one for each later command.
-        // Check this for every n (`needed`).
+        // Each command comes from a different attempt. When a command was proposed, it and every later command
+        // therefore each needed an attempt whose deadline hadn't passed. `needed` counts these commands.
         let late = (1..).zip(group.commands.iter().rev()).find(|(needed, position)| {
             let in_time = latest.iter().filter(|latest| **latest >= earliest[**position].at);
             in_time.count() < *needed

@@ -34,8 +34,8 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Returns the id of the invariant that a record from a watch violates. If the record is valid, falls back to `W8`,
-/// the catch-all for an incorrect snapshot.
+/// Returns the id of the invariant to report for an unexpected record in a watch. If nothing is wrong with the record
+/// itself, returns `W8`, the catch-all for an incorrect snapshot.
 pub(super) fn violated_invariant(input: &CheckInput<'_>, selector: &Selector, record: &Record) -> &'static str {
     let version = input
         .replay

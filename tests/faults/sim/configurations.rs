@@ -27,7 +27,7 @@ pub(super) struct ConfigurationEntry {
 impl ConfigurationEntry {
     /// Reads the entry at `index` of a machine's log. Returns `None` unless it is a membership entry.
     pub(super) fn read(machine: &Machine, index: u64) -> Option<Self> {
-        let record = machine.disk.archived_record(index)?;
+        let record = machine.disk.record_including_purged(index)?;
         let Payload::Membership(configuration) = committed_log::decode(machine, index, &record).payload else {
             return None;
         };
@@ -125,7 +125,7 @@ impl Configurations {
     ) -> Result<(), String> {
         let committed_index = status.committed_index.0;
         for index in self.next_index..=committed_index {
-            if let (Some(recorder), Some(record)) = (&self.recorder, leader.disk.archived_record(index)) {
+            if let (Some(recorder), Some(record)) = (&self.recorder, leader.disk.record_including_purged(index)) {
                 committed_log::record_entry(leader, index, &record, recorder);
             }
             if let Some(entry) = ConfigurationEntry::read(leader, index) {

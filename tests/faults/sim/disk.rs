@@ -278,7 +278,7 @@ impl Disk {
     }
 
     /// Like [`Disk::record`], but also finds purged entries.
-    pub(super) fn archived_record(&self, index: u64) -> Option<Bytes> {
+    pub(super) fn record_including_purged(&self, index: u64) -> Option<Bytes> {
         let inner = self.lock();
         let archived = || inner.purged.get(&index).or(inner.durable.get(index));
         inner.visible.get(index).or_else(archived).cloned()

@@ -420,7 +420,7 @@ pub(crate) fn in_zone(selector: Selector, zone: &str) -> Selector {
     }
 }
 
-/// Returns the default limits, changed so that watchers receive one revision at a time.
+/// Returns limits under which watchers receive one revision at a time.
 pub(crate) fn one_revision_per_step() -> HubLimits {
     HubLimits {
         step_changes: 1,

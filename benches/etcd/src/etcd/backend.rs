@@ -14,7 +14,7 @@ use roster_client::{Endpoint, Endpoints};
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
 
-use super::{connection::EtcdConnection, error::with_timeout, keepalive::Renewal, plain_keys::PlainKeys};
+use super::{connection::EtcdConnection, error::with_timeout, keepalive::Renewal, plain_keys::PlainKeyWriter};
 
 /// The timeout for setup calls.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,11 +25,11 @@ pub(super) struct Etcd {
     endpoints: Endpoints,
     /// The connection for setup calls, which all go to the first node.
     setup_connection: EtcdConnection,
-    plain_keys: Option<PlainKeys>,
+    plain_keys: Option<PlainKeyWriter>,
 }
 
 impl Etcd {
-    pub(super) async fn new(endpoints: Endpoints, plain_keys: Option<PlainKeys>) -> Result<Self, Failure> {
+    pub(super) async fn new(endpoints: Endpoints, plain_keys: Option<PlainKeyWriter>) -> Result<Self, Failure> {
         let setup_connection = connect(&endpoints.as_slice()[0]).await?;
         Ok(Self {
             endpoints,

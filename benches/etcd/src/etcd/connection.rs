@@ -16,7 +16,7 @@ use super::{
     error::{client_error, with_timeout},
     keepalive::{self, Renewal},
     keys,
-    plain_keys::PlainKeys,
+    plain_keys::PlainKeyWriter,
     watch,
 };
 
@@ -28,7 +28,7 @@ pub(super) struct EtcdConnection {
     channel: Channel,
     timeout: Duration,
     renewals: RenewalStream,
-    plain_keys: Option<PlainKeys>,
+    plain_keys: Option<PlainKeyWriter>,
 }
 
 /// A keep-alive stream that renews one lease at a time. The stream is opened on first use and reused until it fails.
@@ -46,7 +46,7 @@ impl EtcdConnection {
     pub(super) async fn new(
         channel: Channel,
         timeout: Duration,
-        plain_keys: Option<PlainKeys>,
+        plain_keys: Option<PlainKeyWriter>,
     ) -> Result<Self, Failure> {
         let client = Client::from_channel(etcd_client::Channel::Tonic(channel.clone()), None).await;
         Ok(Self {

@@ -21,7 +21,7 @@ use roster_bench::{Console, Session, Workload, measure::Report};
 use roster_client::Endpoints;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::plain_keys::{KeyWrite, PlainKeys};
+use self::plain_keys::{KeyWrite, PlainKeyWriter};
 use crate::error::Error;
 
 /// Runs a workload against an etcd cluster, and prints the same JSON object as `roster bench -o json`
@@ -48,7 +48,7 @@ impl EtcdArgs {
             interrupts.push(stream::poll_fn(move |context| signal.poll_recv(context)));
         }
         let session = Session {
-            backend: backend::Etcd::new(endpoints, self.keys.map(PlainKeys::new)).await?,
+            backend: backend::Etcd::new(endpoints, self.keys.map(PlainKeyWriter::new)).await?,
             timeout: None,
             console: &mut JsonConsole,
             interrupts: interrupts.boxed(),

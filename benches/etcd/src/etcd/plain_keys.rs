@@ -18,13 +18,13 @@ pub(super) enum KeyWrite {
 
 /// Writes plain keys for one client.
 #[derive(Clone)]
-pub(super) struct PlainKeys {
+pub(super) struct PlainKeyWriter {
     write: KeyWrite,
     /// The last known `mod_revision` of each key that this client writes with compare-and-swap.
     revisions: HashMap<String, i64>,
 }
 
-impl PlainKeys {
+impl PlainKeyWriter {
     pub(super) fn new(write: KeyWrite) -> Self {
         let revisions = HashMap::new();
         Self { write, revisions }
