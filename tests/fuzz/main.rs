@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
 use roster::{allowed_hosts, model, mount, registry, wire};
@@ -26,10 +27,18 @@ const MUTATION_TIME_MAX: Duration = Duration::from_secs(3);
 const INPUT_MAX_BYTES: usize = 8 << 10;
 const DEFAULT_RNG_SEED: u64 = 20_261_121;
 
-/// Returns the stored corpus of a target.
+/// Returns the stored inputs of a target. Its corpus is one file with an input in base64 on each line.
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fuzz/corpus/{}.base64", target.name));
+    let packed = fs::read_to_string(path).expect("every target has a corpus: run scripts/fuzz --keep");
+    let decode = |line| BASE64_STANDARD.decode(line).expect("the corpus is in base64");
+    packed.lines().map(decode).chain(regressions(target)).collect()
+}
+
+/// Returns the inputs that have found a bug in a target. Each is a file that is named after the bug.
+fn regressions(target: &Target) -> Vec<Vec<u8>> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fuzz/corpus")
+        .join("tests/fuzz/regressions")
         .join(target.name);
     let mut files: Vec<_> = fs::read_dir(&dir)
         .map(|entries| {
@@ -82,24 +91,30 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
 }
 
 #[test]
-fn fuzz_targets_find_no_bugs() {
-    let seed = std::env::var("FUZZ_SEED").map_or(DEFAULT_RNG_SEED, |text| text.parse().expect("FUZZ_SEED is a number"));
+fn stored_inputs_find_no_bugs() {
     for target in TARGETS {
-        let mut rng = SmallRng::seed_from_u64(seed);
-        let mut inputs = target.seeds();
-        for input in &inputs {
+        for input in target.seeds() {
             assert_eq!(
-                run(target, input, seed),
+                run(target, &input, DEFAULT_RNG_SEED),
                 Verdict::Accepted,
                 "target {} rejected its own seed: {input:?}",
                 target.name
             );
         }
-        let corpus_inputs = corpus(target);
-        for input in &corpus_inputs {
-            run(target, input, seed);
+        for input in corpus(target) {
+            run(target, &input, DEFAULT_RNG_SEED);
         }
-        inputs.extend(corpus_inputs);
+    }
+}
+
+#[test]
+#[ignore = "full tier: slow"]
+fn fuzz_targets_find_no_bugs() {
+    let seed = std::env::var("FUZZ_SEED").map_or(DEFAULT_RNG_SEED, |text| text.parse().expect("FUZZ_SEED is a number"));
+    for target in TARGETS {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut inputs = target.seeds();
+        inputs.extend(corpus(target));
         let started_at = Instant::now();
         let (mut mutations, mut accepted_count) = (0, 0);
         while mutations < MUTATIONS_MAX && started_at.elapsed() < MUTATION_TIME_MAX {
