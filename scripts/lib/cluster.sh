@@ -21,17 +21,8 @@ CLUSTER_FLAGS=()
 # setsid keeps Ctrl-C from reaching the nodes, so that the calling script can stop them itself.
 CLUSTER_WRAPPER=(setsid)
 
-free_ports() {
-  python3 - "$1" <<'PYTHON'
-import socket, sys
-
-# All sockets stay open until the last one is bound, so that no two ports are the same.
-sockets = [socket.socket() for _ in range(int(sys.argv[1]))]
-for s in sockets:
-    s.bind(("127.0.0.1", 0))
-print(*(s.getsockname()[1] for s in sockets))
-PYTHON
-}
+# free_ports COUNT: prints ports that stay reserved for this script until it exits.
+free_ports() { python3 -I "$ROSTER_ROOT/tests/prove/ports.py" "$1" $$; }
 
 cluster_configure() {
   CLUSTER_DIR=$1

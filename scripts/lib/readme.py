@@ -1,4 +1,4 @@
-"""Runs the examples in README.md. Usage: readme.py CHECKOUT DIR ENDPOINTS
+"""Runs the examples in README.md. Usage: readme.py CHECKOUT DIR ENDPOINTS FREE_PORT
 
 An example is a fenced block after a comment `<!-- example: NAME -->`:
 
@@ -12,7 +12,6 @@ other programs, the README's ports are replaced with free ones. The examples oth
 
 import pathlib
 import re
-import socket
 import subprocess
 import sys
 
@@ -76,15 +75,9 @@ def run_program(name, blocks, work_dir):
     print(f"PASS readme_{name} prints what the README shows")
 
 
-def free_port():
-    with socket.socket() as listener:
-        listener.bind(("", 0))
-        return listener.getsockname()[1]
-
-
 def main():
     checkout, work_dir, endpoints = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3].split(",")
-    text = (checkout / "README.md").read_text().replace("8080", str(free_port()))
+    text = (checkout / "README.md").read_text().replace("8080", sys.argv[4])
     for documented, actual in zip(README_ENDPOINTS, endpoints):
         text = text.replace(documented, actual)
     blocks = parse_examples(text)

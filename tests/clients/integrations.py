@@ -24,6 +24,7 @@ from pathlib import Path
 
 from prove.checks import CheckFailed, CheckSkipped, assert_equal, check, http_get, poll, require
 from prove.cluster import Process, child_env, free_port
+from prove.runner import REPO_ROOT
 
 from . import support
 from .support import run_suite

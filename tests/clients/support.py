@@ -37,7 +37,7 @@ def run_suite() -> None:
     parser = argparse.ArgumentParser(prog="scripts/test-clients NAME")
     parser.add_argument("--only", nargs="+", metavar="CHECK", help="run only these checks; CHECK may also be a prefix")
     parser.add_argument("--list", action="store_true", help="print the names of all checks and exit")
-    parser.add_argument("--seed", type=int, help="random seed (default: chosen at random)")
+    parser.add_argument("--seed", type=int, help=f"random seed (default: {runner.DEFAULT_SEED})")
     parser.add_argument("--keep", action="store_true", help="keep data and logs even if all checks pass")
     arguments = parser.parse_args()
     if arguments.list:

@@ -3,6 +3,7 @@
 `runner` runs the checks registered by the modules in `CHECK_MODULES`. The checks share these modules:
 
 - `cluster`: server processes
+- `ports`: ports that no other test uses
 - `peer_proxy`: a TCP proxy that cuts and delays traffic between nodes
 - `client`: API stubs and error parsing
 - `http2`: raw frames, for clients that misbehave

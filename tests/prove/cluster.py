@@ -6,10 +6,8 @@ Each node has its own data directory and log file under the run directory. All w
 from __future__ import annotations
 
 import os
-import random
 import re
 import signal
-import socket
 import subprocess
 import threading
 import time
@@ -20,28 +18,11 @@ import grpc
 from .checks import CheckFailed, assert_equal, http_get, poll, require
 from .client import ApiError, NodeClient, list_all, new_instance, parse_error, register
 from .peer_proxy import PeerProxy
+from .ports import free_port
 from .stubs import pb
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0
-# Stay below the ephemeral port range, so that an outgoing connection can't take a killed node's port.
-PORT_RANGE = range(15_000, 30_000)
-_used_ports: set = set()
-
-
-def free_port() -> int:
-    """Returns a free loopback TCP port. No port is returned twice."""
-    for port in random.SystemRandom().sample(PORT_RANGE, 500):
-        if port in _used_ports:
-            continue
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        _used_ports.add(port)
-        return port
-    raise CheckFailed("no free port")
 
 
 def child_env(**extra) -> dict:

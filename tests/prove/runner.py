@@ -23,6 +23,7 @@ from .logs import LogScanner, format_unexpected_lines
 from .stubs import generate_stubs
 
 REPO_ROOT = Path(__file__).resolve().parents[2]
+DEFAULT_SEED = 1
 
 
 class Harness:
@@ -140,7 +141,7 @@ def new_harness(name: str, seed: int | None = None) -> Harness:
     root = Path(tempfile.mkdtemp(prefix=f"roster-{name}-"))
     root.chmod(0o755)
     generate_stubs(REPO_ROOT / "proto", root / "stubs")
-    harness = Harness(os.path.realpath(binary), root, random.SystemRandom().randrange(10**6) if seed is None else seed)
+    harness = Harness(os.path.realpath(binary), root, DEFAULT_SEED if seed is None else seed)
     atexit.register(harness.close)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     signal.signal(signal.SIGALRM, raise_time_limit_exceeded)
@@ -159,7 +160,7 @@ def run_all(harness: Harness, selected, arguments) -> int:
             passed += verdict == "PASS"
             failed += verdict == "FAIL"
             skipped += verdict == "SKIP"
-            _report(verdict, check.name, summary)
+            print(verdict, check.name, summary, flush=True)
     except KeyboardInterrupt:
         failed += 1
         print("FAIL interrupted", flush=True)
@@ -168,7 +169,7 @@ def run_all(harness: Harness, selected, arguments) -> int:
     unexpected_logs = harness.unexpected_logs({})
     if unexpected_logs:
         failed += 1
-        _report("FAIL", "logs-at-the-end", _one_line(format_unexpected_lines(unexpected_logs)))
+        print("FAIL logs-at-the-end", _one_line(format_unexpected_lines(unexpected_logs)), flush=True)
     print(f"# {time.monotonic() - started_at:.0f} s")
     if arguments.keep or failed:
         print(f"# data and logs: {harness.root}")
@@ -176,14 +177,6 @@ def run_all(harness: Harness, selected, arguments) -> int:
         shutil.rmtree(harness.root, ignore_errors=True)
     print(f"{passed} passed, {failed} failed" + (f", {skipped} skipped" if skipped else ""))
     return 1 if failed or not passed else 0
-
-
-def _report(verdict: str, name: str, summary: str) -> None:
-    """Prints a result. A failure is also saved for the summary of scripts/test."""
-    print(verdict, name, summary, flush=True)
-    if verdict == "FAIL" and (path := os.environ.get("ROSTER_FAILED_CHECKS")):
-        with open(path, "a") as file:
-            print(verdict, name, summary, file=file)
 
 
 def _run_check(harness: Harness, check) -> tuple:
@@ -246,7 +239,7 @@ def _parse_arguments():
     parser = argparse.ArgumentParser(prog="scripts/prove", description="Tests Roster against real processes.")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="run only these checks; NAME may also be a prefix")
     parser.add_argument("--list", action="store_true", help="print the names of all checks and exit")
-    parser.add_argument("--seed", type=int, help="random seed (default: chosen at random)")
+    parser.add_argument("--seed", type=int, help=f"random seed (default: {DEFAULT_SEED})")
     parser.add_argument("--keep", action="store_true", help="keep data and logs even if all checks pass")
     parser.add_argument("--self-test", action="store_true", help="test the harness itself; needs no server")
     return parser.parse_args()

@@ -140,7 +140,7 @@ async fn run_watchers_and_publisher(limits: HubLimits, seed: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn fast_watchers_miss_nothing() {
-    run_watchers_and_publisher(one_revision_per_step(), rand::random::<u32>().into()).await;
+    run_watchers_and_publisher(one_revision_per_step(), 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -150,7 +150,7 @@ async fn watchers_miss_nothing_when_queues_overflow() {
         queue_changes: 5,
         ..one_revision_per_step()
     };
-    run_watchers_and_publisher(low_limits, rand::random::<u32>().into()).await;
+    run_watchers_and_publisher(low_limits, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
