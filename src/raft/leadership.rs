@@ -2,10 +2,17 @@
 
 use std::sync::Arc;
 
-use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use openraft::{
+    Instant as _, ServerState, async_runtime::watch::WatchReceiver as _, metrics::RaftServerMetrics,
+    type_config::alias::WatchReceiverOf,
+};
 use tokio::sync::watch;
 
-use super::{DiskSpace, Metrics, codec, handle::SharedState};
+use super::{
+    DiskSpace, Metrics, codec,
+    handle::SharedState,
+    types::{LogId, TypeConfig, Vote},
+};
 use crate::model::{LeaseTime, Member, NodeId, Term};
 
 /// A voter that lags by at most this many entries is considered caught up for a leadership transfer.
@@ -31,6 +38,38 @@ pub struct TermStart {
     pub base: LeaseTime,
 }
 
+/// The part of openraft's server metrics that determines [`Leadership`] and the members. On a follower, the rest changes
+/// with every append.
+#[derive(Clone, Copy, PartialEq)]
+struct CoreRole {
+    vote: Vote,
+    state: ServerState,
+    leader: Option<u64>,
+    configuration: Option<LogId>,
+}
+
+impl CoreRole {
+    fn of(metrics: &RaftServerMetrics<TypeConfig>) -> Self {
+        Self {
+            vote: metrics.vote,
+            state: metrics.state,
+            leader: metrics.current_leader,
+            configuration: *metrics.membership_config.log_id(),
+        }
+    }
+
+    /// Waits for a different role. Returns `None` when openraft has stopped.
+    async fn next(self, metrics: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) -> Option<Self> {
+        loop {
+            metrics.changed().await.ok()?;
+            let role = Self::of(&metrics.borrow_watched());
+            if role != self {
+                return Some(role);
+            }
+        }
+    }
+}
+
 /// Publishes leadership changes, and keeps the peers' addresses in sync with the configuration. When openraft stops,
 /// clears the leader and returns.
 pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::Sender<Leadership>) {
@@ -40,9 +79,10 @@ pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::
     let mut full_metrics = raft.core.metrics();
     let mut term_start = raft.progress.term_start.subscribe();
     let mut members = Vec::new();
-    // `full_metrics` changes on every iteration of openraft's event loop, so wait on `server_metrics`, which rarely
-    // changes. However, openraft updates `server_metrics` first, so `full_metrics` may still be stale on wakeup. In
-    // that case, `metrics_stale` makes the loop also wait for the next update of `full_metrics`.
+    let mut role = CoreRole::of(&server_metrics.borrow_watched());
+    // `full_metrics` changes on every iteration of openraft's event loop, so wait for a new role in
+    // `server_metrics`. However, openraft updates those first, so `full_metrics` may still be stale on wakeup. In that
+    // case, `metrics_stale` makes the loop also wait for the next update of `full_metrics`.
     let mut metrics_stale = true;
     loop {
         let (current, current_members) = current_leadership(&raft, &full_metrics.borrow_and_update());
@@ -59,13 +99,16 @@ pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::
             members = current_members;
         }
         tokio::select! {
-            changed = server_metrics.changed() => match changed {
-                Ok(()) => metrics_stale = true,
-                Err(_) => break,
+            changed = role.next(&mut server_metrics) => match changed {
+                Some(new_role) => {
+                    role = new_role;
+                    metrics_stale = true;
+                }
+                None => break,
             },
             _ = ticks.tick() => {}
-            // Also wake up on contact with the leader, which doesn't always change the metrics: after a restart, the
-            // metrics already report the leader from this node's stored vote.
+            // Also wake up on contact with the leader, which doesn't always change the role: the metrics keep
+            // reporting a leader while it is silent.
             () = raft.leader_contact.wait_for_new_contact() => {}
             Ok(()) = term_start.changed() => {}
             changed = full_metrics.changed(), if metrics_stale => match changed {
@@ -94,10 +137,12 @@ pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::
 /// Returns this node's view of the leadership state and the member list.
 fn current_leadership(raft: &SharedState, metrics: &Metrics) -> (Leadership, Vec<Member>) {
     let contact = raft.leader_contact.last();
+    let is_unknown_leader =
+        |term| term > metrics.current_term || (term == metrics.current_term && !metrics.vote.committed);
     let (term, leader, is_leader) = match contact {
         // If the disk is full, openraft can't store the new term, and its metrics keep reporting the old leader,
         // possibly this node. Trust the latest append instead.
-        Some((sender, _)) if sender.term > metrics.current_term => (sender.term, Some(sender.node_id), false),
+        Some((sender, _)) if is_unknown_leader(sender.term) => (sender.term, Some(sender.node_id), false),
         _ => (metrics.current_term, metrics.current_leader, metrics.state.is_leader()),
     };
     // openraft keeps reporting an unresponsive leader until another one is elected. Callers that wait for a leader, or

@@ -241,8 +241,17 @@ impl RaftLogReader<TypeConfig> for Log {
         };
         let message = internal::Vote::decode(bytes).map_err(CodecError::from)?;
         let vote = codec::vote_from_proto(Some(&message))?;
-        self.latest_vote.lock().get_or_insert(vote);
-        Ok(Some(vote))
+        let mut latest_vote = self.latest_vote.lock();
+        if latest_vote.is_some() {
+            return Ok(Some(vote));
+        }
+        *latest_vote = Some(vote);
+        // The node is starting. It keeps its vote, but forgets that the candidate has won. Otherwise, a former leader
+        // would campaign without a pre-vote, and a follower would refuse to vote for a whole leader lease (ADR 9).
+        Ok(Some(Vote {
+            committed: false,
+            ..vote
+        }))
     }
 }
 

@@ -15,8 +15,8 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption},
     raft::{
-        AppendEntriesRequest, SnapshotResponse, StreamAppendError, TransferLeaderError, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, TransferLeaderError,
+        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use tokio::sync::mpsc;
@@ -25,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use super::{
-    codec::{self, AppendResult, CodecError},
+    codec::{self, CodecError},
     commit_notice,
     disk_space::{DiskSpace, DiskSpaceTracker},
     quarantine::Acknowledgements,
@@ -53,7 +53,7 @@ const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type VoteResult = RpcResult<VoteResponse<TypeConfig>>;
-type AppendResponses<'s> = BoxStream<'s, RpcResult<AppendResult>>;
+type AppendResponses<'s> = BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>;
 
 /// Creates connections to other nodes, and tracks the acknowledgements and disk space reported in their responses.
 #[derive(Clone)]
@@ -86,7 +86,7 @@ impl Network {
         from: NodeId,
         term: u64,
         response: Result<internal::AppendResponse, Status>,
-    ) -> RpcResult<AppendResult> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let response = response.map_err(|status| match status.code() {
             Code::ResourceExhausted => {
                 self.disks.record(term, from, DiskSpace::Exhausted);
@@ -110,7 +110,7 @@ impl Network {
             Err(StreamAppendError::HigherVote(vote)) => check_term(vote)?,
             Ok(None) | Err(_) => {}
         }
-        Ok(result)
+        Ok(result.map_err(Into::into))
     }
 }
 
@@ -177,7 +177,7 @@ impl RaftConnection {
             vote: Some(codec::vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(codec::log_id_to_proto),
             pre_vote,
-            leader_transfer: request.leadership_transfer,
+            leader_transfer: request.leadership_transfer_from.is_some(),
         };
         let (mut client, message) = self.prepare(ConnectionClass::Control, message)?;
         let last_acked_commit = self.network.acknowledgements.last_acked_commit(self.target);
@@ -204,8 +204,7 @@ impl NetStreamAppend<TypeConfig> for RaftConnection {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // openraft's backoff delays the next request, not the next stream. Wait for the first request before
-            // connecting, or a node that refuses connections would be retried in a tight loop.
+            // Only a request tells which term the stream belongs to.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };

@@ -69,9 +69,6 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         heartbeat_interval: millis(heartbeat),
         election_timeout_min: millis(election_min),
         election_timeout_max: millis(election_max),
-        // A restarted leader must not resume leadership without winning a new election. Its log may be missing entries
-        // that its followers acknowledged in its last term, so acknowledged writes could be lost.
-        enable_leader_restore: Some(false),
         // A node that can't win an election must not depose a working leader.
         enable_pre_vote: Some(true),
         // A leader that can send but not receive must stop sending heartbeats. Otherwise its followers could never

@@ -44,10 +44,16 @@ impl Consensus for Raft {
             raft.check_running()?;
             let vote = codec::vote_from_proto(request.vote.as_ref())?;
             check_vote(from, &vote)?;
+            let leadership_transfer_from = if request.leader_transfer {
+                let own_vote = raft.core.with_raft_state(|state| *state.vote_ref()).await;
+                transferring_leader(&vote, own_vote.map_err(shutting_down)?)
+            } else {
+                None
+            };
             let vote_request = VoteRequest {
                 vote,
                 last_log_id: codec::optional_log_id_from_proto(request.last_log_id.as_ref())?,
-                leadership_transfer: request.leader_transfer,
+                leadership_transfer_from,
             };
             let response = if request.pre_vote {
                 raft.core.pre_vote(vote_request).await.map_err(shutting_down)?
@@ -84,15 +90,14 @@ impl Consensus for Raft {
         let requests = stream::unfold(incoming, async |mut incoming| Some((incoming.next().await?, incoming)));
         // openraft spawns a task for each stream. Enter Raft's runtime, because that task must run there.
         let _guard = self.shared.options.runtime.enter();
-        let window_guard = CloseWindowOnDrop {
-            window,
-            _task_token: self.shared.core_tasks.token(),
-        };
+        let task_token = self.shared.core_tasks.token();
         let disks = Arc::clone(&self.shared.disks);
         let responses = self.shared.core.stream_append(requests).map(move |result| {
-            window_guard.window.add_permits(1);
+            // The stream owns the token, which delays shutdown until the last response has been sent.
+            let _task_token = &task_token;
+            window.add_permits(1);
             let (result, disk_full) = (result.map_err(shutting_down)?, disks.local() >= DiskSpace::Full);
-            Ok(codec::append_response_to_proto(&result, disk_full))
+            Ok(codec::append_response_to_proto(&result.map_err(Into::into), disk_full))
         });
         let error = stream::iter(std::iter::from_fn(move || close_status.lock().take().map(Err)));
         Box::pin(responses.take_until(disk_is_full.cancelled_owned()).chain(error))
@@ -137,6 +142,12 @@ impl Consensus for Raft {
             Ok(TransferLeaderResponse { accepted })
         })
     }
+}
+
+/// Returns the leader that has transferred its leadership to `candidate`, if this node follows that leader. The request
+/// doesn't name it, but the target of a transfer campaigns in the next term, and a term has only one leader.
+fn transferring_leader(candidate: &Vote, own_vote: Vote) -> Option<Vote> {
+    (candidate.leader_id.term.checked_sub(1) == Some(own_vote.leader_id.term)).then_some(own_vote)
 }
 
 fn invalid_snapshot(reason: &str) -> Status {
@@ -288,19 +299,6 @@ fn verify(mut file: IncomingSnapshot, expected: &SnapshotMeta, fatal: &FatalErro
     Ok(Snapshot { meta, snapshot })
 }
 
-/// Closes the `window` semaphore when the response stream is dropped, so that no more requests are read.
-struct CloseWindowOnDrop {
-    window: Arc<Semaphore>,
-    /// Delays shutdown until the last response has been sent.
-    _task_token: TaskTrackerToken,
-}
-
-impl Drop for CloseWindowOnDrop {
-    fn drop(&mut self) {
-        self.window.close();
-    }
-}
-
 /// An incoming stream of appends. A broken stream suggests that the leader has died, so it triggers a
 /// [`failover`](super::failover).
 struct IncomingAppends {
@@ -402,6 +400,15 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+
+    #[test]
+    fn transfer_overrides_only_the_previous_leaders_lease() {
+        let leader = Vote::new_committed(4, 1);
+        assert_eq!(transferring_leader(&Vote::new(5, 2), leader), Some(leader));
+        for term in [0, 4, 6] {
+            assert_eq!(transferring_leader(&Vote::new(term, 2), leader), None);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_snapshot_transfer_times_out() {

@@ -32,10 +32,11 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<SharedEntry, u64, NodeAddress>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, NodeAddress>;
+    type Payload = openraft::EntryPayload<SharedEntry, Membership>;
     type Entry = openraft::Entry<CommittedLeader, Self::Payload>;
-    #[allow(deprecated, reason = "TokioRuntime moved to a crate that isn't a direct dependency")]
-    type AsyncRuntime = openraft::impls::TokioRuntime;
+    type AsyncRuntime = openraft_rt_tokio::TokioRuntime;
     type Responder<T: Send + 'static> = oneshot::Sender<T>;
     type Batch<T: Send + 'static> = openraft::impls::InlineBatch<T>;
     type ErrorSource = openraft::impls::BoxedErrorSource;

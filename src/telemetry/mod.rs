@@ -19,11 +19,10 @@ use tracing_subscriber::{
 use self::output::LogOutput;
 
 /// The default log filter, which suppresses noise from dependencies. For example, openraft warns about an unreachable
-/// node many times per second, and h2 warns about every invalid frame from a client. Two openraft modules are silenced
-/// entirely. The heartbeat module logs spurious errors during shutdown. The management module logs an error for each
-/// interrupted membership change, even though Roster completes such changes automatically.
-const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::core::heartbeat=off,\
-                              openraft::raft::api::management=off";
+/// node many times per second, and h2 warns about every invalid frame from a client. openraft's management module is
+/// silenced entirely. It logs an error for each interrupted membership change, even though Roster completes such changes
+/// automatically.
+const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::raft::api::management=off";
 
 /// The process-wide log writer. Set by [`start`].
 static OUTPUT: OnceLock<LogOutput> = OnceLock::new();

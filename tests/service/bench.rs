@@ -88,6 +88,7 @@ async fn wait_until_empty(cluster: &Cluster) {
 }
 
 #[tokio::test]
+#[ignore = "full tier: needs the whole machine"]
 async fn register_keepalive_and_list_workloads_run() {
     let cluster = Cluster::start(3).await;
     let one_second = "--seconds 1 --warmup 0";
@@ -134,6 +135,7 @@ async fn register_keepalive_and_list_workloads_run() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: needs the whole machine"]
 async fn watch_expiry_and_memory_workloads_run() {
     let cluster = Cluster::start(3).await;
     for flags in ["--rate 100", "--streams 2 --records 3"] {
@@ -180,6 +182,7 @@ async fn watch_expiry_and_memory_workloads_run() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: needs the whole machine"]
 async fn interrupted_run_prints_report_and_cleans_up() {
     let cluster = Cluster::start(3).await;
     let arguments = "watch --seconds 600 --warmup 0 --watchers 4 --writers 2 --progress";
@@ -215,6 +218,7 @@ async fn interrupted_run_prints_report_and_cleans_up() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: needs the whole machine"]
 async fn failover_workload_measures_downtime() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;

@@ -49,6 +49,7 @@ fn outcomes(response: &RenewResponse) -> Vec<Outcome> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: asserts a latency"]
 async fn isolated_leader_answers_renewals_with_unconfirmed() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -163,6 +164,7 @@ async fn deposed_leader_does_not_renew_revoked_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: asserts a latency"]
 async fn leader_change_does_not_reset_ttl() {
     const TTL: Duration = Duration::from_secs(8);
     let mut cluster = Cluster::start(3).await;

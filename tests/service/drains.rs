@@ -65,6 +65,7 @@ async fn record_that_is_written_back_keeps_the_owners_status() {
     assert_eq!((undrained.status(), undrained.drain), (Status::Up, None));
 }
 
+#[cfg(feature = "etcd-client-tests")]
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_wait_counts_watchers_on_all_nodes() {
     let cluster = Cluster::start(3).await;

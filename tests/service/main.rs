@@ -7,6 +7,7 @@ mod bench;
 mod boundary_values;
 mod deposed_leaders;
 mod drains;
+#[cfg(feature = "etcd-client-tests")]
 mod etcd;
 mod expiry_guard;
 mod explain;
@@ -14,6 +15,8 @@ mod freshness;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod health_checks;
+#[cfg(feature = "etcd-client-tests")]
+mod key_shares;
 mod leases;
 mod lists;
 mod members;

@@ -1,7 +1,7 @@
 //! Tests the metrics that real nodes export, and the dashboard, Prometheus alerts and documentation that refer to those
 //! metrics. The alarms that nodes raise themselves are tested in `tests/prove/alarms.py`.
 
-use std::{collections::BTreeSet, fs, process::Command, time::Duration};
+use std::{collections::BTreeSet, fs, os::unix::net::UnixStream, time::Duration};
 
 use roster::wire::v1::{GetRequest, RenewRequest};
 use tokio_util::task::AbortOnDropHandle;
@@ -13,17 +13,13 @@ use crate::{
         processes::{Cluster, Node},
     },
     subprocess::run_roster,
-    support::{key, new_instance, put, register_request, watch_service_request},
+    support::{fetch_page, key, new_instance, put, register_request, watch_service_request},
 };
 
-fn http_get(node: &Node, path: &str) -> String {
-    let mut curl = Command::new("curl");
-    curl.args(["-sS", &format!("http://localhost{path}"), "--unix-socket"]);
-    let output = curl
-        .arg(node.data_dir.join("admin.sock"))
-        .output()
-        .expect("curl is installed");
-    String::from_utf8(output.stdout).expect("the response is UTF-8")
+/// Returns a page from the node's admin socket, or nothing if the node doesn't listen.
+pub(crate) fn http_get(node: &Node, path: &str) -> String {
+    let connection = UnixStream::connect(node.data_dir.join("admin.sock"));
+    connection.map_or_else(|_| String::new(), |connection| fetch_page(connection, path))
 }
 
 /// Returns the value of a time series, such as `instances{status="UP"}`, or 0 if the node doesn't report it.
@@ -90,6 +86,7 @@ async fn dashboard_alerts_and_docs_match_the_metrics() {
     assert_eq!(documented, names.iter().map(String::as_str).collect());
 }
 
+#[cfg(feature = "etcd-client-tests")]
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_are_counted_in_all_protocols() {
     let cluster = Cluster::start(1).await;

@@ -1,6 +1,10 @@
 //! Shared test helpers: request builders and a client-side view of a watch.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io::{Read, Write},
+    time::Duration,
+};
 
 use roster::wire::{
     ApiError,
@@ -13,6 +17,16 @@ use roster::wire::{
 use tonic::{Status, Streaming, transport::Channel};
 
 use crate::TIMEOUT;
+
+/// Requests a page on a new connection, and returns the body of the response.
+pub(crate) fn fetch_page(mut connection: impl Read + Write, path: &str) -> String {
+    // In HTTP/1.0, the body isn't chunked, and ends with the connection.
+    let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
+    connection.write_all(request.as_bytes()).expect("the node reads");
+    let response = std::io::read_to_string(connection).expect("the node responds with text");
+    let (_head, body) = response.split_once("\r\n\r\n").expect("the response is complete");
+    body.to_owned()
+}
 
 /// Returns a selector that matches one service.
 pub(crate) fn service_selector(service: &str) -> Selector {

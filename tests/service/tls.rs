@@ -4,7 +4,6 @@ use std::{
     fs,
     net::SocketAddr,
     path::PathBuf,
-    process::Command,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -181,11 +180,7 @@ async fn exchange(address: SocketAddr, request: &[u8]) -> Vec<u8> {
 }
 
 fn metric(cluster: &Cluster, index: usize, name: &str) -> Option<f64> {
-    let mut curl = Command::new("curl");
-    let socket = cluster.nodes[index].data_dir.join("admin.sock");
-    curl.args(["-sS", "http://localhost/metrics", "--unix-socket"])
-        .arg(socket);
-    let page = String::from_utf8(curl.output().expect("curl is installed").stdout).expect("the page is UTF-8");
+    let page = crate::observability::http_get(&cluster.nodes[index], "/metrics");
     let value = page
         .lines()
         .find_map(|line| line.strip_prefix(&format!("roster_{name} ")));

@@ -1,7 +1,7 @@
 //! Tests token authentication against real nodes. See `tests/clients/tokens` for the tests that cover HTTP, xDS, etcd
 //! clients and the agent.
 
-use std::{collections::BTreeSet, fs, process::Command, time::Duration};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
@@ -63,9 +63,10 @@ impl SecuredCluster {
     }
 
     fn metrics(&self) -> String {
-        let url = format!("{}/metrics", self.cluster.nodes[0].url());
-        let output = Command::new("curl").args(["-sf", "--noproxy", "*", &url]).output();
-        String::from_utf8(output.expect("curl is installed").stdout).expect("the page is text")
+        let connection = std::net::TcpStream::connect(self.cluster.nodes[0].addresses.client);
+        let page = crate::support::fetch_page(connection.expect("the node listens"), "/metrics");
+        assert!(page.contains("roster_"), "{page}");
+        page
     }
 
     /// Starts a unary or streaming RPC and sends one message. Leaves the request stream open if `keep_open` is set.
@@ -494,6 +495,7 @@ async fn node_with_stale_access_rules_does_not_ask_other_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: asserts a latency"]
 async fn node_with_stale_access_rules_reports_unconfirmed_renewals_in_time() {
     let mut secured = SecuredCluster::start(1).await;
     let learner = secured.cluster.add_node("n2");

@@ -24,6 +24,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: asserts a latency"]
 async fn node_in_minority_reports_no_quorum() {
     let mut cluster = Cluster::start(3).await;
     let mut registry = cluster.nodes[0].registry().await;

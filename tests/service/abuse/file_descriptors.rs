@@ -56,6 +56,7 @@ async fn wait_for_new_client(node: &Node, timeout: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
 async fn client_flood_does_not_exhaust_file_descriptors() {
     let mut cluster = Cluster::stopped(3);
     for node in &mut cluster.nodes {
@@ -88,6 +89,7 @@ async fn client_flood_does_not_exhaust_file_descriptors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
 async fn node_rejoins_during_flood_of_silent_connections() {
     let mut cluster = Cluster::start(3).await;
     let node_index = cluster.leader().await;
@@ -140,6 +142,7 @@ async fn open_event_streams(address: SocketAddr, token: &str, streams: &mut Vec<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
 async fn one_token_cannot_take_all_event_streams_or_connections() {
     let mut cluster = Cluster::stopped(1);
     cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
@@ -165,6 +168,7 @@ async fn one_token_cannot_take_all_event_streams_or_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
 async fn event_streams_leave_connections_for_probes() {
     let mut cluster = Cluster::stopped(1);
     cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);
@@ -187,6 +191,7 @@ async fn event_streams_leave_connections_for_probes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
 async fn connections_without_calls_make_room_for_clients() {
     let mut cluster = Cluster::stopped(1);
     cluster.nodes[0].start_with_file_limit(FILE_DESCRIPTOR_LIMIT);

@@ -233,6 +233,7 @@ fn gzip_message() -> Vec<u8> {
 
 /// Rejecting compressed requests protects the node from decompression bombs.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
 async fn compressed_request_is_rejected() {
     let cluster = Cluster::start(1).await;
     for (encoding, request, is_served) in [("identity", grpc_message(&[]), true), ("gzip", gzip_message(), false)] {

@@ -194,6 +194,7 @@ async fn run_scenario(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
 async fn well_behaved_clients_are_served_during_abuse() {
     let seconds = env::var("ROSTER_ABUSE_S").map_or(1, |text| text.parse().expect("ROSTER_ABUSE_S is a number"));
     let duration = Duration::from_secs(seconds);
