@@ -124,6 +124,7 @@ async fn instance_missing_from_lease_is_registered_again() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: asserts a latency"]
 async fn lost_registration_is_reported_before_lease_expires() {
     let registry = Registry::new();
     let [mut first, mut second] = start_nodes(&registry);
@@ -262,6 +263,7 @@ async fn retried_registration_detects_expired_lease() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: asserts a latency"]
 async fn pending_registration_closes_quickly() {
     let registry = Registry::new();
     let [mut node] = start_nodes(&registry);

@@ -162,6 +162,7 @@ async fn write_skips_unreachable_node() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: asserts a latency"]
 async fn write_reports_not_applied_if_no_node_is_reachable() {
     let registry = Registry::new();
     let [mut first, mut second] = start_nodes(&registry);
@@ -183,6 +184,7 @@ async fn write_reports_not_applied_if_no_node_is_reachable() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: asserts a latency"]
 async fn call_without_quorum_fails_within_timeout() {
     let registry = Registry::new();
     let [first, second] = start_nodes(&registry);
@@ -223,6 +225,7 @@ async fn read_fails_over_from_unresponsive_node() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: asserts a latency"]
 async fn deadline_is_sent_and_enforced() {
     let registry = Registry::new();
     let [first] = start_nodes(&registry);

@@ -62,8 +62,6 @@ async fn restarted_follower_catches_up_from_log() {
     );
 }
 
-/// openraft only backs off between requests. If the replication stream reconnected on its own, without waiting for a
-/// request, it would bypass that backoff and spin.
 #[tokio::test]
 async fn unreachable_node_is_retried_with_backoff() {
     let mut cluster = Cluster::with_size(3).await;
@@ -83,6 +81,7 @@ async fn unreachable_node_is_retried_with_backoff() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: asserts a latency"]
 async fn leader_reconnects_immediately_when_peer_starts() {
     let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
@@ -211,6 +210,7 @@ async fn acknowledged_writes_survive_killing_all_nodes() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: asserts a latency"]
 async fn killed_leader_is_replaced_quickly() {
     let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..50).await;

@@ -27,6 +27,7 @@ fn write_queue_is_limited_by_total_size() {
 }
 
 #[test]
+#[ignore = "full tier: asserts a latency"]
 fn single_renewal_skips_batching_window() {
     run_test(1, HubLimits::default(), 2, async |cluster| {
         let node = &cluster.nodes[0];

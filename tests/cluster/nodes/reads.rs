@@ -19,6 +19,7 @@ const TRANSFER_DURATION_MAX: Duration = Duration::from_millis(700);
 const TRANSFER_ATTEMPTS_MAX: usize = 10;
 
 #[test]
+#[ignore = "full tier: asserts a latency"]
 fn read_honours_deadline_while_read_index_hangs() {
     run_test(3, HubLimits::default(), 2, async |cluster| {
         let (_leader, interceptor, follower) = cluster.leader_and_follower().await;
@@ -39,6 +40,7 @@ fn read_honours_deadline_while_read_index_hangs() {
 }
 
 #[test]
+#[ignore = "full tier: asserts a latency"]
 fn pending_read_switches_to_new_leader() {
     // Retry if the leadership transfer is slow. In that case the test cannot tell whether the read switched to the new
     // leader promptly or only after a timeout.

@@ -66,6 +66,9 @@ pub(crate) struct Arguments {
     /// Number of nodes, unless the scenario needs five [default: 3; for random faults, 3 or 5]
     #[arg(long, value_parser = ["3", "5"])]
     nodes: Option<String>,
+    /// Don't check success rates and failover times, and use the time limits for a busy machine
+    #[arg(long)]
+    untimed: bool,
     /// List the scenarios with their expected durations, and exit
     #[arg(long)]
     list: bool,
@@ -275,11 +278,12 @@ impl Campaign<'_> {
                 if self.arguments.members { " --members" } else { "" }
             ),
         };
+        let untimed = if self.arguments.untimed { " --untimed" } else { "" };
         let run = Run {
             harness: "processes".to_owned(),
             seed,
             nodes: u32::try_from(config.nodes).unwrap_or(u32::MAX),
-            replay: format!("scripts/faults {replay}"),
+            replay: format!("scripts/faults {replay}{untimed}"),
         };
         print_line(format!(
             "\n{} ({} nodes, seed {seed}), faults by start time:",
@@ -308,7 +312,13 @@ impl Campaign<'_> {
                 "  relaxing time limits and skipping availability checks because the machine was busy: {busy}"
             ));
         }
-        check_history(kind, &history, busy.is_some(), &dir, &mut results)?;
+        check_history(
+            kind,
+            &history,
+            busy.is_some() || self.arguments.untimed,
+            &dir,
+            &mut results,
+        )?;
         results.runs = 1;
         results.elapsed = started_at.elapsed();
         results.count_operations(&history);

@@ -181,7 +181,7 @@ impl fmt::Display for RunResults {
             write!(f, "{}", self.gaps)?;
         }
         if !self.unchecked_gaps.is_empty() {
-            write!(f, "not checked because the machine was busy: {}", self.unchecked_gaps)?;
+            write!(f, "not checked (busy machine or --untimed): {}", self.unchecked_gaps)?;
         }
         if !self.recovery_time.is_zero() {
             let within_ms = self.recovery_time.as_millis();

@@ -44,6 +44,7 @@ fn regression_seeds() -> Vec<Seed> {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn regression_seeds_pass() {
     let seeds = regression_seeds();
     let scratch = ScratchSpace::new().unwrap();
@@ -58,11 +59,13 @@ fn regression_seeds_pass() {
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn same_seed_gives_identical_runs() {
     assert_deterministic(false);
 }
 
 #[test]
+#[ignore = "full tier: slow"]
 fn same_seed_gives_identical_membership_changes() {
     let report = assert_deterministic(true);
     assert!(report.membership["joins"] > 0 && report.membership["promotions"] > 0);

@@ -279,6 +279,7 @@ fn assert_calls_identifiable(history: &History) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: needs the whole machine"]
 async fn traffic_covers_all_expected_events() {
     let seed = std::env::var("SEED")
         .ok()

@@ -1,0 +1,55 @@
+"""Tests the scripts that decide what is tested and linted."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
+UNDEFINED_NAME = "print(REPO_ROOT)\n"
+UNTYPED = "def double(number):\n    return 2 * number\n"
+
+
+def run(*command):
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=120)
+
+
+def lint(directory, name, text):
+    file = directory / name
+    file.parent.mkdir(parents=True)
+    file.write_text(text)
+    file.chmod(0o755)
+    return run(SCRIPTS / "lint", directory)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "finding"),
+    [
+        ("tests/clients/new.py", UNDEFINED_NAME, "F821"),
+        ("scripts/lib/new.py", UNTYPED, "no-untyped-def"),
+        ("scripts/new", "#!/usr/bin/env bash\nls $1\n", "SC2086"),
+    ],
+)
+def test_new_files_are_linted(tmp_path, name, text, finding):
+    result = lint(tmp_path, name, text)
+    assert result.returncode == 1
+    assert finding in result.stdout
+
+
+@pytest.mark.parametrize(("name", "text"), [("tests/clients/dns.py", UNDEFINED_NAME), ("tests/new.py", UNTYPED)])
+def test_old_files_are_exempt_and_tests_need_no_types(tmp_path, name, text):
+    result = lint(tmp_path, name, text)
+    assert result.returncode == 0, result.stdout
+
+
+def test_mistyped_stage_is_rejected():
+    result = run(SCRIPTS / "test", "--full", "rust", "prov")
+    assert result.returncode == 2
+    assert "unknown stage or option 'prov'" in result.stdout
+
+
+def test_listed_stages_match_their_functions():
+    listed = {line.split()[0] for line in run(SCRIPTS / "test", "--list").stdout.splitlines()[1:]}
+    functions = run("bash", "-c", '. "$0"; compgen -A function stage_', SCRIPTS / "lib/stages.sh").stdout.split()
+    assert "rust" in listed
+    assert listed == {name.removeprefix("stage_").replace("_", "-") for name in functions}
