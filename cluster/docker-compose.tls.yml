@@ -9,20 +9,25 @@
 # A new cluster requires tokens, and the agent needs one too. See "TLS in Compose" in docs/integrations.md.
 
 x-node: &node
-  # A node that starts before its certificate exists exits, and is restarted.
-  depends_on: [certs]
-  environment:
+  depends_on:
+    certs: {condition: service_completed_successfully}
+  environment: &environment
     ROSTER_TLS: /etc/roster-tls
     ROSTER_INSECURE: "false"
 
 services:
+  # n1 builds the image that `certs` runs, so docker-compose 1 needs it to come first and not to depend on `certs`.
+  # Instead, it waits until `certs` has made it the owner of its certificate's directory.
+  n1:
+    extends: {file: docker-compose.yml, service: n1}
+    entrypoint: [sh, -c, 'until [ -O "$$ROSTER_TLS" ]; do sleep 0.1; done; exec roster "$$@"', sh]
+    environment: *environment
+    volumes: ["n1-tls:/etc/roster-tls:ro"]
   # Creates the CA on its first run, renews the nodes' certificates on every run, and exits. The certificates are valid
   # for a year. Only this service mounts the CA's key. It also creates the agent's token file, with an invalid token.
   certs:
     image: ${ROSTER_IMAGE:-roster:local}
-    build:
-      context: ..
-      dockerfile: cluster/Dockerfile
+    pull_policy: never
     user: root
     network_mode: none
     entrypoint:
@@ -39,10 +44,6 @@ services:
       - n1-tls:/certs/n1
       - n2-tls:/certs/n2
       - n3-tls:/certs/n3
-  n1:
-    <<: *node
-    extends: {file: docker-compose.yml, service: n1}
-    volumes: ["n1-tls:/etc/roster-tls:ro"]
   n2:
     <<: *node
     extends: {file: docker-compose.yml, service: n2}

@@ -1,4 +1,4 @@
-# A cluster of three nodes and an agent on one machine. Works with `docker compose`, and docker-compose 1.27 or later.
+# A cluster of three nodes and an agent on one machine. Works with `docker compose`, and docker-compose 1.29.
 #
 #   docker compose -f cluster/docker-compose.yml up --build     (the first run compiles Roster, which takes a while)
 #
@@ -8,15 +8,13 @@
 #
 # Programs for other systems use their usual ports: etcd 2379 on a node, and Consul 8500, DNS 8600, Redis 6379 and
 # ZooKeeper 2181 on `agent`. If a port is taken on this machine, change it with ROSTER_ETCD_PORT, ROSTER_REDIS_PORT and so
-# on. mounts.toml describes the keys that these programs use.
+# on; docs/install.md lists all variables. mounts.toml describes the keys that these programs use.
 #
 # To replace a node whose volume is lost, see docs/integrations.md.
 
 x-node: &node
   image: ${ROSTER_IMAGE:-roster:local}
-  build:
-    context: ..
-    dockerfile: cluster/Dockerfile
+  pull_policy: never
   environment:
     # Also makes `roster` in the container use the node's admin socket.
     ROSTER_DATA_DIR: /var/lib/roster
@@ -38,8 +36,16 @@ x-node: &node
     start_period: 30s
 
 services:
+  # Only n1 builds or pulls the image. It comes first, because docker-compose 1 looks for the images in this order.
   n1:
     <<: *node
+    build:
+      context: ..
+      dockerfile: cluster/Dockerfile
+      args:
+        BUILDER: ${ROSTER_BUILDER:-rust:1-bookworm}
+        PROFILE: ${ROSTER_PROFILE:-release}
+    pull_policy: if_not_present
     hostname: n1
     command: >-
       server --name n1
@@ -72,9 +78,7 @@ services:
       agent --endpoints n1:7400,n2:7400,n3:7400 --address agent --data-dir /var/lib/roster --insecure
       --consul 0.0.0.0:8500 --dns 0.0.0.0:8600 --redis 0.0.0.0:6379 --zookeeper 0.0.0.0:2181
       --config /etc/roster-mounts.toml
-    build:
-      context: ..
-      dockerfile: cluster/Dockerfile
+    pull_policy: never
     restart: unless-stopped
     ports:
       - 127.0.0.1:${ROSTER_CONSUL_PORT:-8500}:8500
