@@ -5,13 +5,12 @@
 #
 # Builds the Dockerfile's `runtime` stage. The base image, debian:12-slim, is pulled from a registry, or created with
 # debootstrap if no registry is reachable. The binary is linked against the host's glibc. If it needs a newer glibc than
-# Debian 12 has, the `final` stage is built from source instead.
+# Debian 12 has, the base is Debian 13. If that is too old as well, the `final` stage is built from source instead.
 #
 # Source env.sh and say.sh before this file, and call build_image from the repository root.
 
 IMAGE_BASE=debian:12-slim
 IMAGE_DEBIAN_RELEASE=bookworm
-IMAGE_GLIBC_VERSION=2.36
 
 run_logged() {
   local output=$1
@@ -39,17 +38,24 @@ ensure_base_image() {
   rm -rf "$work_dir/base"
 }
 
+# choose_base_image BINARY: selects the oldest base image whose glibc runs BINARY, or fails if there is none.
+choose_base_image() {
+  local glibc_minor
+  glibc_minor=$(LC_ALL=C grep -aoE 'GLIBC_2\.[0-9]+' "$1" | cut -d. -f2 | sort -n | tail -n 1)
+  ((glibc_minor <= 41)) || return 1
+  ((glibc_minor <= 36)) || IMAGE_BASE=debian:13-slim IMAGE_DEBIAN_RELEASE=trixie
+}
+
 build_image() {
-  local name=$1 work_dir=$2 required_glibc
-  ensure_base_image "$work_dir"
-  required_glibc=$(grep -aoE 'GLIBC_2\.[0-9]+' "$ROSTER_BIN" | sed 's/GLIBC_//' | sort -uV | tail -n 1)
-  mkdir -p dist
-  if [ "$(printf '%s\n%s\n' "$required_glibc" "$IMAGE_GLIBC_VERSION" | sort -V | tail -n 1)" \
-    != "$IMAGE_GLIBC_VERSION" ]; then
-    say "building from source: the binary needs glibc $required_glibc, but $IMAGE_BASE has $IMAGE_GLIBC_VERSION"
+  local name=$1 work_dir=$2 context=$2/context
+  if ! choose_base_image "$ROSTER_BIN"; then
+    ensure_base_image "$work_dir"
+    say "building from source: the binary needs a newer glibc than Debian's images have"
     run_logged "$work_dir/output" docker build -f cluster/Dockerfile --target final -t "$name" .
     return
   fi
-  install -m 0755 "$ROSTER_BIN" dist/roster
-  run_logged "$work_dir/output" docker build -f cluster/Dockerfile --target runtime -t "$name" .
+  ensure_base_image "$work_dir"
+  install -D "$ROSTER_BIN" "$context/dist/roster"
+  cp LICENSE cluster/Dockerfile "$context"
+  run_logged "$work_dir/output" docker build --build-arg "BASE=$IMAGE_BASE" --target runtime -t "$name" "$context"
 }
