@@ -1,0 +1,1 @@
+"""Installs Roster in each documented way, and runs the result."""

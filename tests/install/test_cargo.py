@@ -1,0 +1,87 @@
+"""Installs the binary and uses the client library from a git URL.
+
+The builds are unoptimized, and link the RocksDB library in ROCKSDB_LIB_DIR if that is set. They share a target
+directory of their own, because they lack the flags of .cargo/config.toml.
+"""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from .commands import copy_checkout, run
+from .failover import assert_survives_leader_kill
+
+pytestmark = pytest.mark.full
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "roster" / "install"
+BUILD_OPTIONS = ("--profile", "quick", "--target-dir", CACHE / "target")
+# The profile matches Roster's, so that Cargo can reuse dependencies.
+MANIFEST = """\
+[package]
+name = "outside"
+edition = "2024"
+
+[dependencies]
+tokio = { version = "1", features = ["macros", "rt"] }
+
+[profile.quick]
+inherits = "dev"
+lto = "off"
+debug = false
+debug-assertions = false
+incremental = false
+package."*".overflow-checks = false
+"""
+PROGRAM = """\
+use roster_client::{Client, Options, Registration, api::v1};
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let client = Client::new(std::env::var("ROSTER_ENDPOINTS")?.parse()?, Options::default());
+    let key = v1::InstanceKey { service: "web".into(), id: "outside".into(), ..Default::default() };
+    let ports = vec![v1::Port { number: 8080, ..Default::default() }];
+    let instance = v1::Instance { key: Some(key), address: "127.0.0.1".into(), ports, ..Default::default() };
+    let (registration, _) = Registration::start(client.clone(), instance, None).await?;
+    let selector = Some(v1::Selector { scope: Some(v1::selector::Scope::AllServices(true)), ..Default::default() });
+    for instance in client.list_all(v1::ListRequest { selector, ..Default::default() }).await?.instances {
+        println!("{} {}", instance.key.unwrap_or_default().id, instance.address);
+    }
+    registration.close().await?;
+    Ok(())
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def git_url():
+    """A repository with the checkout's files. The same files get the same URL and commit, and so a cached build."""
+    repository = CACHE / "repository"
+    if repository.exists():
+        shutil.rmtree(repository)
+    copy_checkout(repository)
+    identity = {"NAME": "Test", "EMAIL": "test@example.invalid", "DATE": "2020-01-01T00:00:00Z"}
+    variables = {f"GIT_{role}_{key}": value for role in ("AUTHOR", "COMMITTER") for key, value in identity.items()}
+    for command in (["init"], ["add", "--force", "."], ["commit", "--message", "Snapshot"]):
+        run("git", *command, cwd=repository, GIT_CONFIG_GLOBAL=os.devnull, **variables)
+    return repository.as_uri()
+
+
+@pytest.mark.parametrize("options", [["--locked"], []], ids=["locked", "unlocked"])
+def test_binary_from_git_survives_leader_kill(git_url, options, tmp_path, start_cluster):
+    run("cargo", "install", "--git", git_url, "roster", *options, "--root", tmp_path, *BUILD_OPTIONS, cwd=tmp_path)
+    assert_survives_leader_kill(start_cluster(tmp_path / "bin" / "roster"))
+
+
+def test_outside_project_uses_client_from_git(git_url, tmp_path, start_cluster):
+    project = tmp_path / "outside"
+    (project / "src").mkdir(parents=True)
+    (project / "Cargo.toml").write_text(MANIFEST)
+    (project / "src" / "main.rs").write_text(PROGRAM)
+    run("cargo", "add", "--git", git_url, "roster-client", cwd=project)
+    run("cargo", "build", *BUILD_OPTIONS, cwd=project)
+    assert "rocksdb" not in (project / "Cargo.lock").read_text()
+
+    cluster = start_cluster(os.environ["ROSTER_BIN"])
+    assert run(CACHE / "target" / "quick" / "outside", ROSTER_ENDPOINTS=cluster.endpoints) == "outside 127.0.0.1"
