@@ -22,7 +22,7 @@ export ROCKSDB_LIB_DIR=$ROSTER_CACHE/rocksdb-$ROCKSDB_SYS_VERSION-$ROCKSDB_BUILD
 # rustup installs cargo here, but shells opened before the installation don't have it in their PATH.
 case ":$PATH:" in
   *":$HOME/.cargo/bin:"*) ;;
-  *) PATH=$PATH:$HOME/.cargo/bin ;;
+  *) PATH=$HOME/.cargo/bin:$PATH ;;
 esac
 
 ROSTER_BIN=${ROSTER_BIN:-$ROSTER_ROOT/bin/roster}

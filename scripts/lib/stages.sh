@@ -129,3 +129,26 @@ stage_simulation_full() { scripts/simulate --first 1 --seeds 100 && scripts/simu
 
 define_stage crash-points full 3 "crashes during snapshots and purges; the injected bugs compile"
 stage_crash_points() { scripts/faults --injected-bugs --harness crash; }
+
+define_stage cargo-install full 12 "cargo install from a git URL, and a project that uses roster-client"
+stage_cargo_install() { run_pytest tests/install/test_cargo.py; }
+
+define_stage image full 15 "docker compose up --build, and what an edit compiles again"
+stage_image() { run_pytest tests/install/test_compose.py; }
+
+define_stage packages full 8 "the tarball, the Debian package and the wheel, each in an empty container"
+stage_packages() {
+  run_pytest tests/install/test_packages.py || return
+  # Without a given binary, the script links the release build again, so that it runs on older systems.
+  [ "$ROSTER_BIN" != "$CARGO_TARGET_DIR/release/roster" ] || env -u ROSTER_BIN scripts/package
+}
+
+define_stage workflow full 1 "actionlint on the GitHub Actions workflow"
+stage_workflow() {
+  local PATH=$PATH:$ROSTER_CACHE/actionlint/bin
+  if ! command -v actionlint >/dev/null; then
+    say_error "SKIPPED: actionlint is missing; install it, or install micromamba and run scripts/setup --full"
+    return "$STAGE_SKIPPED"
+  fi
+  actionlint .github/workflows/*.yml
+}

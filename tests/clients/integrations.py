@@ -332,7 +332,9 @@ while (my $client = $server->accept) {
 }
 """
 # Prints the name of the base image, after pulling or creating it if necessary.
-ENSURE_BASE_IMAGE = 'for f in env say image; do . "$1/$f.sh"; done; ensure_base_image "$PWD"; echo "$IMAGE_BASE"'
+ENSURE_BASE_IMAGE = """for f in env say image; do . "$1/$f.sh"; done
+    choose_base_image roster; ensure_base_image "$PWD"; echo "$IMAGE_BASE"
+"""
 ADDRESS_TEMPLATE = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
 
 
@@ -357,7 +359,8 @@ def docker(harness):
         (box.dir / "image" / "dist").mkdir(parents=True)
         shutil.copy(harness.binary, box.dir / "image" / "dist" / "roster")
         shutil.copy(REPO_ROOT / "LICENSE", box.dir / "image")
-        box.run("docker", "build", "-f", REPO_ROOT / "cluster" / "Dockerfile", "--target=runtime", "-t", image, "image")
+        dockerfile = REPO_ROOT / "cluster" / "Dockerfile"
+        box.run("docker", "build", "-f", dockerfile, f"--build-arg=BASE={base}", "--target=runtime", "-t", image, "image")
         (box.dir / ".dockerignore").write_text("*\n!web-server\n")
         write_script(box.dir / "web-server", WEB_SERVER)
         (box.dir / "Dockerfile").write_text(f"FROM {base}\nCOPY web-server /usr/local/bin/\n")
