@@ -27,7 +27,7 @@ use tonic_types::{
 use crate::time::duration_from_proto;
 
 /// The `ErrorInfo.domain` of Roster's errors.
-const DOMAIN: &str = "roster";
+pub const DOMAIN: &str = "roster";
 /// Error messages are truncated to this length, because they are sent in an HTTP/2 trailer.
 const MESSAGE_MAX_BYTES: usize = 1 << 10;
 const OUTCOME_KEY: &str = "outcome";
@@ -59,7 +59,7 @@ macro_rules! reasons {
             }
 
             /// Returns the recommended delay before a retry, if retrying is useful.
-            fn retry_after(self) -> Option<Duration> {
+            pub fn retry_after(self) -> Option<Duration> {
                 let ms: Option<u64> = match self { $(Self::$reason => $retry_ms,)* };
                 ms.map(Duration::from_millis)
             }
@@ -139,7 +139,8 @@ reasons! {
 }
 
 impl Reason {
-    fn from_name(name: &str) -> Option<Self> {
+    /// Parses the result of [`Self::name`].
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|reason| reason.name() == name)
     }
 }
@@ -187,7 +188,8 @@ impl WriteOutcome {
         }
     }
 
-    fn from_name(name: &str) -> Option<Self> {
+    /// Parses the result of [`Self::name`].
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::NotApplied, Self::Unknown]
             .into_iter()
             .find(|outcome| outcome.name() == name)

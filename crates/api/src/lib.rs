@@ -5,6 +5,7 @@
 pub mod error;
 pub mod limits;
 pub mod raw;
+mod renamed;
 pub mod time;
 #[cfg(feature = "tls")]
 pub mod tls;

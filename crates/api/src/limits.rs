@@ -117,3 +117,14 @@ pub const KEEP_FOR_DEFAULT_MS: u64 = 15 * 60 * 1_000;
 pub const TOKENS_MAX: usize = 5_000;
 /// The maximum number of grants per token.
 pub const GRANTS_MAX: usize = 64;
+
+crate::renamed! {
+    const METADATA_MAX: usize = METADATA_ENTRIES_MAX;
+    const BATCH_MAX: usize = BATCH_SIZE_MAX;
+    const INSTANCES_MAX: u64 = INSTANCES_MAX_DEFAULT;
+    const LEASES_MAX: u64 = LEASES_MAX_DEFAULT;
+    const INSTANCES_PER_LEASE_MAX: u64 = INSTANCES_PER_LEASE_MAX_DEFAULT;
+    const FENCES_MAX: u64 = TOMBSTONES_MAX_DEFAULT;
+    const PAGE_DEFAULT: usize = PAGE_SIZE_DEFAULT;
+    const PAGE_MAX: usize = PAGE_SIZE_MAX;
+}
