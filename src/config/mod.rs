@@ -4,6 +4,8 @@
 //! variable and a `kebab-case` key in the TOML file. [`Settings`] holds the merged raw values, and [`Config`] the
 //! validated result.
 
+mod deprecated;
+
 use std::{fs, net::SocketAddr, num::NonZeroUsize, ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Deserializer};
@@ -93,6 +95,9 @@ pub struct Settings {
     /// Number of log entries to retain after a snapshot, so that slow followers can catch up [default: 100000]
     #[arg(long, env = "ROSTER_LOG_KEPT_ENTRIES", value_name = "NUMBER")]
     pub log_kept_entries: Option<u64>,
+    /// Deprecated name of --log-kept-entries
+    #[arg(long, env = "ROSTER_LOG_KEPT_RECORDS", value_name = "NUMBER", hide_short_help = true)]
+    pub log_kept_records: Option<u64>,
     /// Interval at which the leader checks that all members have the same state [default: 1h]
     #[arg(long, env = "ROSTER_STATE_CHECK_INTERVAL", value_name = "DURATION")]
     pub state_check_interval: Option<String>,
@@ -205,6 +210,7 @@ impl Settings {
             election_max: self.election_max.or(fallback.election_max),
             snapshot_after_bytes: self.snapshot_after_bytes.or(fallback.snapshot_after_bytes),
             log_kept_entries: self.log_kept_entries.or(fallback.log_kept_entries),
+            log_kept_records: self.log_kept_records.or(fallback.log_kept_records),
             state_check_interval: self.state_check_interval.or(fallback.state_check_interval),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
@@ -245,6 +251,14 @@ impl Settings {
             ..COMPACTION_SETTING_MIN => invalid(setting, format!("must be at least {COMPACTION_SETTING_MIN}")),
             value => Ok(value),
         };
+        let log_kept_entries = match (self.log_kept_entries, self.log_kept_records) {
+            (Some(entries), Some(records)) if entries != records => {
+                let reason = format!("is {entries}, but its old name --log-kept-records is {records}: set only one");
+                return invalid("log-kept-entries", reason);
+            }
+            (entries, None) => limit("log-kept-entries", entries, LOG_KEPT_ENTRIES)?,
+            (_, records) => limit("log-kept-records", records, LOG_KEPT_ENTRIES)?,
+        };
         let initial_cluster = self.initial_cluster.as_deref().map(parse_initial_cluster);
         Ok(Config {
             name,
@@ -264,7 +278,7 @@ impl Settings {
             mounts: Mounts::new(self.mounts.clone().unwrap_or_default()).or_else(|error| invalid("config", error))?,
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
-            log_kept_entries: limit("log-kept-entries", self.log_kept_entries, LOG_KEPT_ENTRIES)?,
+            log_kept_entries,
             state_check_interval: self.state_check_interval()?,
         })
     }
